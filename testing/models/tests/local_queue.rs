@@ -5,7 +5,7 @@
 
 // The model uses a part of what the engine uses.
 #[allow(dead_code, unreachable_pub)]
-#[path = "../../crates/pilotman-core/src/engine/queue.rs"]
+#[path = "../../../crates/pilotman-core/src/engine/queue.rs"]
 mod queue;
 
 use loom::sync::atomic::{AtomicUsize, Ordering};
