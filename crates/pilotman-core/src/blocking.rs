@@ -301,6 +301,12 @@ macro_rules! options {
         pub fn retry_unreachable(self) -> Self {
             Self { inner: self.inner.retry_unreachable(), ..self }
         }
+
+        /// See [`crate::Lock::without_token`].
+        #[must_use]
+        pub fn without_token(self) -> Self {
+            Self { inner: self.inner.without_token(), ..self }
+        }
     };
 }
 

@@ -71,7 +71,16 @@ pub struct LockOptions {
     pub hold_at_most: Option<Duration>,
     /// Whether each hold gets a fencing token.
     pub token: bool,
+    /// Whether holds get no fencing token, even on backends that give one by default. [`Self::token`] overrides this.
+    pub without_token: bool,
     /// Whether an acquire waits for an unreachable backend too, until its timeout. `false`: it fails. In any case, a
     /// wait that has begun survives an outage of some seconds.
     pub retry_unreachable: bool,
+}
+
+impl LockOptions {
+    /// Returns whether the holder wants no fencing token, so that a backend can skip the work for it.
+    pub fn declines_token(&self) -> bool {
+        self.without_token && !self.token
+    }
 }

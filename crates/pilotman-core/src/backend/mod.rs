@@ -36,12 +36,15 @@ mod events;
 mod free_turns;
 mod host;
 mod records;
+mod timing;
+pub use crate::engine::select::within;
 pub use diagnosis::{Finding, Severity};
 pub use events::Events;
 pub(crate) use events::Sink;
 pub use free_turns::FreeTurns;
 pub use host::host_name;
 pub use records::{NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
+pub use timing::{OPERATION_LIMIT, drift, next_pause, operation_limit};
 
 /// A boxed future, as the methods of [`Backend`] return.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -132,7 +135,8 @@ pub enum Outcome {
 /// A hold that a backend has given.
 #[derive(Default)]
 pub struct Grant {
-    /// The fencing token. It is required if the options ask for one.
+    /// The fencing token. It is required if the options ask for one. A backend that gives one with every hold may omit it
+    /// if the options [decline it](LockOptions::declines_token); the engine then never calls [`Backend::mint`] for the hold.
     pub token: Option<u64>,
     /// The start of the lease. `None`: the time of the engine's call, which is right for [`Backend::try_acquire`]. The
     /// lease of a grant that the server pushed starts when the last request was sent that the server answered with "not

@@ -17,7 +17,7 @@ use super::select::within;
 use super::slot::Waiter;
 use super::time_limit::{GRACE, TimeLimit};
 use super::{Hold, Ownership, Slot, acquire_task, closed_meanwhile};
-use crate::backend::{LocalBackend, Outcome};
+use crate::backend::{LocalBackend, Outcome, operation_limit};
 use crate::clock::Time;
 use crate::metrics::Stopwatch;
 use crate::{Error, ErrorKind, Result, Verdict};
@@ -65,7 +65,7 @@ impl Slot {
         let mut answer = self.acquire_uncounted(wait).await;
         if wait == Wait::No && matches!(answer, Ok(None)) && self.is_in_its_own_way(has_strays) {
             let again = async {
-                within(&self.engine.clock, self.engine.operation_limit(self.spec.lease), self.attempts_settled()).await;
+                within(&self.engine.clock, operation_limit(self.spec.lease), self.attempts_settled()).await;
                 self.acquire_uncounted(wait).await
             };
             answer = Box::pin(again).await;
@@ -189,8 +189,8 @@ impl Slot {
             let (attempt, sent, place) = (open.get().clone(), open.sent(), open.place());
             let limit = match wait {
                 // One that is repeated has what is left.
-                Wait::For(wait) => engine.operation_limit(self.spec.lease).min(came.after(wait).since(sent) + GRACE),
-                Wait::No | Wait::Forever => engine.operation_limit(self.spec.lease),
+                Wait::For(wait) => operation_limit(self.spec.lease).min(came.after(wait).since(sent) + GRACE),
+                Wait::No | Wait::Forever => operation_limit(self.spec.lease),
             };
             let asking = match wait {
                 Wait::No => direct.try_acquire(&attempt),
@@ -246,8 +246,8 @@ impl Slot {
         match votes.filter(|votes| votes.verdict() == Verdict::NoQuorum) {
             None => Ok(()),
             Some(votes) => Err(self.about(
-                Error::new(ErrorKind::NoQuorum, "too few nodes could vote until the time was over")
-                    .with_advice("look at the nodes that failed, or wait longer for those that have no say for a while")
+                Error::new(ErrorKind::NoQuorum, "too few nodes voted before the timeout")
+                    .with_advice("check the nodes that failed, or wait longer for quarantined nodes")
                     .with_votes(votes),
             )),
         }

@@ -11,7 +11,7 @@ use super::select::{Either, either, within};
 use super::slot::Waiter;
 use super::under_way::Pending;
 use super::{Hold, Ownership, Slot};
-use crate::backend::{Attempt, Grant, Outcome, Watch};
+use crate::backend::{Attempt, Grant, Outcome, Watch, next_pause, operation_limit};
 use crate::clock::{Sleep, Time};
 use crate::{Error, ErrorKind, Result, Waiting};
 
@@ -174,7 +174,7 @@ impl AcquireTask {
     /// failing, another one is made.
     async fn fail(&self, attempt: AttemptGuard, error: &Error, began: Time) {
         let engine = &self.slot.engine;
-        let failing_since = engine.clock.now().before(engine.operation_limit(self.slot.spec.lease)).max(began);
+        let failing_since = engine.clock.now().before(operation_limit(self.slot.spec.lease)).max(began);
         let waiters = self.slot.queue().drain_while(|waiter| waiter.since <= failing_since);
         match error.has_no_effect() {
             // There may be a place in a queue or at a gate.
@@ -272,19 +272,15 @@ impl AcquireTask {
         if self.slot.engine.capabilities.waiting != Waiting::Watch {
             return Ok(None);
         }
-        let limit = self.slot.engine.operation_limit(self.slot.spec.lease);
+        let limit = operation_limit(self.slot.spec.lease);
         let watch = within(&self.slot.engine.clock, limit, self.slot.engine.backend.watch(attempt)).await;
         watch
-            .unwrap_or_else(|| Err(Error::unavailable(format!("the backend gave no watch within {limit:?}"))))
+            .unwrap_or_else(|| Err(Error::unavailable(format!("the backend did not start a watch within {limit:?}"))))
             .map(Some)
     }
 
-    /// Decorrelated jitter: between the first pause and three times the last one, up to the longest.
     fn next_pause(&self, last: Duration) -> Duration {
-        let longest = self.slot.longest_pause();
-        let first = POLL_FIRST.min(longest);
-        let span = (last * 3).min(longest).saturating_sub(first).as_nanos().max(1) as u64;
-        first + Duration::from_nanos(self.slot.engine.random.next() % span)
+        next_pause(self.slot.engine.random.next(), last, POLL_FIRST, self.slot.longest_pause())
     }
 }
 

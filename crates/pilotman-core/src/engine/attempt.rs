@@ -8,7 +8,7 @@ use super::releaser::Stray;
 use super::select::within;
 use super::under_way::Pending;
 use super::{Slot, acquire_task};
-use crate::backend::{Attempt, Outcome};
+use crate::backend::{Attempt, Outcome, operation_limit};
 use crate::clock::Time;
 use crate::{Error, ErrorKind, Result};
 
@@ -91,7 +91,7 @@ impl AttemptGuard {
         if let Some(ready) = engine.backend.ready() {
             ready.await.map_err(|error| slot.about(error))?;
         }
-        let limit = engine.operation_limit(slot.spec.lease);
+        let limit = operation_limit(slot.spec.lease);
         self.sent = engine.clock.now();
         let outcome = match engine.backend.local() {
             Some(local) => catch_panic(|| local.try_acquire(self.get())),
@@ -114,7 +114,7 @@ impl AttemptGuard {
             return;
         }
         let engine = &self.slot.engine;
-        let rest = engine.operation_limit(self.slot.spec.lease).saturating_sub(engine.clock.now().since(self.sent));
+        let rest = operation_limit(self.slot.spec.lease).saturating_sub(engine.clock.now().since(self.sent));
         if rest > Duration::ZERO {
             let attempts = std::slice::from_ref(self.get());
             let abandoned = within(&engine.clock, rest, engine.backend.abandon(attempts)).await;

@@ -9,7 +9,7 @@ use super::deadlines::Timed;
 use super::queue::TaskAction;
 use super::release::{Ended, Unreleased};
 use super::{Engine, Ownership, Slot, acquire_task};
-use crate::backend::{Attempt, AttemptId, Grant, Holding, Released};
+use crate::backend::{Attempt, AttemptId, Grant, Holding, Released, drift};
 use crate::clock::{Alarm, Time};
 use crate::metrics::Stopwatch;
 use crate::primitives::{HoldState, Release};
@@ -28,6 +28,8 @@ pub(crate) struct Hold {
     /// How often the lease was renewed.
     renewals: AtomicU64,
     observed: AtomicBool,
+    /// Each local hand-off needs a new token from the backend.
+    pub(super) needs_token: bool,
     /// The next holder would not get what it asked for: an upgrade was asked for, or no token could be made.
     pub(super) is_unfit: AtomicBool,
     /// Others are due a turn.
@@ -49,12 +51,6 @@ pub(super) struct HoldStatus {
     pub(super) limit: Option<Alarm>,
 }
 
-/// The time by which a lease ends for us before it ends for others: 1 % for clocks that run at different speeds, and
-/// 2 ms for their resolution.
-pub(super) fn drift(lease: Duration) -> Duration {
-    lease / 100 + Duration::from_millis(2)
-}
-
 /// Calls a backend on this thread. Its panic is an error like any other: what is to be accounted for afterwards is.
 pub(super) fn catch_panic<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(call))
@@ -66,7 +62,9 @@ impl Hold {
     /// counted it already.
     pub(super) fn take(slot: &Arc<Slot>, attempt: Attempt, grant: Grant, sent: Time) -> Result<Ownership> {
         let engine = &slot.engine;
-        let token = grant.token;
+        let (token, options) = (grant.token, &slot.spec.options);
+        let is_omitted = token.is_none() && options.declines_token();
+        let needs_token = options.token || (engine.capabilities.fencing == Fencing::Free && !is_omitted);
         let deadline = match slot.spec.lease {
             Some(lease) => {
                 let first = grant.lease.unwrap_or(lease).min(lease);
@@ -82,6 +80,7 @@ impl Hold {
             at_risk: AtomicBool::new(false),
             renewals: AtomicU64::new(0),
             observed: AtomicBool::new(false),
+            needs_token,
             is_unfit: AtomicBool::new(false),
             exhausted: AtomicBool::new(false),
             counted: AtomicBool::new(false),
@@ -93,14 +92,14 @@ impl Hold {
         }
         let since = Stopwatch::start(&*engine.clock);
         let ownership = Ownership::first(hold.clone(), token, since);
-        if token.is_none() && hold.needs_token() {
+        if token.is_none() && needs_token {
             return Err(slot.about(Error::new(ErrorKind::Internal, "the backend granted a hold without its token")));
         }
         if let Some(lease) = slot.spec.lease {
             let from = grant.valid_from.unwrap_or(sent);
             if engine.clock.now() >= deadline {
                 return Err(slot.about(
-                    Error::unavailable("the backend took longer to grant the lock than a hold lasts")
+                    Error::unavailable("the backend took longer to grant the lock than the lease lasts")
                         .with_advice("ask for a longer lease"),
                 ));
             }
@@ -126,11 +125,6 @@ impl Hold {
 
     pub(crate) fn holding(&self) -> &Arc<Holding> {
         &self.holding
-    }
-
-    /// Whether each tenant gets a token.
-    pub(super) fn needs_token(&self) -> bool {
-        self.slot.spec.options.token || self.slot.engine.capabilities.fencing == Fencing::Free
     }
 
     pub(super) fn status(&self) -> MutexGuard<'_, HoldStatus> {

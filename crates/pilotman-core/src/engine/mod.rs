@@ -77,8 +77,6 @@ pub(crate) use ownership::Ownership;
 pub(crate) use slot::Slot;
 use spec_key::{SpecKey, Wanted};
 
-/// An operation without a lease to bound it may take this long.
-const OPERATION_LIMIT: Duration = Duration::from_secs(2);
 /// `close` waits this long for background releases, and as long again for the backend.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 
@@ -245,11 +243,6 @@ impl Engine {
         Attempt { id, spec: slot.spec.clone(), waits }
     }
 
-    /// How long one operation may take: it must leave room for others within the lease.
-    pub(crate) fn operation_limit(&self, lease: Option<Duration>) -> Duration {
-        lease.map_or(OPERATION_LIMIT, |lease| OPERATION_LIMIT.min(lease / 6))
-    }
-
     /// Runs a task on the I/O thread, or on the runtime that was handed in.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<()> {
         match &self.runtime {
@@ -325,7 +318,7 @@ impl Engine {
             Ok(())
         });
         if let Err(error) = drained.await {
-            tracing::warn!(%error, lock.backend = self.kind, "closed without waiting for what was under way");
+            tracing::warn!(%error, lock.backend = self.kind, "closed without waiting for pending releases");
         }
     }
 
@@ -335,7 +328,7 @@ impl Engine {
             tracing::warn!(
                 lock.backend = self.kind,
                 pending = self.releaser.pending(),
-                "closed before everything was given back; the backend frees the rest itself, at the latest when its leases end"
+                "closed before everything was released; the backend frees the rest itself, at the latest when its leases end"
             );
         }
         if !self.has_holds() && !self.backend_closed.swap(true, Ordering::AcqRel) {

@@ -11,6 +11,7 @@ use super::release::Ended;
 use super::select::within;
 use super::slot::Waiter;
 use super::{Hold, acquire_task};
+use crate::backend::operation_limit;
 use crate::metrics::Stopwatch;
 use crate::primitives::Release;
 use crate::{Error, ErrorKind, LossReason, Result};
@@ -43,7 +44,8 @@ impl Ownership {
     }
 
     pub(crate) fn token(&self) -> Option<u64> {
-        self.token
+        // Some backends create one anyway. A program must not come to rely on that.
+        self.token.filter(|_| !self.hold().slot().spec.options.declines_token())
     }
 
     pub(super) fn set_token(&mut self, token: u64) {
@@ -96,7 +98,7 @@ impl Ownership {
         if engine.is_forked() {
             // The hold is the parent's. Not even its memory may be freed: that could close what the parent shares.
             std::mem::forget(hold);
-            return Ended::Now(Err(Error::new(ErrorKind::Closed, "the hold is the parent process's, not this one's")));
+            return Ended::Now(Err(Error::new(ErrorKind::Closed, "the hold belongs to the parent process")));
         }
         if self.is_received {
             slot.labels.held(self.since, &*engine.clock);
@@ -209,7 +211,7 @@ impl Wake for Limit {
 fn hand_on(ownership: Ownership, next: Ticketed<Waiter>) {
     let hold = ownership.hold().clone();
     let engine = hold.engine().clone();
-    if !hold.needs_token() {
+    if !hold.needs_token {
         return next.1.send(Ok(Some(ownership)));
     }
     if let Some(local) = engine.backend.local() {
@@ -218,14 +220,14 @@ fn hand_on(ownership: Ownership, next: Ticketed<Waiter>) {
     }
     let for_task = engine.clone();
     let spawned = engine.spawn(async move {
-        let limit = for_task.operation_limit(hold.slot().spec.lease);
+        let limit = operation_limit(hold.slot().spec.lease);
         let token = within(&for_task.clock, limit, for_task.backend.mint(hold.holding()))
             .await
-            .unwrap_or_else(|| Err(Error::unavailable(format!("the backend made no token within {limit:?}"))));
+            .unwrap_or_else(|| Err(Error::unavailable(format!("the backend did not create a token within {limit:?}"))));
         deliver(ownership, next, token);
     });
     if let Err(error) = spawned {
-        tracing::warn!(%error, "a hold could not be handed on");
+        tracing::warn!(%error, "a hand-off failed");
     }
 }
 
@@ -239,7 +241,7 @@ fn deliver(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>)
     };
     let hold = ownership.hold().clone();
     let slot = hold.slot();
-    tracing::debug!(error = %slot.about(error.clone()), "a hold is not handed on, as there is no token for it");
+    tracing::debug!(error = %slot.about(error.clone()), "a hand-off failed for lack of a token");
     match error.loss() {
         Some(reason) => hold.lose(reason.clone(), None),
         None => hold.set_unfit(),

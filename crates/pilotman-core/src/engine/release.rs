@@ -8,6 +8,7 @@ use super::Hold;
 use super::attempt::no_answer;
 use super::request::Answer;
 use super::under_way::Pending;
+use crate::backend::operation_limit;
 use crate::primitives::Release;
 use crate::{Error, ErrorKind, LossReason, Result};
 
@@ -52,7 +53,7 @@ impl Unreleased {
         match engine.backend.direct() {
             None => drop(self),
             Some(direct) => {
-                let limit = engine.operation_limit(hold.slot().spec.lease);
+                let limit = operation_limit(hold.slot().spec.lease);
                 let until = engine.clock.now().after(limit);
                 match engine.request(hold.id(), until, self, direct.release(hold.holding())).await {
                     // The caller is told now; giving back goes on behind it.

@@ -13,7 +13,7 @@ use super::hold::catch_panic;
 use super::select::within;
 use super::under_way::{Pending, UnderWay};
 use super::{Engine, Hold, Slot};
-use crate::backend::{Attempt, Holding, Released};
+use crate::backend::{Attempt, Holding, Released, operation_limit};
 use crate::clock::{Sleep, Time};
 use crate::primitives::Release;
 use crate::sync::lock;
@@ -134,7 +134,7 @@ impl Releaser {
         }
         let flush = Flush { engine: engine.clone(), ran: false };
         if let Err(error) = engine.spawn(flush.run()) {
-            tracing::warn!(%error, lock.backend = engine.kind, "nothing can be given back in the background");
+            tracing::warn!(%error, lock.backend = engine.kind, "can't release locks in the background");
         }
     }
 }
@@ -192,7 +192,7 @@ fn grouped<T>(jobs: Vec<T>, lease: impl Fn(&T) -> Option<Duration>) -> HashMap<O
 fn spawn(engine: &Arc<Engine>, operation: &'static str, count: usize, task: impl Future<Output = ()> + Send + 'static) {
     let span = tracing::debug_span!("give_back", lock.backend = engine.kind, lock.count = count, operation);
     if let Err(error) = engine.spawn(task.instrument(span)) {
-        tracing::warn!(%error, lock.backend = engine.kind, "nothing can be given back in the background");
+        tracing::warn!(%error, lock.backend = engine.kind, "can't release locks in the background");
     }
 }
 
@@ -228,7 +228,7 @@ async fn release_all(engine: Arc<Engine>, lease: Option<Duration>, mut jobs: Vec
 async fn clean_up_all(engine: Arc<Engine>, lease: Option<Duration>, jobs: Vec<(Arc<Holding>, Pending)>) {
     let (holds, _pending): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
     let Some(local) = engine.backend.local() else {
-        within(&engine.clock, engine.operation_limit(lease), engine.backend.release(&holds)).await;
+        within(&engine.clock, operation_limit(lease), engine.backend.release(&holds)).await;
         return;
     };
     for hold in &holds {
@@ -253,7 +253,7 @@ async fn abandon_all(engine: Arc<Engine>, lease: Option<Duration>, mut strays: V
                     %error,
                     lock.name = stray.attempt.spec.target.name.as_str(),
                     lock.backend = engine.kind,
-                    "an abandoned attempt could not be given back; the backend does so itself"
+                    "an abandoned attempt could not be released; the backend frees the lock itself"
                 ),
             }
         }
@@ -275,7 +275,7 @@ struct RetryBudget {
 impl RetryBudget {
     fn new(engine: &Engine, lease: Option<Duration>) -> Self {
         Self {
-            limit: engine.operation_limit(lease),
+            limit: operation_limit(lease),
             until: engine.clock.now().after(lease.unwrap_or(PATIENCE).min(LONGEST_PATIENCE)),
             pause: FIRST_PAUSE,
         }

@@ -12,7 +12,7 @@ use tracing::Instrument;
 use super::deadlines::Timed;
 use super::select::{either, within};
 use super::{Engine, Hold};
-use crate::backend::{AttemptId, Renewal};
+use crate::backend::{AttemptId, Renewal, operation_limit};
 use crate::clock::{Sleep, Time};
 use crate::sync::lock;
 use crate::{Error, Result};
@@ -170,7 +170,7 @@ impl Drop for Engine {
 /// Renews holds that have the same lease, and applies what was found.
 async fn renew(engine: Arc<Engine>, lease: Duration, holds: Vec<Arc<Hold>>) {
     let holdings: Vec<_> = holds.iter().map(|hold| hold.holding().clone()).collect();
-    let limit = engine.operation_limit(Some(lease));
+    let limit = operation_limit(Some(lease));
     let sent = engine.clock.now();
     let answers = within(&engine.clock, limit, engine.backend.renew(&holdings)).await.unwrap_or_default();
     let mut answers = answers.into_iter();

@@ -29,7 +29,7 @@ pub(crate) async fn either<A: Future, B: Future>(
 }
 
 /// Waits for `work`, at most for `limit`. `None`: it took longer and was dropped.
-pub(crate) async fn within<F: Future>(clock: &Arc<dyn Clock>, limit: Duration, work: F) -> Option<F::Output> {
+pub async fn within<F: Future>(clock: &Arc<dyn Clock>, limit: Duration, work: F) -> Option<F::Output> {
     let (work, limit) = (pin!(work), pin!(Sleep::new(clock.clone(), limit)));
     match either(work, limit).await {
         Either::First(done) => Some(done),

@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::all::MultiGuard;
 use super::guard::Guard;
 use super::lock::Mutex;
+use crate::backend::operation_limit;
 use crate::clock::{Sleep, Time};
 use crate::engine::select::within;
 use crate::engine::{Engine, Wait};
@@ -170,7 +171,7 @@ impl Call {
     /// Releases what was acquired, before the caller hears that it can't have all: who then ends the process leaves nothing
     /// behind. A server that hangs holds up nobody.
     async fn release(&mut self) {
-        let limit = self.engine.operation_limit(None);
+        let limit = operation_limit(None);
         let limit = self.rest().map_or(limit, |rest| limit.min(rest.max(GRACE)));
         let held = std::mem::replace(&mut self.held, MultiGuard::new());
         if let Some(Err(error)) = within(&self.engine.clock, limit, held.release()).await {

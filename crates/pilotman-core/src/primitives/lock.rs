@@ -100,6 +100,13 @@ impl Lock {
         self.with_options(|options| options.retry_unreachable = true)
     }
 
+    /// Acquires without a fencing token, so that [`Guard::token`] returns `None`. This saves work on Redis and on a
+    /// quorum, which create a token for every hold by default. [`Self::fenced`] overrides it.
+    #[must_use]
+    pub fn without_token(self) -> Self {
+        self.with_options(|options| options.without_token = true)
+    }
+
     pub(super) fn engine(&self) -> &Arc<Engine> {
         &self.engine
     }
@@ -352,6 +359,12 @@ impl Mutex {
         Self(self.0.retry_unreachable())
     }
 
+    /// See [`Lock::without_token`].
+    #[must_use]
+    pub fn without_token(self) -> Self {
+        Self(self.0.without_token())
+    }
+
     /// Returns a [`Job`] that runs under this mutex: in one place at a time, once in an interval, for a limited time.
     pub fn job(&self) -> Job {
         Job::new(self)
@@ -393,6 +406,12 @@ impl Semaphore {
     #[must_use]
     pub fn retry_unreachable(self) -> Self {
         Self { lock: self.lock.retry_unreachable(), ..self }
+    }
+
+    /// See [`Lock::without_token`].
+    #[must_use]
+    pub fn without_token(self) -> Self {
+        Self { lock: self.lock.without_token(), ..self }
     }
 }
 

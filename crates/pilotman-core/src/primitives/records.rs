@@ -4,7 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use super::Lock;
-use crate::backend::{NewRecord, Record, RecordKey, RecordKind, RecordStore};
+use crate::backend::{NewRecord, Record, RecordKey, RecordKind, RecordStore, operation_limit};
 use crate::engine::Engine;
 use crate::engine::select::within;
 use crate::{Error, Result};
@@ -41,7 +41,7 @@ impl Records {
             if let Some(ready) = engine.backend.ready() {
                 ready.await?;
             }
-            let limit = engine.operation_limit(None);
+            let limit = operation_limit(None);
             within(&engine.clock, limit, question)
                 .await
                 .unwrap_or_else(|| Err(Error::unavailable(format!("the backend gave no answer within {limit:?}"))))

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::guard::{Guard, HoldState, Release};
 use super::lock::Lock;
+use crate::backend::operation_limit;
 use crate::clock::Sleep;
 use crate::engine::select::{Either, either, within};
 use crate::engine::{Engine, Hold, Wait};
@@ -81,6 +82,12 @@ impl RwLock {
     #[must_use]
     pub fn retry_unreachable(self) -> Self {
         self.with_options(|options| options.retry_unreachable = true)
+    }
+
+    /// See [`Lock::without_token`].
+    #[must_use]
+    pub fn without_token(self) -> Self {
+        self.with_options(|options| options.without_token = true)
     }
 
     /// Returns the shared side.
@@ -306,7 +313,7 @@ impl UpgradeableGuard {
 async fn attempt_upgrade(hold: &Hold, limit: Option<Duration>) -> Result<bool> {
     let engine = hold.engine();
     let (clock, backend, holding) = (engine.clock.clone(), engine.backend.clone(), hold.holding().clone());
-    let most = engine.operation_limit(hold.slot().spec.lease);
+    let most = operation_limit(hold.slot().spec.lease);
     let limit = limit.map_or(most, |limit| limit.min(most));
     let attempt = async move {
         within(&clock, limit, backend.try_upgrade(&holding))

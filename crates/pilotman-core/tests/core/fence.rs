@@ -120,3 +120,13 @@ fn many_threads_never_pass_an_older_fence_after_a_newer_one() {
         }
     });
 }
+
+#[test]
+fn lock_without_token_has_none_unless_it_is_fenced() {
+    let locks = pilotman_core::blocking::Locks::from(Locks::memory());
+    let mutex = locks.mutex("m").without_token();
+    assert_eq!(mutex.acquire().unwrap().token(), None);
+    assert_eq!(locks.rw_lock("rw").without_token().write().unwrap().token(), None);
+    assert_eq!(locks.semaphore("s", 2).without_token().acquire().unwrap().token(), None);
+    assert!(mutex.fenced().unwrap().acquire().unwrap().token() > 0);
+}
