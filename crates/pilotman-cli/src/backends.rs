@@ -1,5 +1,6 @@
 //! `pilotman backends`: what this build can lock with.
 
+use pilotman::address::{LOCK_OPTIONS, UrlFormat, UrlOption};
 use pilotman::{BackendInfo, Capabilities, Fencing, Waiting};
 use serde_json::{Value, json};
 
@@ -89,6 +90,19 @@ fn as_json(info: &BackendInfo) -> Value {
         "feature": info.feature,
         "built": info.built,
         "capabilities": info.capabilities.as_ref().map(capabilities),
+        "urls": info.url_format.map(urls),
+    })
+}
+
+fn urls(format: &UrlFormat) -> Value {
+    let form = |(form, description): &(&str, &str)| json!({"form": form, "description": description});
+    let option = |option: &UrlOption| {
+        json!({"names": option.names, "default": option.default, "description": option.description})
+    };
+    json!({
+        "forms": Value::from_iter(format.forms.iter().map(form)),
+        "options": Value::from_iter(format.options.concat().iter().map(option)),
+        "lock_options": Value::from_iter(LOCK_OPTIONS.iter().map(option)),
     })
 }
 

@@ -27,6 +27,8 @@
 //! With the feature `metrics`:
 #![doc = include_str!("metrics.md")]
 
+#[cfg(feature = "url")]
+pub mod address;
 pub mod backend;
 pub mod blocking;
 mod capabilities;

@@ -3,6 +3,8 @@
 #[cfg(unix)]
 mod names;
 mod options;
+#[cfg(feature = "url")]
+mod url;
 
 #[cfg(unix)]
 mod backend;
@@ -73,3 +75,5 @@ pub use backend::FileBackend;
 #[cfg(unix)]
 pub use fallback::FallbackBackend;
 pub use options::FileOptions;
+#[cfg(feature = "url")]
+pub use url::URL_FORMAT;

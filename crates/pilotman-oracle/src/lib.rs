@@ -28,6 +28,7 @@ mod inspect;
 mod logins;
 mod names;
 mod options;
+mod url;
 mod request;
 mod session;
 mod statements;
@@ -36,6 +37,7 @@ mod worker;
 
 pub use backend::OracleBackend;
 pub use options::Oracle;
+pub use url::URL_FORMAT;
 #[cfg(feature = "odpi")]
 pub use oracle;
 #[cfg(feature = "thin")]

@@ -3,6 +3,8 @@
 #[cfg(any(target_os = "linux", windows))]
 mod names;
 mod options;
+#[cfg(feature = "url")]
+mod url;
 #[cfg(any(target_os = "linux", windows))]
 mod panics;
 #[cfg(any(target_os = "linux", windows))]
@@ -24,3 +26,5 @@ mod unsupported;
 pub use unsupported::OsBackend;
 
 pub use options::{OsOptions, Scope};
+#[cfg(feature = "url")]
+pub use url::URL_FORMAT;

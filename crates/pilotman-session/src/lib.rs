@@ -41,6 +41,7 @@ mod connect_gate;
 mod driver;
 mod host;
 mod options;
+mod url;
 mod pool;
 mod records;
 mod session_handle;
@@ -64,6 +65,7 @@ pub use stagger::first_success;
 #[cfg(feature = "tls")]
 pub use tls::{CertificateCheck, Certificates, install_crypto_provider};
 pub use tokens::{TokenFloor, Tokens};
+pub use url::{SESSION_OPTIONS, database_in_path, take_sessions};
 
 /// Used by [`holds_on_sessions`].
 #[doc(hidden)]

@@ -30,6 +30,7 @@ mod layout;
 mod names;
 mod observe;
 mod options;
+mod url;
 mod parents;
 mod path;
 mod reads;
@@ -50,5 +51,6 @@ pub use acl::AccessControl;
 pub use backend::ZooKeeperBackend;
 pub use layout::Layout;
 pub use options::ZooKeeper;
+pub use url::URL_FORMAT;
 /// The driver. Its major version is this crate's.
 pub use zookeeper_client;

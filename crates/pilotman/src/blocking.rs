@@ -24,17 +24,17 @@ use crate::Builder;
 pub struct Locks(pilotman_core::blocking::Locks);
 
 impl Locks {
-    /// Locks on the backend of a URL; see [`crate::Locks::connect`].
+    /// Returns the locks of the backend of a URL; see [`crate::Locks::connect`].
     pub fn connect(url: &str) -> Result<Self> {
         crate::Locks::open(url).map(Self::from)
     }
 
-    /// Locks on the backend whose URL is in the environment; see [`crate::Locks::from_env`].
+    /// Returns the locks of the backend whose URL is in the environment; see [`crate::Locks::from_env`].
     pub fn from_env() -> Result<Self> {
         crate::Locks::from_env().map(Self::from)
     }
 
-    /// Typed set-up; make the result blocking with [`From`].
+    /// Returns a builder that takes typed options. Convert its result to this type with [`From`].
     pub fn builder() -> Builder {
         Builder::new()
     }

@@ -1,4 +1,4 @@
-//! Typed set-up.
+//! Setup with typed options.
 
 use std::env::VarError;
 use std::sync::Arc;
@@ -7,8 +7,7 @@ use std::time::Duration;
 use pilotman_core::backend::Backend;
 use pilotman_core::{Error, Labels, LockOptions, Result};
 
-use crate::Locks;
-use crate::address::Address;
+use crate::{Locks, registry};
 
 /// Sets up [`Locks`] on exactly one backend.
 ///
@@ -31,25 +30,25 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// A set-up without a backend.
+    /// Returns a builder without a backend.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Uses any backend, one from outside this project too.
-    pub fn use_backend(mut self, backend: impl Backend) -> Self {
-        self.backends.push(Ok(Arc::new(backend)));
+    /// Uses any backend, including one from outside this project.
+    pub fn use_backend(self, backend: impl Backend) -> Self {
+        self.use_result(Ok(backend))
+    }
+
+    /// Keeps an error for [`Self::build`] to return.
+    fn use_result(mut self, backend: Result<impl Backend>) -> Self {
+        self.backends.push(backend.map(|backend| Arc::new(backend) as _));
         self
     }
 
-    /// Uses the backend of a URL, whose options count for those that are not set here.
+    /// Uses the backend of a URL. Options that are set on this builder override those of the URL.
     pub fn use_url(mut self, url: &str) -> Self {
-        let opened = Address::parse(url).and_then(|mut address| {
-            let options = address.query.take_lock_options()?;
-            let backend = crate::scheme::open(&mut address)?;
-            address.query.finish()?;
-            Ok((backend, options))
-        });
+        let opened = registry::find(url).and_then(|format| format.open(url));
         let backend = opened.map(|(backend, options)| {
             let LockOptions { lease, retry, hold_at_most, .. } = options;
             self.options.lease = self.options.lease.or(lease);
@@ -66,7 +65,7 @@ impl Builder {
         let why = match std::env::var(crate::BACKEND_VARIABLE) {
             Ok(url) if !crate::plain_url(&url).is_empty() => return self.use_url(&url),
             Ok(_) => "is empty",
-            Err(VarError::NotUnicode(_)) => "is no UTF-8",
+            Err(VarError::NotUnicode(_)) => "is not UTF-8",
             Err(VarError::NotPresent) => "is not set",
         };
         let error = Error::misconfigured(format!("the environment variable {} {why}", crate::BACKEND_VARIABLE));
@@ -74,7 +73,7 @@ impl Builder {
         self
     }
 
-    /// Uses locks inside this process, which nobody else shares.
+    /// Uses locks inside this process. Only clones of the resulting [`Locks`] share them.
     #[cfg(feature = "memory")]
     pub fn use_memory(self) -> Self {
         self.use_backend(pilotman_core::memory::MemoryBackend::new())
@@ -82,111 +81,91 @@ impl Builder {
 
     /// Uses locks on files.
     #[cfg(feature = "file")]
-    pub fn use_file(mut self, options: pilotman_file::FileOptions) -> Self {
-        let backend = pilotman_file::FileBackend::new(options);
-        self.backends.push(backend.map(|backend| Arc::new(backend) as _));
-        self
+    pub fn use_file(self, options: pilotman_file::FileOptions) -> Self {
+        self.use_result(pilotman_file::FileBackend::new(options))
     }
 
     /// Uses locks on blobs of Azure Storage.
     #[cfg(feature = "azure")]
-    pub fn use_azure(mut self, azure: pilotman_azure::AzureBlob) -> Self {
-        let backend = pilotman_azure::AzureBackend::new(azure);
-        self.backends.push(backend.map(|backend| Arc::new(backend) as _));
-        self
+    pub fn use_azure(self, azure: pilotman_azure::AzureBlob) -> Self {
+        self.use_result(pilotman_azure::AzureBackend::new(azure))
     }
 
     /// Uses locks on SQL Server or Azure SQL.
     #[cfg(feature = "mssql")]
-    pub fn use_mssql(mut self, mssql: pilotman_mssql::MsSql) -> Self {
-        let backend = pilotman_mssql::MsSqlBackend::new(mssql);
-        self.backends.push(backend.map(|backend| Arc::new(backend) as _));
-        self
+    pub fn use_mssql(self, mssql: pilotman_mssql::MsSql) -> Self {
+        self.use_result(pilotman_mssql::MsSqlBackend::new(mssql))
     }
 
     /// Uses locks on MySQL or MariaDB.
     #[cfg(feature = "mysql")]
-    pub fn use_mysql(mut self, mysql: pilotman_mysql::MySql) -> Self {
-        let backend = pilotman_mysql::MySqlBackend::new(mysql);
-        self.backends.push(backend.map(|backend| Arc::new(backend) as _));
-        self
+    pub fn use_mysql(self, mysql: pilotman_mysql::MySql) -> Self {
+        self.use_result(pilotman_mysql::MySqlBackend::new(mysql))
     }
 
     /// Uses locks on Oracle Database.
     #[cfg(feature = "oracle")]
-    pub fn use_oracle(mut self, oracle: pilotman_oracle::Oracle) -> Self {
-        let backend = pilotman_oracle::OracleBackend::new(oracle);
-        self.backends.push(backend.map(|backend| Arc::new(backend) as _));
-        self
+    pub fn use_oracle(self, oracle: pilotman_oracle::Oracle) -> Self {
+        self.use_result(pilotman_oracle::OracleBackend::new(oracle))
     }
 
     /// Uses locks of this machine's operating system.
     #[cfg(feature = "os")]
-    pub fn use_os(mut self, options: pilotman_os::OsOptions) -> Self {
-        let backend = pilotman_os::OsBackend::new(options);
-        self.backends.push(backend.map(|backend| Arc::new(backend) as _));
-        self
+    pub fn use_os(self, options: pilotman_os::OsOptions) -> Self {
+        self.use_result(pilotman_os::OsBackend::new(options))
     }
 
     /// Uses locks on PostgreSQL.
     #[cfg(feature = "postgres")]
-    pub fn use_postgres(mut self, postgres: pilotman_postgres::Postgres) -> Self {
-        let backend = pilotman_postgres::PostgresBackend::new(postgres);
-        self.backends.push(backend.map(|backend| Arc::new(backend) as _));
-        self
+    pub fn use_postgres(self, postgres: pilotman_postgres::Postgres) -> Self {
+        self.use_result(pilotman_postgres::PostgresBackend::new(postgres))
     }
 
-    /// Uses locks on a Redis or Valkey. `use_redis(RedisNode::endpoint("127.0.0.1:6379")?)` is what the .NET documents
-    /// write as `UseRedis("127.0.0.1:6379")`.
+    /// Uses locks on Redis or Valkey. `use_redis(RedisNode::endpoint("127.0.0.1:6379")?)` corresponds to
+    /// `UseRedis("127.0.0.1:6379")` in .NET.
     #[cfg(feature = "redis")]
-    pub fn use_redis(mut self, node: pilotman_redis::RedisNode) -> Self {
-        let backend = pilotman_redis::RedisBackend::new(node);
-        self.backends.push(backend.map(|backend| Arc::new(backend) as _));
-        self
+    pub fn use_redis(self, node: pilotman_redis::RedisNode) -> Self {
+        self.use_result(pilotman_redis::RedisBackend::new(node))
     }
 
     /// Uses locks on a quorum of independent Redis nodes.
     #[cfg(feature = "redis")]
-    pub fn use_redlock(mut self, redlock: pilotman_redis::Redlock) -> Self {
-        let backend = pilotman_redis::RedlockBackend::new(redlock);
-        self.backends.push(backend.map(|backend| Arc::new(backend) as _));
-        self
+    pub fn use_redlock(self, redlock: pilotman_redis::Redlock) -> Self {
+        self.use_result(pilotman_redis::RedlockBackend::new(redlock))
     }
 
     /// Uses locks on a ZooKeeper ensemble.
     #[cfg(feature = "zookeeper")]
-    pub fn use_zookeeper(mut self, zookeeper: pilotman_zookeeper::ZooKeeper) -> Self {
-        let backend = pilotman_zookeeper::ZooKeeperBackend::new(zookeeper);
-        self.backends.push(backend.map(|backend| Arc::new(backend) as _));
-        self
+    pub fn use_zookeeper(self, zookeeper: pilotman_zookeeper::ZooKeeper) -> Self {
+        self.use_result(pilotman_zookeeper::ZooKeeperBackend::new(zookeeper))
     }
 
-    /// The lease of locks that name none. Default: the backend's.
+    /// Sets the lease of locks whose options set none. Default: the backend's.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.options.lease = Some(lease);
         self
     }
 
-    /// The longest pause between attempts where waiting is polling, for locks that name none. Default: the backend's.
+    /// Sets the longest pause between attempts when a waiter polls. A lock can override it. Default: the backend's.
     pub fn retry(mut self, pause: Duration) -> Self {
         self.options.retry = Some(pause);
         self
     }
 
-    /// How long a holder may keep a lock, for locks that say nothing else. Default: no limit.
+    /// Sets how long a holder may keep a lock. A lock can override it. Default: no limit.
     pub fn hold_at_most(mut self, limit: Duration) -> Self {
         self.options.hold_at_most = Some(limit);
         self
     }
 
-    /// Runs connections and renewals on this runtime rather than on a thread of the library's own; see
+    /// Runs connections and renewals on this runtime instead of the library's I/O thread; see
     /// [`LocksBuilder::runtime`](pilotman_core::LocksBuilder::runtime).
     pub fn runtime(mut self, runtime: tokio::runtime::Handle) -> Self {
         self.runtime = Some(runtime);
         self
     }
 
-    /// Shows these labels, such as `deploy=blue`, to all who look at who holds a lock of this program.
+    /// Sets labels such as `deploy=blue`. Other clients see them when they inspect a lock that this program holds.
     ///
     /// ```
     /// use pilotman::{Labels, Locks};
@@ -198,18 +177,18 @@ impl Builder {
     /// # }
     /// ```
     ///
-    /// Some backends keep the beginning only: 28 characters for *os*, 39 for Oracle Database, 54 for PostgreSQL. MariaDB keeps labels
-    /// if its performance schema is on; *os* on Windows keeps none.
+    /// Some backends truncate them: to 28 characters for *os*, 39 for Oracle Database, and 54 for PostgreSQL. MariaDB
+    /// keeps labels if its performance schema is on; *os* on Windows keeps none.
     pub fn labels(mut self, labels: Labels) -> Self {
         self.labels = labels;
         self
     }
 
-    /// Makes the locks. Nothing is connected yet; [`Locks::check`](pilotman_core::Locks::check) does that now.
+    /// Creates the locks without connecting. Call [`Locks::check`](pilotman_core::Locks::check) to connect now.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` without a backend, with more than one, or with options that the backend doesn't bear;
+    /// `Misconfigured` without a backend, with more than one, or with options that the backend refuses;
     /// `Unsupported` for a lease where holds don't expire.
     pub fn build(mut self) -> Result<Locks> {
         let (backend, others) = (self.backends.pop(), self.backends.len());
@@ -220,7 +199,7 @@ impl Builder {
             }
             Some(_) if others > 0 => {
                 return Err(Error::misconfigured(format!("{} backends were chosen", others + 1))
-                    .with_advice("choose one; a program that needs two makes two Locks"));
+                    .with_advice("choose one, or create one Locks for each backend"));
             }
             Some(backend) => backend?,
         };

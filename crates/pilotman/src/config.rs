@@ -1,4 +1,4 @@
-//! Set-up from a configuration file, in any format that serde reads.
+//! Settings from a configuration file, in any format that serde reads.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer};
 
 use crate::{Locks, parse_duration};
 
-/// Set-up from a configuration file.
+/// Settings from a configuration file.
 ///
 /// ```
 /// # #[cfg(feature = "file")]
@@ -25,13 +25,13 @@ use crate::{Locks, parse_duration};
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Config {
-    /// The backend, as for [`Locks::connect`]. `None`: the environment variable `PILOTMAN_BACKEND` names it.
+    /// The backend URL; see [`Locks::connect`]. `None` means the environment variable `PILOTMAN_BACKEND`.
     #[serde(default)]
     pub url: Option<String>,
-    /// The lease of locks that name none, like `"30s"`.
+    /// The lease of locks whose options set none, like `"30s"`.
     #[serde(default, deserialize_with = "duration")]
     pub lease: Option<Duration>,
-    /// The longest pause between attempts where waiting is polling, like `"500ms"`.
+    /// The longest pause between attempts when a waiter polls, like `"500ms"`.
     #[serde(default, deserialize_with = "duration")]
     pub retry: Option<Duration>,
     /// How long a holder may keep a lock, like `"1h"`.
@@ -40,11 +40,12 @@ pub struct Config {
 }
 
 impl Config {
-    /// Makes the locks.
+    /// Creates the locks without connecting.
     ///
     /// # Errors
     ///
-    /// As [`Locks::connect`] and [`Builder::build`](crate::Builder::build).
+    /// `Misconfigured` for a missing or invalid URL, or a lease outside the backend's bounds. `Unsupported` for a lease
+    /// where holds don't expire.
     pub fn build(&self) -> Result<Locks> {
         let mut builder = Locks::builder();
         if let Some(lease) = self.lease {
@@ -70,7 +71,7 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duratio
 
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The URL may hold a password, and so may an address that is no URL.
+        // Any address may contain a password, with or without a scheme.
         let shown = |url: &str| match crate::address::split_scheme(url) {
             Some((scheme, _)) => format!("{scheme}://…"),
             None => "…".to_owned(),

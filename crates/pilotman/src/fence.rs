@@ -1,8 +1,8 @@
 //! Writes that a resource refuses once a newer holder of the lock has written: one module for each kind of resource.
 //!
-//! A holder that was stopped for a while can go on after its lock was lost. The lock can't prevent that, but the resource can: send
-//! the [`Fence`](crate::Fence) of the guard along, and **admit** it before you write. The modules do that for databases, Redis, files
-//! and blobs. The resource need not be the one that keeps the locks. A service that is itself the resource has
+//! A paused holder can resume after it has lost its lock. The lock can't stop its writes, but the resource can: send
+//! the guard's [`Fence`](crate::Fence), and **admit** it before you write. These modules do that for databases, Redis,
+//! files and blobs. The resource need not be the lock backend. If your own service is the resource, use
 //! [`FenceGate`](crate::FenceGate).
 //!
 //! ```no_run

@@ -3,11 +3,12 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 
+pub use pilotman_core::address::{parse_duration, show_duration};
 pub use pilotman_core::{
     Capabilities, Election, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, Fencing, Guard, Held, HoldState,
     Job, JobOutcome, JobReturn, JobRun, JobStart, Labels, LastRun, Leader, Leadership, LeaseBounds, Lock, LockOptions,
     LockProvider, LossReason, Lost, MultiGuard, Mutex, Name, NameRule, Observer, Primitive, Release, Result, RwLock,
-    Semaphore, Term, UpgradeableGuard, Waiting, backend, clock, memory, random, testing,
+    Semaphore, Term, UpgradeableGuard, Waiting, address, backend, clock, memory, random, testing,
 };
 
 #[cfg(feature = "azure")]
@@ -29,55 +30,16 @@ pub use pilotman_redis as redis;
 #[cfg(feature = "zookeeper")]
 pub use pilotman_zookeeper as zookeeper;
 
-mod address;
-mod backends;
 pub mod blocking;
 mod builder;
 #[cfg(feature = "serde")]
 mod config;
-mod connection_string;
-mod duration;
 pub mod fence;
 mod locks;
-#[cfg(any(
-    feature = "azure",
-    feature = "mssql",
-    feature = "mysql",
-    feature = "oracle",
-    feature = "postgres",
-    feature = "redis",
-    feature = "zookeeper"
-))]
-mod pem;
-mod percent;
-mod query;
-mod saved;
-mod scheme;
-#[cfg(any(
-    feature = "azure",
-    feature = "mssql",
-    feature = "mysql",
-    feature = "oracle",
-    feature = "postgres",
-    feature = "redis",
-    feature = "zookeeper"
-))]
-mod secret;
-#[cfg(any(
-    feature = "azure",
-    feature = "mssql",
-    feature = "mysql",
-    feature = "oracle",
-    feature = "postgres",
-    feature = "redis",
-    feature = "zookeeper"
-))]
-mod tls;
+mod registry;
 
-pub use address::plain_url;
-pub use backends::{BackendInfo, backends};
 pub use builder::Builder;
 #[cfg(feature = "serde")]
 pub use config::Config;
-pub use duration::{parse_duration, show_duration};
 pub use locks::{BACKEND_VARIABLE, Locks};
+pub use registry::{BackendInfo, backends, plain_url};

@@ -11,7 +11,7 @@ use crate::Builder;
 /// The environment variable that names the backend.
 pub const BACKEND_VARIABLE: &str = "PILOTMAN_BACKEND";
 
-/// A backend and everything that this process does with it, chosen at run time. Cheap to clone.
+/// The entry point: creates locks on a backend that is chosen at run time. Cheap to clone.
 ///
 /// Its methods are those of [`pilotman_core::Locks`], to which it dereferences.
 ///
@@ -28,51 +28,51 @@ pub const BACKEND_VARIABLE: &str = "PILOTMAN_BACKEND";
 pub struct Locks(pilotman_core::Locks);
 
 impl Locks {
-    /// Locks on the backend of a URL, such as `file:///var/lib/myjob/locks`, `redis://:password@10.0.0.5/2?lease=10s`,
-    /// `redlock://10.0.0.1,10.0.0.2,10.0.0.3` or `memory://`. The [crate's page](crate) lists the schemes and their options.
+    /// Returns the locks of a backend URL, such as `file:///var/lib/myjob/locks` or
+    /// `redis://:password@10.0.0.5/2?lease=10s`. The [crate's page](crate) lists all schemes and options.
     ///
-    /// Redis can also be named as .NET programs do it: by a bare `127.0.0.1:6379`, or by a connection string of
+    /// For Redis, it also accepts the addresses of .NET programs: a bare `127.0.0.1:6379`, or a connection string of
     /// StackExchange.Redis, such as `contoso.redis.cache.windows.net:6380,password=…,ssl=True,abortConnect=False`.
     ///
-    /// Servers are connected when they are first needed; [`check`](pilotman_core::Locks::check) asks at once.
+    /// The backend connects on first use. Call [`check`](pilotman_core::Locks::check) to connect now.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for a URL that can't be read, an unknown scheme or option (with the known ones), or options
-    /// that contradict each other. The URL is never repeated in an error: it may hold a password.
+    /// `Misconfigured` for an invalid URL, an unknown scheme or option, or conflicting options. No error quotes the URL,
+    /// because it may contain a password.
     ///
     /// # Cancel safety
     ///
-    /// Safe: nothing has been connected.
+    /// It completes on the first poll and opens no connection.
     pub async fn connect(url: &str) -> Result<Self> {
         Self::open(url)
     }
 
-    /// As [`Self::connect`], for code that is not `async`: nothing is awaited anyway.
+    /// Returns the locks of a backend URL. This is [`Self::connect`] for code that is not `async`.
     pub fn open(url: &str) -> Result<Self> {
         Self::builder().use_url(url).build()
     }
 
-    /// Locks on the backend whose URL is in the environment variable `PILOTMAN_BACKEND`.
+    /// Returns the locks of the backend whose URL is in the environment variable `PILOTMAN_BACKEND`.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if the variable is missing or its URL is refused as by [`Self::connect`].
+    /// `Misconfigured` if the variable is missing or empty, or if its URL is invalid.
     pub fn from_env() -> Result<Self> {
         Self::builder().use_env().build()
     }
 
-    /// Typed set-up.
+    /// Returns a builder that takes typed options.
     pub fn builder() -> Builder {
         Builder::new()
     }
 
-    /// Locks between the threads and tasks of this process.
+    /// Returns locks between the threads and tasks of this process.
     pub fn memory() -> Self {
         pilotman_core::Locks::memory().into()
     }
 
-    /// The same locks as the engine has them.
+    /// Returns the underlying [`pilotman_core::Locks`].
     pub fn as_core(&self) -> &pilotman_core::Locks {
         &self.0
     }

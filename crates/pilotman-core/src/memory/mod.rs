@@ -5,6 +5,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
+#[cfg(feature = "url")]
+pub use self::url::URL_FORMAT;
 use crate::backend::{
     Attempt, Backend, BoxFuture, Environment, Grant, Holder, Holding, Inspection, LocalBackend, Outcome, Prepared,
     RecordStore, Released, Renewal,
@@ -18,6 +20,8 @@ use crate::{Capabilities, Error, ErrorKind, Fencing, LeaseBounds, LockOptions, L
 mod entry;
 mod records;
 mod space;
+#[cfg(feature = "url")]
+mod url;
 
 use space::{Key, Space};
 

@@ -1,11 +1,11 @@
-//! Backend URLs, good and bad.
+//! Valid and invalid backend URLs.
 
 use std::time::Duration;
 
 use pilotman::{ErrorKind, LockProvider, Locks};
 
 #[tokio::test]
-async fn a_backend_is_chosen_by_its_url() {
+async fn url_selects_the_backend() {
     let locks = Locks::connect("memory://").await.unwrap();
     assert_eq!(locks.backend_kind(), "memory");
     let (one, other) = (Locks::open("memory://x").unwrap(), Locks::open("memory://x?hold-at-most=1m").unwrap());
@@ -20,7 +20,7 @@ async fn a_backend_is_chosen_by_its_url() {
 
 #[cfg(feature = "file")]
 #[tokio::test]
-async fn files_are_a_url_away() {
+async fn file_url_opens_file_locks() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("file://{}/my%20locks?names=strict&record-holder=true", directory.path().display());
     let locks = Locks::connect(&url).await.unwrap();
@@ -34,7 +34,7 @@ async fn files_are_a_url_away() {
 
 #[cfg(all(feature = "os", target_os = "linux"))]
 #[tokio::test]
-async fn locks_of_the_operating_system_are_a_url_away() {
+async fn os_url_opens_os_locks() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("os://?directory={}&names=strict", directory.path().display());
     let (one, other) = (Locks::connect(&url).await.unwrap(), Locks::connect(&url).await.unwrap());
@@ -50,17 +50,17 @@ async fn locks_of_the_operating_system_are_a_url_away() {
 fn bad_addresses_are_clear_errors_without_secrets() {
     let bad = [
         ("s3cret", "not a URL"),
-        ("gopher://:s3cret@host", "no backend knows the scheme gopher://"),
+        ("gopher://:s3cret@host", "no backend supports the scheme gopher://"),
         ("nonsense:s3cret@host", "not a URL"),
         ("s3cret,other", "not a URL"),
         ("s3cret@host:1", "not a URL"),
         ("memory://x#s3cret", "has a #"),
-        ("S3CRET pasted://x", "no backend knows this scheme"),
+        ("S3CRET pasted://x", "no backend supports this scheme"),
         ("memory://?lease=s3cret", "the option 'lease' must be a duration"),
         ("memory://?lease=1s&lease=2s", "the option 'lease' is given twice"),
-        ("memory://?s3cret=1", "an option of the URL is not known here; the options are hold-at-most, lease, retry"),
-        ("memory://?leese=1s", "the option 'leese' is not known here; the options are hold-at-most, lease, retry"),
-        ("memory://user:s3cret@x", "a memory:// URL has nothing but a name"),
+        ("memory://?s3cret=1", "an option of the URL is unknown; the options are hold-at-most, lease, max-poll-interval, retry"),
+        ("memory://?leese=1s", "the option 'leese' is unknown; the options are hold-at-most, lease, max-poll-interval, retry"),
+        ("memory://user:s3cret@x", "a memory:// URL can have only a name"),
         ("memory://?lease=1us", "a lease of 1µs is outside"),
         #[cfg(feature = "file")]
         ("file://s3cret/path", "write three slashes"),
@@ -79,9 +79,9 @@ fn bad_addresses_are_clear_errors_without_secrets() {
         #[cfg(feature = "file")]
         ("file://:s3cret@[::/x", "can't be read"),
         #[cfg(feature = "os")]
-        ("os://:s3cret@host", "has neither host nor path"),
+        ("os://:s3cret@host", "can't have a host or a path"),
         #[cfg(feature = "os")]
-        ("os:///s3cret", "has neither host nor path"),
+        ("os:///s3cret", "can't have a host or a path"),
         #[cfg(feature = "os")]
         ("os://?scope=s3cret", "must be machine or session"),
         #[cfg(all(feature = "os", target_os = "linux"))]
@@ -134,7 +134,7 @@ fn bad_addresses_of_redis_are_clear_errors_without_secrets() {
         (in_file("password-file", &absent), "'password-file' names a file that can't be read"),
         (in_file("password-file", &directory.path().display().to_string()), "can't be read"),
         (in_file("password-file", &empty), "'password-file' names a file that is empty"),
-        (in_file("password-file", &binary), "is no UTF-8"),
+        (in_file("password-file", &binary), "is not UTF-8"),
         (in_file("password-file", &long), "is too long"),
         (in_file("password=s3cret&password-file", &there), "the password is given 2 times"),
         (in_file("ca-file", &absent), "'ca-file' names a file that can't be read"),
@@ -142,7 +142,7 @@ fn bad_addresses_of_redis_are_clear_errors_without_secrets() {
         (in_file("key-file", &there), "belong together"),
         ("redis://h?server-name=s3cret".into(), "turn it on with rediss://"),
         ("redis://h/s3cret".into(), "the database is not a number"),
-        ("redis://h/1/s3cret".into(), "too long a path"),
+        ("redis://h/1/s3cret".into(), "too many path segments"),
         ("redis://h/1?db=2".into(), "given twice"),
         ("redis://h?db=-1".into(), "the database is not a number"),
         ("redis://h?lease=1ms".into(), "is outside"),
@@ -155,15 +155,15 @@ fn bad_addresses_of_redis_are_clear_errors_without_secrets() {
         ("redis://h?key-format=x".into(), "no placeholder"),
         ("redis://h?key-format={}&prefix=x".into(), "are both given"),
         ("redis://h?prefix={}".into(), "more than one placeholder"),
-        ("redis://h?pasword=s3cret".into(), "the option 'pasword' is not known here"),
-        ("redis://h?sentinel-password=s3cret".into(), "the option 'sentinel-password' is not known here"),
+        ("redis://h?pasword=s3cret".into(), "the option 'pasword' is unknown"),
+        ("redis://h?sentinel-password=s3cret".into(), "the option 'sentinel-password' is unknown"),
         ("redis-sentinel://h".into(), "the name of the Sentinel service is empty"),
         ("redis-sentinel://h/m?sentinel-username=s3cret".into(), "no sentinel-password"),
         ("redis-cluster://h/1".into(), "database 0 only"),
         ("rediss-cluster://h?server-name=x".into(), "can't stand for all nodes"),
         ("h:1,password=s3cret,colour=blue".into(), "the options are abortConnect"),
         ("h:1,password=a,s3cret".into(), "a password with a comma"),
-        ("h:1,password=a,s3cret=x".into(), "is not known here"),
+        ("h:1,password=a,s3cret=x".into(), "is unknown"),
         ("h:1,password=a://s3cret,ssl=s3cret".into(), "'ssl' must be True or False"),
         ("h:1,password=s3cret,Password=s3cret".into(), "given twice"),
         ("h:1,sslHost=s3cret".into(), "needs ssl=True"),
@@ -198,8 +198,8 @@ fn bad_addresses_of_quorums_are_clear_errors_without_secrets() {
         ("redlock://a,b,c/s3cret", "the database is not a number"),
         ("redlock://a,b,c/1/s3cret", "as in redlock://host/3"),
         ("redlock://a,b,c?server-name=s3cret", "TLS, which is off here"),
-        ("redlock://a,b,c?pasword=s3cret", "the option 'pasword' is not known here; the options are"),
-        ("redlock://a,b,c?sentinel-password=s3cret", "the option 'sentinel-password' is not known here"),
+        ("redlock://a,b,c?pasword=s3cret", "the option 'pasword' is unknown; the options are"),
+        ("redlock://a,b,c?sentinel-password=s3cret", "the option 'sentinel-password' is unknown"),
         ("redlock://a,b,c?quarantine=s3cret", "'quarantine' must be true or false"),
         ("redlock://a,b,c?semaphores=s3cret", "'semaphores' must be true or false"),
         ("redlock://a,b,c?longest-lease=s3cret", "'longest-lease' must be a duration"),
@@ -208,27 +208,27 @@ fn bad_addresses_of_quorums_are_clear_errors_without_secrets() {
         ("redlock://a,b,c?lease=2m", "a lease of 120s is outside"),
         ("redlock://a,b,c?connect-timeout=0", "would never connect"),
         ("redlock://a?quarantine=1&quarantine=0", "'quarantine' is given twice"),
-        ("redis://a?quarantine=1", "the option 'quarantine' is not known here"),
-        ("redis://a?node=b&node=s3cret", "the option 'node' is not known here"),
-        ("redlock://a,b?node=redis://:s3cret@c", "hosts beside its nodes"),
-        ("redlock:///3?node=redis://:s3cret@c", "a path beside its nodes"),
+        ("redis://a?quarantine=1", "the option 'quarantine' is unknown"),
+        ("redis://a?node=b&node=s3cret", "the option 'node' is unknown"),
+        ("redlock://a,b?node=redis://:s3cret@c", "hosts and node=…"),
+        ("redlock:///3?node=redis://:s3cret@c", "a path and node=…"),
         ("redlock://:s3cret@?node=redis://c", "can't be read"),
         ("redlocks://?node=rediss://:s3cret@c", "rediss:// for the nodes with TLS"),
-        ("redlock://?node=c:1&key-format=s3cret", "the option 'key-format' is none of the quorum's own"),
-        ("redlock://?node=c:1&password=s3cret", "the option 'password' is none of the quorum's own"),
-        ("redlock://?node=c:1&S3cret=1", "an option of the URL is none of the quorum's own"),
+        ("redlock://?node=c:1&key-format=s3cret", "the option 'key-format' does not apply to the quorum"),
+        ("redlock://?node=c:1&password=s3cret", "the option 'password' does not apply to the quorum"),
+        ("redlock://?node=c:1&S3cret=1", "an option of the URL does not apply to the quorum"),
         ("redlock://?node=", "node 1 of the quorum: this backend address is not a URL"),
         ("redlock://?node=c:1&node=s3cret", "node 2 of the quorum: this backend address is not a URL"),
-        ("redlock://?node=redlock://:s3cret@c,d", "node 1 of the quorum: its URL is not one of a Redis"),
-        ("redlock://?node=redlock%3A%2F%2F%3Fnode%3Ds3cret", "its URL is not one of a Redis"),
-        ("redlock://?node=file:///s3cret", "its URL is not one of a Redis"),
-        ("redlock://?node=memory://", "the URLs of nodes begin with redis://"),
-        ("redlock://?node=gopher://s3cret", "its URL is not one of a Redis"),
+        ("redlock://?node=redlock://:s3cret@c,d", "node 1 of the quorum: this URL is not for the redis backend"),
+        ("redlock://?node=redlock%3A%2F%2F%3Fnode%3Ds3cret", "this URL is not for the redis backend"),
+        ("redlock://?node=file:///s3cret", "this URL is not for the redis backend"),
+        ("redlock://?node=memory://", "begin it with redis://"),
+        ("redlock://?node=gopher://s3cret", "this URL is not for the redis backend"),
         ("redlock://?node=c:1&node=redis://u:s3/cret@h", "node 2 of the quorum: this redis:// URL can't be read"),
         ("redlock://?node=c:1&node=redis://h/s3cret", "node 2 of the quorum: the database is not a number"),
-        ("redlock://?node=redis://h?lease%3D1s", "write them beside node="),
-        ("redlock://?node=redis://h?quarantine%3D1", "node 1 of the quorum: the option 'quarantine' is not known"),
-        ("redlock://?node=redis://h?node%3Ds3cret", "node 1 of the quorum: the option 'node' is not known"),
+        ("redlock://?node=redis://h?lease%3D1s", "write it beside node="),
+        ("redlock://?node=redis://h?quarantine%3D1", "node 1 of the quorum: the option 'quarantine' is unknown"),
+        ("redlock://?node=redis://h?node%3Ds3cret", "node 1 of the quorum: the option 'node' is unknown"),
         ("redlock://?node=h:1,password=s3cret,colour=blue", "node 1 of the quorum: an option of this connection"),
         ("redlock://?node=c:1&node=redis://c:1/2", "the nodes c:1 and c:1 are the same"),
         ("redlock://?node=c:1&node=redis-cluster://d/1", "database 0 only"),
@@ -245,7 +245,7 @@ fn bad_addresses_of_quorums_are_clear_errors_without_secrets() {
 
 #[cfg(not(feature = "redis"))]
 #[test]
-fn a_backend_that_is_not_built_names_its_feature() {
+fn missing_backend_names_its_feature() {
     for address in ["redis://:s3cret@h", "redlock://:s3cret@h,i,j", "127.0.0.1:6379", "h,password=s3cret"] {
         let error = Locks::open(address).unwrap_err().to_string();
         assert!(error.contains("`cargo add pilotman --features redis`") && !error.contains("s3cret"), "{error}");
@@ -254,7 +254,7 @@ fn a_backend_that_is_not_built_names_its_feature() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn redis_is_set_up_with_types_too() {
+fn builder_takes_typed_redis_options() {
     let node = || pilotman::redis::RedisNode::endpoint("127.0.0.1:6379").unwrap();
     let locks = Locks::builder().use_redis(node()).lease(Duration::from_secs(5)).build().unwrap();
     assert_eq!((locks.backend_kind(), locks.default_options().lease), ("redis", Some(Duration::from_secs(5))));
@@ -264,7 +264,7 @@ fn redis_is_set_up_with_types_too() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn a_quorum_is_set_up_with_types_too() {
+fn builder_takes_typed_quorum_options() {
     use pilotman::redis::{RedisNode, Redlock};
 
     let nodes = || ["10.0.0.1", "10.0.0.2", "10.0.0.3"].map(|host| RedisNode::endpoint(host).unwrap());
@@ -281,7 +281,7 @@ fn a_quorum_is_set_up_with_types_too() {
 }
 
 #[test]
-fn exactly_one_backend() {
+fn builder_needs_exactly_one_backend() {
     assert!(Locks::builder().build().unwrap_err().to_string().contains("no backend was chosen"));
     let two = Locks::builder().use_memory().use_url("memory://").build().unwrap_err();
     assert!(two.to_string().contains("2 backends were chosen"), "{two}");
@@ -296,7 +296,7 @@ fn every_backend_describes_itself() {
 }
 
 #[tokio::test]
-async fn locks_are_a_dependency_that_can_be_swapped() {
+async fn locks_work_as_a_lock_provider() {
     let provider: std::sync::Arc<dyn LockProvider> = std::sync::Arc::new(Locks::memory());
     let guard = provider.try_get("a", Duration::ZERO).await.unwrap().unwrap();
     assert!(provider.try_get("a", Duration::from_millis(10)).await.unwrap().is_none());
@@ -306,7 +306,7 @@ async fn locks_are_a_dependency_that_can_be_swapped() {
 
 #[cfg(feature = "serde")]
 #[test]
-fn configuration_comes_from_any_format() {
+fn config_is_deserialized_and_hides_secrets() {
     let config: pilotman::Config = serde_json::from_str(r#"{"url": "memory://u:pw@x", "lease": "2s"}"#).unwrap();
     assert_eq!(config.lease, Some(Duration::from_secs(2)));
     assert!(!format!("{config:?}").contains("pw"));

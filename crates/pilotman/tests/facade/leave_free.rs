@@ -1,4 +1,4 @@
-//! `leave-free`: a program that polls gets its share of a lock that six of ours always want.
+//! `leave-free`: a program that polls gets its share of a lock for which six waiters keep competing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,17 +12,17 @@ const OURS: usize = 6;
 const HOLD: Duration = Duration::from_millis(20);
 const TIME: Duration = Duration::from_secs(24);
 
-/// Whether somebody has the lock. Whoever gets it, or releases it, says so.
+/// Whether the lock is held. Each holder records its acquire and its release here.
 #[derive(Clone, Default)]
 struct Held(Arc<AtomicBool>);
 
 impl Held {
     fn change(&self, to: bool) {
-        assert_ne!(self.0.swap(to, Ordering::SeqCst), to, "two had the lock at once");
+        assert_ne!(self.0.swap(to, Ordering::SeqCst), to, "the lock had two holders");
     }
 }
 
-/// Lets as many as there are contend, each with a backend of its own as in a process of its own. Returns how often they had the
+/// Runs the contenders, each with its own backend to simulate a process. Returns how often they acquired the
 /// lock.
 async fn contend(url: &str, time: Duration, held: &Held) -> usize {
     let mut ours = Vec::new();
@@ -48,10 +48,10 @@ async fn contend(url: &str, time: Duration, held: &Held) -> usize {
     holds
 }
 
-/// `url` has a query already.
+/// `url` must already have a query.
 async fn assert_shared(url: &str, mut lock: PlainLock) {
     let held = Held::default();
-    // Nodes that are new to each other take a moment to agree.
+    // The nodes of a new quorum take a moment to agree.
     contend(url, TIME / 24, &held).await;
     let without = contend(url, TIME / 4, &held).await * 4;
     let polled = held.clone();
@@ -64,8 +64,8 @@ async fn assert_shared(url: &str, mut lock: PlainLock) {
     });
     let with = contend(&format!("{url}&leave-free=20%"), TIME, &held).await;
     let theirs = polling.await.unwrap().unwrap();
-    println!("{url}: the poller had it {theirs} times, ours {with} times instead of {without}");
-    assert!(theirs >= 5, "the poller had it {theirs} times");
+    println!("{url}: the poller acquired the lock {theirs} times, ours {with} times instead of {without}");
+    assert!(theirs >= 5, "the poller acquired the lock {theirs} times");
     assert!(with * 10 >= without * 6, "{with} instead of {without}");
 }
 

@@ -1,4 +1,4 @@
-//! The facade: addresses, options, and what they lead to.
+//! Tests of the facade: addresses, options, and the backends that they open.
 
 mod addresses;
 #[cfg(all(target_os = "linux", feature = "file", feature = "redis"))]
@@ -8,4 +8,5 @@ mod mssql;
 mod properties;
 #[cfg(all(unix, feature = "redis"))]
 mod redis;
+mod registry;
 mod saved;

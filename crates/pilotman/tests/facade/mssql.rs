@@ -24,14 +24,14 @@ async fn urls_reach_the_server() {
         upgradeable.release().await.unwrap();
         locks.close().await;
     }
-    // Nobody knows the authority of its certificate.
+    // The system doesn't trust the authority of its certificate.
     let locks = Locks::connect(&localhost).await.unwrap();
     let error = locks.check().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
 }
 
 #[tokio::test]
-async fn the_builder_takes_its_options() {
+async fn builder_takes_typed_options() {
     let server = StandIn::start().unwrap();
     let mssql = MsSql::ado(server.ado()).unwrap().tls(TlsMode::Disable);
     let locks = Locks::builder().use_mssql(mssql).build().unwrap();

@@ -1,29 +1,25 @@
-//! Whatever is written into an address or a duration: an answer, never a panic, never a secret.
+//! No address or duration causes a panic, and no error reveals a secret.
 
 use std::time::Duration;
 
 use pilotman::{Locks, parse_duration, show_duration};
 use proptest::prelude::*;
 
-/// Percent-encoded, every byte that is no letter or digit.
+/// Percent-encodes every byte except letters and digits.
 fn encoded(text: &str) -> String {
-    let one = |byte: u8| match byte.is_ascii_alphanumeric() {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    text.bytes().map(one).collect()
+    percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(512) })]
 
     #[test]
-    fn any_text_as_an_address_gets_an_answer(text in ".{0,60}") {
+    fn no_address_causes_a_panic(text in ".{0,60}") {
         let _ = Locks::open(&text);
     }
 
     #[test]
-    fn anything_after_a_known_scheme_gets_an_answer_without_its_secrets(
+    fn url_errors_have_no_secrets(
         scheme in prop_oneof![
             Just("memory"), Just("file"), Just("S"), Just("redis"), Just("rediss"), Just("redis-sentinel"),
             Just("redis-cluster"), Just("redis+unix"), Just("redlock"), Just("redlocks"),
@@ -32,7 +28,7 @@ proptest! {
         option in prop_oneof![Just(""), Just("password="), Just("?password="), Just("?db="), Just("?password-file=/")],
         after in "[a-z0-9:@/?&=%.,#+\\[\\]-]{0,20}",
     ) {
-        // A capital letter stands in no word of ours, so it can only come from here.
+        // No message contains these letters, so they can only come from the URL.
         let url = format!("{scheme}://{before}{option}QZXJ{after}");
         if let Err(error) = Locks::open(&url) {
             prop_assert!(!format!("{error} {error:?}").contains("QZXJ"), "{error}");
@@ -40,7 +36,7 @@ proptest! {
     }
 
     #[test]
-    fn any_node_of_a_quorum_gets_an_answer_without_its_secrets(
+    fn node_errors_have_no_secrets(
         scheme in prop_oneof![
             Just("redis://"), Just("rediss://"), Just("redis-sentinel://"), Just("redlock://"), Just("file://"), Just(""),
         ],
@@ -57,10 +53,10 @@ proptest! {
         }
     }
 
-    /// Whatever a URL of one Redis says, a quorum takes as a node, and refuses what is refused there.
+    /// A quorum accepts a URL as a node if and only if the Redis backend accepts it.
     #[cfg(feature = "redis")]
     #[test]
-    fn a_node_is_read_as_the_url_by_itself(
+    fn node_url_means_the_same_as_a_redis_url(
         scheme in prop_oneof![Just("redis"), Just("rediss"), Just("redis-cluster")],
         password in "[ -~]{0,8}",
         host in "[a-z0-9.]{1,6}",
@@ -79,7 +75,7 @@ proptest! {
     }
 
     #[test]
-    fn any_connection_string_gets_an_answer_without_its_secrets(
+    fn connection_string_errors_have_no_secrets(
         host in "[a-z0-9:.\\[\\]]{0,8}",
         options in prop::collection::vec(("(password|user|ssl|sslHost|name|defaultDatabase|connectTimeout|serviceName|[a-z]{0,3})?", "[ -~]{0,8}"), 0..4),
         at in 0..4_usize,
@@ -95,7 +91,7 @@ proptest! {
     }
 
     #[test]
-    fn durations_survive_being_written(nanos in 0..1_000_000_000_000_000_u64) {
+    fn durations_round_trip(nanos in 0..1_000_000_000_000_000_u64) {
         let duration = Duration::from_nanos(nanos);
         let read = parse_duration(&show_duration(duration)).unwrap();
         // A number with a fraction goes through a floating-point number.
@@ -104,7 +100,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_as_a_duration_gets_an_answer(text in ".{0,20}") {
+    fn no_duration_causes_a_panic(text in ".{0,20}") {
         let _ = parse_duration(&text);
     }
 }

@@ -7,7 +7,7 @@ use pilotman_testkit::servers::redis::Node;
 use pilotman_testkit::servers::shared;
 
 #[tokio::test]
-async fn a_redis_is_an_address_away() {
+async fn redis_url_opens_redis_locks() {
     let server = shared("redis").unwrap();
     let port = server.ports()[0];
     let prefix = format!("prefix=facade-{}:", std::process::id());
@@ -28,9 +28,9 @@ async fn a_redis_is_an_address_away() {
     guard.release().await.unwrap();
 }
 
-/// What the .NET documents write, and what a portal of a cloud gives.
+/// .NET programs and cloud portals use these forms.
 #[tokio::test]
-async fn a_bare_address_and_a_connection_string_name_the_same_server() {
+async fn bare_address_and_connection_string_name_the_same_server() {
     let server = shared("redis").unwrap();
     let port = server.ports()[0];
     let name = format!("facade-bare-{}", std::process::id());
@@ -44,13 +44,13 @@ async fn a_bare_address_and_a_connection_string_name_the_same_server() {
 }
 
 #[tokio::test]
-async fn secrets_come_from_files_and_sockets_are_addresses() {
+async fn password_files_and_unix_sockets_work() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("redis.sock").display().to_string();
-    // The kit looks whether the server is up as the default user, so that one keeps its rights.
+    // The test kit checks the server as the default user, so that user keeps its rights.
     let server = Node::start(&["--unixsocket", &socket]).unwrap();
     server.cli(&["ACL", "SETUSER", "job", "on", ">p+w/d @%", "~*", "&*", "+@all"]).unwrap();
     let secret = directory.path().join("secret");
@@ -80,7 +80,7 @@ async fn secrets_come_from_files_and_sockets_are_addresses() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_down_is_unavailable() {
+async fn stopped_server_is_unavailable() {
     let port = pilotman_testkit::net::free_ports(1).unwrap()[0];
     let locks = Locks::connect(&format!("127.0.0.1:{port}")).await.unwrap();
     let error = locks.mutex("a").acquire().await.unwrap_err();
@@ -88,7 +88,7 @@ async fn a_server_that_is_down_is_unavailable() {
     assert!(error.is_retryable() && error.has_no_effect(), "{error:?}");
 }
 
-/// Percent-encoded, every byte that is no letter or digit.
+/// Percent-encodes every byte except letters and digits.
 fn encoded(url: &str) -> String {
     let one = |byte: u8| match byte.is_ascii_alphanumeric() {
         true => char::from(byte).to_string(),
@@ -97,9 +97,9 @@ fn encoded(url: &str) -> String {
     url.bytes().map(one).collect()
 }
 
-/// Three nodes of a quorum, one of which has a password and a key format of its own.
+/// One of the three nodes has its own password and key format.
 #[tokio::test]
-async fn a_quorum_is_an_address_away() {
+async fn redlock_url_opens_a_quorum() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
@@ -131,7 +131,7 @@ async fn a_quorum_is_an_address_away() {
     let token = guard.token().unwrap();
     guard.release().await.unwrap();
 
-    // One may be away, two not.
+    // The quorum survives one failed node, but not two.
     nodes[0].kill().unwrap();
     let guard = other.mutex("invoice:42").acquire().await.unwrap();
     assert!(guard.token().unwrap() > token);

@@ -1,9 +1,9 @@
-//! Addresses and files as people really save them mean what the clean ones mean, or are refused with the cause.
+//! Quotes, spaces and capital letters don't change the meaning of an address.
 
 use pilotman::{ErrorKind, Locks};
 
 #[test]
-fn an_address_is_read_with_what_surrounds_it() {
+fn quotes_and_spaces_around_an_address_are_ignored() {
     for address in [
         "\"memory://\"",
         "'memory://'",
@@ -19,7 +19,7 @@ fn an_address_is_read_with_what_surrounds_it() {
 
 #[cfg(feature = "file")]
 #[test]
-fn a_directory_that_is_empty_is_refused() {
+fn file_url_without_a_path_is_refused() {
     for address in ["file://", "file://?names=strict", "file://localhost", "FILE://localhost?shared=true"] {
         let error = Locks::open(address).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{address}: {error}");

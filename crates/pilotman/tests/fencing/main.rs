@@ -1,4 +1,4 @@
-//! Fenced writes on real resources: the late write of a holder that was stopped, and what each resource has in common.
+//! Fenced writes on real resources: the late write of a stopped holder, and the rules that all resources share.
 #![cfg(target_os = "linux")]
 
 mod resource;
@@ -8,7 +8,7 @@ mod rules;
 mod sas;
 mod stopped_holder;
 
-/// The same tests for each resource.
+/// Defines the same tests for each resource.
 macro_rules! resources {
     ($($feature:literal $module:ident $resource:ident,)*) => {$(
         #[cfg(all(feature = "redis", feature = $feature))]
@@ -49,7 +49,7 @@ resources! {
     "redis" redis Redis,
 }
 
-/// The lock of a session is free as soon as the server has ended it, whatever its holder believes.
+/// The server frees a lock as soon as it ends the session, even if the holder hasn't noticed.
 #[cfg(feature = "postgres")]
 #[test]
 fn late_write_after_the_end_of_a_session_is_refused() {

@@ -1,4 +1,4 @@
-//! Places for one value, each on another kind of resource.
+//! One stored value on each kind of resource.
 
 use std::future::Future;
 
@@ -6,17 +6,17 @@ use pilotman::{Fence, Result, fence};
 use pilotman_testkit::servers::shared;
 use pilotman_testkit::unique;
 
-/// Where a program writes a value, with its fence or without.
+/// A resource to which a program writes a value, with or without a fence.
 pub(crate) trait Resource: Sized {
-    /// Whether there is such a resource here.
+    /// Returns whether this resource is available.
     fn is_available() -> bool {
         true
     }
-    /// Makes a place with an empty value.
+    /// Creates the resource with an empty value.
     async fn make() -> Self;
-    /// The same place, also in another process, which knows none of our servers.
+    /// Opens an existing resource, also from another process.
     async fn open(place: &str) -> Self;
-    /// What [`Self::open`] needs.
+    /// Returns the argument for [`Self::open`].
     fn place(&self) -> String;
     async fn write(&mut self, fence: Option<&Fence>, value: &str) -> Result<()>;
     async fn read(&mut self) -> String;
@@ -30,7 +30,7 @@ pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> T {
 #[cfg(feature = "file")]
 pub(crate) struct File {
     path: std::path::PathBuf,
-    /// Removed with the value of the process that made it.
+    /// The process that created the directory removes it on drop.
     _directory: Option<tempfile::TempDir>,
 }
 
@@ -247,7 +247,8 @@ impl Resource for Azure {
     }
 }
 
-/// On the real server that `PILOTMAN_TEST_MSSQL_URL` names: `mssql://user:password@host:port/database`. The stand-in has no tables.
+/// Uses the real server in `PILOTMAN_TEST_MSSQL_URL` (`mssql://user:password@host:port/database`), because the
+/// stand-in has no tables.
 #[cfg(feature = "mssql")]
 pub(crate) struct MsSql {
     client: pilotman::mssql::tiberius::Client<tokio_util::compat::Compat<tokio::net::TcpStream>>,

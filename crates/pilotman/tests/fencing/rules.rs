@@ -10,7 +10,7 @@ pub(crate) fn order<R: Resource>() {
         let mut place = R::make().await;
         let name = format!("Größe {{{}}}", unique());
         let fence = |token| Fence::new(&*name, "redis/mutex", token).unwrap();
-        // Equal tokens are the same holder again.
+        // An equal token comes from the same holder.
         for token in [7, 7, 9] {
             place.write(Some(&fence(token)), &token.to_string()).await.unwrap();
         }
@@ -19,14 +19,14 @@ pub(crate) fn order<R: Resource>() {
         assert!(error.to_string().contains("token 8") && error.to_string().contains("token 9"), "{error}");
         assert_eq!(place.read().await, "9");
 
-        // Neither another lock nor another source of tokens interferes, and neither lets older ones pass.
+        // Fences of other locks or token sources are independent, and don't let older fences pass.
         for other in [Fence::new(format!("{name}2"), "redis/mutex", 1), Fence::new(&*name, "zookeeper/mutex", 1)] {
             place.write(Some(&other.unwrap()), "other").await.unwrap();
             assert_eq!(place.write(Some(&fence(8)), "8").await.unwrap_err().kind(), ErrorKind::Stale);
         }
         assert_eq!(place.read().await, "other");
 
-        // The lock service has lost its tokens, and begins anew.
+        // The lock service has lost its tokens, and starts again.
         assert_eq!(place.write(Some(&fence(1)), "1").await.unwrap_err().kind(), ErrorKind::Stale);
         place.write(Some(&fence(1).with_epoch(1)), "epoch 1").await.unwrap();
         let error = place.write(Some(&fence(10)), "10").await.unwrap_err();
@@ -35,7 +35,7 @@ pub(crate) fn order<R: Resource>() {
     });
 }
 
-/// Nothing is there that could be compared or locked.
+/// On first use, the resource has no stored fence to compare or lock.
 pub(crate) fn first_use<R: Resource>() {
     const WRITERS: u64 = 6;
     for _ in 0..5 {

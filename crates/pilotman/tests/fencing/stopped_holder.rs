@@ -1,5 +1,5 @@
-//! A process that is stopped while it holds a lock, and goes on when another one has written. With its fence, its late write is
-//! refused. Without, it gets through.
+//! A holder is stopped, and resumes after the next holder has written. The resource refuses its late write if it has
+//! a fence, and accepts it otherwise.
 
 use std::path::Path;
 use std::process::Command;
@@ -66,7 +66,7 @@ fn story<R: Resource>(test: &str, server: &str, options: &str, ends_session: boo
     }
 }
 
-/// What the process does that is stopped: it has the lock, and does not know that it has lost it.
+/// The child process: it acquires the lock, and doesn't notice the loss.
 async fn stopped<R: Resource>() {
     let variable = |name| std::env::var(name).unwrap();
     let mut value = R::open(&variable(PLACE)).await;

@@ -1,8 +1,8 @@
-//! Durations as people write them.
+//! Parsing and formatting of durations.
 
 use std::time::Duration;
 
-use pilotman_core::{Error, Result};
+use crate::{Error, Result};
 
 /// The units, with their nanoseconds and other spellings.
 const UNITS: [(&str, f64, &[&str]); 7] = [
@@ -15,14 +15,14 @@ const UNITS: [(&str, f64, &[&str]); 7] = [
     ("d", 86_400e9, &["day", "days"]),
 ];
 
-/// Reads a duration such as `500ms`, `1.5s`, `2 min`, `1h30m`, `7d`; a bare number is seconds.
+/// Parses a duration such as `500ms`, `1.5s`, `2 min`, `1h30m`, `7d`; a bare number is seconds.
 ///
 /// # Errors
 ///
-/// `Misconfigured` if it is none.
+/// `Misconfigured` if the text is not a duration, or exceeds 100 years.
 pub fn parse_duration(text: &str) -> Result<Duration> {
     match nanos(text.trim()) {
-        // Beyond 100 years it is a slip of the finger, and arithmetic stays exact enough below.
+        // More than 100 years is a typo. Below that, floating-point numbers are precise enough.
         Some(nanos) if nanos <= 100.0 * 365.25 * 86_400e9 => Ok(Duration::from_nanos(nanos.round() as u64)),
         _ => Err(Error::misconfigured("this is not a duration").with_advice("write it like 500ms, 10s, 1.5m or 1h30m")),
     }
@@ -35,7 +35,7 @@ fn nanos(text: &str) -> Option<f64> {
         let number: f64 = number.parse().ok()?;
         let (unit, after) = split(after.trim_start(), char::is_alphabetic);
         match unit {
-            // Behind another part it could be anything.
+            // Only a lone number defaults to seconds: `1m30` is ambiguous.
             "" if rest.len() == text.len() && after.is_empty() => return Some(number * 1e9),
             _ => sum += number * factor(unit)?,
         }
@@ -46,17 +46,17 @@ fn nanos(text: &str) -> Option<f64> {
     }
 }
 
-fn split(text: &str, is_in: impl Fn(char) -> bool) -> (&str, &str) {
-    text.split_at(text.find(|c| !is_in(c)).unwrap_or(text.len()))
+fn split(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()))
 }
 
 fn factor(unit: &str) -> Option<f64> {
-    // To some programs a capital M is months.
-    let is_it = |name: &&str| name.eq_ignore_ascii_case(unit) && unit != "M";
-    UNITS.iter().find(|(name, _, others)| is_it(name) || others.iter().any(&is_it)).map(|unit| unit.1)
+    // Some programs use a capital M for months.
+    let matches = |name: &&str| name.eq_ignore_ascii_case(unit) && unit != "M";
+    UNITS.iter().find(|(name, _, others)| matches(name) || others.iter().any(&matches)).map(|unit| unit.1)
 }
 
-/// Writes a duration as [`parse_duration`] reads it, without loss.
+/// Formats a duration exactly, in a form that [`parse_duration`] accepts.
 pub fn show_duration(duration: Duration) -> String {
     let nanos = duration.as_nanos();
     let exact = UNITS.iter().rev().find(|(unit, factor, _)| {

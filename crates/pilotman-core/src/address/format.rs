@@ -1,0 +1,109 @@
+//! The declaration of a backend's URLs and their options.
+
+use std::sync::Arc;
+
+use super::{Address, split_scheme};
+use crate::backend::Backend;
+use crate::{Error, LockOptions, Result};
+
+/// An option in the query of a URL. Declare it with [`url_options!`](crate::url_options).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UrlOption {
+    /// Its names. A URL may use only one of them.
+    pub names: &'static [&'static str],
+    /// Its default, in Markdown; empty if it has none.
+    pub default: &'static str,
+    /// What it does, in Markdown.
+    pub description: &'static str,
+}
+
+/// Declares a [`UrlOption`](crate::address::UrlOption) constant for each option, and a list of them all.
+///
+/// The doc comment of an option is its description in the generated tables.
+///
+/// ```
+/// pilotman_core::url_options! {
+///     const OPTIONS;
+///     /// The time limit for connecting.
+///     CONNECT_TIMEOUT = "connect-timeout" | "timeout", default "5 s";
+/// }
+/// assert_eq!(OPTIONS, [CONNECT_TIMEOUT]);
+/// ```
+#[macro_export]
+macro_rules! url_options {
+    (
+        $(#[$attribute:meta])* $list_visibility:vis const $list:ident;
+        $($(#[doc = $doc:literal])+ $visibility:vis $option:ident = $($name:literal)|+ $(, default $default:literal)?;)+
+    ) => {
+        $(#[$attribute])*
+        $list_visibility const $list: &[$crate::address::UrlOption] = &[$($option),+];
+        $(
+            $(#[doc = $doc])+
+            $visibility const $option: $crate::address::UrlOption = $crate::address::UrlOption {
+                names: &[$($name),+],
+                default: concat!($($default)?),
+                description: concat!($($doc),+).trim_ascii(),
+            };
+        )+
+    };
+}
+
+/// The URLs of one backend: their documentation, and the functions that read them.
+#[derive(Debug, Clone, Copy)]
+pub struct UrlFormat {
+    /// The backend's stable lower-case name.
+    pub kind: &'static str,
+    /// The schemes, in lower case and without `://`.
+    pub schemes: &'static [&'static str],
+    /// Each form of the address, and its meaning in Markdown.
+    pub forms: &'static [(&'static str, &'static str)],
+    /// The lists of its options, without [`LOCK_OPTIONS`](super::LOCK_OPTIONS).
+    pub options: &'static [&'static [UrlOption]],
+    /// Parses an address. Most backends use [`Address::parse`] or [`Address::parse_with_hosts`].
+    pub parse: fn(&str) -> Result<Address>,
+    /// Takes the backend's options from the address, and creates the backend without connecting.
+    pub create: fn(&mut Address) -> Result<Arc<dyn Backend>>,
+}
+
+impl UrlFormat {
+    /// Returns the backend of a URL, and the lock options that the URL sets.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` for an invalid URL, another scheme, or an unknown option.
+    pub fn open(&self, url: &str) -> Result<(Arc<dyn Backend>, LockOptions)> {
+        let mut address = self.address(url)?;
+        let options = address.query.take_lock_options()?;
+        let backend = (self.create)(&mut address).map_err(|error| error.with_backend(self.kind))?;
+        address.query.finish()?;
+        Ok((backend, options))
+    }
+
+    /// Returns the typed options that `read` takes from a URL. Backends implement `from_url` with it.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` for an invalid URL, another scheme, an unknown option, or a lock option such as `lease`.
+    pub fn read<T>(&self, url: &str, read: fn(&mut Address) -> Result<T>) -> Result<T> {
+        let mut address = self.address(url)?;
+        address.query.refuse_lock_options("set it on the builder of the locks, or pass the URL to Locks::connect")?;
+        let options = read(&mut address).map_err(|error| error.with_backend(self.kind))?;
+        address.query.finish()?;
+        Ok(options)
+    }
+
+    /// Parses an address of this backend.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` for an invalid URL or another scheme.
+    pub fn address(&self, url: &str) -> Result<Address> {
+        if let Some((scheme, _)) = split_scheme(url)
+            && !self.schemes.iter().any(|known| known.eq_ignore_ascii_case(scheme))
+        {
+            return Err(Error::misconfigured(format!("this URL is not for the {} backend", self.kind))
+                .with_advice(format!("begin it with {}://", self.schemes.join(":// or "))));
+        }
+        (self.parse)(url)
+    }
+}

@@ -1,0 +1,185 @@
+//! Converts certificates and keys to clean PEM, which all backends accept.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+use super::text;
+
+/// The expected content of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Content {
+    Certificates,
+    Key,
+}
+
+const ENCRYPTED: &str = "has an encrypted key; decrypt it with `openssl pkey -in KEY -out NEW`";
+const STORE: &str = "is a PKCS #12 store; convert it with `openssl pkcs12 -in STORE -nodes -out PEM`";
+const BUNDLE: &str = "is a PKCS #7 bundle; convert it with `openssl pkcs7 -print_certs`";
+const REQUEST: &str = "has a certificate request, not a certificate";
+const NO_CERTIFICATE: &str = "has no certificate in PEM or DER";
+const NO_KEY: &str = "has no private key in PEM or DER";
+
+/// Returns the content in PEM. `Err` describes what the file contains instead, without quoting it.
+pub(super) fn read(bytes: &[u8], content: Content) -> Result<Vec<u8>, &'static str> {
+    if let Some(what) = Der::read(bytes) {
+        return match (what, content) {
+            (Der::Certificate, Content::Certificates) => Ok(encode("CERTIFICATE", bytes)),
+            (Der::Key(label), Content::Key) => Ok(encode(label, bytes)),
+            (Der::EncryptedKey, Content::Key) => Err(ENCRYPTED),
+            (Der::Store, _) => Err(STORE),
+            (Der::Bundle, Content::Certificates) => Err(BUNDLE),
+            (_, content) => Err(missing(content)),
+        };
+    }
+    let mut text = text::decode(bytes).map_err(|_| missing(content))?;
+    // Text from an environment variable may have escaped line breaks.
+    if !text.trim().contains('\n') {
+        text = text.replace("\\r", "").replace("\\n", "\n");
+    }
+    // Text from a YAML file is indented.
+    let lines: Vec<&str> = text.lines().map(str::trim).collect();
+    let has = |part: &str| lines.iter().any(|line| line.starts_with("-----BEGIN ") && line.contains(part));
+    match content {
+        Content::Certificates if has(" CERTIFICATE-") => {}
+        Content::Certificates if has(" CERTIFICATE REQUEST-") => return Err(REQUEST),
+        Content::Certificates if has(" PKCS7-") => return Err(BUNDLE),
+        Content::Key if has(" ENCRYPTED PRIVATE KEY-") => return Err(ENCRYPTED),
+        Content::Key if lines.iter().any(|line| line.starts_with("Proc-Type:") && line.contains("ENCRYPTED")) => {
+            return Err(ENCRYPTED);
+        }
+        Content::Key if has(" PRIVATE KEY-") => {}
+        content => return Err(missing(content)),
+    }
+    Ok((lines.join("\n") + "\n").into_bytes())
+}
+
+fn missing(content: Content) -> &'static str {
+    match content {
+        Content::Certificates => NO_CERTIFICATE,
+        Content::Key => NO_KEY,
+    }
+}
+
+/// The type of a DER document, judging by its first elements.
+#[derive(Debug, PartialEq, Eq)]
+enum Der {
+    Certificate,
+    /// A private key, with its PEM label.
+    Key(&'static str),
+    EncryptedKey,
+    Store,
+    Bundle,
+}
+
+impl Der {
+    /// Returns `None` if the bytes are not DER.
+    fn read(bytes: &[u8]) -> Option<Self> {
+        const INTEGER: u8 = 0x02;
+        const OCTETS: u8 = 0x04;
+        const OBJECT: u8 = 0x06;
+        const SEQUENCE: u8 = 0x30;
+        // A document is exactly one sequence.
+        let (SEQUENCE, inside, []) = element(bytes)? else { return None };
+        let (first, value, after) = element(inside)?;
+        Some(match (first, value, after.first().copied()) {
+            (SEQUENCE, _, Some(SEQUENCE)) => Self::Certificate,
+            (SEQUENCE, _, Some(OCTETS)) => Self::EncryptedKey,
+            (INTEGER, [3], Some(SEQUENCE)) => Self::Store,
+            (INTEGER, _, Some(SEQUENCE)) => Self::Key("PRIVATE KEY"),
+            (INTEGER, _, Some(INTEGER)) => Self::Key("RSA PRIVATE KEY"),
+            (INTEGER, _, Some(OCTETS)) => Self::Key("EC PRIVATE KEY"),
+            (OBJECT, ..) => Self::Bundle,
+            _ => return None,
+        })
+    }
+}
+
+/// Returns the tag and value of the first element, and the remaining bytes.
+fn element(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
+    let (&[tag, length], rest) = bytes.split_first_chunk::<2>()?;
+    let (length, rest) = match length {
+        0..=0x7f => (usize::from(length), rest),
+        // The long form counts the bytes of the length. Four are enough within the size limit.
+        0x81..=0x84 => {
+            let (digits, rest) = rest.split_at_checked(usize::from(length - 0x80))?;
+            (digits.iter().fold(0, |sum, digit| sum << 8 | usize::from(*digit)), rest)
+        }
+        _ => return None,
+    };
+    let (value, after) = rest.split_at_checked(length)?;
+    Some((tag, value, after))
+}
+
+fn encode(label: &str, der: &[u8]) -> Vec<u8> {
+    // 48 bytes make a line of 64 characters.
+    let lines: Vec<String> = der.chunks(48).map(|line| BASE64_STANDARD.encode(line)).collect();
+    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n")).into_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Encodes these tags and values as a sequence.
+    fn sequence(elements: &[(u8, &[u8])]) -> Vec<u8> {
+        let inside: Vec<u8> = elements
+            .iter()
+            .flat_map(|(tag, value)| [&[*tag, u8::try_from(value.len()).unwrap()], *value].concat())
+            .collect();
+        [&[0x30, 0x81, u8::try_from(inside.len()).unwrap()], inside.as_slice()].concat()
+    }
+
+    const SEQUENCE: (u8, &[u8]) = (0x30, &[5, 0]);
+    const OCTETS: (u8, &[u8]) = (4, &[7; 100]);
+    const NUMBER: (u8, &[u8]) = (2, &[0]);
+
+    #[test]
+    fn certificates_and_keys_are_read_in_every_form() {
+        for (der, label, content) in [
+            (sequence(&[SEQUENCE, SEQUENCE, (3, &[0; 60])]), "CERTIFICATE", Content::Certificates),
+            (sequence(&[NUMBER, SEQUENCE, OCTETS]), "PRIVATE KEY", Content::Key),
+            (sequence(&[NUMBER, NUMBER, NUMBER]), "RSA PRIVATE KEY", Content::Key),
+            (sequence(&[(2, &[1]), OCTETS]), "EC PRIVATE KEY", Content::Key),
+        ] {
+            let clean = String::from_utf8(read(&der, content).unwrap()).unwrap();
+            assert!(clean.starts_with(&format!("-----BEGIN {label}-----\nMI")), "{clean}");
+            assert!(clean.lines().all(|line| line.len() <= 64), "{clean}");
+            let utf16: Vec<u8> = format!("\u{feff}{clean}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+            for form in [
+                clean.clone().into_bytes(),
+                utf16,
+                format!("\u{feff}{}", clean.replace('\n', "\r\n")).into_bytes(),
+                clean.replace('\n', "\n    ").into_bytes(),
+                clean.replace('\n', "\\n").into_bytes(),
+            ] {
+                let read = String::from_utf8(read(&form, content).unwrap()).unwrap();
+                assert_eq!(read.trim_end(), clean.trim_end(), "{label}");
+            }
+        }
+        for (bytes, text) in [("foobar", "Zm9vYmFy"), ("fooba", "Zm9vYmE="), ("foob", "Zm9vYg==")] {
+            assert!(String::from_utf8(encode("X", bytes.as_bytes())).unwrap().contains(&format!("\n{text}\n")));
+        }
+    }
+
+    #[test]
+    fn error_names_the_unexpected_content() {
+        let pem = |label: &str| format!("-----BEGIN {label}-----\nhunter2\n-----END {label}-----\n").into_bytes();
+        let old = b"-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n\nx\n".to_vec();
+        for (bytes, content, says) in [
+            (pem("ENCRYPTED PRIVATE KEY"), Content::Key, ENCRYPTED),
+            (sequence(&[SEQUENCE, OCTETS]), Content::Key, ENCRYPTED),
+            (old, Content::Key, ENCRYPTED),
+            (sequence(&[(2, &[3]), SEQUENCE]), Content::Key, STORE),
+            (sequence(&[(2, &[3]), SEQUENCE]), Content::Certificates, STORE),
+            (sequence(&[(6, &[1; 9])]), Content::Certificates, BUNDLE),
+            (pem("PKCS7"), Content::Certificates, BUNDLE),
+            (pem("CERTIFICATE REQUEST"), Content::Certificates, REQUEST),
+            (pem("PRIVATE KEY"), Content::Certificates, NO_CERTIFICATE),
+            (pem("CERTIFICATE"), Content::Key, NO_KEY),
+            (b"hunter2".to_vec(), Content::Certificates, NO_CERTIFICATE),
+            (b"0\x82".to_vec(), Content::Key, NO_KEY),
+            (Vec::new(), Content::Key, NO_KEY),
+        ] {
+            assert_eq!(read(&bytes, content), Err(says), "{bytes:?}");
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! The options in the query of a URL.
+
+use std::fmt;
+use std::time::Duration;
+
+use url::Url;
+
+use super::{UrlOption, parse_duration};
+use crate::{Error, LockOptions, NameRule, Result};
+
+crate::url_options! {
+    /// The options that the URLs of all backends have.
+    pub const LOCK_OPTIONS;
+    /// How long a hold lasts unless it is renewed. Only for backends with leases.
+    LEASE = "lease", default "the backend's";
+    /// The longest pause between attempts when a waiter polls.
+    RETRY = "retry" | "max-poll-interval", default "the backend's";
+    /// How long a holder may keep a lock.
+    HOLD_AT_MOST = "hold-at-most", default "no limit";
+}
+
+/// The options of one URL. A backend takes those that it supports, and [`finish`](Self::finish) refuses the rest.
+///
+/// The `take` methods return `None` for an absent option, and `Misconfigured` for an invalid value.
+#[derive(Clone)]
+pub struct Query {
+    remaining: Vec<(String, String)>,
+    /// The names that the backend has asked for.
+    known: Vec<&'static str>,
+    /// The two names under which one option was given.
+    duplicate: Option<(&'static str, &'static str)>,
+}
+
+impl Query {
+    /// Creates a query from names and their decoded values.
+    pub fn new(options: Vec<(String, String)>) -> Self {
+        Self { remaining: options, known: Vec::new(), duplicate: None }
+    }
+
+    pub(super) fn parse(url: &Url) -> Self {
+        // Unlike in a web form, a plus is not a space: access keys contain many.
+        let query = url.query().unwrap_or_default().replace('+', "%2B");
+        Self::new(url::form_urlencoded::parse(query.as_bytes()).into_owned().collect())
+    }
+
+    /// Takes each occurrence of an option, in order, as its name and value.
+    pub fn take_all(&mut self, option: UrlOption) -> Vec<(&'static str, String)> {
+        self.known.extend(option.names);
+        let mut taken = Vec::new();
+        self.remaining.retain_mut(|(given, value)| {
+            let name = option.names.iter().find(|name| *name == given);
+            taken.extend(name.map(|name| (*name, std::mem::take(value))));
+            name.is_none()
+        });
+        taken
+    }
+
+    /// Takes an option, with the name that the URL uses for it.
+    pub(super) fn take_named(&mut self, option: UrlOption) -> Option<(&'static str, String)> {
+        let taken = self.take_all(option);
+        if let [(first, _), (second, _), ..] = taken[..] {
+            self.duplicate.get_or_insert((first, second));
+        }
+        taken.into_iter().next()
+    }
+
+    /// Takes an option as text.
+    pub fn take(&mut self, option: UrlOption) -> Option<String> {
+        self.take_named(option).map(|(_, value)| value)
+    }
+
+    /// Takes `name=value`, and returns whether the URL had it.
+    pub fn take_exact(&mut self, name: &str, value: &str) -> bool {
+        let position = self.remaining.iter().position(|given| given.0 == name && given.1 == value);
+        position.map(|at| self.remaining.remove(at)).is_some()
+    }
+
+    /// Takes an option for which the URL also has a place of its own, with the value `in_url`. Errors call it `what`.
+    pub fn take_or(&mut self, option: UrlOption, in_url: Option<String>, what: &str) -> Result<Option<String>> {
+        match (in_url, self.take(option)) {
+            (Some(_), Some(_)) => Err(Error::misconfigured(format!("the {what} is given twice, in the URL and as an option"))),
+            (in_url, value) => Ok(in_url.or(value)),
+        }
+    }
+
+    /// Takes a keyword, and converts it to lower case with hyphens.
+    pub fn take_word(&mut self, option: UrlOption) -> Option<String> {
+        self.take(option).map(|word| normalize(&word))
+    }
+
+    /// Takes an option whose only value is `dotnet`, and returns whether the URL had it.
+    pub fn take_dotnet(&mut self, option: UrlOption) -> Result<bool> {
+        let parse = |text: &str| (normalize(text) == "dotnet").then_some(());
+        Ok(self.take_as(option, "dotnet, which selects the layout of the .NET library", parse)?.is_some())
+    }
+
+    /// Takes a duration in the format of [`parse_duration`].
+    pub fn take_duration(&mut self, option: UrlOption) -> Result<Option<Duration>> {
+        self.take_as(option, "a duration like 500ms, 10s or 1h30m", |text| parse_duration(text).ok())
+    }
+
+    /// Takes a boolean. An option without a value is true.
+    pub fn take_bool(&mut self, option: UrlOption) -> Result<Option<bool>> {
+        self.take_as(option, "true or false", |text| match normalize(text).as_str() {
+            "true" | "1" | "yes" | "on" | "" => Some(true),
+            "false" | "0" | "no" | "off" => Some(false),
+            _ => None,
+        })
+    }
+
+    /// Takes a whole number.
+    pub fn take_number(&mut self, option: UrlOption) -> Result<Option<u32>> {
+        self.take_as(option, "a number", |text| text.trim().parse().ok())
+    }
+
+    /// Takes a share in percent. The percent sign is optional.
+    pub fn take_share(&mut self, option: UrlOption) -> Result<Option<u32>> {
+        self.take_as(option, "a share like 20%", |text| text.trim().trim_end_matches('%').trim_end().parse().ok())
+    }
+
+    /// Takes a rule for mapping lock names.
+    pub fn take_names(&mut self, option: UrlOption) -> Result<Option<NameRule>> {
+        self.take_as(option, "dotnet, strict or exact", |text| match normalize(text).as_str() {
+            "dotnet" => Some(NameRule::DotNet),
+            "strict" => Some(NameRule::Strict),
+            "exact" => Some(NameRule::Exact),
+            _ => None,
+        })
+    }
+
+    /// Takes an option and parses it. `expected` describes a valid value.
+    fn take_as<T>(&mut self, option: UrlOption, expected: &str, parse: fn(&str) -> Option<T>) -> Result<Option<T>> {
+        let Some((name, text)) = self.take_named(option) else { return Ok(None) };
+        parse(&text).map(Some).ok_or_else(|| Error::misconfigured(format!("the option '{name}' must be {expected}")))
+    }
+
+    /// Takes the [`LOCK_OPTIONS`].
+    pub fn take_lock_options(&mut self) -> Result<LockOptions> {
+        let mut options = LockOptions::default();
+        (options.lease, options.retry, options.hold_at_most) =
+            (self.take_duration(LEASE)?, self.take_duration(RETRY)?, self.take_duration(HOLD_AT_MOST)?);
+        Ok(options)
+    }
+
+    /// Fails if the URL has one of the [`LOCK_OPTIONS`].
+    pub fn refuse_lock_options(&self, advice: &'static str) -> Result<()> {
+        LOCK_OPTIONS.iter().try_for_each(|option| self.refuse(option.names, "it is an option of the locks", advice))
+    }
+
+    /// Fails if the URL has one of these options. Use it to explain why an option of other backends is unsupported.
+    pub fn refuse(&self, names: &[&str], why: &str, advice: &'static str) -> Result<()> {
+        match self.remaining.iter().find(|(given, _)| names.contains(&given.as_str())) {
+            Some((name, _)) => {
+                Err(Error::misconfigured(format!("the option '{name}' is not supported here: {why}")).with_advice(advice))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Describes the first option that was not taken, for an error message.
+    pub fn first_remaining(&self) -> Option<String> {
+        let (name, _) = self.remaining.first()?;
+        // Text that doesn't look like a name may be a misplaced secret.
+        let is_name = name.len() <= 40 && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'-' || b == b'_');
+        Some(if is_name { format!("the option '{name}'") } else { "an option of the URL".into() })
+    }
+
+    /// Returns the sorted names of all options that the backend has asked for so far.
+    pub fn known_names(&self) -> Vec<&'static str> {
+        let mut known = self.known.clone();
+        known.sort_unstable();
+        known.dedup();
+        known
+    }
+
+    /// Fails if an option was given twice, or was not taken.
+    pub fn finish(self) -> Result<()> {
+        match (self.duplicate, self.first_remaining()) {
+            (Some((name, other)), _) if name == other => Err(Error::misconfigured(format!("the option '{name}' is given twice"))),
+            (Some((name, other)), _) => {
+                Err(Error::misconfigured(format!("'{name}' and '{other}' are the same option")).with_advice("remove one of them"))
+            }
+            (None, Some(option)) => Err(Error::misconfigured(format!("{option} is unknown"))
+                .with_advice(format!("the options are {}", self.known_names().join(", ")))),
+            (None, None) => Ok(()),
+        }
+    }
+}
+
+impl fmt::Debug for Query {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Query").finish_non_exhaustive()
+    }
+}
+
+/// Returns a keyword in lower case with hyphens. Users write `VERIFY_CA`, `True` and `verify-ca `.
+fn normalize(word: &str) -> String {
+    word.trim().to_ascii_lowercase().replace('_', "-")
+}

@@ -1,0 +1,198 @@
+//! The URLs of MySQL and MariaDB.
+
+use std::sync::Arc;
+
+use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
+use pilotman_core::address::{Address, UrlFormat, Query, tls};
+use pilotman_core::{Error, Result};
+use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
+
+use crate::{MySql, MySqlBackend, TlsMode};
+
+/// The forms and options of `mysql://` URLs.
+pub const URL_FORMAT: UrlFormat = UrlFormat {
+    kind: "mysql",
+    schemes: &["mysql", "mariadb"],
+    forms: &[
+        ("mysql://[USER[:PASSWORD]@]HOST[:PORT],…[/DATABASE]", "The server among these that accepts writes. `mariadb://` is an alias."),
+        ("mysql:///DATABASE?socket=PATH", "A server on a Unix socket."),
+    ],
+    options: &[LOGIN_OPTIONS, OPTIONS, SESSION_OPTIONS],
+    parse: Address::parse_with_hosts,
+    create: |address| Ok(Arc::new(MySqlBackend::new(read(address)?)?)),
+};
+
+pilotman_core::url_options! {
+    const OPTIONS;
+    /// The path of a Unix socket, instead of hosts.
+    SOCKET = "socket";
+    /// `disabled`, `preferred`, `required` or `verify-identity`.
+    SSL_MODE = "ssl-mode", default "`preferred`";
+    /// The file with the trusted certificate authorities, in PEM or DER. The TLS files are read for each session.
+    CA_FILE = "ca-file" | "ssl-ca", default "the system's";
+    /// The file with the client's certificate.
+    CERT_FILE = "cert-file" | "ssl-cert";
+    /// The file with the key of that certificate.
+    KEY_FILE = "key-file" | "ssl-key";
+    /// The name that the server's certificate must have.
+    SERVER_NAME = "server-name" | "tls-name", default "the host";
+    /// The time limit for connecting to one host, including TLS and login.
+    CONNECT_TIMEOUT = "connect-timeout", default "5 s";
+    /// `session`: accepts a proxy that gives each connection its own session, always on the same server.
+    PROXY = "proxy";
+    /// The `program_name` of the sessions.
+    APPLICATION_NAME = "application-name", default "`pilotman`";
+    /// How lock names become names of `GET_LOCK`: `dotnet`, `strict` or `exact`.
+    NAMES = "names", default "`dotnet`";
+    /// A prefix for all lock names. All databases of a server share its locks.
+    PREFIX = "prefix";
+    /// The table of the fencing tokens: `name` or `database.name`.
+    TOKEN_TABLE = "token-table", default "`pilotman_fencing_token`";
+    /// The table with the records of elections and jobs: `name` or `database.name`.
+    RECORD_TABLE = "record-table", default "`pilotman_record`";
+}
+
+impl MySql {
+    /// Returns the options that a URL sets. [`URL_FORMAT`] lists its forms and options.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` for an invalid URL, an unknown option, or an option of the locks such as `lease`.
+    pub fn from_url(url: &str) -> Result<Self> {
+        URL_FORMAT.read(url, read)
+    }
+}
+
+fn read(address: &mut Address) -> Result<MySql> {
+    let (hosts, database) = (address.hosts()?, database_in_path(address)?);
+    let (user, password) = (address.username()?, address.password()?);
+    let query = &mut address.query;
+    let mut mysql = match (hosts == [""], query.take(SOCKET)) {
+        (true, Some(socket)) => MySql::host(socket)?,
+        (false, None) => MySql::hosts(hosts)?,
+        (true, None) => {
+            return Err(Error::misconfigured("this mysql:// URL names no host").with_advice(
+                "write it as in mysql://user@127.0.0.1/shop, or with a socket: mysql:///shop?socket=/run/mysqld/mysqld.sock",
+            ));
+        }
+        (false, Some(_)) => return Err(Error::misconfigured("this mysql:// URL has both a host and a socket")),
+    };
+    if let Some(user) = secret::take_username(query, user)? {
+        mysql = mysql.user(user);
+    }
+    if let Some(password) = secret::find(query, PASSWORD, password)? {
+        password.read()?;
+        // The file may change before the next session opens.
+        mysql = mysql.password_from(move || password.read());
+    }
+    if let Some(database) = database {
+        mysql = mysql.database(database);
+    }
+    if let Some(name) = query.take(APPLICATION_NAME) {
+        mysql = mysql.application_name(name);
+    }
+    if let Some(limit) = query.take_duration(CONNECT_TIMEOUT)? {
+        mysql = mysql.connect_timeout(limit);
+    }
+    if let Some(rule) = query.take_names(NAMES)? {
+        mysql = mysql.names(rule);
+    }
+    if let Some(prefix) = query.take(PREFIX) {
+        mysql = mysql.prefix(prefix);
+    }
+    if let Some(table) = query.take(TOKEN_TABLE) {
+        mysql = mysql.token_table(table)?;
+    }
+    if let Some(table) = query.take(RECORD_TABLE) {
+        mysql = mysql.record_table(table)?;
+    }
+    match query.take_word(PROXY).as_deref() {
+        None => {}
+        Some("session") => mysql = mysql.trust_proxy(true),
+        Some(_) => {
+            return Err(Error::misconfigured(
+                "proxy can only be session, for a proxy that gives each connection its own session",
+            ));
+        }
+    }
+    mysql = with_tls(mysql, query)?;
+    let sessions = take_sessions(query)?;
+    Ok(mysql.sessions(sessions))
+}
+
+fn with_tls(mut mysql: MySql, query: &mut Query) -> Result<MySql> {
+    let mode = match query.take_word(SSL_MODE).as_deref() {
+        None => None,
+        Some("disabled") => Some(TlsMode::Disable),
+        Some("preferred") => Some(TlsMode::Prefer),
+        Some("required") => Some(TlsMode::Require),
+        Some("verify-identity") => Some(TlsMode::VerifyFull),
+        Some("verify-ca") => {
+            return Err(Error::misconfigured("ssl-mode=verify-ca is not supported: the driver also checks the name")
+                .with_advice("use ssl-mode=verify-identity, and server-name if the certificate is for another name"));
+        }
+        Some(_) => {
+            return Err(Error::misconfigured("unknown ssl-mode")
+                .with_advice("use disabled, preferred, required or verify-identity"));
+        }
+    };
+    if let Some(mode) = mode {
+        mysql = mysql.tls(mode);
+    }
+    if let Some(name) = query.take(SERVER_NAME) {
+        mysql = mysql.tls_name(name);
+    }
+    if let Some(ca) = tls::authorities(query, CA_FILE)? {
+        mysql = mysql.ca_from(move || ca.read());
+    }
+    Ok(match tls::identity(query, CERT_FILE, KEY_FILE)? {
+        Some(identity) => mysql.client_certificate_from(move || identity.read()),
+        None => mysql,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(text: &str) -> Result<String> {
+        let mysql = MySql::from_url(text)?;
+        Ok(format!("{mysql:?}"))
+    }
+
+    #[track_caller]
+    fn assert_parses(text: &str, mysql: MySql) {
+        assert_eq!(parsed(text).unwrap(), format!("{mysql:?}"), "{text}");
+    }
+
+    #[test]
+    fn urls_match_typed_options() {
+        let host = |host: &str| MySql::host(host).unwrap();
+        assert_parses("mysql://h", host("h"));
+        assert_parses("mysql://u@h:1/db", host("h:1").user("u").database("db"));
+        assert_parses("mariadb://us%2Fer:p%40ss@[::1]:7/a", host("[::1]:7").user("us/er").password("x").database("a"));
+        assert_parses("mysql://a:1,b/db", MySql::hosts(["a:1", "b"]).unwrap().database("db"));
+        assert_parses("mysql:///db?socket=/run/m.sock", host("/run/m.sock").database("db"));
+        assert_parses("mysql://h?ssl-mode=verify-identity", host("h").tls(TlsMode::VerifyFull));
+        assert_parses("mysql://h?ssl-mode=VERIFY_IDENTITY&username=u", host("h").tls(TlsMode::VerifyFull).user("u"));
+    }
+
+    #[test]
+    fn invalid_urls_are_explained() {
+        for (text, expected) in [
+            ("mysql://", "names no host"),
+            ("mysql://h/a/b", "too many path segments"),
+            ("mysql://h?socket=/run", "socket"),
+            ("mysql://h?ssl-mode=yes", "verify-identity"),
+            ("mysql://h?ssl-mode=VERIFY_CA", "server-name"),
+            ("mysql://u@h?username=v", "given twice"),
+            ("mysql://h?ca-file=/nowhere/x", "ca-file"),
+            ("mysql://h?proxy=x", "proxy"),
+            ("mysql://h?ssl-cert=/nowhere/x", "ssl-cert"),
+            ("mysql://h?sslmode=disable", "ssl-mode"),
+        ] {
+            let error = parsed(text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+}

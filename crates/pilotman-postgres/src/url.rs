@@ -1,0 +1,283 @@
+//! The URLs of PostgreSQL.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
+use pilotman_core::address::{Address, UrlFormat, Query, UrlOption, tls};
+use pilotman_core::{Error, Result};
+use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
+
+use crate::{Postgres, PostgresBackend, Scope, TlsMode};
+
+/// The forms and options of `postgres://` URLs.
+pub const URL_FORMAT: UrlFormat = UrlFormat {
+    kind: "postgres",
+    schemes: &["postgres", "postgresql"],
+    forms: &[
+        ("postgres://[USER[:PASSWORD]@]HOST[:PORT],…[/DATABASE]", "The primary among these servers. The default user is `$USER`. `postgresql://` is an alias."),
+        ("postgres:///DATABASE?host=DIRECTORY", "A server on a Unix socket."),
+    ],
+    options: &[LOGIN_OPTIONS, OPTIONS, SESSION_OPTIONS, LIBPQ_OPTIONS],
+    parse: Address::parse_with_hosts,
+    create: |address| Ok(Arc::new(PostgresBackend::new(read(address)?)?)),
+};
+
+pilotman_core::url_options! {
+    const OPTIONS;
+    /// The database, instead of the path.
+    DATABASE = "database" | "dbname", default "the user's name";
+    /// The directory of a Unix socket, instead of hosts.
+    HOST = "host";
+    /// `disable`, `prefer` (also `allow`), `require`, `verify-ca` or `verify-full`.
+    SSLMODE = "sslmode", default "`prefer`";
+    /// The file with the trusted certificate authorities, in PEM or DER. The TLS files are read for each session.
+    /// `sslrootcert=system` selects the default.
+    CA_FILE = "ca-file" | "sslrootcert", default "the system's";
+    /// The file with the client's certificate.
+    CERT_FILE = "cert-file" | "sslcert";
+    /// The file with the key of that certificate.
+    KEY_FILE = "key-file" | "sslkey";
+    /// The name that the server's certificate must have.
+    SERVER_NAME = "server-name", default "the host";
+    /// The time limit for connecting to one host. The next address is tried after 250 ms, the next host after a second.
+    CONNECT_TIMEOUT = "connect-timeout", default "5 s";
+    /// What a hold lives on. Use `transaction` behind a transaction pooler.
+    SCOPE = "scope", default "`session`";
+    /// `session`: accepts a pooler that gives each connection its own session.
+    POOLER = "pooler";
+    /// The name of the sessions in `pg_stat_activity`.
+    APPLICATION_NAME = "application-name" | "application_name", default "`pilotman`";
+    /// Command-line options for the server, such as `-c search_path=app`.
+    SERVER_OPTIONS = "options";
+    /// How lock names become keys: `dotnet`, `strict` or `exact`.
+    NAMES = "names", default "`dotnet`";
+    /// `dotnet`: reader-writer locks use the layout of the .NET library.
+    RW = "rw";
+    /// The sequence of the fencing tokens: `name` or `schema.name`.
+    TOKEN_SEQUENCE = "token-sequence", default "`public.pilotman_fencing_token`";
+    /// The table with the records of elections and jobs: `name` or `schema.name`.
+    RECORD_TABLE = "record-table", default "`public.pilotman_record`";
+}
+
+pilotman_core::url_options! {
+    const LIBPQ_OPTIONS;
+    /// From libpq: `connect-timeout` in whole seconds. Zero keeps the default.
+    CONNECT_TIMEOUT_SECONDS = "connect_timeout";
+    /// From libpq: only `any`, `read-write` or `primary`.
+    TARGET_SESSION_ATTRS = "target_session_attrs";
+    /// From libpq: only `disable` or `prefer`.
+    CHANNEL_BINDING = "channel_binding";
+    /// From libpq: only `disable` or `prefer`.
+    GSSENCMODE = "gssencmode";
+    /// From libpq: only `postgres`.
+    SSLNEGOTIATION = "sslnegotiation";
+    /// From libpq: only `disable`.
+    LOAD_BALANCE_HOSTS = "load_balance_hosts";
+    /// From libpq: only `auto` or `UTF8`.
+    CLIENT_ENCODING = "client_encoding";
+    /// From libpq: accepted but ignored. The backend keeps its sessions alive itself.
+    IGNORED = "keepalives" | "keepalives_idle" | "keepalives_interval" | "keepalives_count" | "tcp_user_timeout" |
+        "sslsni" | "sslcompression" | "fallback_application_name";
+}
+
+impl Postgres {
+    /// Returns the options that a URL sets. [`URL_FORMAT`] lists its forms and options.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` for an invalid URL, an unknown option, or an option of the locks such as `lease`.
+    pub fn from_url(url: &str) -> Result<Self> {
+        URL_FORMAT.read(url, read)
+    }
+}
+
+fn read(address: &mut Address) -> Result<Postgres> {
+    let (hosts, in_path) = (address.hosts()?, database_in_path(address)?);
+    let (in_url, password) = (address.username()?, address.password()?);
+    let query = &mut address.query;
+    let user = secret::take_username(query, in_url)?;
+    let database = query.take_or(DATABASE, in_path, "database")?;
+    // libpq also takes the directory of a socket from the option `host`.
+    let mut postgres = match (hosts == [""], query.take(HOST)) {
+        (true, Some(host)) => Postgres::host(host)?,
+        (false, None) => Postgres::hosts(hosts)?,
+        (true, None) => {
+            return Err(Error::misconfigured("this postgres:// URL names no host").with_advice(
+                "write it as in postgres://user@127.0.0.1/shop, or with a socket's directory: \
+                 postgres:///shop?host=/run/postgresql",
+            ));
+        }
+        (false, Some(_)) => return Err(Error::misconfigured("the host is given twice, in the URL and as an option")),
+    };
+    if let Some(user) = user {
+        postgres = postgres.user(user);
+    }
+    if let Some(password) = secret::find(query, PASSWORD, password)? {
+        password.read()?;
+        // The file may change before the next session opens.
+        postgres = postgres.password_from(move || password.read());
+    }
+    if let Some(database) = database {
+        postgres = postgres.database(database);
+    }
+    if let Some(name) = query.take(APPLICATION_NAME) {
+        postgres = postgres.application_name(name);
+    }
+    if let Some(seconds) = query.take_number(CONNECT_TIMEOUT_SECONDS)?.filter(|seconds| *seconds > 0) {
+        postgres = postgres.connect_timeout(Duration::from_secs(seconds.into()));
+    }
+    if let Some(limit) = query.take_duration(CONNECT_TIMEOUT)? {
+        postgres = postgres.connect_timeout(limit);
+    }
+    if let Some(rule) = query.take_names(NAMES)? {
+        postgres = postgres.names(rule);
+    }
+    if query.take_dotnet(RW)? {
+        postgres = postgres.dotnet_rw(true);
+    }
+    if let Some(sequence) = query.take(TOKEN_SEQUENCE) {
+        postgres = postgres.token_sequence(sequence)?;
+    }
+    if let Some(table) = query.take(RECORD_TABLE) {
+        postgres = postgres.record_table(table)?;
+    }
+    if let Some(options) = query.take(SERVER_OPTIONS) {
+        postgres = postgres.options(options);
+    }
+    take_libpq_options(query)?;
+    postgres = with_tls(postgres, query)?;
+    postgres = scope(postgres, query)?;
+    Ok(postgres.sessions(take_sessions(query)?))
+}
+
+/// Accepts the options of libpq if they match what the backend does anyway, and refuses other values.
+fn take_libpq_options(query: &mut Query) -> Result<()> {
+    const ACCEPTED: [(UrlOption, &[&str], &str); 6] = [
+        (TARGET_SESSION_ATTRS, &["any", "read-write", "primary"], "locks live on the primary"),
+        (CHANNEL_BINDING, &["disable", "prefer"], "channel binding is not supported; use sslmode=verify-full"),
+        (GSSENCMODE, &["disable", "prefer"], "GSSAPI is not supported; use TLS (sslmode)"),
+        (SSLNEGOTIATION, &["postgres"], "direct TLS is not supported"),
+        (LOAD_BALANCE_HOSTS, &["disable"], "all clients must lock on the same server"),
+        (CLIENT_ENCODING, &["auto", "utf8", "UTF8", "utf-8", "UTF-8"], "the encoding is always UTF-8"),
+    ];
+    for (option, values, why) in ACCEPTED {
+        if query.take(option).is_some_and(|value| !values.contains(&value.as_str())) {
+            return Err(Error::misconfigured(format!("{} can only be {}: {why}", option.names[0], values.join(" or "))));
+        }
+    }
+    // These are separate options, not aliases, so a URL may have several of them.
+    for names in IGNORED.names.chunks(1) {
+        query.take(UrlOption { names, ..IGNORED });
+    }
+    Ok(())
+}
+
+fn with_tls(mut postgres: Postgres, query: &mut Query) -> Result<Postgres> {
+    let mode = match query.take_word(SSLMODE).as_deref() {
+        None => None,
+        Some("disable") => Some(TlsMode::Disable),
+        Some("prefer" | "allow") => Some(TlsMode::Prefer),
+        Some("require") => Some(TlsMode::Require),
+        Some("verify-ca") => Some(TlsMode::VerifyCa),
+        Some("verify-full") => Some(TlsMode::VerifyFull),
+        Some(_) => {
+            return Err(Error::misconfigured("unknown sslmode")
+                .with_advice("use disable, prefer, require, verify-ca or verify-full"));
+        }
+    };
+    if let Some(mode) = mode {
+        postgres = postgres.tls(mode);
+    }
+    if let Some(name) = query.take(SERVER_NAME) {
+        postgres = postgres.server_name(name);
+    }
+    // `system` selects the system's authorities, which are the default.
+    if !query.take_exact("sslrootcert", "system")
+        && let Some(ca) = tls::authorities(query, CA_FILE)?
+    {
+        postgres = postgres.ca_from(move || ca.read());
+    }
+    Ok(match tls::identity(query, CERT_FILE, KEY_FILE)? {
+        Some(identity) => postgres.client_certificate_from(move || identity.read()),
+        None => postgres,
+    })
+}
+
+fn scope(postgres: Postgres, query: &mut Query) -> Result<Postgres> {
+    let postgres = match query.take_word(SCOPE).as_deref() {
+        None | Some("session") => postgres,
+        Some("transaction") => postgres.scope(Scope::Transaction),
+        Some(_) => {
+            return Err(Error::misconfigured("the option 'scope' must be session or transaction"));
+        }
+    };
+    match query.take_word(POOLER).as_deref() {
+        None => Ok(postgres),
+        Some("session") => Ok(postgres.trust_pooler(true)),
+        Some(_) => {
+            Err(Error::misconfigured("pooler can only be session, for a pooler in session mode")
+                .with_advice("for a pooler in transaction mode, use scope=transaction"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::SessionOptions;
+
+    fn parsed(text: &str) -> Result<String> {
+        let postgres = Postgres::from_url(text)?;
+        Ok(format!("{postgres:?}"))
+    }
+
+    #[track_caller]
+    fn assert_parses(text: &str, postgres: Postgres) {
+        assert_eq!(parsed(text).unwrap(), format!("{postgres:?}"), "{text}");
+    }
+
+    #[test]
+    fn urls_match_typed_options() {
+        let host = |host: &str| Postgres::host(host).unwrap();
+        assert_parses("postgres://h", host("h"));
+        assert_parses("postgresql://u@h:1/db", host("h:1").user("u").database("db"));
+        assert_parses("postgres://us%2Fer:p%40ss@[::1]:7/a%20b", host("[::1]:7").user("us/er").password("x").database("a b"));
+        assert_parses("postgres://a:1,b/db", Postgres::hosts(["a:1", "b"]).unwrap().database("db"));
+        assert_parses("postgres:///db?host=/run/pg", host("/run/pg").database("db"));
+        assert_parses(
+            "postgres://h?sslmode=verify-full&scope=transaction",
+            host("h").tls(TlsMode::VerifyFull).scope(Scope::Transaction),
+        );
+        assert_parses("postgres://h?username=u&password=x&database=db", host("h").user("u").password("x").database("db"));
+        assert_parses("postgres://h?user=u&dbname=db&keepalives=1&target_session_attrs=read-write&channel_binding=prefer", {
+            host("h").user("u").database("db")
+        });
+        let mut sessions = SessionOptions::default();
+        sessions.max_sessions = 5;
+        assert_parses("postgres://h?rw=dotnet", host("h").dotnet_rw(true));
+        assert_parses("postgres://h?max-sessions=5", host("h").sessions(sessions));
+    }
+
+    #[test]
+    fn invalid_urls_are_explained() {
+        for (text, expected) in [
+            ("postgres://", "names no host"),
+            ("postgres://h/a/b", "too many path segments"),
+            ("postgres://h?host=/run", "twice"),
+            ("postgres://h?sslmode=yes", "verify-full"),
+            ("postgres://h?scope=x", "transaction"),
+            ("postgres://h?rw=x", "dotnet"),
+            ("postgres://h?pooler=transaction", "scope=transaction"),
+            ("postgres://h?sslcert=/nowhere/x", "sslcert"),
+            ("postgres://h?sslmod=disable", "sslmode"),
+            ("postgres://h?token-sequence=a.b.c", "sequence"),
+            ("postgres://u@h?user=v", "user name is given twice"),
+            ("postgres://h?target_session_attrs=standby", "primary"),
+            ("postgres://h?channel_binding=require", "verify-full"),
+        ] {
+            let error = parsed(text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+}

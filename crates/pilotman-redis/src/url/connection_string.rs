@@ -1,0 +1,120 @@
+//! Addresses without a scheme: `host:port`, and the connection strings of StackExchange.Redis. .NET programs and the
+//! portals of cloud providers use them.
+
+use pilotman_core::address::{Address, EndpointList, Query};
+use pilotman_core::{Error, Result};
+
+/// The supported options of a connection string.
+const KNOWN: &str = "abortConnect, asyncTimeout, connectTimeout, defaultDatabase, keepAlive, name, password, \
+                     serviceName, ssl, sslHost, syncTimeout, user";
+
+/// Returns the equivalent URL.
+pub(super) fn read(list: &EndpointList<'_>) -> Result<Address> {
+    let mut options = Options::default();
+    for item in &list.options {
+        options.read(item)?;
+    }
+    options.address(&list.endpoints)
+}
+
+/// The options of a connection string, translated to those of a URL.
+#[derive(Default)]
+struct Options {
+    seen: Vec<String>,
+    pairs: Vec<(String, String)>,
+    ssl: bool,
+    ssl_host: bool,
+    service: Option<String>,
+    sync_timeout: Option<String>,
+    async_timeout: Option<String>,
+}
+
+impl Options {
+    /// Reads one `option=value`. Errors quote neither part: after a comma, the rest of a password looks like an option.
+    fn read(&mut self, item: &str) -> Result<()> {
+        let Some((key, value)) = item.split_once('=') else {
+            return Err(Error::misconfigured("an item of this connection string is not option=value")
+                .with_advice("list the servers first; for a password with a comma, use a URL and write %2C"));
+        };
+        let (key, value) = (key.trim().to_ascii_lowercase(), value.trim());
+        if self.seen.contains(&key) {
+            return Err(Error::misconfigured("an option of this connection string is given twice"));
+        }
+        match key.as_str() {
+            "password" => self.set("password", value),
+            "user" => self.set("username", value),
+            "name" => self.set("client-name", value),
+            "defaultdatabase" => self.set("db", value),
+            "servicename" => self.service = Some(value.to_owned()).filter(|service| !service.is_empty()),
+            "ssl" => self.ssl = boolean(value).ok_or_else(|| invalid("ssl", "True or False"))?,
+            "sslhost" => {
+                self.ssl_host = !value.is_empty();
+                self.set("server-name", value);
+            }
+            "connecttimeout" => {
+                let limit = millis("connectTimeout", value)?;
+                self.set("connect-timeout", &limit);
+            }
+            "synctimeout" => self.sync_timeout = Some(millis("syncTimeout", value)?),
+            "asynctimeout" => self.async_timeout = Some(millis("asyncTimeout", value)?),
+            // The backend always connects on demand and reconnects, and the system keeps idle connections alive.
+            "abortconnect" | "keepalive" => {}
+            _ => {
+                return Err(Error::misconfigured("an option of this connection string is unknown")
+                    .with_advice(format!("the options are {KNOWN}; use a redis:// URL for others")));
+            }
+        }
+        self.seen.push(key);
+        Ok(())
+    }
+
+    /// Ignores an empty value, which templates often leave behind.
+    fn set(&mut self, option: &str, value: &str) {
+        if !value.is_empty() {
+            self.pairs.push((option.to_owned(), value.to_owned()));
+        }
+    }
+
+    /// Returns the equivalent URL for these hosts.
+    fn address(mut self, hosts: &[(&str, Option<u16>)]) -> Result<Address> {
+        if self.ssl_host && !self.ssl {
+            return Err(Error::misconfigured("sslHost needs ssl=True"));
+        }
+        if let Some(limit) = self.async_timeout.take().or(self.sync_timeout.take()) {
+            self.set("response-timeout", &limit);
+        }
+        let (scheme, default_port) = match (&self.service, self.ssl) {
+            (None, false) => ("redis", 6379),
+            (None, true) => ("rediss", 6380),
+            (Some(_), false) => ("redis-sentinel", 26379),
+            (Some(_), true) => ("rediss-sentinel", 26379),
+        };
+        let hosts: Vec<String> = hosts.iter().map(|(host, port)| format!("{host}:{}", port.unwrap_or(default_port))).collect();
+        let mut address = Address::parse_with_hosts(&format!("{scheme}://{}", hosts.join(",")))?;
+        if let Some(service) = &self.service {
+            let unreadable = |()| Error::misconfigured("this connection string can't be read");
+            address.url.path_segments_mut().map_err(unreadable)?.push(service);
+        }
+        address.query = Query::new(self.pairs);
+        Ok(address)
+    }
+}
+
+fn boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "1" => Some(true),
+        "false" | "no" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+fn millis(option: &'static str, text: &str) -> Result<String> {
+    match text.parse::<u32>() {
+        Ok(millis) => Ok(format!("{millis}ms")),
+        Err(_) => Err(invalid(option, "a number of milliseconds")),
+    }
+}
+
+fn invalid(option: &str, expected: &str) -> Error {
+    Error::misconfigured(format!("the option '{option}' must be {expected}"))
+}

@@ -1,0 +1,108 @@
+//! The registry of backends, which selects one by the scheme of a URL.
+
+use pilotman_core::address::{EndpointList, UrlFormat, split_scheme, unquote};
+use pilotman_core::{Capabilities, Error, Result};
+
+/// Describes one backend.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct BackendInfo {
+    /// Its stable lower-case name.
+    pub kind: &'static str,
+    /// The schemes of its URLs, without `://`.
+    pub schemes: &'static [&'static str],
+    /// A valid URL.
+    pub example_url: &'static str,
+    /// The Cargo feature that adds it.
+    pub feature: &'static str,
+    /// Whether this build has it.
+    pub built: bool,
+    /// Its capabilities with the options of the example; `None` if this build doesn't have it.
+    pub capabilities: Option<Capabilities>,
+    /// The forms and options of its URLs; `None` if this build doesn't have it.
+    pub url_format: Option<&'static UrlFormat>,
+}
+
+/// Makes a row of the registry. It repeats the schemes, so that a build without the backend can name its feature.
+macro_rules! backend {
+    ($kind:literal, $feature:literal, $format:path, $schemes:expr, $example:literal) => {
+        BackendInfo {
+            kind: $kind,
+            schemes: &$schemes,
+            example_url: $example,
+            feature: $feature,
+            built: cfg!(feature = $feature),
+            capabilities: None,
+            #[cfg(feature = $feature)]
+            url_format: Some(&$format),
+            #[cfg(not(feature = $feature))]
+            url_format: None,
+        }
+    };
+}
+
+/// All backends, including those that this build lacks.
+const BACKENDS: &[BackendInfo] = &[
+    backend!("azure", "azure", pilotman_azure::URL_FORMAT, ["azblob"], "azblob://locks?account=contoso&auth=entra"),
+    backend!("file", "file", pilotman_file::URL_FORMAT, ["file"], "file:///var/lib/myjob/locks"),
+    backend!("memory", "memory", pilotman_core::memory::URL_FORMAT, ["memory"], "memory://"),
+    backend!("mssql", "mssql", pilotman_mssql::URL_FORMAT, ["mssql", "sqlserver"], "mssql://app@127.0.0.1/shop"),
+    backend!("mysql", "mysql", pilotman_mysql::URL_FORMAT, ["mysql", "mariadb"], "mysql://app@127.0.0.1/shop"),
+    backend!("oracle", "oracle", pilotman_oracle::URL_FORMAT, ["oracle"], "oracle://app@127.0.0.1:1521/SHOP"),
+    backend!("os", "os", pilotman_os::URL_FORMAT, ["os"], "os://"),
+    backend!("postgres", "postgres", pilotman_postgres::URL_FORMAT, ["postgres", "postgresql"], "postgres://app@127.0.0.1/shop"),
+    backend!("redis", "redis", pilotman_redis::URL_FORMAT, ["redis", "rediss", "redis-sentinel", "rediss-sentinel", "redis-cluster", "rediss-cluster", "redis+unix", "valkey", "valkeys"], "redis://127.0.0.1:6379"),
+    backend!("redlock", "redis", pilotman_redis::REDLOCK_URL_FORMAT, ["redlock", "redlocks"], "redlock://10.0.0.1,10.0.0.2,10.0.0.3"),
+    backend!("zookeeper", "zookeeper", pilotman_zookeeper::URL_FORMAT, ["zookeeper", "zookeeper+tls"], "zookeeper://10.0.0.1,10.0.0.2,10.0.0.3/app"),
+];
+
+/// Returns all backends, including those that this build lacks. It connects to nothing.
+pub fn backends() -> Vec<BackendInfo> {
+    let capabilities = |info: &BackendInfo| Some(info.url_format?.open(info.example_url).ok()?.0.capabilities());
+    BACKENDS.iter().map(|info| BackendInfo { capabilities: capabilities(info), ..info.clone() }).collect()
+}
+
+/// Returns a backend address without surrounding spaces and quotes, and with a known scheme in lower case.
+///
+/// `docker --env-file` and systemd's `EnvironmentFile=` may keep such quotes. All functions that take an address remove
+/// them, so you need this only to examine an address yourself. The result is empty if the text contains nothing else.
+pub fn plain_url(text: &str) -> String {
+    match split_scheme(text) {
+        Some((scheme, rest)) if by_scheme(scheme).is_some() => format!("{}://{rest}", scheme.to_ascii_lowercase()),
+        _ => unquote(text).to_owned(),
+    }
+}
+
+/// Returns the URL format of the backend that reads this address.
+pub(crate) fn find(address: &str) -> Result<&'static UrlFormat> {
+    let scheme = match split_scheme(address) {
+        Some((scheme, _)) => scheme,
+        None if EndpointList::parse(address).is_some() => "redis",
+        None => {
+            return Err(Error::misconfigured("this backend address is not a URL")
+                .with_advice(format!("write it with its scheme; this build supports {}", built_schemes())));
+        }
+    };
+    let Some(backend) = by_scheme(scheme) else {
+        // The text before :// may be a misplaced password.
+        let is_scheme = scheme.len() <= 20 && scheme.bytes().all(|b| b.is_ascii_lowercase() || b"+-.".contains(&b));
+        let scheme = if is_scheme { format!("the scheme {scheme}://") } else { "this scheme".into() };
+        return Err(Error::misconfigured(format!("no backend supports {scheme}; this build supports {}", built_schemes())));
+    };
+    backend.url_format.ok_or_else(|| {
+        let scheme = scheme.to_ascii_lowercase();
+        // The command recognizes this error by its backend, and replaces the advice.
+        Error::misconfigured(format!("this build has no backend for {scheme}:// URLs; it has {}", built_schemes()))
+            .with_backend(backend.kind)
+            .with_advice(format!("`cargo add pilotman --features {}` adds it", backend.feature))
+    })
+}
+
+fn by_scheme(scheme: &str) -> Option<&'static BackendInfo> {
+    BACKENDS.iter().find(|backend| backend.schemes.iter().any(|known| known.eq_ignore_ascii_case(scheme)))
+}
+
+fn built_schemes() -> String {
+    let schemes = BACKENDS.iter().filter(|backend| backend.built).flat_map(|backend| backend.schemes);
+    schemes.map(|scheme| format!("{scheme}://")).collect::<Vec<_>>().join(", ")
+}

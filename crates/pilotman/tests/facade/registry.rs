@@ -1,0 +1,68 @@
+//! The registry and the documented options agree with the backends.
+
+use std::collections::BTreeSet;
+
+use pilotman::{Locks, backends, plain_url};
+
+#[test]
+fn registry_has_the_schemes_of_each_backend() {
+    for backend in backends() {
+        assert_eq!(backend.built, backend.url_format.is_some(), "{}", backend.kind);
+        let Some(format) = backend.url_format else { continue };
+        assert_eq!((backend.kind, backend.schemes), (format.kind, format.schemes));
+        let forms = format!("{:?}", format.forms);
+        for scheme in format.schemes {
+            assert!(forms.contains(&format!("{scheme}://")), "{scheme}:// is not documented");
+        }
+    }
+}
+
+#[test]
+fn each_backend_reads_exactly_its_documented_options() {
+    for backend in backends().into_iter().filter(|backend| backend.capabilities.is_some()) {
+        let format = backend.url_format.unwrap();
+        // Only a Sentinel URL has all options of Redis.
+        let url = if backend.kind == "redis" { "redis-sentinel://127.0.0.1/main" } else { backend.example_url };
+        let mut address = format.address(url).unwrap();
+        (format.create)(&mut address).unwrap();
+        let documented: BTreeSet<&str> = format.options.concat().iter().flat_map(|option| option.names).copied().collect();
+        assert_eq!(address.query.known_names(), Vec::from_iter(documented), "{}", backend.kind);
+    }
+}
+
+#[test]
+fn option_accepts_only_one_of_its_names() {
+    let retry = |url| Locks::open(url).unwrap().default_options().retry.unwrap();
+    assert_eq!(retry("memory://?max-poll-interval=2s"), retry("memory://?retry=2s"));
+    let error = Locks::open("memory://?retry=1s&max-poll-interval=2s").unwrap_err().to_string();
+    assert!(error.contains("'retry' and 'max-poll-interval' are the same option"), "{error}");
+}
+
+#[cfg(feature = "os")]
+#[test]
+fn from_url_refuses_other_schemes_and_unused_options() {
+    use pilotman::os::OsOptions;
+
+    assert!(OsOptions::from_url(" 'OS://?shared' ").unwrap().shared);
+    for (url, part) in [
+        ("s3cret://", "begin it with os://"),
+        ("s3cret", "not a URL"),
+        ("os://?hold-at-most=1h", "set it on the builder"),
+        ("os://?colour=s3cret", "'colour' is unknown"),
+        ("os://?shared=1&shared=0", "given twice"),
+    ] {
+        let error = OsOptions::from_url(url).unwrap_err().to_string();
+        assert!(error.contains(part) && !error.contains("s3cret"), "{url}: {error}");
+    }
+}
+
+#[test]
+fn plain_url_removes_quotes_and_lowers_a_known_scheme() {
+    for text in ["redis://h/A", " redis://h/A\n", "\"redis://h/A\"", " ' redis://h/A '", "REDIS://h/A", "“redis://h/A”"] {
+        assert_eq!(plain_url(text), "redis://h/A", "{text:?}");
+    }
+    for other in ["", "H:1,password=a://b", "redis://u:p\"@h", "Else://h"] {
+        assert_eq!(plain_url(other), other);
+    }
+    assert_eq!(plain_url(" \"\" "), "");
+}
