@@ -15,4 +15,4 @@ mod runner;
 mod under_test;
 
 pub use runner::{main, main_all};
-pub use under_test::{LeaseCases, LoseHold, UnderTest};
+pub use under_test::{LeaseCases, LoseHold, UnderTest, UnderTest as Fixture};

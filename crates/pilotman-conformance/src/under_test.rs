@@ -98,6 +98,11 @@ impl UnderTest {
         self
     }
 
+    /// An alias of [`place`](Self::place).
+    pub fn namespace(self, namespace: impl Into<String>) -> Self {
+        self.place(namespace)
+    }
+
     /// Sets a function that prepares the run, such as by starting a server. It returns the place, and a value that is
     /// dropped at the end of the run. It is called once before the first case. It is not called for `--list`, nor in
     /// child processes, which get the place.

@@ -35,6 +35,8 @@ pub use election::{Election, Leadership, Observer, Term};
 pub use guard::{FencedGuard, Guard, MultiGuard, UpgradeableGuard};
 pub use job::{Job, JobRun, JobStart};
 
+pub use self::Fenced as FencedLock;
+
 /// Blocks on a future; its timers and I/O are driven by threads of the library's own.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
@@ -288,6 +290,12 @@ macro_rules! options {
         #[must_use]
         pub fn retry(self, pause: Duration) -> Self {
             Self { inner: self.inner.retry(pause), ..self }
+        }
+
+        /// An alias of [`retry`](Self::retry).
+        #[must_use]
+        pub fn max_poll_interval(self, pause: Duration) -> Self {
+            self.retry(pause)
         }
 
         /// See [`crate::Lock::hold_at_most`].

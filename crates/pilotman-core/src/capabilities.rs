@@ -17,6 +17,12 @@ pub enum Fencing {
     Free,
 }
 
+impl Fencing {
+    /// An alias of [`Free`](Self::Free). It also works in patterns.
+    #[allow(non_upper_case_globals)]
+    pub const Always: Self = Self::Free;
+}
+
 /// How a backend waits for a lock that others hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]

@@ -65,3 +65,7 @@ pub use primitives::{
 pub use provider::LockProvider;
 pub use target::{LockOptions, Primitive, Target};
 pub use votes::{NodeVote, Verdict, Vote, Votes};
+
+// Clearer names for the same items.
+#[doc(no_inline)]
+pub use self::{Fenced as FencedLock, Held as HoldHandle, Release as ReleaseOutcome};

@@ -55,7 +55,7 @@ mod tokens;
 mod waits;
 
 pub use calm::calmly;
-pub use driver::{Attempted, Driver, Granted, Request, Session, Stop};
+pub use driver::{Attempted, Driver, Driver as SessionFactory, Granted, Request, Session, Stop};
 pub use host::host_and_port;
 pub use options::SessionOptions;
 pub use records::{from_hex, hex, record_id};

@@ -4,7 +4,7 @@ use std::ops::Deref;
 
 use pilotman_core::Result;
 pub use pilotman_core::blocking::{
-    CancelToken, Election, Fenced, FencedGuard, Guard, Job, JobRun, JobStart, Leadership, Lock, MultiGuard, Mutex,
+    CancelToken, Election, Fenced, FencedGuard, FencedLock, Guard, Job, JobRun, JobStart, Leadership, Lock, MultiGuard, Mutex,
     Observer, RwLock, Semaphore, Term, UpgradeableGuard,
 };
 

@@ -46,6 +46,10 @@ pub use host::host_name;
 pub use records::{NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
 pub use timing::{OPERATION_LIMIT, drift, next_pause, operation_limit};
 
+// Clearer names for the same items.
+#[doc(no_inline)]
+pub use self::{Holding as BackendHold, Inspection as LockInfo, Outcome as AcquireOutcome, Released as ReleaseReply};
+
 /// A boxed future, as the methods of [`Backend`] return.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 

@@ -75,6 +75,11 @@ impl Redlock {
         self
     }
 
+    /// An alias of [`longest_lease`](Self::longest_lease).
+    pub fn max_lease(self, lease: Duration) -> Self {
+        self.longest_lease(lease)
+    }
+
     /// Whether a node that was started anew, promoted, emptied or whose clock was set has no say in new locks for the
     /// longest lease. Default: yes. Without it such a node can help two holders to a majority each; turn it off only where
     /// nodes keep every write (`appendfsync always`, no failover) and their clocks are never stepped.

@@ -1,6 +1,7 @@
 //! Tests of the facade: addresses, options, and the backends that they open.
 
 mod addresses;
+mod aliases;
 #[cfg(all(target_os = "linux", feature = "file", feature = "redis"))]
 mod leave_free;
 #[cfg(feature = "mssql")]
