@@ -33,13 +33,13 @@ mod in_flight;
 mod inspect;
 mod names;
 mod options;
-mod url;
 mod records;
 mod retry;
 mod sas;
 mod shared_key;
 mod store;
 mod tokens;
+mod url;
 mod watch;
 
 pub use azure_core;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use pilotman_core::address::{Address, UrlFormat, Query, secret, tls};
+use pilotman_core::address::{Address, Query, UrlFormat, secret, tls};
 use pilotman_core::{Error, Result};
 
-use crate::{AzureBlob, AzureBackend, };
+use crate::{AzureBackend, AzureBlob};
 
 /// The forms and options of `azblob://` URLs.
 pub const URL_FORMAT: UrlFormat = UrlFormat {
@@ -71,10 +71,8 @@ fn read(address: &mut Address) -> Result<AzureBlob> {
             .with_advice("name only the container, and write a folder as a prefix: azblob://locks?prefix=app/"));
     }
     if address.url.port().is_some() || address.username()?.is_some() || address.password()?.is_some() {
-        return Err(Error::misconfigured(
-            "this azblob:// URL has a port, a user or a password",
-        )
-        .with_advice("write it as in azblob://locks?account=contoso, and name another server with endpoint=…"));
+        return Err(Error::misconfigured("this azblob:// URL has a port, a user or a password")
+            .with_advice("write it as in azblob://locks?account=contoso, and name another server with endpoint=…"));
     }
     let container = address.hosts()?.pop().unwrap_or_default();
     if container.is_empty() {
@@ -85,7 +83,11 @@ fn read(address: &mut Address) -> Result<AzureBlob> {
     let advice = "leave it out, and name the host of the certificate in endpoint=…";
     query.refuse(&["cert-file", "key-file", "server-name"], "Azure Storage uses only the host name for TLS", advice)?;
     let advice = "give the account and its key (account, account-key-file), or use auth=entra";
-    query.refuse(&["username", "password", "password-env", "password-file"], "an account has a key, not a password", advice)?;
+    query.refuse(
+        &["username", "password", "password-env", "password-file"],
+        "an account has a key, not a password",
+        advice,
+    )?;
     let mut azure = with_credential(location(&container, query)?, query)?;
     if let Some(rule) = query.take_names(NAMES)? {
         azure = azure.names(rule);
@@ -171,12 +173,18 @@ mod tests {
         let account = || AzureBlob::account("contoso", "locks").unwrap();
         assert_parses("azblob://locks?account=contoso", Ok(account()));
         assert_parses(&format!("azblob://locks?account=contoso&account-key={KEY}"), account().account_key(KEY));
-        assert_parses("azblob://locks?account=contoso&sas=sv%3D1%26sp%3Drwd%26sig%3Dx", account().sas("sv=1&sp=rwd&sig=x"));
+        assert_parses(
+            "azblob://locks?account=contoso&sas=sv%3D1%26sp%3Drwd%26sig%3Dx",
+            account().sas("sv=1&sp=rwd&sig=x"),
+        );
         assert_parses("azblob://locks?emulator=true", AzureBlob::emulator("locks"));
         let endpoint = AzureBlob::endpoint("http://127.0.0.1:1/acc", "locks");
         assert_parses("azblob://locks?endpoint=http://127.0.0.1:1/acc", endpoint.clone());
-        assert_parses("azblob://locks?endpoint=http://127.0.0.1:1/acc&account=x", endpoint.map(|azure| azure.account_name("x")));
-        let text = format!("AccountName%3Dcontoso%3BAccountKey%3D{}", KEY.relocation('=', "%3D"));
+        assert_parses(
+            "azblob://locks?endpoint=http://127.0.0.1:1/acc&account=x",
+            endpoint.map(|azure| azure.account_name("x")),
+        );
+        let text = format!("AccountName%3Dcontoso%3BAccountKey%3D{}", KEY.replace('=', "%3D"));
         assert_parses(&format!("azblob://locks?connection-string={text}"), account().account_key(KEY));
         assert_parses(
             "azblob://locks?account=contoso&prefix=a/&names=strict&keep-blobs=true&create-container=true&infinite-lease=true",

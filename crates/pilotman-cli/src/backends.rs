@@ -96,9 +96,7 @@ fn as_json(info: &BackendInfo) -> Value {
 
 fn urls(format: &UrlFormat) -> Value {
     let form = |(form, description): &(&str, &str)| json!({"form": form, "description": description});
-    let option = |option: &UrlOption| {
-        json!({"names": option.names, "default": option.default, "description": option.description})
-    };
+    let option = |option: &UrlOption| json!({"names": option.names, "default": option.default, "description": option.description});
     json!({
         "forms": Value::from_iter(format.forms.iter().map(form)),
         "options": Value::from_iter(format.options.concat().iter().map(option)),

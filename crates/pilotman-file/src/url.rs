@@ -6,15 +6,13 @@ use pilotman_core::address::{Address, UrlFormat, split_scheme};
 use pilotman_core::backend::Backend;
 use pilotman_core::{Error, Result};
 
-use crate::{FileOptions, FileBackend, };
+use crate::{FileBackend, FileOptions};
 
 /// The forms and options of `file://` URLs.
 pub const URL_FORMAT: UrlFormat = UrlFormat {
     kind: "file",
     schemes: &["file"],
-    forms: &[
-        ("file:///DIRECTORY", "Lock files in this directory, for the processes of this machine."),
-    ],
+    forms: &[("file:///DIRECTORY", "Lock files in this directory, for the processes of this machine.")],
     options: &[OPTIONS],
     parse,
     create,

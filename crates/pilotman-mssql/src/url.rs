@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD, Secret};
-use pilotman_core::address::{Address, UrlFormat, Query, tls};
+use pilotman_core::address::{Address, Query, UrlFormat, tls};
 use pilotman_core::{Error, Result};
 use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
 
@@ -13,9 +13,10 @@ use crate::{MsSql, MsSqlBackend, TlsMode};
 pub const URL_FORMAT: UrlFormat = UrlFormat {
     kind: "mssql",
     schemes: &["mssql", "sqlserver"],
-    forms: &[
-        ("mssql://[USER[:PASSWORD]@]HOST[:PORT][/DATABASE]", "A database of SQL Server or Azure SQL. `sqlserver://` is an alias."),
-    ],
+    forms: &[(
+        "mssql://[USER[:PASSWORD]@]HOST[:PORT][/DATABASE]",
+        "A database of SQL Server or Azure SQL. `sqlserver://` is an alias.",
+    )],
     options: &[LOGIN_OPTIONS, OPTIONS, SESSION_OPTIONS],
     parse: Address::parse,
     create: |address| Ok(Arc::new(MsSqlBackend::new(read(address)?)?)),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
-use pilotman_core::address::{Address, UrlFormat, Query, tls};
+use pilotman_core::address::{Address, Query, UrlFormat, tls};
 use pilotman_core::{Error, Result};
 use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
 
@@ -14,7 +14,10 @@ pub const URL_FORMAT: UrlFormat = UrlFormat {
     kind: "mysql",
     schemes: &["mysql", "mariadb"],
     forms: &[
-        ("mysql://[USER[:PASSWORD]@]HOST[:PORT],…[/DATABASE]", "The server among these that accepts writes. `mariadb://` is an alias."),
+        (
+            "mysql://[USER[:PASSWORD]@]HOST[:PORT],…[/DATABASE]",
+            "The server among these that accepts writes. `mariadb://` is an alias.",
+        ),
         ("mysql:///DATABASE?socket=PATH", "A server on a Unix socket."),
     ],
     options: &[LOGIN_OPTIONS, OPTIONS, SESSION_OPTIONS],

@@ -28,18 +28,18 @@ mod inspect;
 mod logins;
 mod names;
 mod options;
-mod url;
 mod request;
 mod session;
 mod statements;
 mod tokens;
+mod url;
 mod worker;
 
 pub use backend::OracleBackend;
 pub use options::Oracle;
-pub use url::URL_FORMAT;
 #[cfg(feature = "odpi")]
 pub use oracle;
 #[cfg(feature = "thin")]
 pub use oracledb;
 pub use pilotman_session::SessionOptions;
+pub use url::URL_FORMAT;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD, Secret};
-use pilotman_core::address::{Address, UrlFormat, Query};
+use pilotman_core::address::{Address, Query, UrlFormat};
 use pilotman_core::{Error, Result};
 use pilotman_session::{SESSION_OPTIONS, take_sessions};
 
-use crate::{Oracle, OracleBackend, };
+use crate::{Oracle, OracleBackend};
 
 /// The forms and options of `oracle://` URLs.
 pub const URL_FORMAT: UrlFormat = UrlFormat {
@@ -120,12 +120,8 @@ fn connect_string(hosts: Vec<String>, path: &[String], query: &mut Query) -> Res
     let is_empty = hosts.iter().all(String::is_empty);
     match (whole, path) {
         (Some(whole), []) if is_empty && tls.is_none() => Ok(whole),
-        (Some(_), _) => {
-            Err(Error::misconfigured("connect-string can't be combined with a host, a service or tls")
-                .with_advice(
-                    "write it as in oracle:///?connect-string=ALIAS&user=app, and percent-encode ( and =",
-                ))
-        }
+        (Some(_), _) => Err(Error::misconfigured("connect-string can't be combined with a host, a service or tls")
+            .with_advice("write it as in oracle:///?connect-string=ALIAS&user=app, and percent-encode ( and =")),
         (None, [service]) if !is_empty => {
             let protocol = if tls == Some(true) { "tcps://" } else { "" };
             Ok(format!("{protocol}{}/{service}", hosts.join(",")))
@@ -159,7 +155,10 @@ mod tests {
         let oracle = |connect_string: &str| Oracle::new(connect_string).unwrap();
         assert_parses("oracle://h/S", oracle("h/S"));
         assert_parses("oracle://u@h:1/S", oracle("h:1/S").user("u"));
-        assert_parses("oracle://us%2Fer:p%40ss@h1:1,h2:2/s.example", oracle("h1:1,h2:2/s.example").user("us/er").password("x"));
+        assert_parses(
+            "oracle://us%2Fer:p%40ss@h1:1,h2:2/s.example",
+            oracle("h1:1,h2:2/s.example").user("us/er").password("x"),
+        );
         assert_parses("oracle://u@h/S?tls=true&wallet=/w", oracle("tcps://h/S").user("u").wallet("/w"));
         assert_parses("oracle:///?connect-string=(DESCRIPTION%3D(X))&user=u", oracle("(DESCRIPTION=(X))").user("u"));
         assert_parses("oracle://h/S?rw=dotnet&driver=odpi", oracle("h/S").dotnet_rw(true).client_library(true));

@@ -3,12 +3,12 @@
 #[cfg(any(target_os = "linux", windows))]
 mod names;
 mod options;
-#[cfg(feature = "url")]
-mod url;
 #[cfg(any(target_os = "linux", windows))]
 mod panics;
 #[cfg(any(target_os = "linux", windows))]
 mod sync;
+#[cfg(feature = "url")]
+mod url;
 
 #[cfg(target_os = "linux")]
 mod linux;

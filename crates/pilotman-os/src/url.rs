@@ -2,18 +2,16 @@
 
 use std::sync::Arc;
 
-use pilotman_core::address::{Address, UrlFormat, };
+use pilotman_core::address::{Address, UrlFormat};
 use pilotman_core::{Error, Result};
 
-use crate::{OsOptions, OsBackend, Scope};
+use crate::{OsBackend, OsOptions, Scope};
 
 /// The forms and options of `os://` URLs.
 pub const URL_FORMAT: UrlFormat = UrlFormat {
     kind: "os",
     schemes: &["os"],
-    forms: &[
-        ("os://", "The fastest locks for the processes of this machine, on Linux and Windows."),
-    ],
+    forms: &[("os://", "The fastest locks for the processes of this machine, on Linux and Windows.")],
     options: &[OPTIONS],
     parse: Address::parse,
     create: |address| Ok(Arc::new(OsBackend::new(read(address)?)?)),

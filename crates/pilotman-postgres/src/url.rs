@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
-use pilotman_core::address::{Address, UrlFormat, Query, UrlOption, tls};
+use pilotman_core::address::{Address, Query, UrlFormat, UrlOption, tls};
 use pilotman_core::{Error, Result};
 use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
 
@@ -15,7 +15,10 @@ pub const URL_FORMAT: UrlFormat = UrlFormat {
     kind: "postgres",
     schemes: &["postgres", "postgresql"],
     forms: &[
-        ("postgres://[USER[:PASSWORD]@]HOST[:PORT],…[/DATABASE]", "The primary among these servers. The default user is `$USER`. `postgresql://` is an alias."),
+        (
+            "postgres://[USER[:PASSWORD]@]HOST[:PORT],…[/DATABASE]",
+            "The primary among these servers. The default user is `$USER`. `postgresql://` is an alias.",
+        ),
         ("postgres:///DATABASE?host=DIRECTORY", "A server on a Unix socket."),
     ],
     options: &[LOGIN_OPTIONS, OPTIONS, SESSION_OPTIONS, LIBPQ_OPTIONS],
@@ -163,7 +166,11 @@ fn take_libpq_options(query: &mut Query) -> Result<()> {
     ];
     for (option, values, why) in ACCEPTED {
         if query.take(option).is_some_and(|value| !values.contains(&value.as_str())) {
-            return Err(Error::misconfigured(format!("{} can only be {}: {why}", option.names[0], values.join(" or "))));
+            return Err(Error::misconfigured(format!(
+                "{} can only be {}: {why}",
+                option.names[0],
+                values.join(" or ")
+            )));
         }
     }
     // These are separate options, not aliases, so a URL may have several of them.
@@ -215,10 +222,8 @@ fn scope(postgres: Postgres, query: &mut Query) -> Result<Postgres> {
     match query.take_word(POOLER).as_deref() {
         None => Ok(postgres),
         Some("session") => Ok(postgres.trust_pooler(true)),
-        Some(_) => {
-            Err(Error::misconfigured("pooler can only be session, for a pooler in session mode")
-                .with_advice("for a pooler in transaction mode, use scope=transaction"))
-        }
+        Some(_) => Err(Error::misconfigured("pooler can only be session, for a pooler in session mode")
+            .with_advice("for a pooler in transaction mode, use scope=transaction")),
     }
 }
 
@@ -242,17 +247,24 @@ mod tests {
         let host = |host: &str| Postgres::host(host).unwrap();
         assert_parses("postgres://h", host("h"));
         assert_parses("postgresql://u@h:1/db", host("h:1").user("u").database("db"));
-        assert_parses("postgres://us%2Fer:p%40ss@[::1]:7/a%20b", host("[::1]:7").user("us/er").password("x").database("a b"));
+        assert_parses(
+            "postgres://us%2Fer:p%40ss@[::1]:7/a%20b",
+            host("[::1]:7").user("us/er").password("x").database("a b"),
+        );
         assert_parses("postgres://a:1,b/db", Postgres::hosts(["a:1", "b"]).unwrap().database("db"));
         assert_parses("postgres:///db?host=/run/pg", host("/run/pg").database("db"));
         assert_parses(
             "postgres://h?sslmode=verify-full&scope=transaction",
             host("h").tls(TlsMode::VerifyFull).scope(Scope::Transaction),
         );
-        assert_parses("postgres://h?username=u&password=x&database=db", host("h").user("u").password("x").database("db"));
-        assert_parses("postgres://h?user=u&dbname=db&keepalives=1&target_session_attrs=read-write&channel_binding=prefer", {
-            host("h").user("u").database("db")
-        });
+        assert_parses(
+            "postgres://h?username=u&password=x&database=db",
+            host("h").user("u").password("x").database("db"),
+        );
+        assert_parses(
+            "postgres://h?user=u&dbname=db&keepalives=1&target_session_attrs=read-write&channel_binding=prefer",
+            host("h").user("u").database("db"),
+        );
         let mut sessions = SessionOptions::default();
         sessions.max_sessions = 5;
         assert_parses("postgres://h?rw=dotnet", host("h").dotnet_rw(true));

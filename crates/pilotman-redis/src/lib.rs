@@ -26,13 +26,13 @@ mod keys;
 mod lock;
 mod node;
 mod options;
-mod url;
 mod process;
 mod push;
 mod quorum;
 mod records;
 mod scripts;
 mod slots;
+mod url;
 mod waiting;
 
 #[doc = include_str!("../redlock.md")]
@@ -41,7 +41,7 @@ pub mod redlock {}
 pub use backend::RedisBackend;
 pub use incident::{Incident, IncidentKind};
 pub use options::RedisNode;
-pub use url::{REDLOCK_URL_FORMAT, URL_FORMAT};
 pub use quorum::{NodeStatus, QuorumStatus, QuorumWatch, Redlock, RedlockBackend};
 /// The driver. Its major version is this crate's.
 pub use redis;
+pub use url::{REDLOCK_URL_FORMAT, URL_FORMAT};

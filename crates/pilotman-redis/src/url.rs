@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
-use pilotman_core::address::{Address, UrlFormat, EndpointList, Query, tls};
+use pilotman_core::address::{Address, EndpointList, Query, UrlFormat, tls};
 use pilotman_core::{Error, Result};
 
 pub use self::redlock::REDLOCK_URL_FORMAT;
-use crate::{RedisNode, RedisBackend, };
+use crate::{RedisBackend, RedisNode};
 
 /// How long replicas may take to acknowledge a write.
 const DEFAULT_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,17 +21,39 @@ const DEFAULT_DISK_TIMEOUT: Duration = Duration::from_millis(1800);
 /// The forms and options of `redis://` URLs.
 pub const URL_FORMAT: UrlFormat = UrlFormat {
     kind: "redis",
-    schemes: &["redis", "rediss", "redis-sentinel", "rediss-sentinel", "redis-cluster", "rediss-cluster", "redis+unix", "valkey", "valkeys"],
+    schemes: &[
+        "redis",
+        "rediss",
+        "redis-sentinel",
+        "rediss-sentinel",
+        "redis-cluster",
+        "rediss-cluster",
+        "redis+unix",
+        "valkey",
+        "valkeys",
+    ],
     forms: &[
-        ("redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]", "One server. `rediss://` uses TLS. `valkey://` and `valkeys://` are aliases."),
+        (
+            "redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]",
+            "One server. `rediss://` uses TLS. `valkey://` and `valkeys://` are aliases.",
+        ),
         ("redis://HOST[:PORT],HOST[:PORT],…[/DB]", "The primary among these servers."),
-        ("redis-sentinel://HOST[:PORT],…/SERVICE[/DB]", "The primary of `SERVICE`, which these Sentinels name. `rediss-sentinel://` uses TLS."),
-        ("redis-cluster://HOST[:PORT],…", "A cluster of Redis 7 or newer, found through some of its nodes. `rediss-cluster://` uses TLS."),
+        (
+            "redis-sentinel://HOST[:PORT],…/SERVICE[/DB]",
+            "The primary of `SERVICE`, which these Sentinels name. `rediss-sentinel://` uses TLS.",
+        ),
+        (
+            "redis-cluster://HOST[:PORT],…",
+            "A cluster of Redis 7 or newer, found through some of its nodes. `rediss-cluster://` uses TLS.",
+        ),
         ("redis+unix:///PATH/OF/SOCKET", "One server on this machine."),
         ("HOST:PORT,…", "The same as `redis://HOST:PORT,…`."),
-        ("contoso.redis.cache.windows.net:6380,password=…,ssl=True", "A connection string of StackExchange.Redis, with `password`, `user`, `ssl`, `sslHost`, `name`, \
+        (
+            "contoso.redis.cache.windows.net:6380,password=…,ssl=True",
+            "A connection string of StackExchange.Redis, with `password`, `user`, `ssl`, `sslHost`, `name`, \
              `defaultDatabase`, `connectTimeout`, `syncTimeout`, `asyncTimeout` and `serviceName`. `abortConnect` \
-             and `keepAlive` have no effect."),
+             and `keepAlive` have no effect.",
+        ),
     ],
     options: &[LOGIN_OPTIONS, SENTINEL_OPTIONS, NODE_OPTIONS],
     parse,
@@ -308,7 +330,10 @@ mod tests {
         assert_parses("rediss://h:6380", RedisNode::endpoint("h:6380").map(|node| node.tls(true)));
         assert_parses("valkey://h/3", RedisNode::endpoint("h").map(|node| node.database(3)));
         assert_parses("valkeys://h:6380", RedisNode::endpoint("h:6380").map(|node| node.tls(true)));
-        assert_parses("redis://h?foreign=no-expiry", RedisNode::endpoint("h").map(|node| node.foreign_without_expiry(true)));
+        assert_parses(
+            "redis://h?foreign=no-expiry",
+            RedisNode::endpoint("h").map(|node| node.foreign_without_expiry(true)),
+        );
         for text in ["leave-free=20%", "leave-free=20%&db=0", "leave-free=20%25", "leave-free=20"] {
             let node = read(&format!("redis://h?{text}")).unwrap();
             assert!(format!("{node:?}").contains("leave_free: 20"), "{text}: {node:?}");
@@ -324,7 +349,10 @@ mod tests {
         let dotnet = |node: RedisNode| node.dotnet_rw(true).dotnet_semaphore(true);
         assert_parses("redis://h?rw=dotnet&semaphore=dotnet", RedisNode::endpoint("h").map(dotnet));
         assert_parses("redis://h?prefix=app:", RedisNode::endpoint("h").and_then(|node| node.key_format("app:{}")));
-        assert_parses("redis://h?key-format=app:{0}", RedisNode::endpoint("h").and_then(|node| node.key_format("app:{}")));
+        assert_parses(
+            "redis://h?key-format=app:{0}",
+            RedisNode::endpoint("h").and_then(|node| node.key_format("app:{}")),
+        );
     }
 
     #[test]
@@ -348,7 +376,10 @@ mod tests {
 
     #[test]
     fn urls_of_several_servers_match_typed_options() {
-        assert_parses("redis://a:1,b,[::1]:3/2", RedisNode::endpoints(["a:1", "b", "[::1]:3"]).map(|node| node.database(2)));
+        assert_parses(
+            "redis://a:1,b,[::1]:3/2",
+            RedisNode::endpoints(["a:1", "b", "[::1]:3"]).map(|node| node.database(2)),
+        );
         assert_parses("a:1,b:2", RedisNode::endpoints(["a:1", "b:2"]));
         assert_parses(
             "rediss://u:p@a:1,b:2?connect-timeout=1s",
@@ -394,7 +425,10 @@ mod tests {
         assert_parses("redis://h?wait-replicas=2", Ok(node().wait_replicas(2, DEFAULT_REPLICA_TIMEOUT)));
         assert_parses("redis://h?wait-replicas=0", Ok(node()));
         let limit = Duration::from_millis(300);
-        assert_parses("redis://h?wait-replicas=1&wait-on-disk=true&wait-timeout=300ms", Ok(node().wait_on_disk(1, limit)));
+        assert_parses(
+            "redis://h?wait-replicas=1&wait-on-disk=true&wait-timeout=300ms",
+            Ok(node().wait_on_disk(1, limit)),
+        );
         assert_parses("redis://h?wait-on-disk", Ok(node().wait_on_disk(0, DEFAULT_DISK_TIMEOUT)));
     }
 }

@@ -41,7 +41,6 @@ mod connect_gate;
 mod driver;
 mod host;
 mod options;
-mod url;
 mod pool;
 mod records;
 mod session_handle;
@@ -52,6 +51,7 @@ mod task;
 #[cfg(feature = "tls")]
 mod tls;
 mod tokens;
+mod url;
 mod waits;
 
 pub use calm::calmly;

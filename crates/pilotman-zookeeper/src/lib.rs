@@ -30,7 +30,6 @@ mod layout;
 mod names;
 mod observe;
 mod options;
-mod url;
 mod parents;
 mod path;
 mod reads;
@@ -45,6 +44,7 @@ mod session_manager;
 mod tasks;
 mod tcp;
 mod tls;
+mod url;
 mod waiting;
 
 pub use acl::AccessControl;

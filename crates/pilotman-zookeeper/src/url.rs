@@ -3,18 +3,21 @@
 use std::sync::Arc;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
-use pilotman_core::address::{Address, UrlFormat, Query, tls};
+use pilotman_core::address::{Address, Query, UrlFormat, tls};
 use pilotman_core::{Error, Result};
 
-use crate::{ZooKeeper, ZooKeeperBackend, AccessControl, Layout};
+use crate::{AccessControl, Layout, ZooKeeper, ZooKeeperBackend};
 
 /// The forms and options of `zookeeper://` URLs.
 pub const URL_FORMAT: UrlFormat = UrlFormat {
     kind: "zookeeper",
     schemes: &["zookeeper", "zookeeper+tls"],
     forms: &[
-        ("zookeeper://[USER:PASSWORD@]HOST[:PORT],…[/CHROOT]", "The members of an ensemble; one of them must be reachable. The default port is 2181. The node `CHROOT` \
-             must exist."),
+        (
+            "zookeeper://[USER:PASSWORD@]HOST[:PORT],…[/CHROOT]",
+            "The members of an ensemble; one of them must be reachable. The default port is 2181. The node `CHROOT` \
+             must exist.",
+        ),
         ("zookeeper+tls://…", "The same with TLS. The certificate needs a trusted authority and the name of the host."),
     ],
     options: &[LOGIN_OPTIONS, OPTIONS],
@@ -184,7 +187,10 @@ mod tests {
         assert_parses("zookeeper://me:p%40ss@h", host("h").digest("me", "x"));
         assert_parses("zookeeper://me:p%40ss@h?auth=digest", host("h").digest("me", "x"));
         assert_parses("zookeeper://me:p%40ss@h?auth=sasl-digest-md5", host("h").sasl_digest_md5("me", "x"));
-        assert_parses("zookeeper://h?username=me&password=x&auth=SASL_DIGEST_MD5", host("h").sasl_digest_md5("me", "x"));
+        assert_parses(
+            "zookeeper://h?username=me&password=x&auth=SASL_DIGEST_MD5",
+            host("h").sasl_digest_md5("me", "x"),
+        );
         assert_parses("ZooKeeper+TLS://h", host("h").tls());
         assert_parses(
             "zookeeper://h?session-timeout=20s&connect-timeout=1s&directory=/l&layout=curator&acl=auth::cdrwa&idle-timeout=5m",
@@ -222,6 +228,8 @@ mod tests {
             let error = parsed(text).unwrap_err().to_string();
             assert!(error.contains(expected) && !error.contains("hunter2"), "{text}: {error}");
         }
-        assert!(URL_FORMAT.open("zookeeper://h?session-timeout=1ms").unwrap_err().to_string().contains("session time-out"));
+        assert!(
+            URL_FORMAT.open("zookeeper://h?session-timeout=1ms").unwrap_err().to_string().contains("session time-out")
+        );
     }
 }

@@ -50,10 +50,44 @@ const BACKENDS: &[BackendInfo] = &[
     backend!("mysql", "mysql", pilotman_mysql::URL_FORMAT, ["mysql", "mariadb"], "mysql://app@127.0.0.1/shop"),
     backend!("oracle", "oracle", pilotman_oracle::URL_FORMAT, ["oracle"], "oracle://app@127.0.0.1:1521/SHOP"),
     backend!("os", "os", pilotman_os::URL_FORMAT, ["os"], "os://"),
-    backend!("postgres", "postgres", pilotman_postgres::URL_FORMAT, ["postgres", "postgresql"], "postgres://app@127.0.0.1/shop"),
-    backend!("redis", "redis", pilotman_redis::URL_FORMAT, ["redis", "rediss", "redis-sentinel", "rediss-sentinel", "redis-cluster", "rediss-cluster", "redis+unix", "valkey", "valkeys"], "redis://127.0.0.1:6379"),
-    backend!("redlock", "redis", pilotman_redis::REDLOCK_URL_FORMAT, ["redlock", "redlocks"], "redlock://10.0.0.1,10.0.0.2,10.0.0.3"),
-    backend!("zookeeper", "zookeeper", pilotman_zookeeper::URL_FORMAT, ["zookeeper", "zookeeper+tls"], "zookeeper://10.0.0.1,10.0.0.2,10.0.0.3/app"),
+    backend!(
+        "postgres",
+        "postgres",
+        pilotman_postgres::URL_FORMAT,
+        ["postgres", "postgresql"],
+        "postgres://app@127.0.0.1/shop"
+    ),
+    backend!(
+        "redis",
+        "redis",
+        pilotman_redis::URL_FORMAT,
+        [
+            "redis",
+            "rediss",
+            "redis-sentinel",
+            "rediss-sentinel",
+            "redis-cluster",
+            "rediss-cluster",
+            "redis+unix",
+            "valkey",
+            "valkeys"
+        ],
+        "redis://127.0.0.1:6379"
+    ),
+    backend!(
+        "redlock",
+        "redis",
+        pilotman_redis::REDLOCK_URL_FORMAT,
+        ["redlock", "redlocks"],
+        "redlock://10.0.0.1,10.0.0.2,10.0.0.3"
+    ),
+    backend!(
+        "zookeeper",
+        "zookeeper",
+        pilotman_zookeeper::URL_FORMAT,
+        ["zookeeper", "zookeeper+tls"],
+        "zookeeper://10.0.0.1,10.0.0.2,10.0.0.3/app"
+    ),
 ];
 
 /// Returns all backends, including those that this build lacks. It connects to nothing.
@@ -87,7 +121,10 @@ pub(crate) fn find(address: &str) -> Result<&'static UrlFormat> {
         // The text before :// may be a misplaced password.
         let is_scheme = scheme.len() <= 20 && scheme.bytes().all(|b| b.is_ascii_lowercase() || b"+-.".contains(&b));
         let scheme = if is_scheme { format!("the scheme {scheme}://") } else { "this scheme".into() };
-        return Err(Error::misconfigured(format!("no backend supports {scheme}; this build supports {}", built_schemes())));
+        return Err(Error::misconfigured(format!(
+            "no backend supports {scheme}; this build supports {}",
+            built_schemes()
+        )));
     };
     backend.url_format.ok_or_else(|| {
         let scheme = scheme.to_ascii_lowercase();

@@ -45,7 +45,9 @@ fn endpoint(text: &str) -> Option<(&str, Option<u16>)> {
         None => !host.is_empty() && host.chars().all(is_name),
     };
     let port = match port {
-        Some(port) if port.bytes().all(|byte| byte.is_ascii_digit()) => Some(port.parse().ok().filter(|port| *port > 0)?),
+        Some(port) if port.bytes().all(|byte| byte.is_ascii_digit()) => {
+            Some(port.parse().ok().filter(|port| *port > 0)?)
+        }
         Some(_) => return None,
         None => None,
     };

@@ -78,7 +78,9 @@ impl Query {
     /// Takes an option for which the URL also has a place of its own, with the value `in_url`. Errors call it `what`.
     pub fn take_or(&mut self, option: UrlOption, in_url: Option<String>, what: &str) -> Result<Option<String>> {
         match (in_url, self.take(option)) {
-            (Some(_), Some(_)) => Err(Error::misconfigured(format!("the {what} is given twice, in the URL and as an option"))),
+            (Some(_), Some(_)) => {
+                Err(Error::misconfigured(format!("the {what} is given twice, in the URL and as an option")))
+            }
             (in_url, value) => Ok(in_url.or(value)),
         }
     }
@@ -151,7 +153,8 @@ impl Query {
     pub fn refuse(&self, names: &[&str], why: &str, advice: &'static str) -> Result<()> {
         match self.remaining.iter().find(|(given, _)| names.contains(&given.as_str())) {
             Some((name, _)) => {
-                Err(Error::misconfigured(format!("the option '{name}' is not supported here: {why}")).with_advice(advice))
+                Err(Error::misconfigured(format!("the option '{name}' is not supported here: {why}"))
+                    .with_advice(advice))
             }
             None => Ok(()),
         }
@@ -176,9 +179,12 @@ impl Query {
     /// Fails if an option was given twice, or was not taken.
     pub fn finish(self) -> Result<()> {
         match (self.duplicate, self.first_remaining()) {
-            (Some((name, other)), _) if name == other => Err(Error::misconfigured(format!("the option '{name}' is given twice"))),
+            (Some((name, other)), _) if name == other => {
+                Err(Error::misconfigured(format!("the option '{name}' is given twice")))
+            }
             (Some((name, other)), _) => {
-                Err(Error::misconfigured(format!("'{name}' and '{other}' are the same option")).with_advice("remove one of them"))
+                Err(Error::misconfigured(format!("'{name}' and '{other}' are the same option"))
+                    .with_advice("remove one of them"))
             }
             (None, Some(option)) => Err(Error::misconfigured(format!("{option} is unknown"))
                 .with_advice(format!("the options are {}", self.known_names().join(", ")))),

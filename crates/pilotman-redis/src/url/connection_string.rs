@@ -89,7 +89,8 @@ impl Options {
             (Some(_), false) => ("redis-sentinel", 26379),
             (Some(_), true) => ("rediss-sentinel", 26379),
         };
-        let hosts: Vec<String> = hosts.iter().map(|(host, port)| format!("{host}:{}", port.unwrap_or(default_port))).collect();
+        let hosts: Vec<String> =
+            hosts.iter().map(|(host, port)| format!("{host}:{}", port.unwrap_or(default_port))).collect();
         let mut address = Address::parse_with_hosts(&format!("{scheme}://{}", hosts.join(",")))?;
         if let Some(service) = &self.service {
             let unreadable = |()| Error::misconfigured("this connection string can't be read");

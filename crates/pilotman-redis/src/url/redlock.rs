@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use pilotman_core::address::{Address, UrlFormat, };
+use pilotman_core::address::{Address, UrlFormat};
 use pilotman_core::{Error, Result};
 
 use super::{LOGIN_OPTIONS, NODE_OPTIONS, URL_FORMAT};
-use crate::{Redlock, RedlockBackend, RedisNode};
+use crate::{RedisNode, Redlock, RedlockBackend};
 
 const EXAMPLE: &str = "write it as in redlock://10.0.0.1,10.0.0.2,10.0.0.3";
 const EXAMPLE_OF_NODES: &str =
@@ -17,9 +17,15 @@ pub const REDLOCK_URL_FORMAT: UrlFormat = UrlFormat {
     kind: "redlock",
     schemes: &["redlock", "redlocks"],
     forms: &[
-        ("redlock://[[USER]:PASSWORD@]HOST[:PORT],HOST[:PORT],…[/DB]", "A quorum of servers with the same options. All options of `redis://` apply to each. `redlocks://` uses \
-             TLS."),
-        ("redlock://?node=URL&node=URL&…", "A quorum of servers, replica sets and clusters, each with its own options."),
+        (
+            "redlock://[[USER]:PASSWORD@]HOST[:PORT],HOST[:PORT],…[/DB]",
+            "A quorum of servers with the same options. All options of `redis://` apply to each. `redlocks://` uses \
+             TLS.",
+        ),
+        (
+            "redlock://?node=URL&node=URL&…",
+            "A quorum of servers, replica sets and clusters, each with its own options.",
+        ),
     ],
     options: &[OPTIONS, LOGIN_OPTIONS, NODE_OPTIONS],
     parse: Address::parse_with_hosts,

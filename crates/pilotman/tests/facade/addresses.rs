@@ -58,8 +58,14 @@ fn bad_addresses_are_clear_errors_without_secrets() {
         ("S3CRET pasted://x", "no backend supports this scheme"),
         ("memory://?lease=s3cret", "the option 'lease' must be a duration"),
         ("memory://?lease=1s&lease=2s", "the option 'lease' is given twice"),
-        ("memory://?s3cret=1", "an option of the URL is unknown; the options are hold-at-most, lease, max-poll-interval, retry"),
-        ("memory://?leese=1s", "the option 'leese' is unknown; the options are hold-at-most, lease, max-poll-interval, retry"),
+        (
+            "memory://?s3cret=1",
+            "an option of the URL is unknown; the options are hold-at-most, lease, max-poll-interval, retry",
+        ),
+        (
+            "memory://?leese=1s",
+            "the option 'leese' is unknown; the options are hold-at-most, lease, max-poll-interval, retry",
+        ),
         ("memory://user:s3cret@x", "a memory:// URL can have only a name"),
         ("memory://?lease=1us", "a lease of 1µs is outside"),
         #[cfg(feature = "file")]

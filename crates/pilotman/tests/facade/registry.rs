@@ -25,7 +25,8 @@ fn each_backend_reads_exactly_its_documented_options() {
         let url = if backend.kind == "redis" { "redis-sentinel://127.0.0.1/main" } else { backend.example_url };
         let mut address = format.address(url).unwrap();
         (format.create)(&mut address).unwrap();
-        let documented: BTreeSet<&str> = format.options.concat().iter().flat_map(|option| option.names).copied().collect();
+        let documented: BTreeSet<&str> =
+            format.options.concat().iter().flat_map(|option| option.names).copied().collect();
         assert_eq!(address.query.known_names(), Vec::from_iter(documented), "{}", backend.kind);
     }
 }
@@ -58,7 +59,8 @@ fn from_url_refuses_other_schemes_and_unused_options() {
 
 #[test]
 fn plain_url_removes_quotes_and_lowers_a_known_scheme() {
-    for text in ["redis://h/A", " redis://h/A\n", "\"redis://h/A\"", " ' redis://h/A '", "REDIS://h/A", "“redis://h/A”"] {
+    for text in ["redis://h/A", " redis://h/A\n", "\"redis://h/A\"", " ' redis://h/A '", "REDIS://h/A", "“redis://h/A”"]
+    {
         assert_eq!(plain_url(text), "redis://h/A", "{text:?}");
     }
     for other in ["", "H:1,password=a://b", "redis://u:p\"@h", "Else://h"] {
