@@ -84,6 +84,12 @@ impl FileBackend {
         slot_of(hold).observe(&self.shared, hold);
     }
 
+    /// Implements [`Backend::watch`]. Without `queues`, the waiter ignores the order of the others.
+    pub(crate) fn start_watch(&self, attempt: &Attempt, queues: bool) -> Result<Box<dyn Watch>> {
+        let slot = attempt.spec.prepared.clone().downcast::<FileSlot>().map_err(|_| foreign_spec())?;
+        Ok(Box::new(FileWatch::new(&self.shared, slot, attempt, queues)?))
+    }
+
     /// Checks that locks work: creates, locks and removes a file.
     fn check_locking(&self) -> Result<()> {
         let shared = &self.shared;
@@ -168,10 +174,7 @@ impl Backend for FileBackend {
     }
 
     fn watch<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Box<dyn Watch>>> {
-        Box::pin(async move {
-            let slot = attempt.spec.prepared.clone().downcast::<FileSlot>().map_err(|_| foreign_spec())?;
-            Ok(Box::new(FileWatch::new(&self.shared, slot, attempt)?) as Box<dyn Watch>)
-        })
+        Box::pin(async move { self.start_watch(attempt, true) })
     }
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {

@@ -167,7 +167,9 @@ impl Exclusive {
     /// Returns whether the lock is left free now, or will be when the current hold is released.
     pub(crate) fn is_left_free(&self) -> bool {
         let Some(turns) = &self.turns else { return false };
-        turns.remaining().is_some() || lock(&self.state).holder.is_some() && turns.end_hand_offs()
+        let is_held = lock(&self.state).holder.is_some();
+        // Only the first waiter of the queue learns of a free turn by its attempts.
+        turns.remaining().is_some() || if is_held { turns.end_hand_offs() } else { turns.refresh() }
     }
 
     pub(crate) fn observe(&self, shared: &Shared, id: AttemptId) {

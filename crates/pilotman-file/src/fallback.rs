@@ -105,8 +105,10 @@ impl Backend for FallbackBackend {
     fn watch<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Box<dyn Watch>>> {
         Box::pin(async move {
             let specs = specs(attempt);
-            let main = self.main.watch(&part(attempt, &specs.main)).await?;
-            let Some(spec) = specs.fallback.as_ref().filter(|_| self.fallback.exists()) else { return Ok(main) };
+            let fallback = specs.fallback.as_ref().filter(|_| self.fallback.exists());
+            // Join one queue only. With two, each of two waiters could be first in one and wait for the other.
+            let main = self.main.start_watch(&part(attempt, &specs.main), fallback.is_none())?;
+            let Some(spec) = fallback else { return Ok(main) };
             let fallback = self.fallback.watch(&part(attempt, spec)).await?;
             Ok(Box::new(Either(main, fallback)) as Box<dyn Watch>)
         })

@@ -89,7 +89,7 @@ pub(crate) struct LockFile {
     /// When the file was last seen at its path.
     last_check: LastCheck,
     /// Whether a file server keeps its locks.
-    is_remote: bool,
+    pub(crate) is_remote: bool,
 }
 
 impl LockFile {

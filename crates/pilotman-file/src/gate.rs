@@ -4,7 +4,7 @@
 //!
 
 use std::sync::Mutex;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use pilotman_core::Result;
 use pilotman_core::backend::AttemptId;
@@ -14,7 +14,7 @@ use crate::failure::failed;
 use crate::file::{LockFile, LockMode, write_at};
 use crate::lock_path::LockPath;
 use crate::open::{self, Access};
-use crate::shared::{Shared, lock};
+use crate::shared::{Shared, lock, unix_millis};
 
 /// A waiting writer records each attempt in the gate's file. After this time without an attempt, the writer counts as
 /// stopped, and readers may pass until it continues.
@@ -58,7 +58,7 @@ impl Gate {
         state.writer = Some(writer);
         if let Some(file) = &state.file
             && GateRecord::of(file) != GateRecord::Foreign
-            && let Err(errno) = write_at(file.fd(), format!("{:020}\n", now()).as_bytes(), 0)
+            && let Err(errno) = write_at(file.fd(), format!("{:020}\n", unix_millis()).as_bytes(), 0)
         {
             tracing::debug!(%errno, "can't record the attempt of a waiting writer; readers wait as long as it does");
         }
@@ -128,7 +128,7 @@ pub(crate) fn is_closed(gate: &LockPath, shared: &Shared) -> bool {
 
 /// Returns whether the writer's last recorded attempt is too old.
 fn is_writer_stopped(gate: &LockFile) -> bool {
-    matches!(GateRecord::of(gate), GateRecord::LastAttempt(at) if now().abs_diff(at) > WRITER_TIMEOUT.as_millis() as u64)
+    matches!(GateRecord::of(gate), GateRecord::LastAttempt(at) if unix_millis().abs_diff(at) > WRITER_TIMEOUT.as_millis() as u64)
 }
 
 /// The content of the gate's file.
@@ -154,10 +154,4 @@ impl GateRecord {
             None => Self::Foreign,
         }
     }
-}
-
-/// Returns the milliseconds since 1970, on which processes of different time namespaces agree.
-fn now() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

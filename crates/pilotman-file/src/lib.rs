@@ -12,6 +12,8 @@ mod backend;
 #[path = "unsupported.rs"]
 mod backend;
 #[cfg(unix)]
+mod byte_locks;
+#[cfg(unix)]
 mod directory;
 #[cfg(unix)]
 mod doctor;
@@ -45,6 +47,8 @@ mod open;
 mod owner;
 #[cfg(target_os = "linux")]
 mod proc_locks;
+#[cfg(unix)]
+mod queue;
 #[cfg(unix)]
 mod read;
 #[cfg(unix)]

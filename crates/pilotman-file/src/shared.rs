@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use pilotman_core::LossReason;
 use pilotman_core::backend::{AttemptId, Environment};
@@ -57,11 +58,13 @@ impl Shared {
         self.options.record_holder || !self.labels().is_empty()
     }
 
+    /// Returns the time that schedules checks of paths. Each acquire and release reads it, so it is the cheapest clock.
     pub(crate) fn now(&self) -> Time {
-        match self.environment.get() {
-            Some(environment) => environment.clock.now(),
-            None => SystemClock::new().now(),
-        }
+        #[cfg(target_os = "linux")]
+        let now = rustix::time::clock_gettime(rustix::time::ClockId::MonotonicCoarse);
+        #[cfg(not(target_os = "linux"))]
+        let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+        Time::from_nanos(now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64)
     }
 
     pub(crate) fn clock(&self) -> Arc<dyn Clock> {
@@ -137,4 +140,10 @@ pub(crate) fn observe(
 /// Locks a mutex. A panic elsewhere leaves no inconsistent state here.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the milliseconds since 1970, on which processes of different time namespaces agree.
+pub(crate) fn unix_millis() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

@@ -7,12 +7,14 @@ use pilotman_core::backend::{Attempt, AttemptId, FreeTurns, Grant, Holding, Outc
 use pilotman_core::{LockOptions, LossReason, Primitive, Result, Target};
 use serde_json::json;
 
+use crate::byte_locks;
 use crate::exclusive::Exclusive;
 use crate::gate::Gate;
 use crate::hold::OwnHold;
 use crate::lock_path::LockPath;
 use crate::names::{self, Base};
 use crate::owner;
+use crate::queue::Queue;
 use crate::read::Readers;
 use crate::semaphore::Permits;
 use crate::shared::Shared;
@@ -22,6 +24,8 @@ use crate::turns::Turns;
 #[derive(Debug)]
 pub(crate) struct FileSlot {
     pub(crate) files: Files,
+    /// `None` for readers, and on systems without queues.
+    pub(crate) queue: Option<Queue>,
     counter: Counter,
     token: bool,
 }
@@ -56,6 +60,8 @@ impl FileSlot {
         let has_note = !base.is_exact && !target.name.is_physical();
         let note = |kind: &str| has_note.then(|| format!("pilotman {kind}\n{}\n", json!(name)));
         let counter = Counter::new(lock_path.beside(names::TOKEN)?);
+        let permits = target.primitive.limit().filter(|_| byte_locks::IS_SUPPORTED);
+        let queue = permits.map(|permits| Queue::new(&lock_path, permits)).transpose()?;
         let files = match target.primitive {
             Primitive::Mutex => {
                 let turns = FreeTurns::with_share(shared.options.leave_free)?;
@@ -71,11 +77,14 @@ impl FileSlot {
                 return Err(pilotman_core::Error::unsupported("the file backend does not support upgradeable reads"));
             }
         };
-        Ok(Self { files, counter, token: options.token })
+        Ok(Self { files, queue, counter, token: options.token })
     }
 
     /// Makes one attempt. `waits`: the caller is a waiter.
     pub(crate) fn try_acquire(&self, shared: &Shared, attempt: &Attempt, waits: bool) -> Result<Outcome> {
+        if waits && self.queue.as_ref().is_some_and(|queue| queue.has_earlier(shared, attempt)) {
+            return Ok(Outcome::Contended { retry_after: None });
+        }
         let once = !attempt.waits;
         let hold = match &self.files {
             Files::Mutex(file) => file.acquire(shared, attempt.id, once, waits)?.then_some(None),
@@ -135,7 +144,11 @@ impl FileSlot {
     pub(crate) fn release(&self, shared: &Shared, hold: &Holding) -> Result<Released> {
         let (id, own) = (hold.attempt.id, hold.state::<OwnHold>());
         self.clear_holder(shared, id, own);
-        self.release_hold(shared, id, own)
+        let released = self.release_hold(shared, id, own);
+        if let (Ok(Released::Free { others_wait: true }), Some(queue)) = (&released, &self.queue) {
+            queue.note_contention();
+        }
+        released
     }
 
     /// Clears the record before the lock is free, because the next holder writes its own. A failure doesn't stop the

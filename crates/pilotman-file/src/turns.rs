@@ -2,7 +2,7 @@
 //! modification time is the start of the last one.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use pilotman_core::backend::FreeTurns;
 use pilotman_core::{Error, Result};
@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW};
 use crate::failure::failed;
 use crate::lock_path::LockPath;
 use crate::open::{self, Access};
-use crate::shared::Shared;
+use crate::shared::{Shared, unix_millis};
 
 const TURN_MS: u64 = FreeTurns::LENGTH.as_millis() as u64;
 
@@ -52,7 +52,7 @@ impl Turns {
         #[allow(clippy::unnecessary_cast, clippy::cast_sign_loss)]
         let began = stat.st_mtime.max(0) as u64 * 1000 + stat.st_mtime_nsec as u64 / 1_000_000;
         // A start in the future was written before the clock was set back.
-        let is_on = (began..began + TURN_MS).contains(&now());
+        let is_on = (began..began + TURN_MS).contains(&unix_millis());
         self.free_until.store(if is_on { began + TURN_MS } else { 0 }, Ordering::Relaxed);
         is_on
     }
@@ -63,13 +63,13 @@ impl Turns {
         if until == 0 {
             return None;
         }
-        until.checked_sub(now()).filter(|remaining| *remaining > 0).map(Duration::from_millis)
+        until.checked_sub(unix_millis()).filter(|remaining| *remaining > 0).map(Duration::from_millis)
     }
 
     /// Records that this process acquired the lock.
     pub(crate) fn acquired(&self) {
         if self.period.is_some() {
-            self.held_since.store(now(), Ordering::Relaxed);
+            self.held_since.store(unix_millis(), Ordering::Relaxed);
         }
     }
 
@@ -77,7 +77,7 @@ impl Turns {
     fn is_due(&self) -> bool {
         let Some(period) = self.period else { return false };
         let periods = |time: u64| time.wrapping_add(self.shift) / period;
-        periods(now()) > periods(self.held_since.load(Ordering::Relaxed))
+        periods(unix_millis()) > periods(self.held_since.load(Ordering::Relaxed))
     }
 
     /// Returns whether the current hold must be released instead of handed off.
@@ -106,9 +106,4 @@ impl Turns {
         self.refresh();
         Ok(())
     }
-}
-
-fn now() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

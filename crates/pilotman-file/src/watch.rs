@@ -13,6 +13,7 @@ use pilotman_core::clock::Sleep;
 
 use crate::events::{Event, Interest, Subscription, subscribe};
 use crate::file::FileId;
+use crate::queue::Ticket;
 use crate::shared::{Shared, lock};
 use crate::slot::{FileSlot, Files};
 use crate::waiters::Waiters;
@@ -72,6 +73,9 @@ pub(crate) struct FileWatch {
     retry: Option<Duration>,
     signal: Arc<Signal>,
     watched: Option<Watched>,
+    /// Reports that another waiter has left the queue.
+    queue_events: Option<Subscription>,
+    ticket: Option<Arc<Ticket>>,
     /// Whether the first check is still due. It completes at once, because the caller's attempt may have come before
     /// the watch.
     fresh: bool,
@@ -89,7 +93,8 @@ struct Watched {
 }
 
 impl FileWatch {
-    pub(crate) fn new(shared: &Arc<Shared>, slot: Arc<FileSlot>, attempt: &Attempt) -> Result<Self> {
+    /// Begins a wait. Without `queues`, the waiter ignores the order of the others.
+    pub(crate) fn new(shared: &Arc<Shared>, slot: Arc<FileSlot>, attempt: &Attempt, queues: bool) -> Result<Self> {
         let mut watch = Self {
             shared: shared.clone(),
             slot,
@@ -97,13 +102,30 @@ impl FileWatch {
             retry: attempt.spec.options.retry,
             signal: Arc::default(),
             watched: None,
+            queue_events: None,
+            ticket: None,
             fresh: true,
             quick_attempts: CLOSE_RETRY_DELAYS.len(),
             pause: FIRST_POLL_INTERVAL,
         };
+        if queues && let Err(error) = watch.join_queue() {
+            tracing::debug!(%error, "competing for the lock without its queue");
+        }
         watch.follow()?;
         watch.prepare()?;
         Ok(watch)
+    }
+
+    fn join_queue(&mut self) -> Result<()> {
+        let Some(queue) = &self.slot.queue else { return Ok(()) };
+        let Some(ticket) = queue.join(&self.shared, self.id)? else { return Ok(()) };
+        let signal = self.signal.clone();
+        match subscribe(ticket.file.fd(), Interest::Wake, Arc::new(move |_| signal.notify(OTHER))) {
+            Ok(events) => (self.queue_events, self.ticket) = (Some(events), Some(ticket)),
+            // With a ticket, this waiter would keep the lock unused during each of its pauses.
+            Err(errno) => tracing::debug!(%errno, "file events are not available; polling without the queue"),
+        }
+        Ok(())
     }
 
     /// Watches the file that attempts use now. Returns whether it is a new one.
@@ -137,9 +159,12 @@ impl FileWatch {
         // A search in a large semaphore closes files. That must not make other waiters search again.
         let closing_counts = !matches!(&self.slot.files, Files::Permit(permits) if !permits.is_small());
         let signal = self.signal.clone();
+        let is_behind = self.ticket.as_ref().map(|ticket| ticket.is_behind.clone()).unwrap_or_default();
         let listener = move |event| match event {
             Event::Closed if closing_counts => signal.notify(CLOSED),
             Event::Closed => {}
+            // A release concerns only the first waiter.
+            Event::Other if is_behind.load(Ordering::SeqCst) => {}
             Event::Other => signal.notify(OTHER),
         };
         let events = match subscribe(file.as_fd(), Interest::Wake, Arc::new(listener)) {

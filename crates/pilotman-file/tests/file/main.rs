@@ -8,6 +8,8 @@ mod limits;
 mod looking;
 mod mutex;
 mod physical;
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+mod queue;
 mod refusals;
 mod rw;
 mod waiting;

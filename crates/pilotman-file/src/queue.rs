@@ -1,0 +1,177 @@
+//! The order of the processes that wait for a lock.
+//!
+//! Each waiter has a ticket: a locked range of bytes in an empty file. The start of the range is the number of the
+//! ticket, and its length is the time of the waiter's last attempt. So the queue needs no writes, the kernel removes the
+//! tickets of dead waiters, and others recognize those of stopped ones.
+//!
+//! The queue only decides which waiter tries next. Exclusion depends on `flock` alone, so a waiter that can't use the
+//! queue competes without it, as other programs do.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use pilotman_core::Result;
+use pilotman_core::backend::{Attempt, AttemptId};
+
+use crate::byte_locks;
+use crate::failure::failed;
+use crate::file::LockFile;
+use crate::lock_path::LockPath;
+use crate::open::{self, Access};
+use crate::shared::{Shared, lock, unix_millis};
+
+/// The number of bytes that belong to one ticket. Times are in milliseconds, modulo this number.
+const TICKET_BYTES: u64 = 1 << 24;
+const MAX_TICKETS: u64 = i64::MAX as u64 / TICKET_BYTES;
+/// Others pass a waiter that has made no attempt for this time. A running waiter makes one every 250 ms.
+const TURN_TIMEOUT_MS: u64 = 500;
+
+/// The queue of one lock.
+#[derive(Debug)]
+pub(crate) struct Queue {
+    lock_path: LockPath,
+    /// Whether the queue may have tickets. Otherwise an acquire doesn't read it.
+    is_contended: AtomicBool,
+    /// Stays open while the queue has tickets, because closing it wakes the waiters.
+    file: Mutex<Option<LockFile>>,
+    tickets: Mutex<Vec<(AttemptId, Weak<Ticket>)>>,
+}
+
+/// A position in a queue, until it is dropped. Then its file closes, and that event wakes the other waiters.
+#[derive(Debug)]
+pub(crate) struct Ticket {
+    pub(crate) file: LockFile,
+    number: u64,
+    /// Whether the last attempt found an earlier waiter.
+    pub(crate) is_behind: Arc<AtomicBool>,
+}
+
+impl Queue {
+    /// Each number of permits has its own queue: a full semaphore may have room for callers with a larger number.
+    pub(crate) fn new(of: &LockPath, permits: u32) -> Result<Self> {
+        let lock_path = LockPath::new(&of.directory, format!(".pilotman-queue-{:016x}-{permits}", of.key()).into())?;
+        Ok(Self { lock_path, is_contended: AtomicBool::new(true), file: Mutex::default(), tickets: Mutex::default() })
+    }
+
+    /// Makes the next acquire read the queue.
+    pub(crate) fn note_contention(&self) {
+        self.is_contended.store(true, Ordering::Relaxed);
+    }
+
+    /// Adds a waiter at the end. Returns `None` on a file server, whose clients have different clocks.
+    pub(crate) fn join(&self, shared: &Shared, id: AttemptId) -> Result<Option<Arc<Ticket>>> {
+        let fail = |errno| failed("can't join the queue", &self.lock_path.path, errno);
+        let file = open::open_or_create(&self.lock_path, shared.trust, Access::Lock, None)?;
+        if file.is_remote {
+            return Ok(None);
+        }
+        // Waiters that join at the same moment may get the same number. Then both try when it is their turn.
+        let ticket = Arc::new(Ticket { number: next_number(&file).map_err(fail)?, file, is_behind: Arc::default() });
+        ticket.renew().map_err(fail)?;
+        self.note_contention();
+        let mut tickets = lock(&self.tickets);
+        tickets.retain(|(_, ticket)| ticket.strong_count() > 0);
+        tickets.push((id, Arc::downgrade(&ticket)));
+        Ok(Some(ticket))
+    }
+
+    /// Returns whether a caller that is willing to wait must let an earlier waiter go first.
+    #[inline]
+    pub(crate) fn has_earlier(&self, shared: &Shared, attempt: &Attempt) -> bool {
+        let found = match attempt.waits {
+            true => self.has_ticket_before(attempt.id),
+            false if self.is_contended.load(Ordering::Relaxed) => self.has_tickets(shared),
+            false => return false,
+        };
+        found.unwrap_or_else(|error| {
+            tracing::debug!(%error, "competing for the lock without its queue");
+            false
+        })
+    }
+
+    fn has_ticket_before(&self, id: AttemptId) -> Result<bool> {
+        let ticket = lock(&self.tickets).iter().find(|(known, _)| *known == id).and_then(|(_, own)| own.upgrade());
+        let Some(ticket) = ticket else { return Ok(false) };
+        let found = ticket.renew().and_then(|()| has_running(&ticket.file, 0..ticket.number));
+        ticket.is_behind.store(found == Ok(true), Ordering::SeqCst);
+        found.map_err(|errno| failed("can't read the queue", &self.lock_path.path, errno))
+    }
+
+    fn has_tickets(&self, shared: &Shared) -> Result<bool> {
+        let mut kept = lock(&self.file);
+        self.is_contended.store(false, Ordering::Relaxed);
+        let file = match kept.take() {
+            // Most locks never have a waiter, and this check is cheaper than a safe open.
+            None if self.lock_path.path.exists() => open::open_existing(&self.lock_path, shared.trust, Access::Lock)?,
+            file => file,
+        };
+        let Some(file) = file else { return Ok(false) };
+        let found = has_running(&file, 0..MAX_TICKETS);
+        if found == Ok(true) {
+            *kept = Some(file);
+            self.note_contention();
+        }
+        found.map_err(|errno| failed("can't read the queue", &self.lock_path.path, errno))
+    }
+}
+
+impl Ticket {
+    /// Shows that the waiter still runs.
+    fn renew(&self) -> rustix::io::Result<()> {
+        let start = self.number * TICKET_BYTES;
+        let end = start + 1 + unix_millis() % TICKET_BYTES;
+        byte_locks::share(&self.file, start..end)?;
+        // The range shrinks when the time wraps around or is set back.
+        byte_locks::unlock_from(&self.file, end)
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        // Closing the file would cause the event first, and remove the ticket afterwards.
+        if let Err(errno) = byte_locks::unlock_from(&self.file, 0) {
+            tracing::debug!(%errno, "can't remove a ticket; closing its file instead");
+        }
+    }
+}
+
+/// Returns the bytes of any ticket with one of these numbers.
+fn find(file: &LockFile, numbers: Range<u64>) -> rustix::io::Result<Option<Range<u64>>> {
+    if numbers.is_empty() {
+        return Ok(None);
+    }
+    match byte_locks::find(file, numbers.start * TICKET_BYTES..numbers.end * TICKET_BYTES)? {
+        // Another program has locked the file, such as for a backup.
+        Some(bytes) if bytes.is_empty() || !numbers.contains(&(bytes.start / TICKET_BYTES)) => {
+            Err(rustix::io::Errno::BUSY)
+        }
+        found => Ok(found),
+    }
+}
+
+/// Returns the number after the last ticket. The steps grow, so a long queue needs few calls.
+fn next_number(file: &LockFile) -> rustix::io::Result<u64> {
+    let (mut next, mut step) = (0, 0);
+    loop {
+        match find(file, next + step..MAX_TICKETS)? {
+            Some(bytes) => (next, step) = (bytes.start / TICKET_BYTES + 1, step * 2 + 1),
+            None if step == 0 => return Ok(next),
+            None => step = 0,
+        }
+    }
+}
+
+/// Returns whether a waiter with one of these numbers still makes attempts.
+fn has_running(file: &LockFile, numbers: Range<u64>) -> rustix::io::Result<bool> {
+    let mut unread = vec![numbers];
+    while let Some(numbers) = unread.pop() {
+        let Some(bytes) = find(file, numbers.clone())? else { continue };
+        if unix_millis().wrapping_sub(bytes.end - 1) % TICKET_BYTES <= TURN_TIMEOUT_MS {
+            return Ok(true);
+        }
+        let stopped = bytes.start / TICKET_BYTES;
+        unread.extend([numbers.start..stopped, stopped + 1..numbers.end]);
+    }
+    Ok(false)
+}
