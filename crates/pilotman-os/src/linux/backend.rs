@@ -41,6 +41,17 @@ impl OsBackend {
     pub fn options(&self) -> &OsOptions {
         &self.shared.options
     }
+
+    /// Makes one attempt. With `queues`, leaves a free lock to earlier waiters.
+    fn attempt(&self, attempt: &Attempt, queues: bool) -> Result<Outcome> {
+        Ok(
+            match self.shared.current()?.attempt(attempt.spec.prepared::<Slot>(), attempt.id, attempt.waits, queues)? {
+                AttemptResult::Granted(token) => Outcome::Granted(Grant { token: Some(token), ..Grant::default() }),
+                AttemptResult::Contended => Outcome::Contended { retry_after: None },
+                AttemptResult::Busy => Outcome::Contended { retry_after: Some(BUSY_RETRY_INTERVAL) },
+            },
+        )
+    }
 }
 
 impl fmt::Debug for OsBackend {
@@ -185,11 +196,11 @@ impl Backend for OsBackend {
 
 impl LocalBackend for OsBackend {
     fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
-        Ok(match self.shared.current()?.attempt(attempt.spec.prepared::<Slot>(), attempt.id, attempt.waits)? {
-            AttemptResult::Granted(token) => Outcome::Granted(Grant { token: Some(token), ..Grant::default() }),
-            AttemptResult::Contended => Outcome::Contended { retry_after: None },
-            AttemptResult::Busy => Outcome::Contended { retry_after: Some(BUSY_RETRY_INTERVAL) },
-        })
+        self.attempt(attempt, attempt.waits)
+    }
+
+    fn begin_wait(&self, attempt: &Attempt) -> Result<Outcome> {
+        self.attempt(attempt, true)
     }
 
     fn release(&self, hold: &Holding) -> Result<Released> {

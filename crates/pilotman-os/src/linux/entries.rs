@@ -9,7 +9,7 @@ use pilotman_core::{Error, Result};
 
 use super::latch::{ATTEMPT_TIMEOUT, Latched, RELEASE_TIMEOUT, RETRY_TIMEOUT};
 use super::layout::{ENTRIES, Entry, HELD, LAST_TRY, NAME_BYTES, NOTIFIED, PERMIT, READ, WAITING, WRITE};
-use super::process::{Liveness, Process, now};
+use super::process::{Liveness, Process, free_member, has_stopped, is_dead, now};
 use super::slot::Slot;
 use super::wait::Wait;
 use crate::sync::lock;
@@ -21,6 +21,9 @@ const MAX_BLOCKERS: usize = 100;
 /// running waiter tries again within 250 ms.
 const STALLED_WAITER_MS: u64 = 2000;
 
+/// A free lock stays reserved for a notified waiter until its last attempt is this old, in milliseconds.
+const TURN_TIMEOUT_MS: u64 = 500;
+
 /// The state of one key, as seen by one attempt.
 struct Survey {
     holds: u32,
@@ -29,6 +32,8 @@ struct Survey {
     writer_waits: bool,
     /// The entry of this attempt, and whether it is a hold.
     mine: Option<(u32, bool)>,
+    /// The turns of the waiters that were notified and are about to try.
+    notified: Vec<u64>,
     dead: Vec<u32>,
 }
 
@@ -42,9 +47,10 @@ pub(crate) enum AttemptResult {
 }
 
 impl Process {
-    /// Makes one attempt. With `waits`, gives up early, since the caller tries again.
-    pub(crate) fn attempt(&self, slot: &Slot, id: AttemptId, waits: bool) -> Result<AttemptResult> {
-        match self.try_attempt(slot, id, if waits { RETRY_TIMEOUT } else { ATTEMPT_TIMEOUT }) {
+    /// Makes one attempt. With `waits`, gives up early, since the caller tries again. With `queues`, leaves a free
+    /// lock to earlier waiters.
+    pub(crate) fn attempt(&self, slot: &Slot, id: AttemptId, waits: bool, queues: bool) -> Result<AttemptResult> {
+        match self.try_attempt(slot, id, queues, if waits { RETRY_TIMEOUT } else { ATTEMPT_TIMEOUT }) {
             Ok(token) => {
                 self.stalled_owners.clear(slot.bucket());
                 Ok(token.map_or(AttemptResult::Contended, AttemptResult::Granted))
@@ -54,7 +60,7 @@ impl Process {
         }
     }
 
-    fn try_attempt(&self, slot: &Slot, id: AttemptId, timeout: Duration) -> Result<Option<u64>> {
+    fn try_attempt(&self, slot: &Slot, id: AttemptId, queues: bool, timeout: Duration) -> Result<Option<u64>> {
         for _ in 0..2 {
             let mut latched = self.latch(&self.table.buckets[slot.bucket()], timeout)?;
             let mut survey = latched.survey(slot, id)?;
@@ -67,7 +73,10 @@ impl Process {
             if let Some((index, true)) = survey.mine {
                 return Ok(self.entry(index).map(|entry| entry.token.load(Ordering::Relaxed)));
             }
-            if !survey.admits(slot) {
+            let own = survey.mine.and_then(|(index, _)| self.entry(index));
+            let turn = own.map_or(u64::MAX, |entry| entry.token.load(Ordering::Relaxed));
+            let reserved = survey.notified.iter().filter(|other| queues && **other < turn).count();
+            if !survey.admits(slot, reserved as u32) {
                 self.note_blockers(&latched, slot, id, &survey)?;
                 return Ok(None);
             }
@@ -191,6 +200,54 @@ impl Process {
         Ok(Some(token))
     }
 
+    /// Removes the entries of dead processes, and notifies those who waited for them. Returns whether nothing is left
+    /// to remove.
+    pub(super) fn sweep(&self, timeout: Duration) -> Result<bool> {
+        let mut dead = Vec::new();
+        let mut all = true;
+        for member in self.table.members.iter() {
+            let word = member.word.load(Ordering::SeqCst);
+            if is_dead(word) {
+                let generation = member.generation.load(Ordering::SeqCst);
+                if has_stopped(member) {
+                    dead.push((member, word, generation));
+                } else {
+                    all = false;
+                }
+            }
+        }
+        for bucket in &self.table.buckets {
+            if bucket.head.load(Ordering::SeqCst) == 0 {
+                continue;
+            }
+            match self.latch(bucket, timeout) {
+                Ok(mut latched) => latched.reap_all()?,
+                // A process was stopped while it changed this chain. Continue with the others.
+                Err(error) => {
+                    tracing::debug!(%error, "can't sweep a chain of the table yet");
+                    all = false;
+                }
+            }
+        }
+        // Free the entries that a process had claimed but not added to a chain when it died.
+        for entry in self.table.used() {
+            let owner = entry.owner.load(Ordering::SeqCst);
+            if owner != 0 && entry.bucket.load(Ordering::SeqCst) == 0 && self.liveness(owner) == Liveness::Dead {
+                // It doesn't matter if another process frees it first.
+                let _ = entry.owner.compare_exchange(owner, 0, Ordering::SeqCst, Ordering::SeqCst);
+            }
+        }
+        if all {
+            for (member, word, generation) in dead {
+                // Another process may have used this member since, and died. Whether that one has stopped is unknown.
+                if member.generation.load(Ordering::SeqCst) == generation {
+                    free_member(member, word);
+                }
+            }
+        }
+        Ok(all)
+    }
+
     /// Records whose death the waiting attempt must notice.
     fn note_blockers(&self, latched: &Latched<'_>, slot: &Slot, id: AttemptId, survey: &Survey) -> Result<()> {
         let Some((mine, false)) = survey.mine else { return Ok(()) };
@@ -237,18 +294,19 @@ pub(super) fn key_of(entry: &Entry) -> [u64; 2] {
 }
 
 impl Survey {
-    fn admits(&self, slot: &Slot) -> bool {
+    fn admits(&self, slot: &Slot, reserved: u32) -> bool {
         match slot.kind {
             READ => !self.writes && !self.writer_waits,
-            PERMIT => self.holds < slot.limit,
-            _ => self.holds == 0,
+            PERMIT => self.holds + reserved < slot.limit,
+            _ => self.holds + reserved == 0,
         }
     }
 }
 
 impl Latched<'_> {
     fn survey(&self, slot: &Slot, id: AttemptId) -> Result<Survey> {
-        let mut survey = Survey { holds: 0, writes: false, writer_waits: false, mine: None, dead: Vec::new() };
+        let mut survey =
+            Survey { holds: 0, writes: false, writer_waits: false, mine: None, notified: Vec::new(), dead: Vec::new() };
         self.each(|index, entry| {
             if !is(entry, slot.key) {
                 return true;
@@ -265,6 +323,12 @@ impl Latched<'_> {
                 survey.writes |= writes;
             } else {
                 survey.writer_waits |= writes && !is_stalled(entry);
+                if entry.state.load(Ordering::Relaxed) == NOTIFIED
+                    && entry.kind.load(Ordering::Relaxed) == slot.kind
+                    && now().abs_diff(entry.since.load(Ordering::Relaxed)) <= TURN_TIMEOUT_MS
+                {
+                    survey.notified.push(entry.token.load(Ordering::Relaxed));
+                }
             }
             true
         })?;
@@ -338,8 +402,20 @@ impl Latched<'_> {
         Ok(())
     }
 
+    /// Removes the entries of dead processes, and notifies the next waiters.
+    fn reap_all(&mut self) -> Result<()> {
+        for index in self.entries()? {
+            let Some(entry) = self.process.entry(index) else { continue };
+            let owner = entry.owner.load(Ordering::Relaxed);
+            if self.process.liveness(owner) == Liveness::Dead {
+                self.reap(index)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Removes an entry of a dead process, and notifies the next waiter.
-    pub(super) fn reap(&mut self, index: u32) -> Result<()> {
+    fn reap(&mut self, index: u32) -> Result<()> {
         let Some(entry) = self.process.entry(index) else { return Ok(()) };
         let key = key_of(entry);
         self.remove(index)?;

@@ -9,12 +9,12 @@ use pilotman_core::clock::Sleep;
 use pilotman_core::{Result, Target};
 
 use super::entries::{is_stalled, key_of};
-use super::latch::{RETRY_TIMEOUT, stalled_thread};
+use super::latch::RETRY_TIMEOUT;
 use super::layout::{Entry, HELD, NAME_BYTES, WRITE};
 use super::process::{Liveness, Process};
 use super::shared::Shared;
 use super::slot::{DOMAINS, Slot, bucket, domain, key, physical, primitive_name};
-use super::stalled_owner::STALL_TIMEOUT;
+use super::stalled_owner::{STALL_TIMEOUT, stalled_thread};
 use super::watch::BUSY_RETRY_INTERVAL;
 
 /// Returns the holders of a name, whatever their primitive.

@@ -1,7 +1,6 @@
 //! The latch of a bucket, held for a fraction of a microsecond while a process reads or changes the chain. If its owner
 //! dies, the next owner repairs the chain.
 
-use std::fmt;
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -12,7 +11,8 @@ use rustix::io::Errno;
 use rustix::thread::futex;
 
 use super::layout::{Bucket, DIED, ENTRIES, Entry, TID, WAITERS};
-use super::process::{Liveness, Process};
+use super::process::Process;
+use super::stalled_owner::latch_timeout;
 use crate::sync::lock;
 
 // How long to wait for a latch. Only a process that was stopped, or has no processor, keeps one for longer than an instant.
@@ -145,37 +145,6 @@ impl Process {
     }
 }
 
-/// The thread that keeps the latch. Zero: a process that is about to end.
-#[derive(Debug)]
-struct LatchTimeout(u32);
-
-impl fmt::Display for LatchTimeout {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            0 => f.write_str("its process still has running threads"),
-            tid => write!(f, "thread {tid} keeps the latch"),
-        }
-    }
-}
-
-impl std::error::Error for LatchTimeout {}
-
-fn latch_timeout(tid: u32) -> Error {
-    let message = match tid {
-        0 => "a process died while it changed the lock table",
-        _ => "a process was stopped while it changed the lock table",
-    };
-    Error::unavailable(message)
-        .with_source(LatchTimeout(tid))
-        .with_advice("continue that process, or end it")
-        .no_effect(true)
-}
-
-/// Returns the thread that kept the latch, if the error is a timeout of a latch.
-pub(super) fn stalled_thread(error: &Error) -> Option<u32> {
-    std::error::Error::source(error)?.downcast_ref::<LatchTimeout>().map(|timeout| timeout.0)
-}
-
 impl Latched<'_> {
     /// Returns the indexes of the entries in the chain.
     pub(super) fn entries(&self) -> Result<Vec<u32>> {
@@ -275,18 +244,6 @@ impl Latched<'_> {
     /// Wakes the process of an entry when the latch is released.
     pub(super) fn notify(&mut self, owner: u64) {
         self.notify.push(owner);
-    }
-
-    /// Removes the entries of dead processes, and notifies the next waiters.
-    pub(super) fn reap_all(&mut self) -> Result<()> {
-        for index in self.entries()? {
-            let Some(entry) = self.process.entry(index) else { continue };
-            let owner = entry.owner.load(Ordering::Relaxed);
-            if self.process.liveness(owner) == Liveness::Dead {
-                self.reap(index)?;
-            }
-        }
-        Ok(())
     }
 }
 

@@ -1,4 +1,7 @@
 //! Linux: a table in shared memory, and one robust futex for each process.
+//!
+//! The main modules depend on each other in one direction: `backend`, `watch`, `shared`, `join`, `thread`, `entries`,
+//! `latch`, `process`, `table`, `layout`.
 
 mod backend;
 mod directory;
@@ -8,6 +11,7 @@ mod entries;
 mod failure;
 mod fork;
 mod inspect;
+mod join;
 mod latch;
 mod layout;
 mod process;

@@ -2,32 +2,22 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
 
 use pilotman_core::backend::{AttemptId, Events};
-use pilotman_core::{Error, Result};
-use rustix::io::Errno;
 
 use super::dying;
-use super::failure::failed;
 use super::fork;
-use super::latch::ATTEMPT_TIMEOUT;
-use super::layout::{DIED, ENTRIES, Entry, MEMBERS, Member, TID};
+use super::layout::{DIED, ENTRIES, Entry, Member, TID};
 use super::robust::Robust;
 use super::slot::Slot;
 use super::stalled_owner::StalledOwners;
-use super::table::{Table, TablePath};
-use super::thread;
+use super::table::Table;
 use super::wait::Wait;
-use crate::panics::catch_panic;
 use crate::sync::lock;
 
 /// How often to check that the table still exists, in milliseconds.
 const TABLE_CHECK_INTERVAL_MS: u64 = 1000;
-
-/// How long the lock thread pauses after a panic.
-const PANIC_PAUSE: Duration = Duration::from_millis(10);
 
 /// See the [module](self).
 pub(crate) struct Process {
@@ -63,61 +53,10 @@ pub(crate) enum Liveness {
 }
 
 impl Process {
-    /// Returns this process as a member of the table at `location`, and joins the table if necessary.
-    pub(crate) fn join(location: &TablePath) -> Result<Arc<Self>> {
-        static JOINED: Mutex<Vec<Weak<Process>>> = Mutex::new(Vec::new());
-        fork::count();
-        let mut joined = lock(&JOINED);
-        joined.retain(|process| process.strong_count() > 0);
-        let known = joined
-            .iter()
-            .filter_map(Weak::upgrade)
-            .find(|process| process.is_here() && process.table.location == *location && !process.table.is_replaced());
-        if let Some(known) = known {
-            return Ok(known);
-        }
-        let new = Self::new(Arc::new(Table::open(location)?))?;
-        joined.push(Arc::downgrade(&new));
-        Ok(new)
-    }
-
-    fn new(table: Arc<Table>) -> Result<Arc<Self>> {
-        // Leaked, because the thread and the kernel use it until the thread ends.
-        let robust: &'static Robust = Box::leak(Box::new(Robust::new()));
-        let (report, reported) = mpsc::channel();
-        let slot: Arc<OnceLock<Weak<Self>>> = Arc::default();
-        let (its_table, its_slot) = (table.clone(), slot.clone());
-        let fail = |errno| failed("can't join the lock table", &table.location.path, errno);
-        let started = std::thread::Builder::new().name("pilotman-os".into()).stack_size(256 * 1024).spawn(move || {
-            let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
-            let claimed = robust.register().and_then(|()| claim(&its_table, robust, tid));
-            let index = claimed.ok().flatten();
-            // The receiver waits for this.
-            let _ = report.send(claimed.map(|index| (tid, index)));
-            if let Some(index) = index {
-                // If this thread ended, so would all holds. The pause avoids a tight loop if the code panics again and
-                // again.
-                while !catch_panic(|| thread::run(&its_table, &its_slot, index)) {
-                    std::thread::sleep(PANIC_PAUSE);
-                }
-            }
-        });
-        started.map_err(|error| fail(Errno::from_io_error(&error).unwrap_or(Errno::AGAIN)))?;
-        let (tid, index) = match reported.recv() {
-            Ok(Ok((tid, Some(index)))) => (tid, index),
-            Ok(Ok((_, None))) => {
-                return Err(Error::unavailable(format!(
-                    "the lock table {} is full: {MEMBERS} processes use it",
-                    table.location.path.display()
-                ))
-                .with_advice("end some of them, or use another directory for some of them")
-                .no_effect(true));
-            }
-            Ok(Err(errno)) => return Err(fail(errno)),
-            Err(_) => return Err(fail(Errno::AGAIN)),
-        };
+    /// Creates the state for the member that the lock thread `tid` has claimed.
+    pub(super) fn new(table: Arc<Table>, robust: &'static Robust, tid: u32, index: u32) -> Self {
         let generation = table.members[index as usize].generation.load(Ordering::SeqCst);
-        let process = Arc::new(Self {
+        Self {
             robust,
             tid,
             index,
@@ -131,14 +70,7 @@ impl Process {
             last_check: AtomicU64::new(now()),
             pending: Mutex::default(),
             table,
-        });
-        slot.get_or_init(|| Arc::downgrade(&process));
-        process.wake(process.member());
-        // Otherwise dead members would pile up in a table on which nobody waits.
-        if let Err(error) = process.sweep(ATTEMPT_TIMEOUT) {
-            tracing::debug!(%error, "can't remove the entries of dead processes yet");
         }
-        Ok(process)
     }
 
     pub(crate) fn member(&self) -> &Member {
@@ -228,54 +160,6 @@ impl Process {
         }
     }
 
-    /// Removes the entries of dead processes, and notifies those who waited for them. Returns whether nothing is left
-    /// to remove.
-    pub(super) fn sweep(&self, timeout: Duration) -> Result<bool> {
-        let mut dead = Vec::new();
-        let mut all = true;
-        for member in self.table.members.iter() {
-            let word = member.word.load(Ordering::SeqCst);
-            if is_dead(word) {
-                let generation = member.generation.load(Ordering::SeqCst);
-                if has_stopped(member) {
-                    dead.push((member, word, generation));
-                } else {
-                    all = false;
-                }
-            }
-        }
-        for bucket in &self.table.buckets {
-            if bucket.head.load(Ordering::SeqCst) == 0 {
-                continue;
-            }
-            match self.latch(bucket, timeout) {
-                Ok(mut latched) => latched.reap_all()?,
-                // A process was stopped while it changed this chain. Continue with the others.
-                Err(error) => {
-                    tracing::debug!(%error, "can't sweep a chain of the table yet");
-                    all = false;
-                }
-            }
-        }
-        // Free the entries that a process had claimed but not added to a chain when it died.
-        for entry in self.table.used() {
-            let owner = entry.owner.load(Ordering::SeqCst);
-            if owner != 0 && entry.bucket.load(Ordering::SeqCst) == 0 && self.liveness(owner) == Liveness::Dead {
-                // It doesn't matter if another process frees it first.
-                let _ = entry.owner.compare_exchange(owner, 0, Ordering::SeqCst, Ordering::SeqCst);
-            }
-        }
-        if all {
-            for (member, word, generation) in dead {
-                // Another process may have used this member since, and died. Whether that one has stopped is unknown.
-                if member.generation.load(Ordering::SeqCst) == generation {
-                    free_member(member, word);
-                }
-            }
-        }
-        Ok(all)
-    }
-
     pub(crate) fn entry(&self, index: u32) -> Option<&Entry> {
         self.table.entries.get(index as usize)
     }
@@ -297,36 +181,12 @@ impl Drop for Process {
     }
 }
 
-fn is_dead(word: u32) -> bool {
+pub(super) fn is_dead(word: u32) -> bool {
     word & DIED != 0 && word & TID == 0
 }
 
-fn has_stopped(member: &Member) -> bool {
+pub(super) fn has_stopped(member: &Member) -> bool {
     dying::has_stopped(member.pid.load(Ordering::SeqCst), member.start.load(Ordering::SeqCst))
-}
-
-/// Claims a free member. Returns `None` if there is none.
-fn claim(table: &Table, robust: &'static Robust, tid: u32) -> Result<Option<u32>, Errno> {
-    for step in 0..2 * MEMBERS {
-        let index = step % MEMBERS;
-        let member = &table.members[index];
-        let claimed = member.claimed.load(Ordering::SeqCst);
-        // In the second round, also take members whose processes died while joining or leaving.
-        let is_abandoned = step >= MEMBERS && member.word.load(Ordering::SeqCst) == 0 && thread_is_gone(claimed);
-        if (claimed == 0 || is_abandoned)
-            && member.claimed.compare_exchange(claimed, tid, Ordering::SeqCst, Ordering::SeqCst).is_ok()
-        {
-            let pid = std::process::id();
-            member.pid.store(pid, Ordering::SeqCst);
-            member.start.store(dying::start_of(pid).unwrap_or(0), Ordering::SeqCst);
-            member.user.store(rustix::process::geteuid().as_raw(), Ordering::SeqCst);
-            member.generation.fetch_add(1, Ordering::SeqCst);
-            robust.cover(&member.word);
-            member.word.store(tid, Ordering::SeqCst);
-            return Ok(Some(index as u32));
-        }
-    }
-    Ok(None)
 }
 
 /// Frees a member whose futex word is `word`. Returns whether this call freed it, and not another process.
@@ -338,11 +198,6 @@ pub(super) fn free_member(member: &Member, word: u32) -> bool {
         let _ = member.claimed.compare_exchange(claimed, 0, Ordering::SeqCst, Ordering::SeqCst);
     }
     vacated
-}
-
-fn thread_is_gone(tid: u32) -> bool {
-    let thread = i32::try_from(tid).ok().and_then(rustix::process::Pid::from_raw);
-    thread.is_none_or(|thread| rustix::process::test_kill_process(thread) == Err(Errno::SRCH))
 }
 
 /// Returns the milliseconds since 1970 from a coarse clock, which is fast to read and up to some milliseconds late.

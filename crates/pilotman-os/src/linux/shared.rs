@@ -8,6 +8,7 @@ use pilotman_core::clock::{Clock, SystemClock};
 use pilotman_core::random::{Random, SystemRandom};
 use pilotman_core::{Error, Result};
 
+use super::join::join;
 use super::layout::LABELS;
 use super::process::{Process, now};
 use super::table::TablePath;
@@ -72,7 +73,7 @@ impl Shared {
             return Ok(last.clone());
         }
         joined.retain(|process| process.is_here() && process.is_used());
-        let process = Process::join(&self.location)?;
+        let process = join(&self.location)?;
         if let Some(environment) = self.environment().filter(|environment| !environment.labels().is_empty()) {
             process.member().set_labels(environment.labelled("", LABELS + 1).trim_start());
         }

@@ -1,13 +1,13 @@
 //! Remembers which process keeps a latch of the table, and since when.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use pilotman_core::Error;
 
-use super::latch::stalled_thread;
 use crate::sync::lock;
 
 /// How long the same thread may keep a latch before its process counts as stopped, and not as slow on a busy machine.
@@ -56,6 +56,37 @@ impl StalledOwners {
             self.any.store(!known.is_empty(), Ordering::Relaxed);
         }
     }
+}
+
+/// The thread that keeps the latch. Zero: a process that is about to end.
+#[derive(Debug)]
+struct LatchTimeout(u32);
+
+impl fmt::Display for LatchTimeout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            0 => f.write_str("its process still has running threads"),
+            tid => write!(f, "thread {tid} keeps the latch"),
+        }
+    }
+}
+
+impl std::error::Error for LatchTimeout {}
+
+pub(super) fn latch_timeout(tid: u32) -> Error {
+    let message = match tid {
+        0 => "a process died while it changed the lock table",
+        _ => "a process was stopped while it changed the lock table",
+    };
+    Error::unavailable(message)
+        .with_source(LatchTimeout(tid))
+        .with_advice("continue that process, or end it")
+        .no_effect(true)
+}
+
+/// Returns the thread that kept the latch, if the error is a timeout of a latch.
+pub(super) fn stalled_thread(error: &Error) -> Option<u32> {
+    std::error::Error::source(error)?.downcast_ref::<LatchTimeout>().map(|timeout| timeout.0)
 }
 
 #[cfg(test)]

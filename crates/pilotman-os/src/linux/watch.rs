@@ -9,10 +9,11 @@ use pilotman_core::Result;
 use pilotman_core::backend::{AttemptId, BoxFuture, Watch};
 use pilotman_core::clock::Sleep;
 
-use super::latch::{RETRY_TIMEOUT, stalled_thread};
+use super::latch::RETRY_TIMEOUT;
 use super::process::Process;
 use super::shared::Shared;
 use super::slot::Slot;
+use super::stalled_owner::stalled_thread;
 use super::wait::Wait;
 use crate::sync::lock;
 

@@ -4,6 +4,8 @@
 mod kill;
 #[cfg(target_os = "linux")]
 mod linux;
+#[cfg(target_os = "linux")]
+mod order;
 #[cfg(any(target_os = "linux", windows))]
 mod panics;
 #[cfg(target_os = "linux")]

@@ -1,0 +1,113 @@
+//! Joins a table: starts the lock thread, which claims a member for this process.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
+use std::time::Duration;
+
+use pilotman_core::{Error, Result};
+use rustix::io::Errno;
+
+use super::failure::failed;
+use super::latch::ATTEMPT_TIMEOUT;
+use super::layout::MEMBERS;
+use super::process::Process;
+use super::robust::Robust;
+use super::table::{Table, TablePath};
+use super::{dying, fork, thread};
+use crate::panics::catch_panic;
+use crate::sync::lock;
+
+/// How long the lock thread pauses after a panic.
+const PANIC_PAUSE: Duration = Duration::from_millis(10);
+
+/// Returns this process as a member of the table at `location`, and joins the table if necessary.
+pub(crate) fn join(location: &TablePath) -> Result<Arc<Process>> {
+    static JOINED: Mutex<Vec<Weak<Process>>> = Mutex::new(Vec::new());
+    fork::count();
+    let mut joined = lock(&JOINED);
+    joined.retain(|process| process.strong_count() > 0);
+    let known = joined
+        .iter()
+        .filter_map(Weak::upgrade)
+        .find(|process| process.is_here() && process.table.location == *location && !process.table.is_replaced());
+    if let Some(known) = known {
+        return Ok(known);
+    }
+    let new = start(Arc::new(Table::open(location)?))?;
+    joined.push(Arc::downgrade(&new));
+    Ok(new)
+}
+
+fn start(table: Arc<Table>) -> Result<Arc<Process>> {
+    // Leaked, because the thread and the kernel use it until the thread ends.
+    let robust: &'static Robust = Box::leak(Box::new(Robust::new()));
+    let (report, reported) = mpsc::channel();
+    let slot: Arc<OnceLock<Weak<Process>>> = Arc::default();
+    let (its_table, its_slot) = (table.clone(), slot.clone());
+    let fail = |errno| failed("can't join the lock table", &table.location.path, errno);
+    let started = std::thread::Builder::new().name("pilotman-os".into()).stack_size(256 * 1024).spawn(move || {
+        let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
+        let claimed = robust.register().and_then(|()| claim(&its_table, robust, tid));
+        let index = claimed.ok().flatten();
+        // The receiver waits for this.
+        let _ = report.send(claimed.map(|index| (tid, index)));
+        if let Some(index) = index {
+            // If this thread ended, so would all holds. The pause avoids a tight loop if the code panics again and
+            // again.
+            while !catch_panic(|| thread::run(&its_table, &its_slot, index)) {
+                std::thread::sleep(PANIC_PAUSE);
+            }
+        }
+    });
+    started.map_err(|error| fail(Errno::from_io_error(&error).unwrap_or(Errno::AGAIN)))?;
+    let (tid, index) = match reported.recv() {
+        Ok(Ok((tid, Some(index)))) => (tid, index),
+        Ok(Ok((_, None))) => {
+            return Err(Error::unavailable(format!(
+                "the lock table {} is full: {MEMBERS} processes use it",
+                table.location.path.display()
+            ))
+            .with_advice("end some of them, or use another directory for some of them")
+            .no_effect(true));
+        }
+        Ok(Err(errno)) => return Err(fail(errno)),
+        Err(_) => return Err(fail(Errno::AGAIN)),
+    };
+    let process = Arc::new(Process::new(table, robust, tid, index));
+    slot.get_or_init(|| Arc::downgrade(&process));
+    process.wake(process.member());
+    // Otherwise dead members would pile up in a table on which nobody waits.
+    if let Err(error) = process.sweep(ATTEMPT_TIMEOUT) {
+        tracing::debug!(%error, "can't remove the entries of dead processes yet");
+    }
+    Ok(process)
+}
+
+/// Claims a free member. Returns `None` if there is none.
+fn claim(table: &Table, robust: &'static Robust, tid: u32) -> Result<Option<u32>, Errno> {
+    for step in 0..2 * MEMBERS {
+        let index = step % MEMBERS;
+        let member = &table.members[index];
+        let claimed = member.claimed.load(Ordering::SeqCst);
+        // In the second round, also take members whose processes died while joining or leaving.
+        let is_abandoned = step >= MEMBERS && member.word.load(Ordering::SeqCst) == 0 && thread_is_gone(claimed);
+        if (claimed == 0 || is_abandoned)
+            && member.claimed.compare_exchange(claimed, tid, Ordering::SeqCst, Ordering::SeqCst).is_ok()
+        {
+            let pid = std::process::id();
+            member.pid.store(pid, Ordering::SeqCst);
+            member.start.store(dying::start_of(pid).unwrap_or(0), Ordering::SeqCst);
+            member.user.store(rustix::process::geteuid().as_raw(), Ordering::SeqCst);
+            member.generation.fetch_add(1, Ordering::SeqCst);
+            robust.cover(&member.word);
+            member.word.store(tid, Ordering::SeqCst);
+            return Ok(Some(index as u32));
+        }
+    }
+    Ok(None)
+}
+
+fn thread_is_gone(tid: u32) -> bool {
+    let thread = i32::try_from(tid).ok().and_then(rustix::process::Pid::from_raw);
+    thread.is_none_or(|thread| rustix::process::test_kill_process(thread) == Err(Errno::SRCH))
+}

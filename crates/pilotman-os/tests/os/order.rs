@@ -1,0 +1,42 @@
+//! Tests the order of waiters. The test makes their attempts.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, LocalBackend, Outcome, Spec};
+use pilotman_core::{LockOptions, Name, Primitive, Target};
+use pilotman_os::{OsBackend, OsOptions};
+
+/// A waiter may be passed half a second after its last attempt, by a coarse clock.
+const TURN_TIMEOUT: std::ops::Range<Duration> = Duration::from_millis(480)..Duration::from_millis(520);
+
+#[test]
+fn released_lock_is_reserved_for_first_waiter_until_it_stalls() {
+    for primitive in [Primitive::Mutex, Primitive::Write, Primitive::Permit(std::num::NonZeroU32::MIN)] {
+        let directory = tempfile::tempdir().unwrap();
+        let backend = OsBackend::new(OsOptions::new().directory(directory.path())).unwrap();
+        let (target, options) = (Target { name: Name::new("a").unwrap(), primitive }, LockOptions::default());
+        let prepared = backend.prepare(&target, &options).unwrap();
+        let spec = Arc::new(Spec { target, options, lease: None, prepared });
+        let attempt = |id, waits| Attempt { id: AttemptId(id), spec: spec.clone(), waits };
+        let is_granted = |outcome| matches!(outcome, Outcome::Granted(_));
+        let acquires = |attempt: &Attempt| is_granted(LocalBackend::try_acquire(&backend, attempt).unwrap());
+        let release = |attempt| LocalBackend::release(&backend, &Holding { attempt, state: None }).unwrap();
+
+        assert!(acquires(&attempt(1, false)));
+        let start = Instant::now();
+        let [first, stopped, last] = [2, 3, 4].map(|id| attempt(id, true));
+        let _watches = [&first, &stopped, &last].map(|waiter| pollster::block_on(backend.watch(waiter)).unwrap());
+        release(attempt(1, false));
+        if acquires(&last) || is_granted(backend.begin_wait(&attempt(5, false)).unwrap()) {
+            assert!(start.elapsed() > TURN_TIMEOUT.start, "{primitive}: the first waiter was passed");
+            continue;
+        }
+        assert!(acquires(&first));
+        release(first.clone());
+        assert!(acquires(&attempt(6, false)), "a single attempt doesn't queue");
+        release(attempt(6, false));
+        std::thread::sleep(TURN_TIMEOUT.end);
+        assert!(acquires(&last), "{primitive}: a stopped waiter keeps the lock reserved");
+    }
+}
