@@ -44,7 +44,10 @@ impl Cli {
     }
 }
 
+// Each call builds only the options of its own subcommand. So a doc comment on a group of options would replace the
+// description of the subcommand.
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum Command {
     /// Run COMMAND while holding the lock NAME
     #[cfg(unix)]
@@ -81,7 +84,6 @@ pub(crate) enum Command {
     Man(Man),
 }
 
-/// Which of the locks that one name has.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct Kind {
     /// The read side of a reader-writer lock: any number of holders, none beside a -x
@@ -103,7 +105,6 @@ pub(crate) struct Kind {
     pub(crate) physical: bool,
 }
 
-/// How much is said.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct Verbosity {
     /// Say nothing about waiting and about locks that others hold; errors are still told
@@ -119,7 +120,6 @@ pub(crate) struct Verbosity {
     pub(crate) json: bool,
 }
 
-/// How long to wait for the lock.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct WaitOptions {
     /// Don't wait: one attempt, and exit with 75 if others hold the lock

@@ -5,7 +5,6 @@ use std::ffi::OsString;
 use clap::Args;
 use pilotman::{Error, Labels};
 
-/// What a job shows of itself.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Shown {
     /// Show KEY=VALUE, such as deploy=blue, beside the holder of the lock. Repeatable

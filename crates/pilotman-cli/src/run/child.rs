@@ -2,21 +2,21 @@
 
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
-use std::os::unix::process::{CommandExt, parent_id};
+use std::os::unix::process::parent_id;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 
 use nix::errno::Errno as NixErrno;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, setpgid};
 use rustix::io::Errno;
 use rustix::process::{WaitId, WaitIdOptions, WaitIdStatus, WaitOptions, waitid, waitpid};
 
 use super::command;
 use super::environment::Environment;
 use super::signals::Signals;
+use super::spawn::spawn;
 use super::terminal::Terminal;
 use crate::exit::Failure;
 
@@ -51,32 +51,26 @@ impl Child {
         signals: &Signals,
         terminal: &Terminal,
     ) -> Result<Self, Failure> {
-        let (program, arguments) = line.split_first().ok_or_else(|| Failure::usage("there is no command to run"))?;
-        let mut command = Command::new(file);
-        command.arg0(program).args(arguments).process_group(0);
-
+        let program = line.first().ok_or_else(|| Failure::usage("there is no command to run"))?;
         let take_terminal =
             terminal.take_in_child().map_err(|error| Failure::internal("can't use the terminal", error))?;
         let restore_signals = signals.restore_in_child();
         let parent = std::process::id();
         let prepare = move || {
+            setpgid(Pid::from_raw(0), Pid::from_raw(0))?;
             die_with(parent);
             for descriptor in &inherited {
                 fcntl(descriptor, FcntlArg::F_SETFD(FdFlag::empty()))?;
             }
             take_terminal();
-            environment.install();
             restore_signals()?;
-            Ok(())
+            Ok(environment.complete())
         };
-        #[expect(unsafe_code, reason = "there is no other place between fork and exec")]
-        // SAFETY: the closure makes async-signal-safe system calls only: prctl, getppid, getpid, kill, fcntl, sigprocmask,
-        // sigaction, tcsetpgrp. It allocates nothing, takes no lock, and frees nothing, as exec or _exit follow.
-        unsafe {
-            command.pre_exec(prepare);
-        }
-        let child = command.spawn().map_err(|error| command::failed(program, &error))?;
-        Ok(Self { pid: Pid::from_raw(child.id() as i32) })
+        #[expect(unsafe_code, reason = "the child must prepare itself before exec")]
+        // SAFETY: the closure owns the environment. It doesn't allocate, free or lock, and makes only async-signal-safe
+        // calls: setpgid, prctl, getppid, getpid, kill, fcntl, sigprocmask, sigaction and tcsetpgrp.
+        let pid = unsafe { spawn(file, line, prepare) }.map_err(|error| command::failed(program, &error))?;
+        Ok(Self { pid })
     }
 
     pub(crate) fn pid(&self) -> Pid {

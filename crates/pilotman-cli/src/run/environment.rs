@@ -10,6 +10,7 @@ use std::sync::atomic::AtomicPtr;
 use nix::unistd::{Pid, getpid};
 
 use super::nested;
+use super::spawn::Variables;
 use crate::backend::{Inheritance, VARIABLE, WITHHELD};
 
 /// Variables by which a service manager names the process that it passes sockets to, or expects signs of life from.
@@ -83,26 +84,16 @@ impl Environment {
         Self { entries, pointers }
     }
 
-    /// In the child: makes them its environment. Async-signal-safe.
-    pub(super) fn install(&mut self) {
+    /// Fills in the id of the calling process, and returns the variables. Async-signal-safe.
+    pub(super) fn complete(&mut self) -> Variables {
         let own_id = getpid();
         for entry in self.entries.iter_mut().filter(|entry| entry.ends_with(&[0; PID_LENGTH])) {
             let start = entry.len() - PID_LENGTH - 1;
             // It fits: no process id has more digits.
             let _ = write!(&mut entry[start..], "{own_id}");
         }
-        #[expect(unsafe_code, reason = "the standard library can't change a variable after the fork")]
-        // SAFETY: the array ends with a null pointer, each of the others points to text that ends with a zero, and all
-        // live as long as `self`, which is not dropped before `exec`. This process has one thread.
-        unsafe {
-            environ = self.pointers.as_ptr().cast();
-        }
+        self.pointers.as_ptr().cast()
     }
-}
-
-#[expect(unsafe_code, reason = "the C library's own variable, which exec reads")]
-unsafe extern "C" {
-    static mut environ: *const *const c_char;
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ pub(crate) mod loss;
 pub(crate) mod nested;
 mod record;
 pub(crate) mod signals;
+mod spawn;
 mod status_fd;
 mod supervise;
 mod terminal;

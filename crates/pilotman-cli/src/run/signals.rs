@@ -123,6 +123,8 @@ impl Signals {
             if child_was_ignored {
                 set(Signal::SIGCHLD, SigHandler::SigIgn)?;
             }
+            // The Rust runtime ignores this signal.
+            set(Signal::SIGPIPE, SigHandler::SigDfl)?;
             original.thread_set_mask()
         }
     }

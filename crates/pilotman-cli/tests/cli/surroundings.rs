@@ -76,6 +76,15 @@ fn the_program_sees_its_name_as_it_was_given() {
 }
 
 #[test]
+fn script_without_interpreter_line_runs_with_many_arguments() {
+    let place = Place::new();
+    let script = place.write("script", "echo $#\n");
+    std::fs::set_permissions(script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let output = place.pilotman(&["run", "x", "--", "./script"]).args(vec!["a"; 20_000]).output().unwrap();
+    assert_eq!(out(&output), "20000\n", "{output:?}");
+}
+
+#[test]
 fn input_and_output_pass_through() {
     let place = Place::new();
     let mut command = place.pilotman(&["run", "x", "--", "sh", "-c", "cat; echo wrong >&2"]);
@@ -197,7 +206,9 @@ fn limits_of_processes_end_no_job() {
     std::fs::create_dir(&directory).unwrap();
     std::os::unix::fs::chown(&directory, Some(USER), None).unwrap();
     for above in place.path("x").ancestors().skip(1).take(2) {
-        let _ = std::fs::set_permissions(above, std::fs::Permissions::from_mode(0o755));
+        // Only add bits: the outer directory may be /tmp.
+        let mode = above.metadata().unwrap().permissions().mode();
+        std::fs::set_permissions(above, std::fs::Permissions::from_mode(mode | 0o011)).unwrap();
     }
     let mut codes = Vec::new();
     for limit in 1..=9 {
