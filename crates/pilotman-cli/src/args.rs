@@ -1,4 +1,4 @@
-//! The command line, as clap reads it.
+//! Defines the command line.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -7,17 +7,17 @@ use clap::{Args, Parser, Subcommand};
 use pilotman::parse_duration;
 
 use crate::exit;
-use crate::labels::Shown;
+use crate::labels::LabelOptions;
 
-/// Run a job under a lock, and look after locks.
+/// Run a job under a lock, and manage locks.
 ///
-/// Locks are between threads, processes and machines, on the coordination service you already run, or on files if you
-/// run none.
+/// Locks work across threads, processes and machines. They use a coordination service that you already run, or local
+/// files.
 #[derive(Debug, Parser)]
 #[command(name = "pilotman", version, after_help = exit::TABLE, max_term_width = 100)]
 pub(crate) struct Cli {
-    /// Where the locks are, such as `file:///var/lock/jobs` [env: PILOTMAN_BACKEND] [default: files in a directory of
-    /// your user's, which -v shows]
+    /// The URL of the backend, such as `file:///var/lock/jobs` [env: PILOTMAN_BACKEND] [default: files in a per-user
+    /// directory, shown by -v]
     #[arg(long, global = true, value_name = "URL", help_heading = "Global options")]
     pub(crate) backend: Option<String>,
 
@@ -26,7 +26,7 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// Reads a command line, the first word of which is the program.
+    /// Parses a command line. Its first word is the program.
     pub(crate) fn read(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
         let line: Vec<OsString> = line.into_iter().map(Into::into).collect();
         #[cfg_attr(not(unix), expect(unused_mut, reason = "run is for Unix only"))]
@@ -54,29 +54,29 @@ pub(crate) enum Command {
     Run(Box<Run>),
     /// Run COMMAND while leading the election NAME
     ///
-    /// One of all that campaign under this name leads at a time. When COMMAND ends, the leader resigns and exits with its status.
+    /// One candidate leads at a time. When COMMAND ends, the leader resigns and exits with the status of COMMAND.
     Elect(Box<Elect>),
-    /// Tell who holds a lock, since when, for how long still, and who waits
+    /// Show who holds a lock, since when, the time left, and the waiters
     Status(Status),
     /// List the locks that the backend knows
     List(List),
-    /// Show who holds what, live
+    /// Show locks and their holders, live
     ///
-    /// It looks and changes nothing.
+    /// This command changes nothing.
     Top(Top),
-    /// Print the physical name: the file, key or row that stands for a lock
+    /// Print the physical name of a lock: its file, key or row
     Name(Physical),
     /// Wait until a lock is free
     #[cfg(unix)]
     Wait(Wait),
-    /// Break a lock that somebody holds
+    /// Break a held lock
     Release(Release),
-    /// Tell whether the backend is set up safely: what is not, and what to do about it
+    /// Check that the backend is configured safely, and suggest fixes
     ///
-    /// It looks and changes nothing. Exit status: 0 if there is no problem (warnings and notes are none), 78 if there
-    /// is one or the backend refuses us, 69 if it can't be reached.
+    /// This command changes nothing. It exits with 78 if it finds a problem or the backend refuses access, and with 69
+    /// if the backend is unreachable. Otherwise it exits with 0, even after warnings and notes.
     Doctor(Doctor),
-    /// List the backends of this build, with what they can do
+    /// List the backends of this build and their capabilities
     Backends(Backends),
     /// Print a completion script for a shell
     Completions(Completions),
@@ -86,51 +86,51 @@ pub(crate) enum Command {
 
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct Kind {
-    /// The read side of a reader-writer lock: any number of holders, none beside a -x
+    /// Use the read side of a reader-writer lock: readers share it and exclude -x
     ///
-    /// A plain mutex (neither -s nor -x) of the same name is another lock.
+    /// A mutex (neither -s nor -x) with the same name is a separate lock.
     #[arg(short, long, conflicts_with_all = ["exclusive", "permits"])]
     pub(crate) shared: bool,
 
-    /// The write side of the reader-writer lock whose read side is -s
+    /// Use the write side of a reader-writer lock: a writer excludes -s and -x
     #[arg(short = 'x', long, conflicts_with = "permits")]
     pub(crate) exclusive: bool,
 
-    /// One of N permits: a semaphore with up to N holders. All must give the same N
+    /// Use a semaphore with N permits. All callers must give the same N
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) permits: Option<u32>,
 
-    /// NAME is the physical name: the file, key or row, as `name` and `list --physical` print it
+    /// Treat NAME as a physical name: a file, key or row, as printed by `name` and `list --physical`
     #[arg(long)]
     pub(crate) physical: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct Verbosity {
-    /// Say nothing about waiting and about locks that others hold; errors are still told
+    /// Don't report waiting or conflicts; still print errors
     #[arg(short, long, conflicts_with = "verbose")]
     pub(crate) quiet: bool,
 
-    /// Say what is done: the backend, waiting, acquiring, releasing
+    /// Report the backend and each step: waiting, acquiring, releasing
     #[arg(short, long)]
     pub(crate) verbose: bool,
 
-    /// Write events to standard error as JSON, one a line: waiting, acquired, at-risk, lost, released, error, exit
+    /// Write events to standard error as JSON, one per line: waiting, acquired, at-risk, lost, released, error, exit
     #[arg(long, conflicts_with = "verbose")]
     pub(crate) json: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct WaitOptions {
-    /// Don't wait: one attempt, and exit with 75 if others hold the lock
+    /// Try once, and exit with 75 if others hold the lock
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 
-    /// Wait at most this long, such as 10, 1.5s, 500ms, 2m, 1h; then exit with 75 [default: as long as it takes]
+    /// Wait at most this long, such as 10, 1.5s, 500ms, 2m, 1h; then exit with 75 [default: no limit]
     #[arg(short, long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) wait: Option<Duration>,
 
-    /// While the backend can't be reached, try again until the limit of the wait: for jobs that start with the machine
+    /// Retry an unreachable backend until the wait ends. Use this for jobs that start at boot
     #[arg(long, conflicts_with = "no_wait")]
     pub(crate) retry_unreachable: bool,
 
@@ -139,7 +139,7 @@ pub(crate) struct WaitOptions {
     pub(crate) conflict_exit_code: Option<u8>,
 }
 
-/// One name of a list, in which people write spaces behind the commas.
+/// Parses one name of a list, which may have spaces after its commas.
 #[cfg(unix)]
 fn parse_listed_name(name: &str) -> Result<String, std::convert::Infallible> {
     Ok(name.trim().to_owned())
@@ -156,7 +156,7 @@ pub(crate) struct Run {
     #[arg(required_unless_present = "all", allow_negative_numbers = true)]
     pub(crate) name: Option<OsString>,
 
-    /// Hold all these locks, comma-separated, instead of NAME: all or none, in an order that can't deadlock
+    /// Acquire all of these comma-separated locks or none, instead of NAME. Their order can't cause a deadlock
     #[arg(
         long,
         value_name = "NAMES",
@@ -167,7 +167,7 @@ pub(crate) struct Run {
     pub(crate) all: Option<Vec<String>>,
 
     #[command(flatten)]
-    pub(crate) patience: WaitOptions,
+    pub(crate) wait_options: WaitOptions,
 
     #[command(flatten)]
     pub(crate) kind: Kind,
@@ -176,20 +176,20 @@ pub(crate) struct Run {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) lease: Option<Duration>,
 
-    /// Keep the lock at least this long, even if COMMAND ends before
+    /// Keep the lock at least this long, even if COMMAND ends sooner
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) hold_at_least: Option<Duration>,
 
-    /// Keep the lock at most this long: COMMAND is ended as when the lock is lost, before the time is up
+    /// Keep the lock at most this long. Shortly before, treat the lock as lost (see --on-lost)
     #[arg(long, visible_alias = "at-most", value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) hold_at_most: Option<Duration>,
 
-    /// Skip COMMAND while others hold the lock: exit with 0. An error of the backend never skips it
+    /// Skip COMMAND and exit with 0 if others hold the lock. A backend error is still an error
     #[arg(long, conflicts_with_all = ["conflict_exit_code"])]
     pub(crate) skip_if_held: bool,
 
-    /// Skip COMMAND if it ran less than this long ago, on any machine: exit with 75, or 0 with --skip-if-held. The time counts from
-    /// its start, also if it failed
+    /// Skip COMMAND if it started less than this long ago on any machine, even if it failed. Exit with 75, or with 0
+    /// after --skip-if-held
     #[arg(
         long,
         value_name = "DURATION",
@@ -202,11 +202,11 @@ pub(crate) struct Run {
     #[arg(long, requires = "at_least")]
     pub(crate) retry_failed: bool,
 
-    /// What COMMAND gets when the lock is being lost: `kill` (TERM, and KILL in time), `signal:SIG`, or `ignore`
+    /// What to do to COMMAND when the lock is lost: `kill` (TERM, then KILL), `signal:SIG`, or `ignore`
     #[arg(long, value_name = "ACTION", default_value = "kill")]
     pub(crate) on_lost: crate::run::loss::OnLost,
 
-    /// How long before the end of the hold COMMAND is told [default: a sixth of the lease, else up to 5s]
+    /// Signal COMMAND this long before the hold ends [default: a sixth of the lease, else up to 5s]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) grace: Option<Duration>,
 
@@ -215,28 +215,28 @@ pub(crate) struct Run {
     pub(crate) token: bool,
 
     #[command(flatten)]
-    pub(crate) shown: Shown,
+    pub(crate) shown: LabelOptions,
 
-    /// Don't pass the lock on to COMMAND: it ends with pilotman, not with the last process that COMMAND started
+    /// Don't let COMMAND inherit the lock, so that processes it leaves behind don't keep it
     #[arg(long)]
     pub(crate) close: bool,
 
-    /// Write the events of --json to descriptor N; the last one tells whose the exit status is
+    /// Write the events of --json to descriptor N; the last one says who set the exit status
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
     pub(crate) status_fd: Option<i32>,
 
     #[command(flatten)]
-    pub(crate) voice: Verbosity,
+    pub(crate) verbosity: Verbosity,
 
-    /// What to run: a program and its arguments, passed on as they are, without a shell
+    /// The program and its arguments. They are passed unchanged, without a shell
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,
 }
 
 #[cfg(unix)]
 impl Run {
-    /// With `--all`, the first word that is no option begins the command, not the name. It must follow the dashes, as
-    /// its options would be taken for ours.
+    /// Moves the first positional argument to the command if `--all` replaces the name. The command must then follow
+    /// `--`, or clap would parse its options.
     fn find_command(&mut self, line: &[OsString]) -> Result<(), &'static str> {
         if self.all.is_some()
             && let Some(program) = self.name.take()
@@ -244,7 +244,7 @@ impl Run {
             self.command.insert(0, program);
             let after_dashes = line.iter().position(|word| word == "--").map(|dashes| &line[dashes + 1..]);
             if after_dashes != Some(&self.command[..]) {
-                return Err("--all stands for NAME; put -- before the command");
+                return Err("--all replaces NAME; put -- before the command");
             }
         }
         if self.command.is_empty() { Err("there is no command to run") } else { Ok(()) }
@@ -261,11 +261,11 @@ pub(crate) struct Elect {
     #[arg(allow_negative_numbers = true)]
     pub(crate) name: String,
 
-    /// What others read about the leader, such as its address [default: the name of this machine]
+    /// The value that observers see, such as the leader's address [default: the host name]
     #[arg(long)]
     pub(crate) value: Option<String>,
 
-    /// When COMMAND has ended, campaign again, until a signal ends pilotman
+    /// Campaign again after COMMAND ends, until a signal ends pilotman
     #[arg(long)]
     pub(crate) restart: bool,
 
@@ -273,33 +273,33 @@ pub(crate) struct Elect {
     #[arg(long, conflicts_with_all = ["value", "restart", "command"])]
     pub(crate) observe: bool,
 
-    /// The lease of a term, on backends with leases: how soon another process leads after the leader has died
+    /// The lease of a term, on backends with leases. A dead leader is replaced within this time
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) lease: Option<Duration>,
 
-    /// How long before the end of the term COMMAND is told [default: a sixth of the lease, else up to 5s]
+    /// Signal COMMAND this long before the term ends [default: a sixth of the lease, else up to 5s]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) grace: Option<Duration>,
 
     #[command(flatten)]
-    pub(crate) shown: Shown,
+    pub(crate) shown: LabelOptions,
 
     #[command(flatten)]
-    pub(crate) voice: Verbosity,
+    pub(crate) verbosity: Verbosity,
 
-    /// What to run: a program and its arguments, passed on as they are, without a shell
+    /// The program and its arguments. They are passed unchanged, without a shell
     #[arg(trailing_var_arg = true, value_name = "COMMAND", required_unless_present = "observe")]
     pub(crate) command: Vec<OsString>,
 }
 
 #[cfg(unix)]
 impl Elect {
-    /// The same as a command under the mutex of this name. What it leaves behind does not lead.
+    /// Returns the equivalent options of `run`. Processes that the command leaves behind don't keep the term.
     pub(crate) fn as_run(&self) -> Run {
         Run {
             name: Some(self.name.clone().into()),
             all: None,
-            patience: WaitOptions { retry_unreachable: self.restart, ..WaitOptions::default() },
+            wait_options: WaitOptions { retry_unreachable: self.restart, ..WaitOptions::default() },
             kind: Kind::default(),
             lease: self.lease,
             hold_at_least: None,
@@ -313,7 +313,7 @@ impl Elect {
             close: true,
             status_fd: None,
             shown: self.shown.clone(),
-            voice: self.voice,
+            verbosity: self.verbosity,
             command: self.command.clone(),
         }
     }
@@ -335,11 +335,11 @@ pub(crate) struct Status {
 
 #[derive(Debug, Args)]
 pub(crate) struct List {
-    /// Only those that somebody holds
+    /// List only held locks
     #[arg(long)]
     pub(crate) held: bool,
 
-    /// Print the physical names, which the other commands take with --physical
+    /// Print physical names, which other commands accept with --physical
     #[arg(long)]
     pub(crate) physical: bool,
 
@@ -350,7 +350,7 @@ pub(crate) struct List {
 
 #[derive(Debug, Args)]
 pub(crate) struct Top {
-    /// Show only these locks, also where the backend can't list its locks
+    /// Show only these locks. This works even if the backend can't list its locks
     #[arg(value_name = "NAME")]
     pub(crate) names: Vec<String>,
 
@@ -365,15 +365,15 @@ pub(crate) struct Top {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "2s")]
     pub(crate) interval: Duration,
 
-    /// Look once, print and exit
+    /// Print one snapshot and exit
     #[arg(long)]
     pub(crate) once: bool,
 
-    /// Print JSON: one object a line for each look
+    /// Print JSON: one line per snapshot
     #[arg(long)]
     pub(crate) json: bool,
 
-    /// Show no colours, as with NO_COLOR in the environment
+    /// Disable colours, like the environment variable NO_COLOR
     #[arg(long)]
     pub(crate) no_color: bool,
 }
@@ -396,13 +396,13 @@ pub(crate) struct Wait {
     pub(crate) name: String,
 
     #[command(flatten)]
-    pub(crate) patience: WaitOptions,
+    pub(crate) wait_options: WaitOptions,
 
     #[command(flatten)]
     pub(crate) kind: Kind,
 
     #[command(flatten)]
-    pub(crate) voice: Verbosity,
+    pub(crate) verbosity: Verbosity,
 }
 
 #[derive(Debug, Args)]
@@ -414,18 +414,18 @@ pub(crate) struct Release {
     #[command(flatten)]
     pub(crate) kind: Kind,
 
-    /// Take the lock away from whoever holds it, who may go on working
+    /// Break the lock; its holder may keep running
     #[arg(long)]
     pub(crate) force: bool,
 
-    /// Don't ask
+    /// Don't ask for confirmation
     #[arg(short, long)]
     pub(crate) yes: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
-    /// Tell only what is not as it should be
+    /// Show only notes, warnings and problems
     #[arg(short, long)]
     pub(crate) quiet: bool,
 
@@ -449,7 +449,7 @@ pub(crate) struct Completions {
 
 #[derive(Debug, Args)]
 pub(crate) struct Man {
-    /// The subcommand whose page is wanted [default: the page of pilotman itself]
+    /// Print the page of this subcommand [default: the main page]
     pub(crate) subcommand: Option<String>,
 }
 
@@ -460,7 +460,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_definition_is_sound() {
+    fn definition_is_valid() {
         Cli::command().debug_assert();
     }
 
@@ -475,11 +475,11 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn what_follows_the_dashes_is_the_childs() {
+    fn arguments_after_dashes_belong_to_job() {
         let run = run(&["-w", "2m", "x", "--", "prog", "-n", "--", "--json", ""]).unwrap();
         assert_eq!(run.command, ["prog", "-n", "--", "--json", ""]);
-        assert_eq!(run.patience.wait, Some(Duration::from_secs(120)));
-        assert!(!run.patience.no_wait && !run.voice.json);
+        assert_eq!(run.wait_options.wait, Some(Duration::from_secs(120)));
+        assert!(!run.wait_options.no_wait && !run.verbosity.json);
     }
 
     #[cfg(unix)]
@@ -517,7 +517,7 @@ mod tests {
     fn dashes_are_optional_after_a_name() {
         for line in [&["-n", "x", "prog", "-n", "--", "-v"][..], &["x", "-n", "prog", "-n", "--", "-v"]] {
             let run = run(line).unwrap();
-            assert_eq!((run.name.unwrap(), run.patience.no_wait, run.voice.verbose), ("x".into(), true, false));
+            assert_eq!((run.name.unwrap(), run.wait_options.no_wait, run.verbosity.verbose), ("x".into(), true, false));
             assert_eq!(run.command, ["prog", "-n", "--", "-v"]);
         }
         let all = run(&["--all", "a,b", "-n", "--", "prog", "-v"]).unwrap();

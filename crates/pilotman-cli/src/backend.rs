@@ -1,4 +1,4 @@
-//! Which backend: from the command line, the environment, or the default. And how to show it without its secrets.
+//! Chooses the backend from the command line, the environment or the default, and shows it without secrets.
 
 use std::env;
 use std::ffi::OsStr;
@@ -15,16 +15,16 @@ mod secret;
 
 pub(crate) use pilotman::BACKEND_VARIABLE as VARIABLE;
 
-/// Set for a command that doesn't get [`VARIABLE`] because there is a secret in it.
+/// Set for a job when [`VARIABLE`] is withheld because it contains a secret.
 pub(crate) const WITHHELD: &str = "PILOTMAN_BACKEND_WITHHELD";
 
-/// What a command finds of [`VARIABLE`].
+/// Whether a job inherits [`VARIABLE`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Inheritance {
     Kept,
-    /// It holds a secret. A nested call must not take other locks without a word.
+    /// The URL contains a secret. A nested call must not silently use other locks.
     Withheld,
-    /// It isn't where the locks are.
+    /// The variable doesn't name the backend in use.
     Removed,
 }
 
@@ -35,18 +35,17 @@ pub(crate) enum Origin {
     Default,
 }
 
-/// The backend that was asked for.
+/// The chosen backend.
 pub(crate) struct Backend {
     url: String,
     pub(crate) origin: Origin,
-    /// What is said of us to those who look at our locks.
+    /// The labels that others see beside this holder.
     labels: Labels,
 }
 
 impl Backend {
-    /// Chooses: `argument`, else the environment variable, else files of this user. Warns of secrets that others can
-    /// read.
-    pub(crate) fn choose_to_look(argument: Option<String>) -> Result<Self, Failure> {
+    /// Chooses the backend, and prints its warning if it has one.
+    pub(crate) fn choose_and_warn(argument: Option<String>) -> Result<Self, Failure> {
         let backend = Self::choose(argument)?;
         if let Some(warning) = backend.warning() {
             say(&format!("warning: {warning}"));
@@ -54,7 +53,7 @@ impl Backend {
         Ok(backend)
     }
 
-    /// Chooses without a warning.
+    /// Chooses `argument`, else the environment variable, else this user's lock directory.
     pub(crate) fn choose(argument: Option<String>) -> Result<Self, Failure> {
         let of = |url, origin| Self { url, origin, labels: Labels::new() };
         if let Some(url) = argument {
@@ -68,7 +67,7 @@ impl Backend {
             Err(env::VarError::NotPresent) if env::var_os(WITHHELD).is_some() => Err(Failure::new(
                 Code::Misconfigured,
                 format!(
-                    "the {VARIABLE} of the command around this one has a password and is not passed on; give --backend \
+                    "the {VARIABLE} of the outer job contains a password and is not inherited; give --backend \
                      URL, or put password-file=PATH into that variable instead"
                 ),
             )),
@@ -76,7 +75,7 @@ impl Backend {
         }
     }
 
-    /// Chooses likewise, without a warning. Lock files will say that `program` holds them, for others to read.
+    /// Chooses the backend for a job. Lock files record `program` as their holder.
     pub(crate) fn choose_to_hold(argument: Option<String>, program: &OsStr, labels: Labels) -> Result<Self, Failure> {
         let mut backend = Self::choose(argument)?;
         backend.url = default::with_holder(backend.url, program);
@@ -88,7 +87,7 @@ impl Backend {
         self.connect_to_wait(false)
     }
 
-    /// `retries`: waits go on while the backend can't be reached.
+    /// Connects. With `retries`, waits continue while the backend is unreachable.
     pub(crate) fn connect_to_wait(&self, retries: bool) -> Result<Connection, Failure> {
         let connected = Locks::builder().use_url(&self.url).labels(self.labels.clone()).build().map(|locks| {
             let mut options = locks.default_options();
@@ -101,21 +100,21 @@ impl Backend {
         })
     }
 
-    /// What to warn of: a secret where other users can read it, or a default that others don't share.
+    /// Returns a warning if other users can read a secret, or if no other job shares the default directory.
     pub(crate) fn warning(&self) -> Option<String> {
         match self.origin {
             Origin::Argument if secret::is_in(&self.url) => Some(format!(
                 "the URL has a password, and other users can read command lines; put the URL into {VARIABLE} instead"
             )),
-            Origin::Default if default::is_apart(&self.url) => Some(format!(
-                "this service sees neither its user's home nor the /var/tmp of others (ProtectHome=, PrivateTmp=), so its locks \
-                 exclude nobody else; name a backend by {VARIABLE}"
+            Origin::Default if default::is_isolated(&self.url) => Some(format!(
+                "this service can't see its user's home or the shared /var/tmp (ProtectHome=, PrivateTmp=), so its locks \
+                 don't exclude other jobs; set {VARIABLE}"
             )),
             _ => None,
         }
     }
 
-    /// What a command finds of the environment variable: it is passed on if it is what we use ourselves, and harmless.
+    /// Decides whether the job inherits the variable: only if it names this backend and has no secret.
     pub(crate) fn inheritance(&self) -> Inheritance {
         match self.origin {
             Origin::Environment if secret::is_in(&self.url) => Inheritance::Withheld,
@@ -124,7 +123,7 @@ impl Backend {
         }
     }
 
-    /// The URL without secrets and, where the server stands before them, without options.
+    /// Returns the URL without secrets. Omits the options unless they name the server.
     pub(crate) fn server(&self) -> String {
         let shown = secret::scrub(&self.url, &self.url);
         match shown.split_once('?') {
@@ -133,8 +132,8 @@ impl Backend {
         }
     }
 
-    /// The URL and where it comes from, without secrets. Only for a URL that could be read: of any other nobody knows
-    /// what is in it.
+    /// Returns the URL without secrets, and its origin. Use it only for a valid URL: an invalid one may hide secrets
+    /// anywhere.
     pub(crate) fn shown(&self) -> String {
         format!("{} {}", secret::scrub(&self.url, &self.url), self.origin())
     }
@@ -148,12 +147,13 @@ impl Backend {
     }
 }
 
-/// The command that installs a `pilotman` with all that this build lacks, apart from backends.
+/// Returns the command that installs `pilotman` with its default features.
 pub(crate) fn install_command() -> String {
     format!("cargo install {}", source(|name| env::var(name).ok()))
 }
 
-/// Where Cargo finds this package: in the checkout that it runs us from, which may be newer than what is published.
+/// Returns the source for `cargo install`. Under `cargo run` this is the checkout, which may be newer than the
+/// published package.
 fn source(variable: impl Fn(&str) -> Option<String>) -> String {
     match (variable("CARGO_PKG_NAME"), variable("CARGO_MANIFEST_DIR")) {
         (Some(name), Some(path)) if name == env!("CARGO_PKG_NAME") => format!("--path {path}"),
@@ -161,8 +161,7 @@ fn source(variable: impl Fn(&str) -> Option<String>) -> String {
     }
 }
 
-/// For a backend that isn't in this build: replaces the library's advice, which is for programs, by the command that
-/// installs a `pilotman` with it.
+/// Advises an install command if this build lacks the backend. The library's own advice is for programmers.
 fn advise_install(error: Error, source: &str) -> Error {
     let missing = pilotman::backends().into_iter().find(|info| !info.built && error.backend() == Some(info.kind));
     match missing {

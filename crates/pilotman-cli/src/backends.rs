@@ -1,4 +1,4 @@
-//! `pilotman backends`: what this build can lock with.
+//! `pilotman backends`: lists the backends of this build.
 
 use pilotman::address::{LOCK_OPTIONS, UrlFormat, UrlOption};
 use pilotman::{BackendInfo, Capabilities, Fencing, Waiting};

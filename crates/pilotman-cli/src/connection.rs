@@ -1,4 +1,4 @@
-//! The locks of one command, and calls that a server may let hang, with an end.
+//! The connection to the backend, and time limits for calls that may hang.
 
 use std::cell::Cell;
 use std::ops::Deref;
@@ -10,13 +10,13 @@ use pilotman::blocking::Locks;
 
 use crate::args::Kind;
 
-/// How long what is being released in the background may take, such as what a wait had got that was ended.
+/// How long to wait for background releases, such as that of a cancelled wait.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The least that it may take after a release. Servers of a local network answer sooner.
+/// The shortest such wait. Servers on a local network answer sooner.
 const MIN_CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// Locks that are closed on every way out: what is being released in the background is finished first.
+/// Locks that close when dropped, so that background releases finish on every exit path.
 #[derive(Debug)]
 pub(crate) struct Connection {
     locks: Locks,
@@ -24,7 +24,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// The same locks, for names as the command line means them.
+    /// Switches to physical names if the command line asks for them.
     pub(crate) fn named_as(mut self, kind: Kind) -> Self {
         if kind.physical {
             self.locks = Locks::from(self.locks.as_async().with_physical_names());
@@ -32,13 +32,13 @@ impl Connection {
         self
     }
 
-    /// The lock was released, in this time. At most a minority of its nodes has not answered yet.
+    /// Records how long the release took. At most a minority of nodes has not answered yet.
     pub(crate) fn released_within(&self, time: Duration) {
         self.close_timeout.set(after_release(time));
     }
 }
 
-/// How long the slower nodes of a quorum may take, when the others have needed this time. One that hangs is not waited for.
+/// Returns how long to wait for the slower nodes of a quorum. A hung node must not delay the exit.
 fn after_release(time: Duration) -> Duration {
     (2 * time).clamp(MIN_CLOSE_TIMEOUT, CLOSE_TIMEOUT)
 }
@@ -67,19 +67,19 @@ impl Drop for Connection {
     }
 }
 
-/// Whether the locks are on this machine, where a call is a system call or two and needs no bound.
+/// Returns whether the locks are on this machine. Then calls are short and need no time limit.
 pub(crate) fn is_local(locks: &Locks) -> bool {
     matches!(locks.backend_kind(), "file" | "memory" | "os")
 }
 
-/// Returns what `work` does if that takes no longer than `limit`; otherwise it goes on by itself.
+/// Returns the result of `work`, or `None` after `limit`. The work then continues in the background.
 pub(crate) fn within<T: Send + 'static>(limit: Duration, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (sender, result) = mpsc::channel();
     let worker = move || {
-        // Nobody listens any more after the limit.
+        // The receiver is gone after the limit.
         let _ = sender.send(work());
     };
-    // Without a thread the work is dropped, which gives back what it held.
+    // If the thread can't start, dropping the work releases its holds.
     thread::Builder::new().name("pilotman-bounded".into()).spawn(worker).ok()?;
     result.recv_timeout(limit).ok()
 }

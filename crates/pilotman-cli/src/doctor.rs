@@ -1,4 +1,4 @@
-//! `pilotman doctor`: whether the backend is set up safely.
+//! `pilotman doctor`: checks that the backend is configured safely.
 
 use pilotman::backend::{Finding, Severity};
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use crate::exit::{Code, Ending, Failure};
 use crate::output::{print, print_json};
 
 pub(crate) fn doctor(args: &Doctor, backend: Option<String>) -> Result<Ending, Failure> {
-    let locks = Backend::choose_to_look(backend)?.connect()?;
+    let locks = Backend::choose_and_warn(backend)?.connect()?;
     let mut findings = locks.diagnose()?;
     let worst = findings.iter().map(|finding| finding.severity).max().unwrap_or(Severity::Fine);
     findings.retain(|finding| !args.quiet || finding.severity > Severity::Fine);
@@ -22,12 +22,12 @@ pub(crate) fn doctor(args: &Doctor, backend: Option<String>) -> Result<Ending, F
     Ok(if worst >= Severity::Problem { Code::Misconfigured.into() } else { Ending::Success })
 }
 
-/// What a server said may be anything; it doesn't get at the terminal.
+/// Escapes control characters, so that a server can't control the terminal.
 fn printable(text: &str) -> String {
     text.chars().flat_map(|c| if c.is_control() { c.escape_default().collect() } else { vec![c] }).collect()
 }
 
-/// A paragraph for each: lines of a table would be too long for a terminal.
+/// Formats each finding as a paragraph. Table rows would be too wide for a terminal.
 fn as_text(findings: &[Finding], quiet: bool) -> String {
     let mut page = String::new();
     for finding in findings {
@@ -50,9 +50,9 @@ fn summary(findings: &[Finding]) -> String {
         1 => Some(format!("1 {severity}")),
         several => Some(format!("{several} {severity}s")),
     };
-    let told: Vec<String> =
+    let summary: Vec<String> =
         [Severity::Problem, Severity::Warning, Severity::Note].into_iter().filter_map(count).collect();
-    if told.is_empty() { "all is well".into() } else { told.join(", ") }
+    if summary.is_empty() { "all is well".into() } else { summary.join(", ") }
 }
 
 fn as_json(finding: &Finding) -> Value {
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn findings_are_told_one_after_the_other() {
+    fn findings_are_printed_as_paragraphs() {
         let findings = [
             Finding::problem("eviction", "locks are evicted").at("h:1").advice("use noeviction"),
             Finding::warning("sentinel", "it said \u{1b}[2J"),

@@ -1,8 +1,8 @@
-//! Durations as people read them: `2 min 5 s`.
+//! Formats durations for people: `2 min 5 s`.
 
 use std::time::Duration;
 
-/// A duration for people: its two biggest units.
+/// Formats a duration with its two largest units.
 pub(crate) fn shown(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let two = |big: u64, big_unit: &str, small: u64, small_unit: &str| match small {
@@ -19,7 +19,7 @@ pub(crate) fn shown(duration: Duration) -> String {
     }
 }
 
-/// The same in five characters, for columns: `3m05`.
+/// Formats a duration in five characters, for columns: `3m05`.
 #[cfg(feature = "top")]
 pub(crate) fn short(duration: Duration) -> String {
     let seconds = duration.as_secs();
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_told_in_two_units() {
+    fn durations_have_at_most_two_units() {
         for (millis, text) in [
             (3, "3 ms"),
             (1_540, "1.5 s"),

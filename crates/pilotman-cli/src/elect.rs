@@ -1,4 +1,4 @@
-//! `pilotman elect`: a command that runs while this process leads, and who leads.
+//! `pilotman elect`: runs a command while this process leads, or shows the leader.
 
 use serde_json::json;
 
@@ -21,7 +21,7 @@ pub(crate) fn elect(args: Elect, backend: Option<String>) -> Ending {
 
 /// Prints each change of the leader, until the reader leaves or a signal comes.
 fn observe(args: &Elect, backend: Option<String>) -> Result<Ending, Failure> {
-    let locks = Backend::choose_to_look(backend)?.connect()?;
+    let locks = Backend::choose_and_warn(backend)?.connect()?;
     let mut observer = locks.election(&args.name).observe();
     loop {
         let leader = match observer.next() {
@@ -32,7 +32,7 @@ fn observe(args: &Elect, backend: Option<String>) -> Result<Ending, Failure> {
             }
             Err(error) => return Err(error.into()),
         };
-        let line = if args.voice.json {
+        let line = if args.verbosity.json {
             let (value, token) = leader.as_ref().map(|leader| (leader.value(), leader.token())).unzip();
             json!({ "event": "leader", "name": args.name, "value": value, "token": token }).to_string()
         } else {

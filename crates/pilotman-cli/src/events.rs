@@ -1,4 +1,4 @@
-//! What is told while a lock is waited for and held: to people, as JSON, and to the status descriptor.
+//! The events of a wait and a hold, for messages, JSON and the status descriptor.
 
 use std::fmt::Write as _;
 use std::io::Write;
@@ -20,39 +20,39 @@ mod sink;
 #[cfg(unix)]
 pub(crate) use reporter::Reporter;
 
-/// Something worth telling.
+/// An event to report.
 #[derive(Debug)]
 pub(crate) enum Event<'a> {
-    /// Others hold the lock and we wait. `None` where the backend can't tell who.
+    /// The wait has begun. `inspection` is `None` if the holders are unknown.
     Waiting { backend: &'a str, inspection: Option<&'a Inspection> },
-    /// The backend can't be reached, and is tried again.
+    /// The backend is unreachable, and the wait retries.
     Unreachable(&'a Failure),
-    /// The lock is ours.
+    /// The lock was acquired.
     Acquired { backend: &'a str, waited: Duration, token: Option<u64>, owner: &'a str },
-    /// The lease wasn't renewed as it should have been.
+    /// A renewal failed.
     AtRisk { remaining: Option<Duration> },
-    /// The hold ends before the child did.
+    /// The hold ends while the child still runs.
     Lost { reason: &'a pilotman::LossReason, held: Duration },
-    /// The child was killed and lives on.
+    /// The child still runs after `SIGKILL`.
     Overdue { held: Duration },
-    /// The lock is given back.
+    /// The lock was released.
     Released { held: Duration },
-    /// The backend has refused the release, or not answered it.
+    /// The backend refused the release or didn't answer.
     Unreleased { held: Duration, reason: &'a str },
-    /// The lock was not to be had in the time given.
+    /// The lock was not acquired in time.
     NotAcquired { waited: Duration, inspection: Option<&'a Inspection> },
     /// The job ran a short time ago.
     Skipped(&'a LastRun),
-    /// The lock was seen free.
+    /// The lock is free.
     Free { waited: Duration },
     /// Something failed.
     Failed(&'a Failure),
-    /// We end.
+    /// The process exits.
     Exit(Ending),
 }
 
 impl Event<'_> {
-    /// The event of the lock `name`, as JSON. A status descriptor's reader sees these, so they are an interface.
+    /// Returns the event as JSON. Scripts parse it, so the format must stay compatible.
     fn json(&self, name: &str) -> Value {
         let (event, details) = match self {
             Self::Waiting { backend, inspection } => {
@@ -93,12 +93,12 @@ impl Event<'_> {
     }
 }
 
-/// Milliseconds with three decimals.
+/// Returns milliseconds with three decimals.
 pub(crate) fn millis(duration: Duration) -> f64 {
     duration.as_micros() as f64 / 1_000.0
 }
 
-/// Who holds a lock, as JSON.
+/// Returns the holders as JSON.
 pub(crate) fn holders(inspection: &Inspection) -> Value {
     inspection.holders.iter().map(holder).collect()
 }
@@ -115,12 +115,12 @@ fn holder(holder: &Holder) -> Value {
     })
 }
 
-/// How long a holder has had the lock.
+/// Returns how long the holder has had the lock.
 pub(crate) fn age(holder: &Holder) -> Option<Duration> {
     holder.since.and_then(|since| SystemTime::now().duration_since(since).ok())
 }
 
-/// `held by pid 12 since 3 min and pid 13`.
+/// Describes the holders: `held by pid 12 for 3 min, pid 13`.
 pub(crate) fn held_by(inspection: Option<&Inspection>) -> String {
     held_by_these(inspection.map_or(&[], |inspection| &inspection.holders))
 }
@@ -135,7 +135,7 @@ pub(crate) fn held_by_these(holders: &[Holder]) -> String {
         let separator = if index == 0 { "" } else { ", " };
         let _ = write!(text, "{separator}{}", printable(&owner(holder)));
         if let Some(age) = age(holder) {
-            let _ = write!(text, " since {}", shown(age));
+            let _ = write!(text, " for {}", shown(age));
         }
     }
     if let more @ 1.. = holders.len().saturating_sub(SHOWN) {
@@ -144,7 +144,7 @@ pub(crate) fn held_by_these(holders: &[Holder]) -> String {
     text
 }
 
-/// Text of strangers, made harmless for a terminal and not too long for a line.
+/// Escapes untrusted text for a terminal, and shortens it to fit a line.
 pub(crate) fn printable(text: &str) -> String {
     const LONGEST: usize = 160;
     let mut shown: String = text
@@ -158,14 +158,14 @@ pub(crate) fn printable(text: &str) -> String {
     shown
 }
 
-/// Characters without a width, some of which turn the direction of what follows.
+/// Returns whether a character has no width. Some of these reverse the direction of the text.
 fn is_invisible(c: char) -> bool {
     matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
-/// Prints a message on standard error. It waits for the reader, so nothing that holds a lock calls it.
+/// Prints a message on standard error. This can block, so don't call it while holding a lock.
 pub(crate) fn say(message: &str) {
-    // Standard error is the place where a failure to write would be told.
+    // There is nowhere else to report a failed write.
     let _ = writeln!(std::io::stderr().lock(), "pilotman: {message}");
 }
 
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exit_tells_whose_it_is() {
+    fn exit_event_names_its_source() {
         let json = |ending| Event::Exit(ending).json("x");
         assert_eq!(json(Ending::Child(75))["source"], "child");
         assert_eq!(json(Ending::Own(75))["source"], "pilotman");
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn holders_are_told_by_name_up_to_three() {
+    fn at_most_three_holders_are_named() {
         let mut inspection = Inspection::default();
         assert_eq!(held_by(Some(&inspection)), "held by others");
         inspection.holders = vec![holder_of("pid 12")];
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_strangers_text_can_not_drive_the_terminal() {
+    fn untrusted_text_cannot_control_terminal() {
         assert!(!printable("\u{1b}[2J\u{7}x").contains(char::is_control));
         assert_eq!(printable("a\u{202e}b"), "a\\u{202e}b");
         assert!(printable(&"x".repeat(500)).chars().count() < 200);

@@ -1,10 +1,10 @@
-//! How the command ends: exit statuses, and the one table that explains them.
+//! Exit statuses, and the table that documents them.
 
 use std::fmt;
 
 use pilotman::{Error, ErrorKind};
 
-/// The statuses that are ours, not the child's. The numbers are those of `sysexits.h` and of the shell.
+/// The statuses that `pilotman` itself sets. The numbers come from `sysexits.h` and the shell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Code {
@@ -26,28 +26,28 @@ impl Code {
             ErrorKind::Unavailable | ErrorKind::NoQuorum => Self::Unavailable,
             ErrorKind::Misconfigured | ErrorKind::Unsupported => Self::Misconfigured,
             ErrorKind::InvalidName => Self::Usage,
-            // `Closed` and `Cancelled` come of our own doing only; a kind we don't know yet is our defect too.
+            // `Closed`, `Cancelled` and unknown kinds can only reach this point through a bug.
             _ => Self::Internal,
         }
     }
 }
 
-/// The table of exit statuses, as it stands in `--help`, in the man page and in the README.
+/// The table of exit statuses for `--help` and the manual pages. A test compares the README with it.
 pub(crate) const TABLE: &str = "\
 Exit status:
-  0..255  that of COMMAND, when it ran and kept the lock to its end
-  128+n   a signal of number n ended COMMAND, or pilotman while it waited
+  0..255  the status of COMMAND, if it ran and kept the lock until it ended
+  128+n   signal n ended COMMAND, or pilotman while it waited
   64      usage: an option or a name is wrong; nothing was locked
   69      the backend can't be reached, or there is no quorum
   70      internal error
   75      not acquired: others hold the lock (changed by -E)
-  76      the lock was lost or its time was up while COMMAND ran, whatever COMMAND returned
-  78      misconfigured: backend, permissions, an option this backend doesn't have, or a problem that doctor found
+  76      the lock was lost or reached its time limit while COMMAND ran
+  78      misconfigured: URL, permissions, an unsupported option, or a problem that doctor found
   126     COMMAND can't be executed
   127     COMMAND was not found
-COMMAND may use the same numbers; --status-fd tells whose a status is.";
+COMMAND may use the same numbers; use --status-fd to tell them apart.";
 
-/// Why the command ends early, for the reader, and the status that goes with it.
+/// An error message and its exit status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) code: Code,
@@ -78,13 +78,13 @@ impl From<Error> for Failure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
     Success,
-    /// The child returned this.
+    /// The child exited with this status.
     Child(u8),
     /// This signal ended the child.
     ChildSignal(i32),
-    /// We end with a status of our own.
+    /// `pilotman` chose this status.
     Own(u8),
-    /// This signal ended us.
+    /// This signal ended `pilotman`.
     Signal(i32),
 }
 
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_manual_has_the_same_table() {
+    fn manual_has_the_same_table() {
         assert!(include_str!("../README.md").contains(TABLE));
     }
 

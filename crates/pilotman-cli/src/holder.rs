@@ -1,16 +1,16 @@
-//! Who holds a lock, as users know them.
+//! Describes and filters the holders of a lock.
 
 use std::borrow::Cow;
 
 use pilotman::Primitive;
 use pilotman::backend::Holder;
 
-/// What the backend calls a guardian of which it knows the process alone.
+/// The command that a backend shows for a guardian without a holder record.
 #[cfg(target_os = "linux")]
 const GUARDIAN: &str = "(pilotman-guard)";
 
-/// The owner of a hold. A `pilotman run` on this machine is named by the process that its user has started, while the
-/// backend knows its guardian.
+/// Returns the owner of a hold. For a local `pilotman run`, it names the wrapper instead of the guardian, because users
+/// know that pid.
 pub(crate) fn owner(holder: &Holder) -> Cow<'_, str> {
     #[cfg(target_os = "linux")]
     if let Some(owner) = guarded(&holder.owner) {
@@ -19,7 +19,7 @@ pub(crate) fn owner(holder: &Holder) -> Cow<'_, str> {
     holder.owner.as_str().into()
 }
 
-/// Whether these holders keep others from acquiring `primitive`. Some backends show holders of all locks of a name.
+/// Returns whether these holders exclude `primitive`. Some backends list the holders of all locks with one name.
 pub(crate) fn is_excluded(primitive: Primitive, holders: &[Holder]) -> bool {
     let count = |kinds: &[&str]| holders.iter().filter(|holder| is_one_of(holder, kinds)).count();
     match primitive {
@@ -29,7 +29,7 @@ pub(crate) fn is_excluded(primitive: Primitive, holders: &[Holder]) -> bool {
     }
 }
 
-/// The holders of the lock that `primitive` is a way to hold.
+/// Returns the holders of the lock that `primitive` belongs to.
 pub(crate) fn of_lock(primitive: Primitive, holders: Vec<Holder>) -> Vec<Holder> {
     holders.into_iter().filter(|holder| is_one_of(holder, locks_of(primitive))).collect()
 }
@@ -42,7 +42,7 @@ fn locks_of(primitive: Primitive) -> &'static [&'static str] {
     }
 }
 
-/// A holder of an unknown kind may be one of any.
+/// Returns whether the holder has one of these kinds. An unknown kind matches all.
 fn is_one_of(holder: &Holder, kinds: &[&str]) -> bool {
     match holder.primitive {
         Some(kind @ ("mutex" | "read" | "write" | "permit")) => kinds.contains(&kind),
@@ -66,7 +66,7 @@ fn guarded(owner: &str) -> Option<String> {
     let pid = pid.parse().ok()?;
     let wrapper = crate::run::wrapper::of_guardian(pid)?;
     let rest = match job_of(pid) {
-        // Readers of files leave no record, so the backend knows no better name, and no labels.
+        // Readers of files write no record, so the backend knows neither their program nor their labels.
         Some((program, labels)) if is_file && !labels.is_empty() => {
             rest.replacen(GUARDIAN, &format!("({program}) {labels}"), 1)
         }
@@ -76,7 +76,7 @@ fn guarded(owner: &str) -> Option<String> {
     Some(format!("pid {wrapper}{rest}"))
 }
 
-/// The program that a guardian was told to run, and its labels.
+/// Returns the program and the labels of a guardian's job.
 #[cfg(target_os = "linux")]
 fn job_of(guardian: i32) -> Option<(String, String)> {
     use std::ffi::OsStr;
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn others_keep_their_names() {
+    fn holders_other_than_guardians_keep_their_names() {
         let pid = std::process::id();
         for name in [format!("pid {pid}"), "pid 1 on elsewhere (sh)".into(), "pid".into(), "pid x".into(), "".into()] {
             let mut holder = Holder::default();

@@ -1,4 +1,4 @@
-//! Which lock is meant: a name, and which of the locks that a name has.
+//! Maps the options `-s`, `-x` and `--permits` to a primitive.
 
 use std::num::NonZeroU32;
 

@@ -1,4 +1,4 @@
-//! What a job shows of itself to those who look at its lock.
+//! The labels that others see beside a holder.
 
 use std::ffi::OsString;
 
@@ -6,20 +6,20 @@ use clap::Args;
 use pilotman::{Error, Labels};
 
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct Shown {
+pub(crate) struct LabelOptions {
     /// Show KEY=VALUE, such as deploy=blue, beside the holder of the lock. Repeatable
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse)]
     labels: Vec<(String, String)>,
 
-    /// Show the command line of COMMAND there too. Its arguments may hold secrets
+    /// Show the command line beside the holder. Its arguments may contain secrets
     #[arg(long)]
     show_command: bool,
 }
 
-impl Shown {
-    /// The labels of a job. Its command line is cut if there is no room for all of it.
+impl LabelOptions {
+    /// Returns the labels of a job. Shortens the command line if it doesn't fit.
     pub(crate) fn labels(&self, command: &[OsString]) -> Result<Labels, Error> {
-        /// What stands around a command line.
+        /// The length of the label without its value.
         const AROUND: usize = " command=\"\"".len();
         const CUT: &str = "...";
         let pairs = || self.labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));

@@ -1,4 +1,4 @@
-//! `pilotman list`: the locks that a backend knows.
+//! `pilotman list`: lists the locks of a backend.
 
 use crate::args::List;
 use crate::backend::Backend;
@@ -7,7 +7,7 @@ use crate::output::{print, print_json};
 use crate::table;
 
 pub(crate) fn list(args: &List, backend: Option<String>) -> Result<Ending, Failure> {
-    let locks = Backend::choose_to_look(backend)?.connect()?;
+    let locks = Backend::choose_and_warn(backend)?.connect()?;
     let mut all = locks.list()?;
     all.retain(|inspection| !args.held || !inspection.holders.is_empty());
     if args.physical && !args.json {

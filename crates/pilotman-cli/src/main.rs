@@ -1,6 +1,6 @@
 //! The command `pilotman`. See the README for its manual.
 
-#![cfg_attr(not(unix), allow(dead_code, reason = "run and wait, which most of it is for, are for Unix only"))]
+#![cfg_attr(not(unix), allow(dead_code, reason = "most code serves run and wait, which need Unix"))]
 
 use std::process::ExitCode;
 
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     let ending = panics::catch(|| match Cli::read(std::env::args_os()) {
         Ok(cli) => dispatch(cli),
         Err(error) => {
-            // If help can't be printed, there is nobody to tell.
+            // There is nowhere else to report a failed write.
             let _ = error.print();
             match error.kind() {
                 ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Ending::Success,

@@ -4,12 +4,12 @@ use std::io::{ErrorKind, Write, stdout};
 
 use crate::exit::Failure;
 
-/// Prints `text`. That nobody reads on (`pilotman list | head`) is not an error.
+/// Prints `text`. A closed pipe (`pilotman list | head`) is not an error.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     print_on(text).map(drop)
 }
 
-/// Prints `text`, and returns whether anybody reads on.
+/// Prints `text`. Returns `false` if the reader is gone.
 pub(crate) fn print_on(text: &str) -> Result<bool, Failure> {
     let mut out = stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {

@@ -1,4 +1,4 @@
-//! What is generated from the definition of the command line: completions and manual pages.
+//! Generates completions and manual pages from the definition of the command line.
 
 use clap::CommandFactory;
 use clap_complete::Shell;
@@ -11,13 +11,13 @@ use crate::output::print;
 const REVISED: &str = "2026-12-18";
 
 const EXAMPLES: &str = "\
-Run a job, or wait until another run of it has ended:
+Run a job after any other run of it has ended:
     pilotman run nightly ./backup.sh --full
-Skip it if it runs already, or ran less than an hour ago:
+Skip it if it is already running, or ran less than an hour ago:
     pilotman run --skip-if-held --at-least 1h nightly ./backup.sh
 Wait at most ten minutes, then exit with 75:
     pilotman run -w 10m nightly ./backup.sh
-Run a line of shell, at most four at a time:
+Run a shell pipeline, at most four at a time:
     pilotman run --permits 4 smtp sh -c './render | ./send'
 Share the lock between machines:
     pilotman --backend redis://10.0.0.5 run nightly ./backup.sh
@@ -28,18 +28,18 @@ const ENVIRONMENT: &str = "\
 PILOTMAN_BACKEND
     The URL of the backend, unless --backend is given.
 PILOTMAN_NAME, PILOTMAN_OWNER, PILOTMAN_TOKEN, PILOTMAN_BACKEND_KIND
-    Set for the command of run: the lock's name, the id of this hold, its fencing token if it has one, and the kind of
+    Set for the job: the lock's name, the id of this hold, its fencing token if it has one, and the kind of
     backend.
 PILOTMAN_HELD, PILOTMAN_BACKEND_WITHHELD
-    Set for the command of run, for calls of pilotman inside it.";
+    Set for the job. Nested calls of pilotman read them.";
 
 const FILES: &str = "\
 ~/.local/state/pilotman/locks
-    The locks, if no backend is named. The home directory is that of the user database, whatever HOME says.
+    The default lock directory. The home directory comes from the user database, not from HOME.
 /var/tmp/pilotman-UID
-    The locks of users without a home directory of their own.";
+    The default lock directory of users without a home directory.";
 
-/// Makes bash complete the command of `pilotman run` as if it stood alone.
+/// Makes bash complete the job's command line after `--`.
 const BASH_COMMANDS: &str = r#"
 _pilotman_or_command() {
     local i
@@ -88,7 +88,7 @@ pub(crate) fn man(args: &Man) -> Result<Ending, Failure> {
     clap_mangen::Man::new(command)
         .date(REVISED)
         .render(&mut page)
-        .map_err(|error| Failure::internal("can't make the page", error))?;
+        .map_err(|error| Failure::internal("can't render the manual page", error))?;
     let mut page = String::from_utf8_lossy(&page).into_owned();
     if args.subcommand.as_deref().is_none_or(|name| name == "run") {
         page += &section("EXAMPLES", EXAMPLES);
@@ -97,14 +97,14 @@ pub(crate) fn man(args: &Man) -> Result<Ending, Failure> {
     Ok(Ending::Success)
 }
 
-/// A section of a manual page, in which indented lines explain the line before them.
+/// Formats a section of a manual page. Indented lines explain the line before them.
 fn section(title: &str, text: &str) -> String {
     let mut page = format!(".SH {title}\n");
     for line in text.lines() {
         if !line.starts_with(' ') {
             page += ".TP\n";
         }
-        // As they stand, so that an example can be copied from the page.
+        // Prevent typographic characters, so that users can copy the examples.
         let line = line.trim_start().replace('\\', "\\e").replace('-', "\\-").replace('\'', "\\(aq");
         page += &(line.replace('~', "\\(ti") + "\n");
     }

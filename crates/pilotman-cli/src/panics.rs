@@ -1,5 +1,5 @@
-//! Panics. Those of drivers are errors where the library catches them, and the rest are errors of ours: nothing is
-//! printed where they happen, on a terminal that isn't theirs and that may be stopped.
+//! Turns panics into errors. The default hook would write to a terminal that may be stopped, even for panics that the
+//! library catches.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook};
@@ -8,16 +8,16 @@ use crate::exit::Failure;
 
 thread_local!(static LAST: RefCell<String> = const { RefCell::new(String::new()) });
 
-/// Keeps what a panic says for [`catch`].
+/// Saves panic messages for [`catch`] instead of printing them.
 pub(crate) fn silence() {
     set_hook(Box::new(|panic| {
-        // A thread that ends has no such place any more.
+        // This fails while the thread exits.
         let _ = LAST.try_with(|last| last.replace(panic.to_string()));
     }));
 }
 
-/// Does the work; a panic in it is a failure.
+/// Runs `work`, and returns a panic as a failure.
 pub(crate) fn catch<T>(work: impl FnOnce() -> T) -> Result<T, Failure> {
     catch_unwind(AssertUnwindSafe(work))
-        .map_err(|_| Failure::internal("this is a defect of pilotman, please report it", LAST.take()))
+        .map_err(|_| Failure::internal("internal error, please report this bug", LAST.take()))
 }

@@ -1,4 +1,4 @@
-//! `pilotman release --force`: taking a lock away from its holder.
+//! `pilotman release --force`: breaks a lock.
 
 use std::io::{IsTerminal, Write, stderr, stdin};
 
@@ -12,12 +12,12 @@ use crate::output::print;
 pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending, Failure> {
     if !args.force {
         return Err(Failure::usage(
-            "only a holder can give its lock back, by ending; release --force takes it away from whoever holds it, who \
-             may go on working beside the next holder",
+            "only the holder can release a lock; use --force to break it, but the holder \
+             may keep running beside the next one",
         ));
     }
     let primitive = args.kind.primitive();
-    let locks = Backend::choose_to_look(backend)?.connect()?.named_as(args.kind);
+    let locks = Backend::choose_and_warn(backend)?.connect()?.named_as(args.kind);
     if !locks.capabilities().force_release {
         return Err(Failure::new(
             Code::Misconfigured,
@@ -34,40 +34,40 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
             return Ok(Ending::Success);
         }
         if !args.yes {
-            say(&format!("'{name}' is {}, who is not stopped by this and may do harm", held_by_these(&shown)));
+            say(&format!("'{name}' is {}; a holder may keep running after its lock is broken", held_by_these(&shown)));
             if !agreed()? {
                 say("nothing was done");
                 return Ok(Code::NotAcquired.into());
             }
         }
-        // Named beforehand, as a holder may end as soon as its lock is broken.
+        // Resolve the names first: a holder may exit as soon as its lock is broken.
         let names: Vec<_> = shown.iter().map(|holder| owner(holder).into_owned()).collect();
         let broken = locks.force_release_of(&args.name, primitive, &reported)?;
         reported = if broken.is_empty() { locks.inspect(&args.name, primitive)?.holders } else { Vec::new() };
         if of_lock(primitive, reported.clone()).is_empty() {
             let of_broken = shown.iter().zip(&names).filter(|(holder, _)| holder.is_among(&broken));
-            print(&told(&name, of_broken.map(|(_, owner)| &**owner)))?;
+            print(&summary(&name, of_broken.map(|(_, owner)| &**owner)))?;
             return Ok(Ending::Success);
         }
-        // Who has acquired it meanwhile is not the one that was meant.
+        // The user didn't agree to break the hold of a new holder.
         if args.yes {
-            say(&format!("'{name}' has another holder by now; nothing was done"));
+            say(&format!("'{name}' now has another holder; nothing was done"));
             return Ok(Code::NotAcquired.into());
         }
     }
 }
 
-fn told<'a>(name: &str, owners: impl Iterator<Item = &'a str>) -> String {
+fn summary<'a>(name: &str, owners: impl Iterator<Item = &'a str>) -> String {
     let lines: String = owners.map(|owner| format!("took '{name}' from {}\n", printable(owner))).collect();
-    if lines.is_empty() { format!("'{name}' was free by then\n") } else { lines }
+    if lines.is_empty() { format!("'{name}' was already free\n") } else { lines }
 }
 
 fn agreed() -> Result<bool, Failure> {
     if !stdin().is_terminal() {
-        return Err(Failure::usage("nobody is there to be asked; give --yes to break the lock without asking"));
+        return Err(Failure::usage("standard input is not a terminal; give --yes to break the lock without asking"));
     }
-    let failed = |error| Failure::internal("can't ask", error);
-    write!(stderr(), "Take it away? [y/N] ").map_err(failed)?;
+    let failed = |error| Failure::internal("can't ask for confirmation", error);
+    write!(stderr(), "Break the lock? [y/N] ").map_err(failed)?;
     let mut answer = String::new();
     stdin().read_line(&mut answer).map_err(failed)?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))

@@ -1,4 +1,4 @@
-//! `pilotman status`: who holds one lock.
+//! `pilotman status`: shows the holders of one lock.
 
 use crate::args::Status;
 use crate::backend::Backend;
@@ -8,9 +8,9 @@ use crate::table;
 
 /// Succeeds whether the lock is held or not; `--json` has a field for that.
 pub(crate) fn status(args: &Status, backend: Option<String>) -> Result<Ending, Failure> {
-    let locks = Backend::choose_to_look(backend)?.connect()?.named_as(args.kind);
+    let locks = Backend::choose_and_warn(backend)?.connect()?.named_as(args.kind);
     let mut inspection = locks.inspect(&args.name, args.kind.primitive())?;
-    // Whoever asks by name knows it, whether the backend has stored it or not.
+    // Show the given name even if the backend doesn't store names.
     if !args.kind.physical {
         inspection.name.get_or_insert_with(|| args.name.clone());
     }

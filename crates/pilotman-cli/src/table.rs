@@ -8,19 +8,19 @@ use crate::duration::shown;
 use crate::events::{age, holders, printable};
 use crate::holder::owner;
 
-/// A table with these headings: plain columns, which a terminal shows as well as a mail of cron.
+/// Creates a table without borders, which suits both a terminal and a mail from cron.
 pub(crate) fn with_header(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(header.iter().copied());
     table
 }
 
-/// The table as text, without the blanks around it.
+/// Renders the table without outer padding.
 pub(crate) fn text(table: &Table) -> String {
     table.lines().map(|line| line.trim().to_owned() + "\n").collect()
 }
 
-/// One line per holder, and one for a lock without any.
+/// Renders one line for each holder or free lock.
 pub(crate) fn of_locks(inspections: &[Inspection]) -> String {
     let mut table = with_header(&["NAME", "HELD BY", "AS", "SINCE", "REMAINING", "TOKEN", "WAITING"]);
     for inspection in inspections {
@@ -46,12 +46,12 @@ pub(crate) fn of_locks(inspections: &[Inspection]) -> String {
     text(&table)
 }
 
-/// The logical name where it is known, else the physical one.
+/// Returns the logical name if it is known, else the physical name.
 pub(crate) fn name(inspection: &Inspection) -> &str {
     inspection.name.as_deref().unwrap_or(&inspection.physical)
 }
 
-/// A lock as JSON.
+/// Returns a lock as JSON.
 pub(crate) fn json(inspection: &Inspection) -> Value {
     json!({
         "name": inspection.name,

@@ -1,4 +1,4 @@
-//! `pilotman top`: who holds what, live.
+//! `pilotman top`: shows locks and their holders, live.
 
 use std::io::IsTerminal;
 use std::thread;
@@ -27,41 +27,40 @@ mod screen;
 
 use picture::{Order, Picture};
 
-/// Whoever asks more often learns little, and keeps the server from its work.
+/// Faster polling would load the server for little gain.
 const SHORTEST_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure> {
     let is_live = !args.once && !args.json;
     if args.interval < SHORTEST_INTERVAL {
-        return Err(Failure::usage("--interval is at least 100ms"));
+        return Err(Failure::usage("--interval must be at least 100ms"));
     }
     if is_live {
         if cfg!(not(feature = "top")) {
             let install = crate::backend::install_command();
-            let message =
-                format!("this build has no live view; `{install}` installs one that has; --once and --json work");
+            let message = format!("this build has no live view; `{install}` adds it, or use --once or --json");
             return Err(Failure::new(Code::Misconfigured, message));
         }
         if !std::io::stdout().is_terminal() {
-            return Err(Failure::usage("standard output is no terminal; use --once or --json"));
+            return Err(Failure::usage("standard output is not a terminal; use --once or --json"));
         }
     }
     #[cfg(feature = "top")]
     let signals = is_live.then(screen::Signals::take).transpose()?;
-    let backend = Backend::choose_to_look(backend)?;
+    let backend = Backend::choose_and_warn(backend)?;
     let locks = backend.connect()?.named_as(args.kind);
-    let question = Question { names: args.names.clone(), kind: args.kind };
-    question.check(&locks)?;
+    let query = Query { names: args.names.clone(), kind: args.kind };
+    query.check(&locks)?;
     #[cfg(feature = "top")]
     if let Some(signals) = signals {
-        return live::watch(args, &backend.server(), &locks, question, &signals);
+        return live::watch(args, &backend.server(), &locks, query, &signals);
     }
     match args.json {
-        true => report(args, &locks, &question),
+        true => report(args, &locks, &query),
         false => {
             let mut picture = Picture::default();
-            picture.add(question.ask(&locks)?, Instant::now());
-            let shown = picture.rows(Order::Waiting, args.all || question.is_named());
+            picture.add(query.ask(&locks)?, Instant::now());
+            let shown = picture.rows(Order::Waiting, args.all || query.is_named());
             let inspections: Vec<_> = shown.into_iter().map(|lock| lock.inspection.clone()).collect();
             if !inspections.is_empty() {
                 print(&table::of_locks(&inspections))?;
@@ -71,15 +70,15 @@ pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure
     }
 }
 
-/// What the backend is asked again and again.
+/// The query that each refresh repeats.
 #[derive(Debug, Clone)]
-struct Question {
-    /// None: all locks.
+struct Query {
+    /// Empty for all locks.
     names: Vec<String>,
     kind: Kind,
 }
 
-impl Question {
+impl Query {
     fn is_named(&self) -> bool {
         !self.names.is_empty()
     }
@@ -87,7 +86,7 @@ impl Question {
     fn check(&self, locks: &Locks) -> Result<(), Failure> {
         let kind = locks.backend_kind();
         if !self.is_named() && (self.kind.physical || self.kind.primitive() != Primitive::Mutex) {
-            let message = "-s, -x, --permits and --physical belong to a name: pilotman top [OPTIONS] NAME...";
+            let message = "-s, -x, --permits and --physical require a name: pilotman top [OPTIONS] NAME...";
             return Err(Failure::usage(message));
         }
         if !self.is_named() && !locks.capabilities().list {
@@ -113,21 +112,21 @@ impl Question {
     }
 }
 
-/// Whether asking again can't help: the backend refuses us, or has no such thing.
+/// Returns whether a retry can't help.
 fn is_final(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Misconfigured | ErrorKind::Unsupported | ErrorKind::InvalidName)
 }
 
-/// Prints an object for each look, until nobody reads on.
-fn report(args: &Top, locks: &Locks, question: &Question) -> Result<Ending, Failure> {
+/// Prints each snapshot as JSON, until the reader is gone.
+fn report(args: &Top, locks: &Locks, query: &Query) -> Result<Ending, Failure> {
     let mut picture = Picture::default();
     loop {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut line = json!({ "time_unix": now.as_millis() as f64 / 1_000.0, "backend": locks.backend_kind() });
-        match question.ask(locks) {
+        match query.ask(locks) {
             Ok(inspections) => {
                 picture.add(inspections, Instant::now());
-                let rows = picture.rows(Order::Waiting, args.all || question.is_named());
+                let rows = picture.rows(Order::Waiting, args.all || query.is_named());
                 line["locks"] = rows.into_iter().map(|lock| of_lock(lock, &picture)).collect();
             }
             Err(error) if args.once || (picture.last().is_none() && is_final(&error)) => return Err(error.into()),

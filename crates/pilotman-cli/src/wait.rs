@@ -1,4 +1,4 @@
-//! `pilotman wait`: until a lock is free.
+//! `pilotman wait`: waits until a lock is free.
 
 use crate::args::Wait;
 use crate::backend::Backend;
@@ -7,18 +7,18 @@ use crate::exit::{Ending, Failure};
 use crate::run::acquire::Acquire;
 use crate::run::clock::Moment;
 use crate::run::lock_request::LockRequest;
-use crate::run::nested::Around;
+use crate::run::nested::OuterHolds;
 use crate::run::signals::{Blocked, Signals};
 use crate::run::wrapper::Wrapper;
 
-/// Checks until nobody holds it. Only where a backend can't tell, it takes its turn and releases the lock at once.
+/// Polls until the lock is free. If the backend can't report holders, acquires the lock and releases it at once.
 pub(crate) fn wait(args: Wait, backend: Option<String>) -> Ending {
-    let mut reporter = Reporter::new(args.name.clone(), args.voice, None);
+    let mut reporter = Reporter::new(args.name.clone(), args.verbosity, None);
     let ending = until_free(&args, backend, &mut reporter).unwrap_or_else(|failure| {
-        reporter.tell(&Event::Failed(&failure));
+        reporter.report(&Event::Failed(&failure));
         failure.code.into()
     });
-    reporter.tell(&Event::Exit(ending));
+    reporter.report(&Event::Exit(ending));
     reporter.finish();
     ending
 }
@@ -30,17 +30,17 @@ fn until_free(args: &Wait, backend: Option<String>, reporter: &mut Reporter) -> 
     if let Some(warning) = backend.warning() {
         reporter.warn(&warning);
     }
-    let locks = backend.connect_to_wait(args.patience.retry_unreachable)?.named_as(args.kind);
+    let locks = backend.connect_to_wait(args.wait_options.retry_unreachable)?.named_as(args.kind);
     reporter.explain(|| format!("backend: {}", backend.shown()));
-    let wanted = LockRequest::free(args.name.clone(), args.kind.primitive());
+    let request = LockRequest::free(args.name.clone(), args.kind.primitive());
     let start = Moment::now();
-    let nested_limit = Around::from_env().limit(&wanted, &locks, &backend)?;
+    let nested_limit = OuterHolds::from_env().limit(&request, &locks, &backend)?;
     let acquire =
-        Acquire { locks: &locks, patience: args.patience, signals: &signals, wrapper: &wrapper, nested_limit };
-    acquire.run(&wanted, reporter).and_then(|acquired| match acquired {
+        Acquire { locks: &locks, wait_options: args.wait_options, signals: &signals, wrapper: &wrapper, nested_limit };
+    acquire.run(&request, reporter).and_then(|acquired| match acquired {
         Ok(hold) => {
             hold.release(&locks).transpose()?;
-            reporter.tell(&Event::Free { waited: start.elapsed() });
+            reporter.report(&Event::Free { waited: start.elapsed() });
             Ok(Ending::Success)
         }
         Err(ending) => Ok(ending),

@@ -1,7 +1,7 @@
-//! The backend where none is named: files in a directory of the user's that does not depend on the environment.
+//! The default backend: files in a per-user directory that doesn't depend on the environment.
 //!
-//! `HOME` and `XDG_STATE_HOME` differ between cron, systemd and a shell, and two jobs that look into different
-//! directories don't exclude each other. So the directory comes from the passwd database alone.
+//! `HOME` and `XDG_STATE_HOME` differ between cron, systemd and a shell. Jobs that use different directories don't
+//! exclude each other. So only the passwd database determines the directory.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
@@ -11,12 +11,11 @@ use std::path::PathBuf;
 
 use crate::exit::Failure;
 
-/// Where the locks are in a home directory.
+/// The lock directory, relative to the home directory.
 #[cfg(unix)]
 const IN_HOME: &str = ".local/state/pilotman/locks";
 
-/// The URL of the default backend. Nobody inherits it: an earlier release doesn't know its option, and finds the
-/// directory by itself.
+/// Returns the URL of the default backend. Jobs don't inherit it, because an earlier release would refuse its option.
 #[cfg(unix)]
 pub(crate) fn url() -> Result<String, Failure> {
     use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -29,9 +28,9 @@ pub(crate) fn url() -> Result<String, Failure> {
     let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     let (directory, other) = directories(home.as_deref(), uid.as_raw(), outer_id(uid.as_raw(), &map));
     if let Some(other) = other.as_deref().filter(|_| home.as_deref().is_some_and(is_temporary)) {
-        // Others may not see this home. If the directory can't be made, they can't have locks there either.
+        // Other jobs may not see this home. If creating the directory fails, they can't use it either.
         if std::fs::DirBuilder::new().mode(0o700).create(other).is_ok() {
-            // The umask may have taken bits from it.
+            // The umask may have removed bits from the mode.
             let _ = std::fs::set_permissions(other, std::fs::Permissions::from_mode(0o700));
         }
     }
@@ -39,17 +38,17 @@ pub(crate) fn url() -> Result<String, Failure> {
     Ok(format!("file://{}{fallback}", encode(&directory)))
 }
 
-/// The URL of the default backend.
+/// Fails: this system has no default backend.
 #[cfg(not(unix))]
 pub(crate) fn url() -> Result<String, Failure> {
-    let message = format!("no backend is named; give --backend URL or set {}", super::VARIABLE);
+    let message = format!("no backend is configured; give --backend URL or set {}", super::VARIABLE);
     Err(Failure::new(crate::exit::Code::Misconfigured, message))
 }
 
-/// `<home>/.local/state/pilotman/locks`, or a directory in `/var/tmp` if this user has no home or can't see it. The second
-/// one is that of processes which see less or more than this one: both are locked once it exists.
+/// Returns the lock directory and its fallback.
 ///
-/// A home that belongs to the user but can't be written to is an error later on, not a reason to look elsewhere.
+/// The lock directory is in the user's home, or in `/var/tmp` if the home is missing or hidden. Processes with another
+/// view of the system use the fallback, so both are locked once it exists. An unwritable home causes an error later.
 #[cfg(unix)]
 fn directories(home: Option<&Path>, uid: u32, outer_uid: u32) -> (PathBuf, Option<PathBuf>) {
     use std::os::unix::fs::MetadataExt;
@@ -67,7 +66,7 @@ fn directories(home: Option<&Path>, uid: u32, outer_uid: u32) -> (PathBuf, Optio
     }
 }
 
-/// Whether an empty file system that can't be written to lies over the home, as with `ProtectHome=` of systemd.
+/// Returns whether an empty read-only file system covers the home, as with systemd's `ProtectHome=`.
 #[cfg(target_os = "linux")]
 fn is_hidden(home: &Path) -> bool {
     use nix::sys::statfs::statfs;
@@ -76,14 +75,14 @@ fn is_hidden(home: &Path) -> bool {
     statfs(home).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY)) && !home.join(IN_HOME).exists()
 }
 
-/// Whether the default directory is below a `/var/tmp` that systemd has made for one service.
+/// Returns whether the default directory is in a service's private `/var/tmp`.
 #[cfg(target_os = "linux")]
-pub(crate) fn is_apart(url: &str) -> bool {
+pub(crate) fn is_isolated(url: &str) -> bool {
     url.starts_with("file:///var/tmp/")
         && std::fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_private_tmp(&mounts))
 }
 
-/// Of each mount, the fourth field is what is mounted of its file system, and the fifth one is where.
+/// Parses `mountinfo`. The fourth field is the root of a mount, and the fifth is its mount point.
 #[cfg(target_os = "linux")]
 fn is_private_tmp(mounts: &str) -> bool {
     let at_tmp = |line: &&str| line.split(' ').nth(4) == Some("/var/tmp");
@@ -92,11 +91,11 @@ fn is_private_tmp(mounts: &str) -> bool {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn is_apart(_: &str) -> bool {
+pub(crate) fn is_isolated(_: &str) -> bool {
     false
 }
 
-/// Whether the home ends with the machine or with a service, so that it may have been mounted over another one.
+/// Returns whether the home is on tmpfs, which may cover the real home.
 #[cfg(target_os = "linux")]
 fn is_temporary(home: &Path) -> bool {
     use nix::sys::statfs::{TMPFS_MAGIC, statfs};
@@ -114,7 +113,7 @@ fn is_temporary(_: &Path) -> bool {
     false
 }
 
-/// The id of a user outside of this user namespace: root in there may be anybody.
+/// Returns the user's id outside this user namespace. Root inside it may be any user.
 #[cfg(unix)]
 fn outer_id(uid: u32, map: &str) -> u32 {
     let outer = |line: &str| {
@@ -126,7 +125,7 @@ fn outer_id(uid: u32, map: &str) -> u32 {
     map.lines().find_map(outer).unwrap_or(uid)
 }
 
-/// A path, percent-encoded for a URL.
+/// Percent-encodes a path for a URL.
 #[cfg(unix)]
 fn encode(path: &Path) -> String {
     use std::os::unix::ffi::OsStrExt;
@@ -144,14 +143,13 @@ fn encode_bytes(bytes: &[u8]) -> String {
     encoded
 }
 
-/// A file URL, with what it doesn't say itself: that lock files record their holder, and that this is `program`.
-/// Other URLs stay.
+/// Adds the options that record `program` as the holder, unless the URL sets them. Changes only file URLs.
 pub(crate) fn with_holder(url: String, program: &OsStr) -> String {
     const LONGEST: usize = 60;
     if !url.get(..5).is_some_and(|scheme| scheme.eq_ignore_ascii_case("file:")) || url.contains('#') {
         return url;
     }
-    // The program's name only: its arguments may hold secrets, and others can read the record.
+    // Omit the arguments: they may contain secrets, and others can read the record.
     let name = Path::new(program).file_name().unwrap_or(program).to_string_lossy();
     let name: String = name.chars().filter(|c| !c.is_control()).take(LONGEST).collect();
     let (address, query) = url.split_once('?').unwrap_or((&url, ""));
@@ -169,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn locks_are_in_home_if_that_is_users_own() {
+    fn locks_are_in_home_if_user_owns_it() {
         use std::os::unix::fs::MetadataExt;
         let home = tempfile::tempdir().unwrap();
         let uid = home.path().metadata().unwrap().uid();
@@ -186,7 +184,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn tmp_of_one_service_is_found() {
+    fn private_tmp_is_detected() {
         let root = "29 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n";
         let private =
             "602 29 8:1 /var/tmp/systemd-private-4b0-nightly.service-Xq3/tmp /var/tmp rw - ext4 /dev/sda1 rw\n";
@@ -211,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn the_holder_is_recorded_unless_the_url_says_otherwise() {
+    fn holder_is_recorded_unless_the_url_says_otherwise() {
         let recorded = |url: &str| with_holder(url.into(), "/usr/bin/my job.sh".as_ref());
         assert_eq!(recorded("file:///a"), "file:///a?record-holder=true&holder-command=my%20job.sh");
         assert_eq!(

@@ -1,7 +1,7 @@
-//! Finding secrets in a URL, which may be no valid URL: what fails to parse must not be echoed either.
+//! Finds secrets in URLs. Invalid URLs count too, because error messages quote them.
 
-/// The query parameters that hold secrets, by a part of their names.
-const TELLING: [&str; 10] = [
+/// A query parameter is secret if its name contains one of these words.
+const SECRET_WORDS: [&str; 10] = [
     "password",
     "passwd",
     "pwd",
@@ -14,12 +14,12 @@ const TELLING: [&str; 10] = [
     "connectionstring",
 ];
 
-/// Whether `url` holds a secret.
+/// Returns whether `url` contains a secret.
 pub(crate) fn is_in(url: &str) -> bool {
     !secrets(url).is_empty()
 }
 
-/// `text` without the secrets of `url`, as they stand there or percent-decoded.
+/// Masks the secrets of `url` in `text`, both literal and percent-decoded.
 pub(crate) fn scrub(url: &str, text: &str) -> String {
     let secrets = secrets(url).into_iter().flat_map(|secret| [decoded(&secret), secret]);
     let mut hidden: Vec<_> = secrets
@@ -27,7 +27,7 @@ pub(crate) fn scrub(url: &str, text: &str) -> String {
         .flat_map(|secret| text.match_indices(&secret).map(|(at, found)| (at, at + found.len())).collect::<Vec<_>>())
         .collect();
     hidden.sort_unstable();
-    // They may overlap: what one of them covers is hidden.
+    // The matches may overlap.
     let (mut shown, mut from) = (String::new(), 0);
     for (start, end) in hidden {
         if start >= from {
@@ -41,7 +41,7 @@ pub(crate) fn scrub(url: &str, text: &str) -> String {
 
 fn secrets(url: &str) -> Vec<String> {
     let mut found: Vec<String> = direct(url).into_iter().map(str::to_owned).collect();
-    // Nodes of a quorum have addresses of their own, percent-encoded; they are shown as a whole or not at all.
+    // Each node of a quorum has its own percent-encoded URL. Mask all of it if it has a secret.
     for value in values(url) {
         let inner = secrets(&decoded(value));
         if !inner.is_empty() {
@@ -52,7 +52,7 @@ fn secrets(url: &str) -> Vec<String> {
     found
 }
 
-/// What stands in the query, each value without its option's name.
+/// Returns the query values that are addresses.
 fn values(url: &str) -> impl Iterator<Item = &str> {
     let query = url.split_once('?').map_or("", |(_, query)| query);
     query.split(['&', '#']).filter_map(|pair| {
@@ -62,11 +62,11 @@ fn values(url: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The secrets that stand in `url` itself.
+/// Returns the secrets in `url`, ignoring nested URLs.
 fn direct(url: &str) -> Vec<&str> {
     let after_scheme = url.split_once("://").map_or(url, |(_, rest)| rest);
     let mut found = Vec::new();
-    // Passwords may hold unencoded '/', '?' and '#' in a URL that is wrong, so the last '@' counts.
+    // In an invalid URL, a password may contain unencoded '/', '?' and '#'. So use the last '@'.
     if let Some((before, _)) = after_scheme.rsplit_once('@')
         && let Some((_, password)) = before.split_once(':')
         && !password.is_empty()
@@ -78,7 +78,7 @@ fn direct(url: &str) -> Vec<&str> {
             part.split_once(':').map(|(_, password)| password).filter(|password| !password.is_empty())
         }));
     }
-    // A connection string: host:port,password=…,ssl=True. A password in it may have all of the above.
+    // A connection string: host:port,password=…,ssl=True. Its password may contain any of these characters.
     let plain =
         |item: &str| item.split('=').next().is_some_and(|key| key.trim().bytes().all(|b| b.is_ascii_alphanumeric()));
     found.extend(url.split(',').filter(|item| plain(item)).filter_map(secret_of));
@@ -88,18 +88,18 @@ fn direct(url: &str) -> Vec<&str> {
     found
 }
 
-/// The secret of `option=value`.
+/// Returns the value of `option=value` if it is secret.
 fn secret_of(pair: &str) -> Option<&str> {
     let (key, value) = pair.split_once('=')?;
     let key = decoded(key.trim()).to_lowercase().replace(['-', '_', '.'], "");
-    let telling =
-        TELLING.iter().any(|part| key.contains(part)) || ["key", "pass", "sig", "sas"].contains(&key.as_str());
+    let is_secret =
+        SECRET_WORDS.iter().any(|part| key.contains(part)) || ["key", "pass", "sig", "sas"].contains(&key.as_str());
     // `password-file=…` and `password-env=…` say where the secret is, not what it is.
     let elsewhere = key.ends_with("file") || key.ends_with("env");
-    (telling && !elsewhere && !value.trim().is_empty()).then_some(value)
+    (is_secret && !elsewhere && !value.trim().is_empty()).then_some(value)
 }
 
-/// Percent-decoded; what is no UTF-8 or no encoding stays.
+/// Percent-decodes the text. Keeps invalid escapes, and text that doesn't decode to UTF-8.
 fn decoded(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

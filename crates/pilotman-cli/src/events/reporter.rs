@@ -13,73 +13,73 @@ use crate::args::Verbosity;
 use crate::duration::shown;
 use crate::exit::Ending;
 
-/// How long the last lines may take.
+/// How long the exit waits for the last lines.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long the command's start waits for the lines before it, so that they stand before what the command prints.
+/// How long the start of the job waits for earlier lines, so that they precede its output.
 const ORDER_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Reports events wherever they are wanted.
+/// Sends events to the outputs that the user chose.
 #[derive(Debug)]
 pub(crate) struct Reporter {
     name: String,
-    voice: Verbosity,
+    verbosity: Verbosity,
     on_terminal: bool,
-    /// Standard error, once there was something to write.
+    /// Standard error, opened for the first message.
     errors: Option<Sink>,
     status: Option<Sink>,
 }
 
 impl Reporter {
-    /// `name` is the lock's, for people and for JSON; `status` is the user's status descriptor.
-    pub(crate) fn new(name: String, voice: Verbosity, status: Option<File>) -> Self {
+    /// Creates a reporter for the lock `name`. `status` is the user's status descriptor.
+    pub(crate) fn new(name: String, verbosity: Verbosity, status: Option<File>) -> Self {
         let status = status.map(|status| Sink::new(status, name.clone(), dropped_events));
-        Self { name, voice, on_terminal: stderr().is_terminal(), errors: None, status }
+        Self { name, verbosity, on_terminal: stderr().is_terminal(), errors: None, status }
     }
 
-    /// Whether anybody wants to know who holds the lock: asking costs something.
+    /// Returns whether any output shows holders. Querying them costs a request.
     pub(crate) fn asks_for_holders(&self) -> bool {
-        self.status.is_some() || self.voice.json || !self.voice.quiet
+        self.status.is_some() || self.verbosity.json || !self.verbosity.quiet
     }
 
-    /// A message for `-v`.
+    /// Prints a message if `-v` is given.
     pub(crate) fn explain(&mut self, message: impl FnOnce() -> String) {
-        if self.voice.verbose {
+        if self.verbosity.verbose {
             self.say(&message());
         }
     }
 
-    /// A warning for people.
+    /// Prints a warning, unless `-q` or `--json` is given.
     pub(crate) fn warn(&mut self, message: &str) {
-        if !self.voice.quiet && !self.voice.json {
+        if !self.verbosity.quiet && !self.verbosity.json {
             self.say(&format!("warning: {message}"));
         }
     }
 
-    pub(crate) fn tell(&mut self, event: &Event<'_>) {
-        if self.voice.json || self.status.is_some() {
+    pub(crate) fn report(&mut self, event: &Event<'_>) {
+        if self.verbosity.json || self.status.is_some() {
             let line = format!("{}\n", event.json(&self.name));
             if let Some(status) = &mut self.status {
                 status.send(line.clone());
             }
             self.check_status();
-            if self.voice.json {
+            if self.verbosity.json {
                 self.print(line);
             }
         }
-        if !self.voice.json
-            && let Some(text) = self.for_people(event)
+        if !self.verbosity.json
+            && let Some(text) = self.message_of(event)
         {
             self.say(&text);
         }
     }
 
-    /// Waits a moment for what was reported so far to be written.
-    pub(crate) fn settle(&self) {
+    /// Waits briefly for the queued lines to be written.
+    pub(crate) fn flush_briefly(&self) {
         self.flush(ORDER_TIMEOUT);
     }
 
-    /// Waits until everything is written. What a stalled reader leaves no room for is lost.
+    /// Waits for the last lines. Drops them if the reader stalls.
     pub(crate) fn finish(mut self) {
         let start = Instant::now();
         if let Some(status) = &self.status {
@@ -96,7 +96,7 @@ impl Reporter {
         }
     }
 
-    /// The job is worth more than its log: it goes on without a reader, with one warning.
+    /// Warns once if the status reader is gone. The job continues.
     fn check_status(&mut self) {
         if self.status.as_ref().is_some_and(Sink::is_closed) {
             self.status = None;
@@ -110,9 +110,9 @@ impl Reporter {
 
     fn print(&mut self, line: String) {
         if self.errors.is_none() {
-            // A copy, as the standard library's handle is locked while somebody writes to it.
+            // Use a copy, because a blocked write would keep the standard library's handle locked.
             let Ok(copy) = stderr().as_fd().try_clone_to_owned() else { return };
-            let notice = if self.voice.json { dropped_events } else { dropped_messages };
+            let notice = if self.verbosity.json { dropped_events } else { dropped_messages };
             self.errors = Some(Sink::new(copy.into(), self.name.clone(), notice));
         }
         if let Some(errors) = &mut self.errors {
@@ -120,8 +120,8 @@ impl Reporter {
         }
     }
 
-    fn for_people(&self, event: &Event<'_>) -> Option<String> {
-        let Verbosity { quiet, verbose, .. } = self.voice;
+    fn message_of(&self, event: &Event<'_>) -> Option<String> {
+        let Verbosity { quiet, verbose, .. } = self.verbosity;
         let name = printable(&self.name);
         match event {
             Event::Waiting { inspection, .. } if !quiet && (self.on_terminal || verbose) => {
@@ -130,23 +130,23 @@ impl Reporter {
             Event::Unreachable(failure) if !quiet => Some(format!("trying again: {}", failure.message)),
             Event::Acquired { waited, token, owner, .. } if verbose => {
                 let token = token.map(|token| format!(", token {token}")).unwrap_or_default();
-                Some(format!("got '{name}' after {} as {owner}{token}", shown(*waited)))
+                Some(format!("acquired '{name}' after {} as {owner}{token}", shown(*waited)))
             }
             Event::AtRisk { remaining } if !quiet => {
                 let left = remaining.map(|left| format!(", {} left", shown(left))).unwrap_or_default();
-                Some(format!("the lease of '{name}' could not be renewed so far{left}"))
+                Some(format!("the lease of '{name}' has not been renewed yet{left}"))
             }
             Event::Lost { reason, held } => Some(format!("'{name}' after {}: {reason}", shown(*held))),
-            Event::Overdue { .. } => Some(format!(
-                "the time of the command under '{name}' is up, but it can't be killed; it may run as another user"
-            )),
-            Event::Released { held } if verbose => Some(format!("gave '{name}' back after {}", shown(*held))),
+            Event::Overdue { .. } => {
+                Some(format!("the command under '{name}' is overdue and can't be killed; it may run as another user"))
+            }
+            Event::Released { held } if verbose => Some(format!("released '{name}' after {}", shown(*held))),
             Event::Unreleased { reason, .. } if !quiet => {
                 Some(format!("warning: the lock is not released yet: {reason}"))
             }
             Event::NotAcquired { waited, inspection } if !quiet => {
                 let waited = if waited.is_zero() { String::new() } else { format!(" within {}", shown(*waited)) };
-                Some(format!("did not get '{name}'{waited}: {}", held_by(*inspection)))
+                Some(format!("could not acquire '{name}'{waited}: {}", held_by(*inspection)))
             }
             Event::Skipped(last) if !quiet => Some(format!("skipped '{name}': {}", printable(&last.to_string()))),
             Event::Free { waited } if verbose => Some(format!("'{name}' was free after {}", shown(*waited))),
@@ -166,5 +166,5 @@ fn dropped_events(name: &str, dropped: u64) -> String {
 }
 
 fn dropped_messages(_: &str, dropped: u64) -> String {
-    format!("pilotman: {dropped} messages were dropped, as nobody read them\n")
+    format!("pilotman: {dropped} messages were dropped because their reader stalled\n")
 }

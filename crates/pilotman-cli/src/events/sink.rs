@@ -1,7 +1,7 @@
-//! A descriptor that lines are written to without ever waiting for its reader.
+//! Writes lines to a descriptor without blocking the caller.
 //!
-//! A pipe can be full and a terminal can be stopped, and `O_NONBLOCK` would change the descriptor for everybody who
-//! shares it. So a thread of its own writes, and the caller only puts lines into its queue.
+//! A pipe can be full, and a terminal can be stopped. `O_NONBLOCK` would affect every process that shares the
+//! descriptor. So the caller only queues lines, and a dedicated thread writes them.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// How many bytes may wait for a slow reader.
 const CAPACITY: usize = 64 * 1024;
 
-/// Says in a line of the sink's own format how many lines were dropped.
+/// Formats the line that reports dropped lines.
 pub(crate) type DropNotice = fn(name: &str, dropped: u64) -> String;
 
 /// A queue of lines and the thread that writes them. The thread starts with the first line.
@@ -21,7 +21,7 @@ pub(crate) type DropNotice = fn(name: &str, dropped: u64) -> String;
 pub(crate) struct Sink {
     queue: Arc<Queue>,
     target: Option<File>,
-    /// Where the lines go if the system has no thread left to write them.
+    /// The descriptor for direct writes, if the thread can't start.
     direct: Option<File>,
 }
 
@@ -37,7 +37,7 @@ struct Queue {
 #[derive(Debug, Default)]
 struct State {
     lines: VecDeque<String>,
-    /// The bytes of the lines, with the one that is being written.
+    /// The size of the queued lines, including the one being written.
     bytes: usize,
     dropped: u64,
     /// The reader is gone, or there is no thread to write.
@@ -82,7 +82,7 @@ impl Sink {
         }
     }
 
-    /// Waits until all lines are written, at most this long. Returns whether they are.
+    /// Waits up to `limit` for all lines to be written. Returns `false` on a timeout.
     pub(crate) fn flush(&self, limit: Duration) -> bool {
         let until = Instant::now() + limit;
         let mut state = self.queue.lock();
@@ -96,7 +96,7 @@ impl Sink {
         true
     }
 
-    /// Whether the reader is gone.
+    /// Returns whether the reader is gone.
     pub(crate) fn is_closed(&self) -> bool {
         self.queue.lock().closed
     }
@@ -126,7 +126,7 @@ impl Queue {
         }
     }
 
-    /// Waits for the next line. When all are written, the dropped ones are reported.
+    /// Waits for the next line. Reports dropped lines once the queue is empty.
     fn next(&self) -> String {
         let mut state = self.lock();
         loop {
@@ -143,16 +143,16 @@ impl Queue {
     }
 }
 
-/// Writes a line if that can't keep us waiting.
+/// Writes a line as far as possible without blocking.
 fn write_if_ready(target: &mut File, line: &str) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-    /// A pipe that takes anything at all takes as much at once.
+    /// A writable pipe accepts this many bytes at once.
     const PIPE: usize = 4096;
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     for piece in line.as_bytes().chunks(PIPE) {
         let ready = poll(&mut [PollFd::new(target, PollFlags::OUT)], Some(&now));
-        // Whoever reads nothing misses the rest.
+        // A stalled reader misses the rest.
         if !matches!(ready, Ok(1..)) || target.write_all(piece).is_err() {
             return;
         }
@@ -165,7 +165,7 @@ fn write_whole(target: &mut File, mut line: &[u8]) -> std::io::Result<()> {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
             Ok(written) => line = &line[written..],
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            // Somebody who shares the descriptor has made it non-blocking, and its reader is slow.
+            // Another process made the shared descriptor non-blocking, and the reader is slow.
             Err(error) if error.kind() == ErrorKind::WouldBlock => thread::sleep(Duration::from_millis(10)),
             Err(error) => return Err(error),
         }
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_leaves_closes_the_sink() {
+    fn reader_that_leaves_closes_the_sink() {
         let (reader, mut sink) = pipe();
         drop(reader);
         sink.send("x\n".into());

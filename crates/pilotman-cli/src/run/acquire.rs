@@ -1,5 +1,5 @@
-//! Getting the lock: at once on this thread where that is but a system call, else on a thread of its own, so that
-//! signals and the limit can end the wait whatever a server does.
+//! Acquires the lock. The first local attempt runs on this thread. Everything else runs on another one, so that signals
+//! and the time limit work while a server hangs.
 
 use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
 use std::thread;
@@ -21,13 +21,13 @@ use crate::connection::{is_local, within};
 use crate::events::{Event, Reporter};
 use crate::exit::{Code, Ending, Failure};
 
-/// How long a cancelled wait may take to release what it had.
+/// How long a cancelled wait may take to clean up.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How much later than the limit the backend may answer. It has been told the limit, so it answers in time or hangs.
-const LATE: Duration = Duration::from_millis(50);
+/// How long to wait for the backend after the limit. It knows the limit, so a later answer means that it hangs.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// How long finding out who holds the lock may keep us from joining the queue, or from ending.
+/// How long a query for the holders may delay the wait or the exit.
 pub(super) const INSPECT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How long to wait.
@@ -61,33 +61,33 @@ impl WaitLimit {
     }
 }
 
-/// How it went.
+/// The result of an acquire.
 #[derive(Debug)]
 enum Acquired {
     Held(Hold),
-    /// Others held it until the limit. Who, where that is known.
+    /// Others held the lock until the limit. Contains the holders, if known.
     Not(Option<Inspection>),
-    /// This signal came first. Nothing is held.
+    /// This signal ended the wait. Nothing is held.
     Interrupted(Signal),
 }
 
-/// What acquiring needs to know besides the lock.
+/// The context of an acquire.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Acquire<'a> {
     pub(crate) locks: &'a Locks,
-    pub(crate) patience: WaitOptions,
+    pub(crate) wait_options: WaitOptions,
     pub(crate) signals: &'a Signals,
     pub(crate) wrapper: &'a Wrapper,
-    /// The job around this command holds the lock and waits for us. More than this time would be waited in vain.
+    /// The longest useful wait, if an outer job holds the lock and waits for this process.
     pub(crate) nested_limit: Option<Duration>,
 }
 
 impl Acquire<'_> {
-    /// Acquires what is `lock_request`, or returns how the command ends without it.
-    pub(crate) fn run(self, wanted: &LockRequest, reporter: &mut Reporter) -> Result<Result<Hold, Ending>, Failure> {
+    /// Acquires the lock, or returns how the command ends without it.
+    pub(crate) fn run(self, request: &LockRequest, reporter: &mut Reporter) -> Result<Result<Hold, Ending>, Failure> {
         let start = Moment::now();
-        let limit = WaitLimit::from(self.patience).at_most(self.nested_limit);
-        Ok(match self.acquire(wanted, start, limit, reporter)? {
+        let limit = WaitLimit::from(self.wait_options).at_most(self.nested_limit);
+        Ok(match self.acquire(request, start, limit, reporter)? {
             Acquired::Held(hold) => Ok(hold),
             Acquired::Interrupted(signal) => Err(Ending::Signal(signal as i32)),
             Acquired::Not(inspection) => {
@@ -95,15 +95,15 @@ impl Acquire<'_> {
                     reporter.warn(REFUSAL);
                 }
                 let waited = if limit == WaitLimit::Zero { Duration::ZERO } else { start.elapsed() };
-                reporter.tell(&Event::NotAcquired { waited, inspection: inspection.as_ref() });
-                Err(Ending::Own(self.patience.conflict_exit_code.unwrap_or(Code::NotAcquired as u8)))
+                reporter.report(&Event::NotAcquired { waited, inspection: inspection.as_ref() });
+                Err(Ending::Own(self.wait_options.conflict_exit_code.unwrap_or(Code::NotAcquired as u8)))
             }
         })
     }
 
     fn acquire(
         self,
-        wanted: &LockRequest,
+        request: &LockRequest,
         start: Moment,
         limit: WaitLimit,
         reporter: &mut Reporter,
@@ -111,63 +111,71 @@ impl Acquire<'_> {
         let inspects = reporter.asks_for_holders();
         let mut is_contended = false;
         if is_local(self.locks) {
-            match wanted.try_once(self.locks) {
+            match request.try_once(self.locks) {
                 Ok(Some(hold)) => return Ok(Acquired::Held(hold)),
                 Ok(None) => is_contended = true,
                 Err(error) if retries(self.locks) && is_outage(&error) => {}
                 Err(error) => return Err(error.into()),
             }
             if is_contended && limit == WaitLimit::Zero {
-                return Ok(Acquired::Not(inspects.then(|| wanted.inspect(self.locks)).flatten()));
+                return Ok(Acquired::Not(inspects.then(|| request.inspect(self.locks)).flatten()));
             }
         }
         let cancel = CancelToken::new();
         let (sender, reports) = mpsc::channel();
-        let waiting =
-            Waiting { locks: self.locks.clone(), wanted: wanted.with_cancel(&cancel), limit, start, inspects, sender };
+        let waiting = Waiting {
+            locks: self.locks.clone(),
+            request: request.with_cancel(&cancel),
+            limit,
+            start,
+            inspects,
+            sender,
+        };
         thread::Builder::new()
             .name("pilotman-wait".into())
             .spawn(move || waiting.run(is_contended))
-            .map_err(|error| Failure::new(Code::Unavailable, format!("the system refuses a thread: {error}")))?;
+            .map_err(|error| Failure::new(Code::Unavailable, format!("can't start a thread: {error}")))?;
         let until = match limit {
             WaitLimit::For(limit) => start.checked_add(limit),
             WaitLimit::Zero | WaitLimit::Endless => None,
         };
         let mut progress = Progress { seen: is_contended.then_some(None), outage: None };
-        self.follow(wanted, &reports, &cancel, until, &mut progress, reporter)
+        self.follow(request, &reports, &cancel, until, &mut progress, reporter)
     }
 
     fn follow(
         self,
-        wanted: &LockRequest,
+        request: &LockRequest,
         reports: &mpsc::Receiver<Report>,
         cancel: &CancelToken,
         until: Option<Moment>,
         progress: &mut Progress,
         reporter: &mut Reporter,
     ) -> Result<Acquired, Failure> {
-        let last = until.and_then(|until| until.checked_add(LATE));
+        let last = until.and_then(|until| until.checked_add(ANSWER_TIMEOUT));
         loop {
             match reports.try_recv() {
                 Ok(Report::Contended(inspection)) => {
-                    reporter
-                        .tell(&Event::Waiting { backend: self.locks.backend_kind(), inspection: inspection.as_ref() });
+                    reporter.report(&Event::Waiting {
+                        backend: self.locks.backend_kind(),
+                        inspection: inspection.as_ref(),
+                    });
                     progress.seen = Some(inspection);
                     continue;
                 }
                 Ok(Report::Unreachable(failure)) => {
-                    reporter.tell(&Event::Unreachable(&failure));
+                    reporter.report(&Event::Unreachable(&failure));
                     progress.outage = Some(failure);
                     continue;
                 }
                 Ok(Report::End(Ok(Some(hold)))) => return Ok(Acquired::Held(hold)),
                 Ok(Report::End(Ok(None))) => {
-                    // It may be somebody else by now.
+                    // The holder may have changed.
                     let limit = last.map_or(INSPECT_TIMEOUT, Moment::remaining);
-                    let now = reporter.asks_for_holders().then(|| inspect(wanted, self.locks, limit)).flatten();
+                    let now = reporter.asks_for_holders().then(|| inspect(request, self.locks, limit)).flatten();
                     return Ok(Acquired::Not(now.or_else(|| progress.seen.take().flatten())));
                 }
-                // The server had said that others hold the lock, and then nothing until the limit.
+                // The server fell silent. It may have reported a holder before.
                 Ok(Report::End(Err(failure)))
                     if failure.code == Code::Unavailable && until.is_some_and(|until| until.remaining().is_zero()) =>
                 {
@@ -201,21 +209,21 @@ impl Acquire<'_> {
 
     fn no_answer(self) -> Failure {
         let backend = self.locks.backend_kind();
-        Failure::new(Code::Unavailable, format!("the {backend} backend did not answer within the limit of the wait"))
+        Failure::new(Code::Unavailable, format!("the {backend} backend did not answer before the timeout"))
     }
 }
 
-/// What the backend has said so far.
+/// The answers of the backend so far.
 #[derive(Debug)]
 struct Progress {
-    /// That others hold the lock, and who they are.
+    /// Set once the backend reports contention. Contains the holders, if known.
     seen: Option<Option<Inspection>>,
-    /// The last reason why it could not be reached.
+    /// The last error of an unreachable backend.
     outage: Option<Failure>,
 }
 
 impl Progress {
-    /// How a wait ends whose limit is over while the backend is silent.
+    /// Ends a wait that reached its limit while the backend was silent.
     fn without_answer(&mut self, failure: Failure) -> Result<Acquired, Failure> {
         match self.seen.take() {
             Some(inspection) => Ok(Acquired::Not(inspection)),
@@ -224,22 +232,22 @@ impl Progress {
     }
 }
 
-/// Finds out who holds the lock, for a message only.
-pub(super) fn inspect(wanted: &LockRequest, locks: &Locks, limit: Duration) -> Option<Inspection> {
+/// Queries the holders, for a message.
+pub(super) fn inspect(request: &LockRequest, locks: &Locks, limit: Duration) -> Option<Inspection> {
     if is_local(locks) {
-        return wanted.inspect(locks);
+        return request.inspect(locks);
     }
-    let (wanted, locks) = (wanted.clone(), locks.clone());
-    within(limit, move || wanted.inspect(&locks)).flatten()
+    let (request, locks) = (request.clone(), locks.clone());
+    within(limit, move || request.inspect(&locks)).flatten()
 }
 
-/// Waits until a cancelled wait has left nothing behind, and releases what came too late to be cancelled.
+/// Waits for a cancelled wait to clean up. Releases a hold that it got in the meantime.
 fn give_up(reports: &mpsc::Receiver<Report>) {
     let until = Instant::now() + CANCEL_TIMEOUT;
     loop {
         match reports.recv_timeout(until.saturating_duration_since(Instant::now())) {
             Ok(Report::Contended(_) | Report::Unreachable(_)) => {}
-            // What a release says is of no use any more: the process ends, and at worst the lease does.
+            // The process exits whatever the result is. At worst, the lease expires.
             Ok(Report::End(Ok(Some(hold)))) => return hold.release_in_background(),
             Ok(Report::End(_)) | Err(RecvTimeoutError::Disconnected | RecvTimeoutError::Timeout) => return,
         }

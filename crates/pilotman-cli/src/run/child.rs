@@ -1,4 +1,4 @@
-//! The child: how it is started, what it inherits, and how its group is told.
+//! Starts, signals and reaps the child.
 
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
@@ -20,7 +20,7 @@ use super::spawn::spawn;
 use super::terminal::Terminal;
 use crate::exit::Failure;
 
-/// What has become of the child.
+/// A change of the child's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
     Ended,
@@ -41,8 +41,8 @@ pub(crate) struct Child {
 }
 
 impl Child {
-    /// Starts `file` with the words of `line`, the first of which is the program's name as it was given. Call it on the
-    /// main thread: where the system can, the child is killed when the thread that made it ends.
+    /// Starts `file` with the arguments `line`, including the program name. Call it on the main thread: Linux kills the
+    /// child when the calling thread ends.
     pub(crate) fn start(
         file: &Path,
         line: &[OsString],
@@ -77,24 +77,23 @@ impl Child {
         self.pid
     }
 
-    /// Sends `signal` to the child's group. That nobody is left of it is fine.
+    /// Sends `signal` to the child's group. An empty group is not an error.
     pub(crate) fn signal(&self, signal: Signal) -> Result<(), Failure> {
         match killpg(self.pid, signal) {
-            // EPERM: what is left of the group has changed its user, or, on some systems, is a zombie.
+            // EPERM: the remaining processes belong to another user or, on some systems, are zombies.
             Ok(()) | Err(NixErrno::ESRCH | NixErrno::EPERM) => Ok(()),
             Err(error) => Err(Failure::internal("can't signal the command", error)),
         }
     }
 
-    /// Whether something has become of the child. An ended child isn't reaped, so its number, which is its group's,
-    /// belongs to nobody else yet.
+    /// Returns whether the child has ended or stopped. Doesn't reap it, so the id of its group can't be reused yet.
     pub(crate) fn change(&self) -> Result<Option<Change>, Failure> {
         let either = WaitIdOptions::EXITED | WaitIdOptions::STOPPED | WaitIdOptions::NOWAIT;
         let Some(status) = self.wait_id(either).map_err(cant_wait)? else { return Ok(None) };
         if !status.stopped() {
             return Ok(Some(Change::Ended));
         }
-        // Now for good, so that it is told once. Meanwhile the child may have been continued, or have ended.
+        // Consume the stop, so that it is reported once. The child may have continued or ended meanwhile.
         match self.wait_id(WaitIdOptions::STOPPED) {
             Ok(status) => Ok(status.and_then(|status| status.stopping_signal()).map(Change::Stopped)),
             Err(Errno::CHILD) => Ok(Some(Change::Ended)),
@@ -110,7 +109,7 @@ impl Child {
         rustix::process::Pid::from_raw(self.pid.as_raw()).ok_or(Errno::CHILD)
     }
 
-    /// How the child ended. Waits for that if it hasn't.
+    /// Waits for the child to end, and returns its status.
     pub(crate) fn reap(&self) -> Result<Status, Failure> {
         loop {
             let status = self.id().and_then(|id| waitpid(Some(id), WaitOptions::empty())).map_err(cant_wait)?;
@@ -129,13 +128,13 @@ fn cant_wait(error: Errno) -> Failure {
     Failure::internal("can't wait for the command", error)
 }
 
-/// In the child: ends it when `parent`'s thread that made it does, where the system has such a request. If the system
-/// refuses it, the wrapper kills the tree all the same, only later.
+/// Asks Linux to kill the calling process when its parent thread ends. If that fails, the wrapper kills the tree a
+/// little later.
 fn die_with(parent: u32) {
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
     if parent_id() != parent {
-        // It was gone before we asked. Nobody waits for us, and the lock may be somebody else's soon.
+        // The parent died before the request, so another process may get the lock soon.
         let _ = nix::sys::signal::kill(Pid::this(), Signal::SIGKILL);
     }
 }

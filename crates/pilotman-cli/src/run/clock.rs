@@ -1,4 +1,4 @@
-//! The clock of leases and limits: it goes on while the machine sleeps.
+//! The clock for leases and limits. It keeps running during a suspend.
 
 use std::time::Duration;
 
@@ -23,12 +23,12 @@ impl Moment {
         Self::now().0.saturating_sub(self.0)
     }
 
-    /// The time until this point.
+    /// Returns the time until this point.
     pub(crate) fn remaining(self) -> Duration {
         self.0.saturating_sub(Self::now().0)
     }
 
-    /// `None` if that is never.
+    /// Adds a duration. Returns `None` on overflow, which means never.
     pub(crate) fn checked_add(self, duration: Duration) -> Option<Self> {
         self.0.checked_add(duration).map(Self)
     }

@@ -1,4 +1,4 @@
-//! Looking a command up before anything is locked for it.
+//! Finds the job's program before any lock is acquired.
 
 use std::env;
 use std::ffi::OsStr;
@@ -11,9 +11,9 @@ use nix::unistd::{AccessFlags, access};
 use crate::events::printable;
 use crate::exit::{Code, Failure};
 
-/// The file that `program` is, found as the C library finds it. It can be run, as far as one can see beforehand.
+/// Finds an executable file for `program`, by the rules of the C library.
 pub(crate) fn resolve(program: &OsStr) -> Result<PathBuf, Failure> {
-    // Where there is no PATH, this is where the C library looks.
+    // This is the C library's default path.
     let path = env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
     find(program, &path)
 }
@@ -60,15 +60,15 @@ fn probe(path: &Path) -> Found {
     }
 }
 
-/// What a failed start of `program` means.
+/// Turns a failed start of `program` into a message and a status.
 pub(crate) fn failed(program: &OsStr, error: &std::io::Error) -> Failure {
     match error.kind() {
-        // It was there when we looked: its interpreter is missing, or it is gone by now.
+        // The file existed a moment ago. Its interpreter is missing, or it was just removed.
         ErrorKind::NotFound => Failure::new(
             Code::NotFound,
             format!("'{}' or the interpreter in its first line was not found", shown(program)),
         ),
-        // The system's limits, which may be less in the way another time.
+        // A resource limit was reached. A later attempt may succeed.
         ErrorKind::WouldBlock | ErrorKind::OutOfMemory => {
             Failure::new(Code::Unavailable, format!("'{}' can't be started: {error}", shown(program)))
         }
@@ -78,7 +78,7 @@ pub(crate) fn failed(program: &OsStr, error: &std::io::Error) -> Failure {
 
 fn not_found(program: &OsStr) -> Failure {
     let is_line = program.as_bytes().iter().any(u8::is_ascii_whitespace);
-    let advice = if is_line { "; for a line of a shell, write sh -c before it" } else { "" };
+    let advice = if is_line { "; use sh -c to run a shell command line" } else { "" };
     Failure::new(Code::NotFound, format!("'{}' was not found{advice}", shown(program)))
 }
 

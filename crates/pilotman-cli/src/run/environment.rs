@@ -1,4 +1,4 @@
-//! What the command finds in its environment. None of it is secret.
+//! Builds the job's environment. It adds no secrets.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -13,17 +13,17 @@ use super::nested;
 use super::spawn::Variables;
 use crate::backend::{Inheritance, VARIABLE, WITHHELD};
 
-/// Variables by which a service manager names the process that it passes sockets to, or expects signs of life from.
-/// That is the wrapper, while the command is the one that needs them.
+/// These variables name the process that gets a service's sockets or must feed its watchdog. The service manager names
+/// the wrapper, but the job needs them.
 const PID_VARIABLES: [&str; 2] = ["LISTEN_PID", "WATCHDOG_PID"];
 
-/// The same process by a number that is never given again, which we can't know for the command. It does without.
+/// A unique id of the same process. The job's id is unknown here, so the variable is removed.
 const PIDFD_VARIABLE: &str = "LISTEN_PIDFDID";
 
 /// Room for a process id and the zero after it.
 const PID_LENGTH: usize = 12;
 
-/// What the command is told about its lock.
+/// The values that describe the lock to the job.
 #[derive(Debug)]
 pub(crate) struct LockVariables {
     pub(crate) name: String,
@@ -31,12 +31,12 @@ pub(crate) struct LockVariables {
     pub(crate) owner: String,
     pub(crate) backend_kind: &'static str,
     pub(crate) backend: Inheritance,
-    /// The locks of this job and of those around it.
+    /// The locks of this job and of outer jobs.
     pub(crate) held: String,
 }
 
 impl LockVariables {
-    /// Sets all variables or removes them: what an outer `pilotman run` has set is never left over.
+    /// Sets or removes each variable, so that no value of an outer `pilotman run` remains.
     fn apply(&self, all: &mut BTreeMap<OsString, OsString>) {
         let mut set = |name: &str, value: Option<&str>| match value {
             Some(value) => _ = all.insert(name.into(), value.into()),
@@ -55,8 +55,7 @@ impl LockVariables {
     }
 }
 
-/// The variables of the command, as `exec` takes them. They are complete only in the new process, which alone knows its
-/// id, and where nothing can be allocated.
+/// The job's variables, in the form that `exec` takes. The new process must fill in its id without allocating.
 #[derive(Debug)]
 pub(super) struct Environment {
     /// `NAME=value`, with a zero at the end.
@@ -65,7 +64,7 @@ pub(super) struct Environment {
 }
 
 impl Environment {
-    /// This process's own variables, with those of the lock.
+    /// Combines this process's variables with those of the lock.
     pub(super) fn new(lock: &LockVariables, wrapper: Pid) -> Self {
         let mut all: BTreeMap<OsString, OsString> = env::vars_os().collect();
         lock.apply(&mut all);
@@ -89,7 +88,7 @@ impl Environment {
         let own_id = getpid();
         for entry in self.entries.iter_mut().filter(|entry| entry.ends_with(&[0; PID_LENGTH])) {
             let start = entry.len() - PID_LENGTH - 1;
-            // It fits: no process id has more digits.
+            // Every process id fits.
             let _ = write!(&mut entry[start..], "{own_id}");
         }
         self.pointers.as_ptr().cast()
@@ -101,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_of_lock_around_are_not_left_over() {
+    fn variables_of_outer_job_are_replaced() {
         let lock = LockVariables {
             name: "x".into(),
             token: None,

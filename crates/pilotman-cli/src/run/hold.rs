@@ -1,4 +1,4 @@
-//! What we hold: one lock or several, behind one face.
+//! One interface for the hold of one lock or several.
 
 use std::os::fd::OwnedFd;
 use std::pin::pin;
@@ -13,18 +13,18 @@ use pilotman::{HoldState, LossReason, Release, Result};
 use super::clock::Moment;
 use crate::connection::{Connection, is_local, within};
 
-/// How long releasing a lock may take. After that it ends with its lease, or with our connection.
+/// How long a release may take. After that, the hold ends with its lease or connection.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How often the thread that waits for a loss looks by itself. The library may have got no thread to tell it.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often the loss thread checks the hold itself. The library may have no thread to notify it.
+const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 fn loss_of(held: Result<()>) -> Option<LossReason> {
     held.err().map(|error| error.loss().cloned().unwrap_or(LossReason::Gone))
 }
 
-/// Waits until the loss is told, or seen.
-fn wait_for_loss(lost: impl Future<Output = LossReason>, look: impl Fn() -> Option<LossReason>) -> LossReason {
+/// Waits until `lost` completes or a periodic check finds a loss.
+fn wait_for_loss(lost: impl Future<Output = LossReason>, check: impl Fn() -> Option<LossReason>) -> LossReason {
     struct Unpark(thread::Thread);
     impl Wake for Unpark {
         fn wake(self: Arc<Self>) {
@@ -37,10 +37,10 @@ fn wait_for_loss(lost: impl Future<Output = LossReason>, look: impl Fn() -> Opti
         if let Poll::Ready(reason) = lost.as_mut().poll(&mut Context::from_waker(&waker)) {
             return reason;
         }
-        if let Some(reason) = look() {
+        if let Some(reason) = check() {
             return reason;
         }
-        thread::park_timeout(LOOK);
+        thread::park_timeout(LOSS_CHECK_INTERVAL);
     }
 }
 
@@ -50,7 +50,7 @@ pub(crate) enum Hold {
     One(Guard),
     Fenced(FencedGuard),
     All(MultiGuard),
-    /// Nothing: the lock was seen free, and that is all that was wanted.
+    /// No hold: the caller only waited for the lock to be free.
     Free,
 }
 
@@ -64,17 +64,17 @@ impl Hold {
         }
     }
 
-    /// The names, comma-separated.
+    /// Returns the names, comma-separated.
     pub(crate) fn name(&self) -> String {
         self.guards().iter().map(|guard| guard.name()).collect::<Vec<_>>().join(",")
     }
 
-    /// The public ids of the holds, comma-separated.
+    /// Returns the owner ids, comma-separated.
     pub(crate) fn owner(&self) -> String {
         self.guards().iter().map(|guard| guard.owner_id()).collect::<Vec<_>>().join(",")
     }
 
-    /// The fencing token; several locks have no common one.
+    /// Returns the fencing token. Several locks have no common one.
     pub(crate) fn token(&self) -> Option<u64> {
         match self.guards() {
             [guard] => guard.token(),
@@ -82,32 +82,32 @@ impl Hold {
         }
     }
 
-    /// Whether a renewal has failed, and the lease still runs.
+    /// Returns whether a renewal has failed while the deadline is still ahead.
     pub(crate) fn is_at_risk(&self) -> bool {
         self.guards().iter().any(|guard| guard.state() == HoldState::AtRisk)
     }
 
-    /// How long it is held at least. `None`: it doesn't expire.
+    /// Returns the time until the first deadline, or `None` if there is none.
     pub(crate) fn remaining(&self) -> Option<Duration> {
         self.guards().iter().filter_map(|guard| guard.remaining()).min()
     }
 
-    /// When it ends at the latest if it is neither renewed nor released. `None`: it has no lease.
+    /// Returns the time until the last lease expires, or `None` without leases.
     pub(crate) fn lease_left(&self) -> Option<Duration> {
         self.guards().iter().filter_map(|guard| guard.remaining()).max()
     }
 
-    /// Why it is lost, if it is.
+    /// Returns why the hold was lost, if it was.
     pub(crate) fn loss(&self) -> Option<LossReason> {
         self.guards().iter().find_map(|guard| loss_of(guard.ensure_held()))
     }
 
-    /// The descriptors that carry the holds, for backends that have such a thing.
+    /// Returns the descriptors that a child can inherit, if the backend has any.
     pub(crate) fn descriptors(&self) -> Vec<Arc<OwnedFd>> {
         self.guards().iter().filter_map(|guard| guard.descriptor()).collect()
     }
 
-    /// Calls `then` from a thread of its own when one of the locks is lost. The thread ends with the process.
+    /// Calls `then` on a dedicated thread when a lock is lost. The thread ends with the process.
     pub(crate) fn on_loss(&self, then: impl Fn(LossReason) + Clone + Send + 'static) -> std::io::Result<()> {
         for guard in self.guards() {
             let (lost, held, then) = (guard.lost(), guard.held(), then.clone());
@@ -117,13 +117,13 @@ impl Hold {
         Ok(())
     }
 
-    /// Releases it without waiting for a server.
+    /// Releases the hold without waiting for a server.
     pub(crate) fn release_in_background(self) {
-        // Without a thread it is dropped, which releases it too.
+        // If the thread can't start, dropping the hold releases it.
         let _ = thread::Builder::new().name("pilotman-release".into()).spawn(move || self.end());
     }
 
-    /// `None`: the backend did not answer in time.
+    /// Releases the hold. Returns `None` if the backend didn't answer in time.
     pub(crate) fn release(self, locks: &Connection) -> Option<Result<Release>> {
         if is_local(locks) {
             return Some(self.end());

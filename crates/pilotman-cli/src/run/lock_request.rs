@@ -1,4 +1,4 @@
-//! What is to be acquired: one lock of some kind, or several mutexes.
+//! A request for one lock of any kind, or for several mutexes.
 
 use std::thread;
 use std::time::Duration;
@@ -12,21 +12,21 @@ use super::hold::Hold;
 use super::waiting::{is_outage, retries};
 use crate::holder::{is_excluded, of_lock};
 
-/// The pauses between two checks whether a lock is free, which grow from the first to the last.
+/// The pause between checks for a free lock doubles from the first value to the last.
 const FIRST_CHECK: Duration = Duration::from_millis(10);
 const LAST_CHECK: Duration = Duration::from_millis(250);
 
 /// How many checks in a row may fail.
 const FAILED_CHECKS: u32 = 3;
 
-/// What is to be acquired.
+/// The locks to acquire, and their options.
 #[derive(Debug, Clone)]
 pub(crate) struct LockRequest {
     what: What,
     lease: Option<Duration>,
     token: bool,
     cancel: Option<CancelToken>,
-    /// It need not be held, only be free.
+    /// Whether the caller only waits for the lock to be free.
     only_free: bool,
 }
 
@@ -45,7 +45,7 @@ impl LockRequest {
         Self { what: What::All(names), lease: None, token: false, cancel: None, only_free: false }
     }
 
-    /// A lock that is to be free, without being taken: nobody else is kept from it, whatever the moment.
+    /// Creates a request that waits for a free lock without acquiring it, so it never blocks others.
     pub(crate) fn free(name: String, primitive: Primitive) -> Self {
         Self { only_free: true, ..Self::one(name, primitive) }
     }
@@ -58,12 +58,12 @@ impl LockRequest {
         Self { token, ..self }
     }
 
-    /// The same, with waits that `cancel` ends.
+    /// Returns a copy whose waits `cancel` can end.
     pub(crate) fn with_cancel(&self, cancel: &CancelToken) -> Self {
         Self { cancel: Some(cancel.clone()), ..self.clone() }
     }
 
-    /// The names, for people.
+    /// Returns the names, for messages.
     pub(crate) fn shown(&self) -> String {
         match &self.what {
             What::One { name, .. } => name.clone(),
@@ -71,7 +71,7 @@ impl LockRequest {
         }
     }
 
-    /// Each lock by itself.
+    /// Returns the name and primitive of each lock.
     pub(crate) fn locks(&self) -> Vec<(&str, Primitive)> {
         match &self.what {
             What::One { name, primitive } => vec![(name, *primitive)],
@@ -79,7 +79,7 @@ impl LockRequest {
         }
     }
 
-    /// One attempt.
+    /// Makes one attempt.
     pub(crate) fn try_once(&self, locks: &Locks) -> Result<Option<Hold>> {
         match self.is_free(locks)? {
             Some(is_free) => Ok(is_free.then_some(Hold::Free)),
@@ -87,7 +87,7 @@ impl LockRequest {
         }
     }
 
-    /// Waits for it, at most this long.
+    /// Waits for the lock, up to `limit`.
     pub(crate) fn wait(&self, locks: &Locks, limit: Duration) -> Result<Option<Hold>> {
         let until = Moment::now().checked_add(limit);
         let (mut pause, mut failed) = (FIRST_CHECK, 0);
@@ -114,8 +114,8 @@ impl LockRequest {
         }
     }
 
-    /// Whether the lock is free, if that is all that is wanted. `None`: it has to be acquired, also to find that out
-    /// where the backend can't tell or the account may not ask.
+    /// Returns whether the lock is free. `None` means that the caller must acquire it: it needs a hold, or it can't
+    /// query the holders.
     fn is_free(&self, locks: &Locks) -> Result<Option<bool>> {
         let What::One { name, primitive } = &self.what else { return Ok(None) };
         if !self.only_free || !locks.capabilities().inspect {
@@ -140,7 +140,7 @@ impl LockRequest {
                 .map(Hold::All));
             }
         };
-        // The kinds of lock are types of their own, with the same methods.
+        // Each kind of lock has its own type, with the same methods.
         macro_rules! acquire {
             ($lock:expr) => {{
                 let lock = $lock;
@@ -162,9 +162,9 @@ impl LockRequest {
         })
     }
 
-    /// Who holds it, as far as the backend can tell; of several, the first that somebody holds.
+    /// Returns the holders, if known. For several locks, returns those of the first held one.
     pub(crate) fn inspect(&self, locks: &Locks) -> Option<Inspection> {
-        // It is for a message only, and a backend that can't be reached tells so in the attempt itself.
+        // Only a message needs this. The attempt itself reports an unreachable backend.
         let inspect = |name: &str, primitive| {
             let mut inspection = locks.inspect(name, primitive).ok()?;
             inspection.holders = of_lock(primitive, inspection.holders);

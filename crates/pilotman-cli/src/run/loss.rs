@@ -1,5 +1,5 @@
-//! When the child has to be told that the lock is going, and when it has to be dead. No clock and no process in here:
-//! times come in, actions go out.
+//! Decides when to signal and kill the child as its hold ends. This module uses no clock and no process: it maps times
+//! to actions.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use pilotman::LossReason;
 
-/// The grace where neither the user nor a lease says one.
+/// The grace period without `--grace` and without a lease.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// What the child gets when the lock is being lost.
+/// What to do to the child when the lock is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLost {
     Kill,
@@ -27,13 +27,13 @@ impl FromStr for OnLost {
             "ignore" => Ok(Self::Ignore),
             _ => match text.strip_prefix("signal:") {
                 Some(signal) => signal_from(signal).map(Self::Signal).ok_or("no such signal".into()),
-                None => Err("it is kill, ignore, or signal:SIG such as signal:HUP".into()),
+                None => Err("expected kill, ignore, or signal:SIG such as signal:HUP".into()),
             },
         }
     }
 }
 
-/// Reads `HUP`, `SIGHUP`, `hup` or `1`.
+/// Parses `HUP`, `SIGHUP`, `hup` or `1`.
 fn signal_from(text: &str) -> Option<Signal> {
     if let Ok(number) = text.parse::<i32>() {
         return Signal::try_from(number).ok();
@@ -43,7 +43,7 @@ fn signal_from(text: &str) -> Option<Signal> {
     name.parse().ok()
 }
 
-/// How long before the end of the hold the child is told.
+/// Returns how long before the end of the hold the child gets its signal.
 pub(crate) fn grace(asked: Option<Duration>, lease: Option<Duration>, at_most: Option<Duration>) -> Duration {
     asked.unwrap_or_else(|| {
         let shortest = lease.into_iter().chain(at_most).min();
@@ -51,36 +51,36 @@ pub(crate) fn grace(asked: Option<Duration>, lease: Option<Duration>, at_most: O
     })
 }
 
-/// What is known about the hold at a moment.
+/// The state of the hold at one moment.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct View {
-    /// How long ago it was acquired.
+    /// The time since the acquire.
     pub(crate) held: Duration,
-    /// What is left of its lease, if it has one, or would be left if it were not lost.
+    /// The rest of the lease, if there is one. A loss doesn't change it.
     pub(crate) remaining: Option<Duration>,
-    /// Set once the backend or the engine says that it is gone.
+    /// Set once the backend or the engine reports a loss.
     pub(crate) lost: Option<LossReason>,
 }
 
-/// What is to be done now.
+/// The supervisor's next step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Tell the child's group; `reason` is why the hold ends.
-    Tell { signal: Option<Signal>, reason: LossReason },
+    /// Signal the child's group. `reason` is why the hold ends.
+    Notify { signal: Option<Signal>, reason: LossReason },
     /// Kill the child's group.
     Kill,
-    /// The child goes on without the lock: give it back.
-    GiveBack,
+    /// Release the lock. The child continues without it.
+    Release,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Holding,
-    /// The child was told; it is killed when the hold is this old.
-    Told {
+    /// The child was notified. It is killed when the hold reaches the age `kill_at`.
+    Notified {
         kill_at: Option<Duration>,
     },
-    /// Nothing is left to be done.
+    /// No action remains.
     Done,
 }
 
@@ -98,11 +98,11 @@ impl Watchdog {
         Self { on_lost, grace, at_most, stage: Stage::Holding }
     }
 
-    /// Says what is to be done now; call it again after that, and after [`Self::pause`] at the latest.
+    /// Returns the action that is due. Call it again after each action, and after [`Self::pause`] at the latest.
     pub(crate) fn step(&mut self, view: &View) -> Option<Action> {
         match self.stage {
             Stage::Holding => self.watch(view),
-            Stage::Told { kill_at } => self.follow(view, kill_at),
+            Stage::Notified { kill_at } => self.follow(view, kill_at),
             Stage::Done => None,
         }
     }
@@ -122,8 +122,8 @@ impl Watchdog {
             let margin = if view.lost.is_some() { Duration::ZERO } else { self.margin() };
             view.held + left.min(self.grace).saturating_sub(margin)
         });
-        self.stage = Stage::Told { kill_at };
-        Some(Action::Tell { signal, reason })
+        self.stage = Stage::Notified { kill_at };
+        Some(Action::Notify { signal, reason })
     }
 
     fn follow(&mut self, view: &View, kill_at: Option<Duration>) -> Option<Action> {
@@ -133,43 +133,43 @@ impl Watchdog {
                 Some(Action::Kill)
             }
             Some(kill_at) => {
-                // Lost earlier than thought: there may be less time than the grace we promised ourselves.
+                // A loss during the grace period may shorten it.
                 if view.lost.is_some() {
                     let left = view.remaining.unwrap_or(self.grace);
-                    self.stage = Stage::Told { kill_at: Some(kill_at.min(view.held + left)) };
+                    self.stage = Stage::Notified { kill_at: Some(kill_at.min(view.held + left)) };
                 }
                 None
             }
             None if self.at_most.is_some_and(|limit| view.held >= limit) => {
                 self.stage = Stage::Done;
-                Some(Action::GiveBack)
+                Some(Action::Release)
             }
             None => None,
         }
     }
 
-    /// What is left of the hold, and why it would end. `None`: it has no end.
+    /// Returns the time left and why the hold will end, or `None` if it has no end.
     fn left(&self, view: &View) -> Option<(Duration, LossReason)> {
         let lease = view.remaining.map(|left| (left, LossReason::Expired));
         let limit = self.at_most.map(|limit| (limit.saturating_sub(view.held), LossReason::HoldLimit));
         let lost = view.lost.clone().map(|reason| {
-            // Nothing is known about what is left of a hold without a lease: the child gets the grace.
+            // Without a lease, the child gets the whole grace period.
             (view.remaining.unwrap_or(self.grace), reason)
         });
         lost.or_else(|| lease.into_iter().chain(limit).min_by_key(|(left, _)| *left))
     }
 
-    /// How long before the end the child must be dead: a killed process takes a moment to go.
+    /// Returns how long before the end to send `SIGKILL`. A killed process needs a moment to exit.
     fn margin(&self) -> Duration {
         (self.grace / 4).min(Duration::from_millis(250))
     }
 
-    /// How long nothing is to be done if nothing happens.
+    /// Returns the time until the next action, if the state doesn't change.
     pub(crate) fn pause(&self, view: &View) -> Option<Duration> {
         match self.stage {
             Stage::Holding => self.left(view).map(|(left, _)| left.saturating_sub(self.grace)),
-            Stage::Told { kill_at: Some(kill_at) } => Some(kill_at.saturating_sub(view.held)),
-            Stage::Told { kill_at: None } => self.at_most.map(|limit| limit.saturating_sub(view.held)),
+            Stage::Notified { kill_at: Some(kill_at) } => Some(kill_at.saturating_sub(view.held)),
+            Stage::Notified { kill_at: None } => self.at_most.map(|limit| limit.saturating_sub(view.held)),
             Stage::Done => None,
         }
     }
@@ -191,12 +191,12 @@ mod tests {
         View { held: ms(held), remaining: remaining.map(ms), lost: Some(LossReason::Gone) }
     }
 
-    fn tell(signal: Signal, reason: LossReason) -> Option<Action> {
-        Some(Action::Tell { signal: Some(signal), reason })
+    fn report(signal: Signal, reason: LossReason) -> Option<Action> {
+        Some(Action::Notify { signal: Some(signal), reason })
     }
 
     #[test]
-    fn actions_are_read() {
+    fn actions_are_parsed() {
         assert_eq!("kill".parse(), Ok(OnLost::Kill));
         assert_eq!("ignore".parse(), Ok(OnLost::Ignore));
         for text in ["signal:HUP", "signal:SIGHUP", "signal:hup", "signal:1"] {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_grace_fits_into_the_hold() {
+    fn grace_fits_into_the_hold() {
         assert_eq!(grace(None, None, None), GRACE);
         assert_eq!(grace(None, Some(ms(60_000)), None), ms(10_000));
         assert_eq!(grace(None, None, Some(ms(600_000))), GRACE);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_is_renewed_disturbs_nobody() {
+    fn renewed_lease_causes_no_action() {
         let mut dog = Watchdog::new(OnLost::Kill, ms(5_000), None);
         assert_eq!(dog.step(&lease(100, 29_900)), None);
         assert_eq!(dog.pause(&lease(100, 29_900)), Some(ms(24_900)));
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn term_comes_with_the_grace_and_kill_before_the_end() {
         let mut dog = Watchdog::new(OnLost::Kill, ms(5_000), None);
-        assert_eq!(dog.step(&lease(25_000, 5_000)), tell(Signal::SIGTERM, LossReason::Expired));
+        assert_eq!(dog.step(&lease(25_000, 5_000)), report(Signal::SIGTERM, LossReason::Expired));
         assert_eq!(dog.step(&lease(25_100, 4_900)), None);
         assert_eq!(dog.pause(&lease(25_100, 4_900)), Some(ms(4_650)));
         assert_eq!(dog.step(&lease(29_749, 251)), None);
@@ -236,16 +236,16 @@ mod tests {
     }
 
     #[test]
-    fn a_late_renewal_does_not_call_off_the_kill() {
+    fn late_renewal_does_not_call_off_the_kill() {
         let mut dog = Watchdog::new(OnLost::Kill, ms(400), None);
         assert!(dog.step(&lease(600, 400)).is_some());
         assert_eq!(dog.step(&lease(900, 1_000)), Some(Action::Kill));
     }
 
     #[test]
-    fn a_told_loss_kills_after_the_grace_or_what_is_left() {
+    fn reported_loss_kills_after_grace_or_rest_of_lease() {
         let mut dog = Watchdog::new(OnLost::Kill, ms(5_000), None);
-        assert_eq!(dog.step(&lost(100, None)), tell(Signal::SIGTERM, LossReason::Gone));
+        assert_eq!(dog.step(&lost(100, None)), report(Signal::SIGTERM, LossReason::Gone));
         assert_eq!(dog.pause(&lost(100, None)), Some(ms(5_000)));
         assert_eq!(dog.step(&lost(5_100, None)), Some(Action::Kill));
 
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_during_the_grace_shortens_it() {
+    fn loss_during_the_grace_shortens_it() {
         let mut dog = Watchdog::new(OnLost::Kill, ms(5_000), None);
         assert!(dog.step(&lease(25_000, 5_000)).is_some());
         assert_eq!(dog.step(&lost(26_000, Some(1_000))), None);
@@ -268,27 +268,27 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_ends_a_hold_without_a_lease() {
+    fn limit_ends_a_hold_without_a_lease() {
         let mut dog = Watchdog::new(OnLost::Kill, ms(100), Some(ms(600)));
         let at = |held| View { held: ms(held), ..View::default() };
         assert_eq!(dog.step(&at(499)), None);
         assert_eq!(dog.pause(&at(499)), Some(ms(1)));
-        assert_eq!(dog.step(&at(500)), tell(Signal::SIGTERM, LossReason::HoldLimit));
+        assert_eq!(dog.step(&at(500)), report(Signal::SIGTERM, LossReason::HoldLimit));
         assert_eq!(dog.step(&at(574)), None);
         assert_eq!(dog.step(&at(575)), Some(Action::Kill));
     }
 
     #[test]
-    fn who_is_not_killed_goes_on_without_the_lock() {
+    fn job_that_is_not_killed_continues_without_lock() {
         let at = |held| View { held: ms(held), ..View::default() };
         let mut dog = Watchdog::new(OnLost::Signal(Signal::SIGUSR1), ms(100), Some(ms(600)));
-        assert_eq!(dog.step(&at(500)), tell(Signal::SIGUSR1, LossReason::HoldLimit));
+        assert_eq!(dog.step(&at(500)), report(Signal::SIGUSR1, LossReason::HoldLimit));
         assert_eq!(dog.step(&at(599)), None);
-        assert_eq!(dog.step(&at(600)), Some(Action::GiveBack));
+        assert_eq!(dog.step(&at(600)), Some(Action::Release));
         assert_eq!(dog.step(&at(700)), None);
 
         let mut dog = Watchdog::new(OnLost::Ignore, ms(100), None);
-        assert_eq!(dog.step(&lost(5, None)), Some(Action::Tell { signal: None, reason: LossReason::Gone }));
+        assert_eq!(dog.step(&lost(5, None)), Some(Action::Notify { signal: None, reason: LossReason::Gone }));
         assert_eq!((dog.step(&lost(9_000, None)), dog.pause(&lost(9_000, None))), (None, None));
     }
 }

@@ -1,4 +1,4 @@
-//! `pilotman run`: a command under a lock.
+//! `pilotman run`: runs a command under a lock.
 
 use std::path::Path;
 use std::time::Duration;
@@ -40,26 +40,26 @@ use clock::Moment;
 use environment::{Environment, LockVariables};
 use lock_request::LockRequest;
 use loss::Watchdog;
-use nested::Around;
+use nested::OuterHolds;
 use record::Record;
 use signals::{Blocked, Notice, Signals};
 use supervise::{Outcome, Progress, Supervisor};
 use terminal::Terminal;
 use wrapper::{Role, Scope, Wrapper};
 
-/// The least time between two terms of a leader that campaigns again.
-const REST: Duration = Duration::from_secs(1);
+/// The pause between two terms of a leader that campaigns again.
+const TERM_PAUSE: Duration = Duration::from_secs(1);
 
-/// A term of a leader.
+/// The options of an election.
 #[derive(Debug)]
 struct Campaign {
-    /// What the leader proclaims.
+    /// The value that the leader proclaims.
     value: String,
-    /// Campaigns again when the command has ended.
+    /// Whether to campaign again after the command ends.
     restart: bool,
 }
 
-/// Runs a command under a lock, and returns in both of the processes that do it.
+/// Runs a command under a lock. Returns in both the wrapper and the guardian.
 pub(crate) fn run(args: Run, backend: Option<String>) -> Ending {
     split(args, None, backend)
 }
@@ -71,25 +71,25 @@ pub(crate) fn run_elected(args: Elect, backend: Option<String>) -> Ending {
 }
 
 fn split(args: Run, campaign: Option<Campaign>, backend: Option<String>) -> Ending {
-    // What fails here does so before there are two processes, and as with any command.
+    // These errors occur before the fork, so they are printed directly.
     let split = || {
-        let wanted = wanted(&args)?;
+        let request = request(&args)?;
         let status = args.status_fd.map(status_fd::open).transpose()?;
         let blocked = Blocked::take()?;
-        Ok((wanted, status, blocked, wrapper::split(blocked)?))
+        Ok((request, status, blocked, wrapper::split(blocked)?))
     };
     match split() {
         Ok((.., Role::Wrapper(relay))) => relay.run(),
-        Ok((wanted, status, blocked, Role::Guardian(wrapper))) => {
-            let reporter = Reporter::new(wanted.shown(), args.voice, status);
-            guard(Job { args, campaign, wanted, wrapper: &wrapper }, backend, blocked, reporter)
+        Ok((request, status, blocked, Role::Guardian(wrapper))) => {
+            let reporter = Reporter::new(request.shown(), args.verbosity, status);
+            guard(Job { args, campaign, request, wrapper: &wrapper }, backend, blocked, reporter)
         }
         Err(failure) => crate::report(failure),
     }
 }
 
-fn wanted(args: &Run) -> Result<LockRequest, Failure> {
-    let wanted = match (&args.name, &args.all) {
+fn request(args: &Run) -> Result<LockRequest, Failure> {
+    let request = match (&args.name, &args.all) {
         (_, Some(names)) => LockRequest::all(names.clone()),
         (name, None) => {
             let name = name.clone().unwrap_or_default().into_string();
@@ -97,16 +97,16 @@ fn wanted(args: &Run) -> Result<LockRequest, Failure> {
             LockRequest::one(name, args.kind.primitive())
         }
     };
-    Ok(wanted.with_lease(args.lease).with_token(args.token || args.at_least.is_some()))
+    Ok(request.with_lease(args.lease).with_token(args.token || args.at_least.is_some()))
 }
 
-/// The guardian's part: all from the check of the options to the exit status.
+/// Does the guardian's work, from checking the options to reporting the exit.
 fn guard(job: Job<'_>, backend: Option<String>, blocked: Blocked, mut reporter: Reporter) -> Ending {
     let ending = panics::catch(|| job.run(backend, blocked, &mut reporter)).flatten().unwrap_or_else(|failure| {
-        reporter.tell(&Event::Failed(&failure));
+        reporter.report(&Event::Failed(&failure));
         failure.code.into()
     });
-    reporter.tell(&Event::Exit(ending));
+    reporter.report(&Event::Exit(ending));
     reporter.finish();
     ending
 }
@@ -114,7 +114,7 @@ fn guard(job: Job<'_>, backend: Option<String>, blocked: Blocked, mut reporter: 
 struct Job<'a> {
     args: Run,
     campaign: Option<Campaign>,
-    wanted: LockRequest,
+    request: LockRequest,
     wrapper: &'a Wrapper,
 }
 
@@ -131,19 +131,19 @@ impl Job<'_> {
         let signals = Signals::new(blocked)?;
         if let Err(refusal) = tree::adopt_orphans() {
             reporter.warn(&format!(
-                "the system refuses prctl ({refusal}): what leaves the command's process group can outlive the lock"
+                "the system refuses prctl ({refusal}): processes that leave the command's process group can outlive the lock"
             ));
         }
         if !tree::can_find() {
             reporter.warn(
-                "/proc is not mounted: if the lock is lost, it is kept until all processes of the command have ended, as those \
-                 that have left its group can't be killed",
+                "/proc is not mounted: processes that leave the command's process group can't be killed, \
+                 so pilotman waits for them before it releases a lost lock",
             );
         }
-        let locks = backend.connect_to_wait(self.args.patience.retry_unreachable)?.named_as(self.args.kind);
+        let locks = backend.connect_to_wait(self.args.wait_options.retry_unreachable)?.named_as(self.args.kind);
         reporter.explain(|| format!("backend: {}", backend.shown()));
         if !locks.capabilities().cross_process {
-            reporter.warn(&format!("a {} lock is this process's own: nobody else is kept out", locks.backend_kind()));
+            reporter.warn(&format!("a {} lock doesn't exclude other processes", locks.backend_kind()));
         }
         loop {
             let start = Moment::now();
@@ -152,23 +152,23 @@ impl Job<'_> {
                 return Ok(ending);
             }
             // Others can lead meanwhile.
-            if let Some(signal) = self.rest(start.elapsed() + REST, start, &signals)? {
+            if let Some(signal) = self.rest(start.elapsed() + TERM_PAUSE, start, &signals)? {
                 return Ok(Ending::Signal(signal as i32));
             }
         }
     }
 
-    /// How to wait for the lock.
-    fn patience(&self) -> WaitOptions {
-        match (self.args.patience, self.args.skip_if_held) {
-            (patience, false) => patience,
-            (patience, true) => {
-                WaitOptions { no_wait: patience.wait.is_none(), conflict_exit_code: Some(0), ..patience }
+    /// Returns the options of the wait.
+    fn wait_options(&self) -> WaitOptions {
+        match (self.args.wait_options, self.args.skip_if_held) {
+            (wait_options, false) => wait_options,
+            (wait_options, true) => {
+                WaitOptions { no_wait: wait_options.wait.is_none(), conflict_exit_code: Some(0), ..wait_options }
             }
         }
     }
 
-    /// Runs the command once. Returns how it ended, and whether that is the end in any case.
+    /// Runs the command once. Returns how it ended, and whether that rules out a restart.
     fn run_on(
         &self,
         locks: &Connection,
@@ -177,16 +177,17 @@ impl Job<'_> {
         signals: &Signals,
         reporter: &mut Reporter,
     ) -> Result<(Ending, bool), Failure> {
-        // The limit of the URL, if there is one, is kept by the library: the child has to be dead by then.
+        // The library enforces a limit in the URL, so the child must be dead by then.
         let at_most = self.args.hold_at_most.into_iter().chain(locks.as_async().default_options().hold_at_most).min();
         let grace = self.grace(locks, at_most)?;
 
-        let around = Around::from_env();
-        let nested_limit = around.limit(&self.wanted, locks, backend)?;
-        let held = around.with(&self.wanted, locks, backend)?;
+        let outer = OuterHolds::from_env();
+        let nested_limit = outer.limit(&self.request, locks, backend)?;
+        let held = outer.with(&self.request, locks, backend)?;
         let start = Moment::now();
-        let acquire = Acquire { locks, patience: self.patience(), signals, wrapper: self.wrapper, nested_limit };
-        let hold = match acquire.run(&self.wanted, reporter)? {
+        let acquire =
+            Acquire { locks, wait_options: self.wait_options(), signals, wrapper: self.wrapper, nested_limit };
+        let hold = match acquire.run(&self.request, reporter)? {
             Ok(hold) => hold,
             Err(ending) => return Ok((ending, true)),
         };
@@ -194,10 +195,13 @@ impl Job<'_> {
         let record = match Record::begin(&self.args, value, &hold, locks)? {
             Ok(record) => record,
             Err(last) => {
-                reporter.tell(&Event::Skipped(&last));
-                // What it says changes nothing: the command does not run.
+                reporter.report(&Event::Skipped(&last));
+                // The command is skipped whatever the result is.
                 let _ = hold.release(locks);
-                return Ok((Ending::Own(self.patience().conflict_exit_code.unwrap_or(Code::NotAcquired as u8)), true));
+                return Ok((
+                    Ending::Own(self.wait_options().conflict_exit_code.unwrap_or(Code::NotAcquired as u8)),
+                    true,
+                ));
             }
         };
         let (acquired, waited) = (Moment::now(), start.elapsed());
@@ -209,7 +213,7 @@ impl Job<'_> {
             backend: backend.inheritance(),
             held,
         };
-        reporter.tell(&Event::Acquired {
+        reporter.report(&Event::Acquired {
             backend: variables.backend_kind,
             waited,
             token: variables.token,
@@ -220,13 +224,13 @@ impl Job<'_> {
         let is_inherited = !inherited.is_empty();
         let environment = Environment::new(&variables, self.wrapper.pid());
         let mut terminal = Terminal::new(self.wrapper);
-        reporter.settle();
+        reporter.flush_briefly();
         let child = match Child::start(file, &self.args.command, environment, inherited, signals, &terminal) {
             Ok(child) => child,
             Err(failure) => {
-                terminal.take_back_from_nobody();
-                // The failure to start is what the user has to know; the lock ends with us at the latest, and an open record
-                // counts as a failure.
+                terminal.take_back_after_failed_start();
+                // Report only the failed start. The lock ends with this process, and an unfinished record counts as a
+                // failure.
                 let _ = record.end(false, locks);
                 let _ = hold.release(locks);
                 return Err(failure);
@@ -249,16 +253,16 @@ impl Job<'_> {
         let is_last = outcome.was_asked_to_end || outcome.orphaned;
         let succeeded = outcome.status == Status::Exited(0) && !outcome.lost;
         if let Err(failure) = record.end(succeeded, locks) {
-            reporter.warn(&format!("the end of the command is not on record: {}", failure.message));
+            reporter.warn(&format!("can't record the end of the command: {}", failure.message));
         }
         Ok((self.finish(outcome, locks, signals, acquired, is_inherited, reporter)?, is_last))
     }
 
-    /// What clap can't see: options that contradict each other by their values.
+    /// Refuses contradictory option values, which clap can't detect.
     fn check(&self) -> Result<(), Failure> {
         let Run { hold_at_least, hold_at_most, at_least, lease, on_lost, grace, .. } = &self.args;
         if at_least.is_some_and(|least| least.is_zero()) {
-            return Err(Failure::usage("--at-least 0 skips nothing"));
+            return Err(Failure::usage("--at-least must be greater than 0"));
         }
         if let (Some(least), Some(most)) = (at_least, hold_at_most)
             && least > most
@@ -266,10 +270,10 @@ impl Job<'_> {
             return Err(Failure::usage("--at-least is longer than --at-most"));
         }
         if hold_at_most.is_some_and(|most| most.is_zero()) {
-            return Err(Failure::usage("--hold-at-most 0 leaves no time to run in"));
+            return Err(Failure::usage("--hold-at-most must be greater than 0"));
         }
         if lease.is_some_and(|lease| lease.is_zero()) {
-            return Err(Failure::usage("--lease 0 leaves no time to run in"));
+            return Err(Failure::usage("--lease must be greater than 0"));
         }
         if let (Some(least), Some(most)) = (hold_at_least, hold_at_most)
             && least > most
@@ -277,24 +281,22 @@ impl Job<'_> {
             return Err(Failure::usage("--hold-at-least is longer than --hold-at-most"));
         }
         if grace.is_some() && *on_lost == loss::OnLost::Ignore {
-            return Err(Failure::usage(
-                "--grace has no meaning with --on-lost ignore, which tells the command nothing",
-            ));
+            return Err(Failure::usage("--grace can't be used with --on-lost ignore, which sends no signal"));
         }
         if let (Some(grace), Some(most)) = (grace, hold_at_most)
             && grace >= most
         {
-            return Err(Failure::usage("--grace takes up all the time that --hold-at-most leaves"));
+            return Err(Failure::usage("--grace must be shorter than --hold-at-most"));
         }
         Ok(())
     }
 
-    /// The time before the end of the hold at which the child is told.
+    /// Returns how long before the end of the hold the child gets its signal.
     fn grace(&self, locks: &Locks, at_most: Option<Duration>) -> Result<Duration, Failure> {
         let asked = self.args.lease.or(locks.as_async().default_options().lease);
         let lease = locks.capabilities().lease.and_then(|bounds| asked.or(bounds.default));
         let grace = loss::grace(self.args.grace, lease, at_most);
-        // A lease is renewed when a third of it has passed: it has two thirds left before, and less after a hiccup.
+        // Two thirds of a lease are left at its renewal, and less after a delay.
         if let Some(lease) = lease
             && grace > lease / 2
         {
@@ -306,7 +308,7 @@ impl Job<'_> {
         Ok(grace)
     }
 
-    /// After the child: keeps the lock as long as was asked for, releases it, and says how it all ended.
+    /// Waits for `--hold-at-least`, releases the lock, and returns the exit status.
     fn finish(
         &self,
         outcome: Outcome,
@@ -321,24 +323,24 @@ impl Job<'_> {
         let mut lost_at_rest = false;
         if let (Some(least), false) = (self.args.hold_at_least, lost || orphaned) {
             interrupted = self.rest(least, acquired, signals)?;
-            // The command had ended under its lock.
+            // The command ended before this loss, so its status stands.
             if let Some(reason) = hold.as_ref().and_then(hold::Hold::loss) {
                 lost_at_rest = true;
-                reporter.tell(&Event::Lost { reason: &reason, held: acquired.elapsed() });
+                reporter.report(&Event::Lost { reason: &reason, held: acquired.elapsed() });
             }
         }
         match hold {
-            // What the child has left behind holds the lock too: as with flock(1), it ends with the last of them, and our
-            // part in it when we exit. Unlocking would take it away from them.
+            // Processes that the child left behind share the lock, as with flock(1). Unlocking would take it from them,
+            // so just exit.
             Some(hold) if is_inherited && !lost => {
                 std::mem::forget(hold);
-                reporter.tell(&Event::Released { held: acquired.elapsed() });
+                reporter.report(&Event::Released { held: acquired.elapsed() });
             }
             Some(hold) => match (hold.lease_left(), hold.release(locks)) {
-                // After a loss the event of that is the last of this lock.
+                // `lost` is the last event of a hold.
                 (_, Some(_)) if lost_at_rest => {}
                 (_, Some(Ok(Release::Released))) if lost => {}
-                (_, Some(Ok(Release::Released))) => reporter.tell(&Event::Released { held: acquired.elapsed() }),
+                (_, Some(Ok(Release::Released))) => reporter.report(&Event::Released { held: acquired.elapsed() }),
                 (_, Some(Ok(Release::AlreadyLost(reason)))) => {
                     reporter.explain(|| reason.to_string());
                     lost = true;
@@ -355,7 +357,7 @@ impl Job<'_> {
                         }
                         (_, None) => "the backend did not answer in time; the lock ends with the connection".into(),
                     };
-                    reporter.tell(&Event::Unreleased { held: acquired.elapsed(), reason: &reason });
+                    reporter.report(&Event::Unreleased { held: acquired.elapsed(), reason: &reason });
                 }
             },
             None => {}
@@ -368,7 +370,7 @@ impl Job<'_> {
         })
     }
 
-    /// Waits until the lock has been held for `least`. A signal ends that.
+    /// Waits until the lock has been held for `least`, or until a signal arrives.
     fn rest(&self, least: Duration, acquired: Moment, signals: &Signals) -> Result<Option<Signal>, Failure> {
         loop {
             let left = least.saturating_sub(acquired.elapsed());
@@ -385,11 +387,11 @@ impl Job<'_> {
     }
 }
 
-/// Ends the process as `ending` says, by the signal where that is what our caller has to see.
+/// Ends the process by a signal if the caller must see one. Otherwise returns.
 pub(crate) fn leave(ending: Ending) {
     let signal = match ending {
         Ending::Signal(signal) => signal,
-        // A shell goes on with its script after a command that has dealt with Ctrl-C itself, which ours has not.
+        // A shell stops its script after Ctrl-C only if the command died of the signal.
         Ending::ChildSignal(signal) if signal == Signal::SIGINT as i32 => signal,
         _ => return,
     };

@@ -1,4 +1,4 @@
-//! Calls inside a job: a lock that the job around holds is never free while that waits for its command.
+//! Detects nested calls that would wait forever for a lock of an outer job.
 
 use std::collections::hash_map::DefaultHasher;
 use std::env;
@@ -15,15 +15,14 @@ use super::tree;
 use crate::backend::{Backend, Origin};
 use crate::connection::is_local;
 
-/// Lists the locks that the jobs around hold, as `guardian:kind:lock`. The last part is a hash, as it stands for a place
-/// and a name that concern nobody else.
+/// Lists the locks of outer jobs as `guardian:kind:lock`. The last part is a hash, which hides the server and the name.
 pub(crate) const VARIABLE: &str = "PILOTMAN_HELD";
 
-/// How long a read waits inside a job that holds a read of the same lock: enough for a slow server.
+/// How long a read waits inside a job that reads the same lock. This is enough for a slow server.
 const SHARED_LIMIT: Duration = Duration::from_secs(2);
 
-/// Why a nested call is refused, for people.
-pub(crate) const REFUSAL: &str = "the command that runs this one holds the lock until this one has ended";
+/// The message for a refused nested call.
+pub(crate) const REFUSAL: &str = "an outer job holds the lock and waits for this command";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Held {
@@ -32,24 +31,24 @@ struct Held {
     lock: u64,
 }
 
-/// The locks that the jobs around this process hold.
+/// The locks that outer jobs hold.
 #[derive(Debug)]
-pub(crate) struct Around(Vec<Held>);
+pub(crate) struct OuterHolds(Vec<Held>);
 
-impl Around {
+impl OuterHolds {
     pub(crate) fn from_env() -> Self {
         let variable = env::var(VARIABLE).unwrap_or_default();
-        // What was left behind by a job that has ended keeps its environment, but not its place below the guardian.
+        // A process that outlives its job keeps the variable, but no longer descends from the guardian.
         let mut all: Vec<Held> = variable.split(' ').filter_map(parse).collect();
         all.retain(|held| tree::is_below(Pid::from_raw(held.guardian)));
         Self(all)
     }
 
-    /// How long it makes sense to wait for `lock_request`, if one of them keeps it from being acquired until its job ends.
-    pub(crate) fn limit(&self, wanted: &LockRequest, locks: &Locks, backend: &Backend) -> Result<Option<Duration>> {
+    /// Returns the longest useful wait, if an outer job may block the request.
+    pub(crate) fn limit(&self, request: &LockRequest, locks: &Locks, backend: &Backend) -> Result<Option<Duration>> {
         let mut limits = Vec::new();
         if !self.0.is_empty() {
-            for (name, primitive) in wanted.locks() {
+            for (name, primitive) in request.locks() {
                 let all = identities(locks, backend, name, primitive)?;
                 limits.extend(all.into_iter().filter_map(|lock| self.limit_of(lock, primitive)));
             }
@@ -61,7 +60,7 @@ impl Around {
         let holds = |kinds: &str| self.0.iter().filter(|held| held.lock == lock && kinds.contains(held.kind)).count();
         let is_excluded = match primitive {
             Primitive::Mutex => holds("m") > 0,
-            // Only a writer can stand before us, who waits for the job around.
+            // Only a writer can be ahead, and it waits for the outer job.
             Primitive::Read | Primitive::UpgradeableRead if holds("r") > 0 => return Some(SHARED_LIMIT),
             Primitive::Read | Primitive::UpgradeableRead => holds("w") > 0,
             Primitive::Write => holds("rw") > 0,
@@ -70,9 +69,9 @@ impl Around {
         is_excluded.then_some(Duration::ZERO)
     }
 
-    /// The variable's value for the job of this process.
-    pub(crate) fn with(mut self, wanted: &LockRequest, locks: &Locks, backend: &Backend) -> Result<String> {
-        for (name, primitive) in wanted.locks() {
+    /// Returns the variable's value for this process's job.
+    pub(crate) fn with(mut self, request: &LockRequest, locks: &Locks, backend: &Backend) -> Result<String> {
+        for (name, primitive) in request.locks() {
             let held = |lock| Held { guardian: Pid::this().as_raw(), kind: letter(primitive), lock };
             self.0.extend(identities(locks, backend, name, primitive)?.into_iter().map(held));
         }
@@ -101,7 +100,7 @@ const fn letter(primitive: Primitive) -> char {
     }
 }
 
-/// Two calls have one of these in common for the same lock, if both write its server the same way.
+/// Returns hashes that identify a lock. Two calls share one if they spell the server in the same way.
 fn identities(locks: &Locks, backend: &Backend, name: &str, primitive: Primitive) -> Result<Vec<u64>> {
     let mut hasher = DefaultHasher::new();
     locks.backend_kind().hash(&mut hasher);
@@ -112,7 +111,7 @@ fn identities(locks: &Locks, backend: &Backend, name: &str, primitive: Primitive
     physical.hash(&mut hasher);
     let mut all = vec![hasher.finish()];
     if backend.origin == Origin::Default {
-        // It has two directories, of which the other call may see but one.
+        // The default backend has two directories, and the other call may see only one.
         let mut hasher = DefaultHasher::new();
         Path::new(&physical).file_name().hash(&mut hasher);
         all.push(hasher.finish());
@@ -127,8 +126,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_can_not_be_shared_is_excluded() {
-        let held = |entries: &str| Around(entries.split(' ').filter_map(parse).collect());
+    fn only_conflicting_outer_holds_limit_wait() {
+        let held = |entries: &str| OuterHolds(entries.split(' ').filter_map(parse).collect());
         let permits = |count| Primitive::Permit(NonZeroU32::new(count).unwrap());
         let never = Some(Duration::ZERO);
         for (entries, primitive, limit) in [

@@ -1,4 +1,4 @@
-//! What is on record beside the lock: that a job ran, or who leads.
+//! Writes the record of a scheduled job or an election.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::args::Run;
 use crate::connection::{is_local, within};
 use crate::exit::{Code, Failure};
 
-/// How long it may take to record the end of a job, or that nobody leads any more.
+/// How long recording the end of a job or term may take.
 const END_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// See the [module](self).
@@ -22,7 +22,7 @@ pub(super) enum Record {
 }
 
 impl Record {
-    /// Writes what is to be on record before the command starts. An error means that it must not start: others would not know.
+    /// Records the start. After an error the command must not run, because others wouldn't know of it.
     pub(super) fn begin(
         args: &Run,
         value: Option<&str>,
@@ -42,7 +42,7 @@ impl Record {
         })
     }
 
-    /// To be called before the lock is released.
+    /// Records the end. Call it before the release.
     pub(super) fn end(self, succeeded: bool, locks: &Locks) -> Result<(), Failure> {
         let end = move || match self {
             Self::Nothing => Ok(()),

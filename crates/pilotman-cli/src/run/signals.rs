@@ -1,4 +1,4 @@
-//! Signals as events that the main thread waits for, so that no handler has to run.
+//! Delivers signals to the main thread as events, without handlers.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ mod source;
 
 use source::Source;
 
-/// What ends a process that doesn't handle it, and what a supervisor passes on.
+/// The terminating signals that are forwarded to the job.
 const ENDING: [Signal; 9] = [
     Signal::SIGTERM,
     Signal::SIGINT,
@@ -23,34 +23,34 @@ const ENDING: [Signal; 9] = [
     Signal::SIGUSR2,
     Signal::SIGALRM,
     Signal::SIGXCPU,
-    // By which systemd's watchdog asks for a core dump.
+    // systemd's watchdog sends this to get a core dump.
     Signal::SIGABRT,
 ];
 
-/// What concerns a supervisor.
+/// The signals for job control and terminal size.
 const SUPERVISING: [Signal; 3] = [Signal::SIGWINCH, Signal::SIGTSTP, Signal::SIGCONT];
 
-/// What must not stop or end us. Blocked, SIGTTOU lets us set the terminal's foreground group, and write to it, from
-/// the background; and a write beyond the limit for files is an error only.
+/// Signals that must not stop or end this process. Blocking SIGTTOU allows using the terminal from the background.
+/// Blocking SIGXFSZ turns an oversized write into an error.
 const HARMLESS: [Signal; 2] = [Signal::SIGTTOU, Signal::SIGXFSZ];
 
-/// The signals that this process answers for, blocked.
+/// The blocked signals that this process handles.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Blocked {
-    /// The mask that we were started with, and the child is to have.
+    /// The mask at startup, which the child inherits.
     original: SigSet,
     watched: SigSet,
     child_was_ignored: bool,
 }
 
 impl Blocked {
-    /// Blocks the signals. Call it before any thread is made, so that all threads block them.
+    /// Blocks the signals. Call it before starting any thread, so that all threads block them.
     ///
-    /// A signal that was ignored when we were started (`nohup`) stays ignored, here and in the child.
+    /// A signal that was ignored at startup (`nohup`) stays ignored, here and in the child.
     pub(crate) fn take() -> Result<Self, Failure> {
         let child_was_ignored = is_ignored(Signal::SIGCHLD);
         if child_was_ignored {
-            // Else the kernel would reap the child, and its status were lost.
+            // Otherwise the kernel would reap the child and discard its status.
             set(Signal::SIGCHLD, SigHandler::SigDfl).map_err(failed)?;
         }
         let mut watched: SigSet = ENDING.into_iter().chain(SUPERVISING).filter(|signal| !is_ignored(*signal)).collect();
@@ -65,10 +65,10 @@ impl Blocked {
         self.watched.wait()
     }
 
-    /// Stops this process as `signal` does, with its whole group if `group`. Returns when it goes on again: `true`, or
-    /// at once if nobody is there who would let it go on: `false`.
+    /// Stops this process with `signal`, or its whole group if `group` is set. Returns `true` once it continues.
+    /// Returns `false` at once if the group is orphaned.
     pub(crate) fn stop_by(&self, signal: Signal, group: bool) -> Result<bool, Errno> {
-        // Made while it is blocked, so that the stop happens at one place: where it is let through.
+        // Send the signal while it is blocked, so that the process stops exactly where it is unblocked.
         let signals = SigSet::from(signal);
         signals.thread_block()?;
         if group { kill(Pid::from_raw(0), signal) } else { raise(signal) }?;
@@ -76,17 +76,17 @@ impl Blocked {
         if self.watched.contains(signal) || signal == Signal::SIGTTOU {
             signals.thread_block()?;
         }
-        // An orphaned group isn't stopped by the terminal's signals: then nothing has continued us either. (Making
-        // the signal has removed what was pending of SIGCONT before.)
+        // Terminal signals don't stop an orphaned group, so it gets no SIGCONT. Sending the stop signal cleared any
+        // earlier one.
         is_pending(Signal::SIGCONT)
     }
 }
 
-/// What the main thread waits for.
+/// An event for the main thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Notice {
     Signal(Signal),
-    /// The wrapper goes on after the stop that it was asked for. It did not stop if nobody could have continued it.
+    /// The wrapper continues after a requested stop. `stopped` is `false` if its group is orphaned.
     Resumed {
         stopped: bool,
     },
@@ -106,17 +106,17 @@ impl Signals {
         Ok(Self { blocked, source: Source::new(&blocked.watched).map_err(failed)? })
     }
 
-    /// Whether `signal` is one that asks a process to end.
+    /// Returns whether `signal` asks a process to end.
     pub(crate) fn is_ending(signal: Signal) -> bool {
         ENDING.contains(&signal)
     }
 
-    /// Waits for the next signal or news of the wrapper, at most this long.
+    /// Waits up to `limit` for a signal or a notice from the wrapper.
     pub(crate) fn next(&self, wrapper: &Wrapper, limit: Option<Duration>) -> Result<Option<Notice>, Failure> {
         self.source.next(&self.blocked.watched, wrapper, limit).map_err(failed)
     }
 
-    /// What has to be done in the child to give it the signals as we found them. Async-signal-safe.
+    /// Returns an async-signal-safe function that restores the original signal state in the child.
     pub(crate) fn restore_in_child(&self) -> impl Fn() -> Result<(), Errno> + Send + Sync + use<> {
         let Blocked { original, child_was_ignored, .. } = self.blocked;
         move || {
@@ -130,16 +130,16 @@ impl Signals {
     }
 }
 
-/// Makes the main thread look around, from any thread: a `SIGCHLD` of our own.
-pub(crate) fn nudge() {
-    // It can't fail: the process is there and is ours.
+/// Wakes the main thread by sending `SIGCHLD` to this process.
+pub(crate) fn wake_main_thread() {
+    // A process can always signal itself.
     let _ = kill(Pid::this(), Signal::SIGCHLD);
 }
 
-/// Ends this process by `signal`, so that whoever waits for us sees it. Returns if the signal doesn't end us, as it is
-/// with the first process of a container.
+/// Ends this process by `signal`, so that its parent sees the signal. Returns if the signal has no effect, as for PID
+/// 1.
 pub(crate) fn die_by(signal: Signal) {
-    // If neither works, we end with a status that says the same.
+    // If this fails, the caller exits with 128 + the signal's number.
     let _ = raise(signal);
     let _ = SigSet::from(signal).thread_unblock();
 }
@@ -148,7 +148,7 @@ fn failed(error: Errno) -> Failure {
     Failure::internal("can't handle signals", error)
 }
 
-#[expect(unsafe_code, reason = "a system call without a safe form")]
+#[expect(unsafe_code, reason = "a system call without a safe wrapper")]
 fn is_ignored(signal: Signal) -> bool {
     use nix::libc;
     let mut old = std::mem::MaybeUninit::<libc::sigaction>::zeroed();
@@ -161,7 +161,7 @@ fn is_ignored(signal: Signal) -> bool {
     old.sa_sigaction == libc::SIG_IGN
 }
 
-#[expect(unsafe_code, reason = "a system call without a safe form")]
+#[expect(unsafe_code, reason = "a system call without a safe wrapper")]
 fn is_pending(signal: Signal) -> Result<bool, Errno> {
     use nix::libc;
     let mut pending = std::mem::MaybeUninit::<libc::sigset_t>::zeroed();
@@ -173,9 +173,9 @@ fn is_pending(signal: Signal) -> Result<bool, Errno> {
     Ok(pending.contains(signal))
 }
 
-#[expect(unsafe_code, reason = "a system call without a safe form")]
+#[expect(unsafe_code, reason = "a system call without a safe wrapper")]
 fn set(signal: Signal, handler: SigHandler) -> Result<(), Errno> {
     debug_assert!(matches!(handler, SigHandler::SigDfl | SigHandler::SigIgn));
-    // SAFETY: no handler is installed, only the default or nothing.
+    // SAFETY: this installs no handler. It only restores the default or ignores the signal.
     unsafe { nix::sys::signal::signal(signal, handler) }.map(drop)
 }

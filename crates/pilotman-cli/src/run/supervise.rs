@@ -1,5 +1,4 @@
-//! The time between the child's start and its end: signals go on to it, its stops are the wrapper's too, and a lock that
-//! is being lost takes the whole tree along.
+//! Supervises the running child: forwards signals, stops the wrapper with it, and kills its tree when the lock is lost.
 //!
 //! Nothing here waits for a reader, a terminal or a server.
 
@@ -20,29 +19,29 @@ use super::wrapper::{Scope, Wrapper};
 use crate::events::{Event, Reporter};
 use crate::exit::Failure;
 
-/// A child that ends sooner costs no thread that waits for the loss of its lock.
-const BRIEF: Duration = Duration::from_millis(100);
+/// The loss thread starts after this time, so short jobs don't pay for it.
+const LOSS_WATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// How often a lease is checked, to report that it is at risk.
 const RISK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often the tree is killed again, until the child is dead: it may have grown meanwhile.
+/// How often to kill the tree until the child is dead. The tree may grow in between.
 const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A child that lives on after this time can't be killed. It is tried more rarely then.
+/// A child that survives this long is reported as overdue, and then killed less often.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the child left.
+/// The result of supervising a child.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) status: Status,
-    /// The lock was lost, or had to be released, before the child had ended.
+    /// The lock was lost, or reached its limit, while the child ran.
     pub(crate) lost: bool,
     /// The wrapper was killed.
     pub(crate) orphaned: bool,
-    /// A signal that ends a command was passed on to it.
+    /// A terminating signal was forwarded to the child.
     pub(crate) was_asked_to_end: bool,
-    /// What is held still.
+    /// The hold, unless it was released.
     pub(crate) hold: Option<Hold>,
 }
 
@@ -64,23 +63,23 @@ pub(crate) struct Supervisor<'a> {
     pub(crate) progress: Progress,
 }
 
-/// What has happened so far.
+/// The state of the supervision.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// The lock is lost, or has to be released, before the child has ended.
+    /// The lock was lost, or reached its limit, while the child ran.
     lost: bool,
     /// The wrapper was killed.
     orphaned: bool,
     was_asked_to_end: bool,
-    /// Since when the whole tree is being killed.
+    /// When the first `SIGKILL` was due.
     killing: Option<Moment>,
-    /// That it doesn't help was reported.
+    /// Whether the child was reported as overdue.
     overdue: bool,
-    /// The child is stopped, as far as is known.
+    /// Whether the child was last seen stopped.
     paused: bool,
     /// The wrapper was asked to stop with the child.
     stop: Option<Stop>,
-    /// A child of ours may have ended that is not *the* child.
+    /// An adopted orphan may have ended.
     has_orphans: bool,
 }
 
@@ -95,12 +94,12 @@ struct Stop {
 impl Supervisor<'_> {
     pub(crate) fn run(mut self, hold: Hold) -> Result<Outcome, Failure> {
         let mut hold = Some(hold);
-        // Dropped before the hold.
+        // On a panic, this kills the tree before the hold is dropped.
         let _fuse = tree::KillOnPanic;
         let status = match self.follow(&mut hold) {
             Ok(status) => status,
             Err(failure) => {
-                // Without us nobody watches over the job, so it must not outlive the lock.
+                // An unsupervised job could outlive the lock.
                 self.child.signal(Signal::SIGKILL)?;
                 self.child.reap()?;
                 tree::kill_all();
@@ -112,7 +111,7 @@ impl Supervisor<'_> {
         self.terminal.take_back(self.child.pid());
         if let Status::Killed(signal) = status {
             self.terminal.restore_modes();
-            // Ctrl-C was meant for the script around us too, but reached only the group that had the terminal.
+            // Ctrl-C reached only the foreground group, but the calling script needs it too.
             if had_terminal && signal == Signal::SIGINT as i32 {
                 let _ = killpg(self.wrapper.group(), Signal::SIGINT);
             }
@@ -135,12 +134,12 @@ impl Supervisor<'_> {
             if std::mem::take(&mut self.progress.has_orphans) {
                 tree::reap_orphans(self.child.pid());
             }
-            let mut pause = self.look_after(hold, &mut watch)?;
+            let mut pause = self.check_hold(hold, &mut watch)?;
             if let Some(since) = self.progress.killing {
                 pause = Some(self.kill(since)?);
             }
             match self.signals.next(self.wrapper, pause)? {
-                Some(Notice::Signal(signal)) => self.pass_on(signal)?,
+                Some(Notice::Signal(signal)) => self.forward(signal)?,
                 Some(Notice::Resumed { stopped }) => self.resumed(stopped, &watch)?,
                 Some(Notice::Orphaned) => {
                     self.progress.orphaned = true;
@@ -151,7 +150,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Kills the whole tree, and says when to do it again.
+    /// Kills the whole tree, and returns when to repeat that.
     fn kill(&mut self, since: Moment) -> Result<Duration, Failure> {
         self.child.signal(Signal::SIGKILL)?;
         tree::signal_all(Signal::SIGKILL, Some(self.child.pid()));
@@ -159,34 +158,34 @@ impl Supervisor<'_> {
             return Ok(KILL_INTERVAL);
         }
         if !std::mem::replace(&mut self.progress.overdue, true) {
-            self.reporter.tell(&Event::Overdue { held: self.acquired.elapsed() });
+            self.reporter.report(&Event::Overdue { held: self.acquired.elapsed() });
         }
         Ok(KILL_TIMEOUT)
     }
 
-    fn pass_on(&mut self, signal: Signal) -> Result<(), Failure> {
+    fn forward(&mut self, signal: Signal) -> Result<(), Failure> {
         use Signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
         self.progress.was_asked_to_end |= matches!(signal, SIGTERM | SIGINT | SIGQUIT | SIGHUP);
         match signal {
             Signal::SIGCHLD => self.progress.has_orphans = true,
             Signal::SIGCONT => {}
-            // The processor time that is used up is ours, not the child's.
+            // This process reached its CPU limit; the child didn't.
             Signal::SIGXCPU => self.child.signal(Signal::SIGTERM)?,
             _ => self.child.signal(signal)?,
         }
-        // A stopped child can't take the hint, so it gets SIGCONT too, as from a shell.
+        // A stopped child can't handle the signal, so send SIGCONT too, as shells do.
         if self.progress.paused && matches!(signal, Signal::SIGTERM | Signal::SIGHUP | Signal::SIGXCPU) {
-            self.go_on()?;
+            self.resume()?;
         }
         Ok(())
     }
 
-    fn go_on(&mut self) -> Result<(), Failure> {
+    fn resume(&mut self) -> Result<(), Failure> {
         self.progress.paused = false;
         self.child.signal(Signal::SIGCONT)
     }
 
-    /// The child has ended and is not reaped yet. What is left of its group is its group for sure.
+    /// Reaps the ended child. Until then, the id of its group can't be reused.
     fn ended(&mut self, hold: Option<&Hold>) -> Result<Status, Failure> {
         let loss = hold.filter(|_| !self.progress.lost).and_then(Hold::loss);
         self.progress.lost |= loss.is_some();
@@ -199,46 +198,46 @@ impl Supervisor<'_> {
             tree::kill_all();
         }
         if let Some(reason) = loss {
-            self.reporter.tell(&Event::Lost { reason: &reason, held: self.acquired.elapsed() });
+            self.reporter.report(&Event::Lost { reason: &reason, held: self.acquired.elapsed() });
         }
         Ok(status)
     }
 
-    /// Does what the hold's state asks for, and says when to check again.
-    fn look_after(&mut self, hold: &mut Option<Hold>, watch: &mut LossWatch) -> Result<Option<Duration>, Failure> {
+    /// Acts on the state of the hold, and returns when to check again.
+    fn check_hold(&mut self, hold: &mut Option<Hold>, watch: &mut LossWatch) -> Result<Option<Duration>, Failure> {
         let age = self.acquired.elapsed();
         let Some(held) = hold else { return Ok(None) };
-        if !watch.listening && age >= BRIEF {
+        if !watch.listening && age >= LOSS_WATCH_DELAY {
             let reported = watch.reported.clone();
             let report = move |reason| {
-                // The first one counts.
+                // Keep the first reason.
                 let _ = reported.set(reason);
-                signals::nudge();
+                signals::wake_main_thread();
             };
             watch.listening = true;
             if let Err(error) = held.on_loss(report) {
-                watch.looks = true;
-                self.reporter.warn(&format!("no thread watches the lock ({error}), so its loss is noticed later"));
+                watch.polls = true;
+                self.reporter.warn(&format!("can't start a thread to watch the lock ({error}); polling it instead"));
             }
         }
         let view = watch.view(held, age);
         watch.report_risk(held, &view, self.reporter);
         while let Some(action) = self.watchdog.step(&view) {
             match action {
-                Action::Tell { signal, reason } => {
+                Action::Notify { signal, reason } => {
                     self.progress.lost = true;
                     if let Some(signal) = signal {
                         self.child.signal(signal)?;
-                        // A stopped child can't take the hint.
-                        self.go_on()?;
+                        // A stopped child can't handle the signal.
+                        self.resume()?;
                     }
                     if self.on_lost == OnLost::Kill {
                         tree::signal_all(Signal::SIGTERM, Some(self.child.pid()));
                     }
-                    self.reporter.tell(&Event::Lost { reason: &reason, held: age });
+                    self.reporter.report(&Event::Lost { reason: &reason, held: age });
                 }
                 Action::Kill => _ = self.progress.killing.get_or_insert_with(Moment::now),
-                Action::GiveBack => {
+                Action::Release => {
                     if let Some(held) = hold.take() {
                         held.release_in_background();
                     }
@@ -247,77 +246,77 @@ impl Supervisor<'_> {
             }
         }
         let check = if !watch.listening {
-            Some(BRIEF.saturating_sub(age))
+            Some(LOSS_WATCH_DELAY.saturating_sub(age))
         } else {
-            let looks = watch.looks || view.remaining.is_some();
-            (looks && view.lost.is_none()).then_some(RISK_INTERVAL)
+            let polls = watch.polls || view.remaining.is_some();
+            (polls && view.lost.is_none()).then_some(RISK_INTERVAL)
         };
         Ok(self.watchdog.pause(&view).into_iter().chain(check).min())
     }
 
-    /// The child was stopped. What that means depends on who can make it go on again.
+    /// Handles a stop of the child.
     fn stopped(&mut self, signal: i32) -> Result<(), Failure> {
         self.progress.paused = true;
         let signal = Signal::try_from(signal).unwrap_or(Signal::SIGSTOP);
         let by_terminal = matches!(signal, Signal::SIGTTIN | Signal::SIGTTOU);
         if by_terminal && self.terminal.lend(self.child.pid()) {
-            return self.go_on();
+            return self.resume();
         }
         if signal == Signal::SIGSTOP && !self.terminal.is_lent() {
-            // Somebody has paused the child on purpose, and will let it go on.
+            // The process that stopped the child is responsible for continuing it.
             return Ok(());
         }
         if self.progress.stop.is_some() {
-            // The wrapper is stopped still.
+            // The wrapper is still stopped.
             return Ok(());
         }
         let had_terminal = self.terminal.is_lent();
         self.terminal.take_back(self.child.pid());
         self.progress.stop = Some(Stop { by_terminal, had_terminal });
-        // With the terminal, the child alone was stopped from the keyboard; those around us would have been too.
+        // The keyboard stopped only the child's group. Without `pilotman`, it would have stopped the wrapper's group.
         self.wrapper.stop(signal, if had_terminal { Scope::Group } else { Scope::Wrapper })
     }
 
-    /// The wrapper has shared the child's stop, and goes on.
+    /// Continues the child after the wrapper has continued.
     fn resumed(&mut self, stopped: bool, watch: &LossWatch) -> Result<(), Failure> {
         let Some(Stop { by_terminal, had_terminal }) = self.progress.stop.take() else { return Ok(()) };
         if !stopped {
-            // Nobody watches over the wrapper who could continue it, so it wasn't stopped. The kernel tells such a
-            // group to hang up when it needs the terminal, and otherwise lets it go on.
+            // The wrapper's group is orphaned, so it didn't stop. Hang up if the child needs the terminal, as the
+            // kernel would.
             if by_terminal {
                 self.child.signal(Signal::SIGHUP)?;
             }
-            return self.go_on();
+            return self.resume();
         }
         if watch.reported.get().is_some() && self.on_lost == OnLost::Kill {
-            // The child isn't let loose without its lock. `look_after` ends it.
+            // The child must not continue without its lock. `check_hold` ends it.
             return Ok(());
         }
         self.terminal.lend_again(self.child.pid(), had_terminal);
-        self.go_on()
+        self.resume()
     }
 }
 
-/// What is known of the hold so far.
+/// The last known state of the hold.
 #[derive(Debug, Default)]
 struct LossWatch {
     /// A thread waits for the loss, or none is needed.
     listening: bool,
-    /// The system has refused a thread for that, so the lock itself is asked.
-    looks: bool,
-    /// Asking a local lock for its state is a system call, which hangs if the file system does.
+    /// The thread couldn't start, so the supervisor polls the hold.
+    polls: bool,
+    /// Checking a local lock is a system call, which hangs if the file system does.
     is_local: bool,
     /// Why the hold was lost.
     reported: Arc<OnceLock<LossReason>>,
     at_risk: bool,
-    /// When the lease ends, as an age of the hold, as of the last check at which it was held.
+    /// The age of the hold at which its lease ends, as of the last successful check.
     expires: Option<Duration>,
 }
 
 impl LossWatch {
     fn view(&mut self, hold: &Hold, age: Duration) -> View {
-        if self.is_local && !self.looks {
-            // It has no lease, and the watchdog knows its time limit.
+        if self.is_local && !self.polls {
+            // A local hold has no lease, and the watchdog knows its time limit.
             return View { held: age, remaining: None, lost: self.reported.get().cloned() };
         }
         let lost = self.reported.get().cloned().or_else(|| hold.loss());
@@ -330,7 +329,7 @@ impl LossWatch {
     fn report_risk(&mut self, hold: &Hold, view: &View, reporter: &mut Reporter) {
         let at_risk = !self.is_local && hold.is_at_risk();
         if at_risk && !self.at_risk {
-            reporter.tell(&Event::AtRisk { remaining: view.remaining });
+            reporter.report(&Event::AtRisk { remaining: view.remaining });
         }
         self.at_risk = at_risk;
     }

@@ -1,12 +1,11 @@
-//! The terminal's foreground: lent to the child while it runs, so that the keyboard's signals reach it, and it once.
+//! Lends the terminal's foreground to the child, so that keyboard signals reach it exactly once.
 //!
-//! An interactive shell gives each job a process group of its own and makes it the foreground. The child has a group of
-//! its own too, so somebody has to be in the foreground and somebody not:
+//! An interactive shell puts the wrapper's process group in the foreground, but the child has its own group.
 //!
-//! - If the wrapper is all that is in the foreground, as far as one can see (it leads its group and no pipe leads to a
-//!   neighbour), the child gets it from its first instruction on.
-//! - In a script or a pipeline, the others in the wrapper's group keep it: Ctrl-C ends the script, and we pass it on to
-//!   the child. A child that reads the terminal is stopped by the kernel for that; then it gets the foreground.
+//! If the wrapper leads its group and is not in a pipeline, the child gets the foreground from the start.
+//!
+//! In a script or a pipeline, the wrapper's group keeps it. Ctrl-C then ends the script, and the wrapper forwards it.
+//! If the child reads the terminal, the kernel stops it, and it then gets the foreground.
 
 use std::fs::File;
 use std::io::{IsTerminal, stdin, stdout};
@@ -22,13 +21,13 @@ use super::wrapper::Wrapper;
 
 #[derive(Debug)]
 pub(crate) struct Terminal {
-    /// The wrapper's group, which has the foreground from the user's shell.
+    /// The wrapper's group, which the shell put in the foreground.
     group: Pid,
     tty: Option<File>,
-    /// The child gets the foreground whenever it is ours to give.
+    /// Whether the child gets the foreground without asking for it.
     eager: bool,
     lent: bool,
-    /// How the terminal was set before the child had it.
+    /// The terminal's settings before the child got it.
     modes: Option<Termios>,
 }
 
@@ -44,7 +43,7 @@ impl Terminal {
         terminal
     }
 
-    /// What the child has to do first, if it is to have the foreground from the beginning. Async-signal-safe.
+    /// Returns an async-signal-safe function with which the child takes the foreground, if it should.
     pub(crate) fn take_in_child(&self) -> std::io::Result<impl Fn() + Send + Sync + use<>> {
         let tty: Option<OwnedFd> = match &self.tty {
             Some(tty) if self.eager => Some(tty.as_fd().try_clone_to_owned()?),
@@ -54,12 +53,12 @@ impl Terminal {
             let Some(tty) = &tty else { return };
             // The kernel stops a background group that does this, unless the signal is blocked.
             let _ = SigSet::from(Signal::SIGTTOU).thread_block();
-            // It fails if the terminal has gone away, which is not the child's concern yet.
+            // This fails if the terminal is gone. The child can still start.
             let _ = tcsetpgrp(tty, getpid());
         })
     }
 
-    /// Lends the foreground to the child's group if it is ours; says whether it did.
+    /// Lends the foreground to the child's group if the wrapper has it. Returns whether it did.
     pub(crate) fn lend(&mut self, child: Pid) -> bool {
         if self.lent || !self.is_ours() {
             return false;
@@ -69,40 +68,40 @@ impl Terminal {
         self.lent
     }
 
-    /// Whether the child has the foreground from us.
+    /// Returns whether the foreground is lent to the child.
     pub(crate) fn is_lent(&self) -> bool {
         self.lent
     }
 
-    /// Takes the foreground back, unless somebody else, such as the shell, has taken it meanwhile.
+    /// Takes the foreground back, unless another group, such as the shell, has taken it.
     pub(crate) fn take_back(&mut self, child: Pid) {
         let Some(tty) = self.tty.as_ref().filter(|_| self.lent) else { return };
         self.lent = false;
         if let Ok(foreground) = tcgetpgrp(tty)
             && (foreground == child || killpg(foreground, None) == Err(Errno::ESRCH))
         {
-            // Fails only if the terminal is gone, and the foreground with it.
+            // This fails only if the terminal is gone.
             let _ = tcsetpgrp(tty, self.group);
         }
     }
 
     /// Takes the foreground back from a child that could not be started.
-    pub(crate) fn take_back_from_nobody(&mut self) {
+    pub(crate) fn take_back_after_failed_start(&mut self) {
         // No group has this number, so the terminal is taken back if its foreground group is gone.
         self.take_back(Pid::from_raw(0));
     }
 
-    /// Sets the terminal as it was, for the case that a signal kept the child from doing so.
+    /// Restores the terminal's settings, which a killed child can't do.
     pub(crate) fn restore_modes(&self) {
         if let (Some(tty), Some(modes)) = (&self.tty, &self.modes)
             && self.foreground() == Some(self.group)
         {
-            // At once: a terminal that is stopped by Ctrl-S would never have written what is left.
+            // Don't wait for pending output: Ctrl-S may have stopped the terminal.
             let _ = tcsetattr(tty, SetArg::TCSANOW, modes);
         }
     }
 
-    /// Lends it again after a stop, if the child is to have it at all.
+    /// Lends the foreground again after a stop, if the child should have it.
     pub(crate) fn lend_again(&mut self, child: Pid, had_it: bool) {
         if self.eager || had_it {
             self.lend(child);
@@ -111,7 +110,7 @@ impl Terminal {
 
     fn is_ours(&mut self) -> bool {
         if self.tty.is_none() {
-            // No controlling terminal: nothing to lend, which is the usual case of jobs.
+            // Most jobs have no controlling terminal.
             self.tty = File::options().read(true).write(true).open("/dev/tty").ok();
         }
         self.foreground() == Some(self.group)
@@ -128,7 +127,7 @@ impl Terminal {
     }
 }
 
-/// Whether `fd` leads to another process.
+/// Returns whether `fd` is a pipe or a socket.
 fn is_pipe(fd: impl AsFd) -> bool {
     let Ok(fd) = fd.as_fd().try_clone_to_owned() else { return false };
     File::from(fd).metadata().is_ok_and(|meta| meta.file_type().is_fifo() || meta.file_type().is_socket())

@@ -1,7 +1,7 @@
-//! The tree of processes that the job has started, whatever groups and sessions they have moved to.
+//! Finds and signals all processes of the job, in any group or session.
 //!
-//! This process is the *subreaper* of the job: a process whose parent ends becomes our child, not that of the system's
-//! first process. So killing children until there are none left reaches everybody.
+//! This process is the job's *subreaper*: it adopts the job's orphans instead of PID 1. So the whole tree is dead once
+//! it has no children.
 
 use std::path::Path;
 use std::thread;
@@ -15,31 +15,31 @@ use rustix::process::{WaitOptions, wait, waitpid};
 const FIRST_PAUSE: Duration = Duration::from_micros(200);
 const LONGEST_PAUSE: Duration = Duration::from_millis(10);
 
-/// How many searches in a row must find nobody to kill. One can miss a process whose parent ends at that moment.
+/// How many searches in a row must be empty. A search can miss a process whose parent is just ending.
 const EMPTY_SEARCHES: u32 = 3;
 
-/// Makes this process the parent of all orphans below it, where the system can.
+/// Makes this process adopt its orphaned descendants, if the system supports that.
 #[cfg(target_os = "linux")]
 pub(super) fn adopt_orphans() -> Result<(), Errno> {
     match nix::sys::prctl::set_child_subreaper(true) {
-        // Linux before 3.4: the job's process group is what can be reached.
+        // Before Linux 3.4, only the job's process group is reachable.
         Err(Errno::EINVAL) => Ok(()),
         other => other,
     }
 }
 
-/// The job's process group is what can be reached here.
+/// Does nothing: on this system, only the job's process group is reachable.
 #[cfg(not(target_os = "linux"))]
 pub(super) fn adopt_orphans() -> Result<(), Errno> {
     Ok(())
 }
 
-/// Whether descendants can be found that have left the job's process group.
+/// Returns whether descendants outside the job's process group can be found.
 pub(super) fn can_find() -> bool {
     !cfg!(target_os = "linux") || Path::new("/proc/self/task").exists()
 }
 
-/// Kills all descendants, and returns when they are dead. Those of other users, whom we may not signal, stay.
+/// Kills all descendants and waits for their end. Skips processes that this user may not signal.
 pub(super) fn kill_all() {
     let mut pause = FIRST_PAUSE;
     let mut empty_searches = 0;
@@ -50,7 +50,7 @@ pub(super) fn kill_all() {
             Err(_) => return,
             Ok(None) => {}
         }
-        // Those that can't be found are waited for.
+        // Wait for descendants that can't be found.
         let is_empty = signal_all(Signal::SIGKILL, None) == 0 && can_find();
         empty_searches = if is_empty { empty_searches + 1 } else { 0 };
         thread::sleep(pause);
@@ -58,7 +58,7 @@ pub(super) fn kill_all() {
     }
 }
 
-/// Kills all descendants if this thread panics: nobody would watch over them, so they must not outlive the lock.
+/// Kills all descendants if this thread panics, so that they don't outlive the lock.
 #[derive(Debug)]
 pub(super) struct KillOnPanic;
 
@@ -75,15 +75,15 @@ impl Drop for KillOnPanic {
 pub(super) fn signal_all(signal: Signal, except: Option<Pid>) -> usize {
     let mut found = Vec::new();
     find_below(Pid::this(), &mut found);
-    // Parents come first: a shell whose command dies goes on with the next one. Other guardians come last, as their locks
-    // are free when they are dead.
+    // Signal parents first, or a shell would start its next command. Signal nested guardians last, because their death
+    // frees their locks.
     found.sort_by_key(|process| process.stat.is_guardian);
     let is_meant =
         |process: &&Descendant| except.is_none_or(|group| nix::unistd::getpgid(Some(process.pid)) != Ok(group));
     found.iter().filter(is_meant).filter(|process| process.signal(signal).is_ok()).count()
 }
 
-/// The job's process group is what can be reached here.
+/// Does nothing: on this system, only the job's process group is reachable.
 #[cfg(not(target_os = "linux"))]
 pub(super) fn signal_all(_: Signal, _: Option<Pid>) -> usize {
     0
@@ -101,9 +101,9 @@ struct Descendant {
 fn find_below(parent: Pid, found: &mut Vec<Descendant>) {
     for pid in children(parent) {
         let this = Pid::this();
-        // The system may hide processes of other users, but a child of ours is one in any case.
+        // The system may hide processes of other users, but a direct child is certainly a descendant.
         let hidden = || (parent == this).then_some(Stat { parent, started: 0, is_alive: true, is_guardian: false });
-        // An orphan is ours by now. Anybody else has got the number meanwhile.
+        // This process may have just adopted it. Any other parent means that the pid was reused.
         if let Some(stat) = stat(pid).or_else(hidden).filter(|stat| stat.parent == parent || stat.parent == this) {
             if stat.is_alive {
                 found.push(Descendant { pid, stat });
@@ -115,17 +115,17 @@ fn find_below(parent: Pid, found: &mut Vec<Descendant>) {
 
 #[cfg(target_os = "linux")]
 impl Descendant {
-    /// Signals this process, and nobody who has got its number meanwhile.
+    /// Signals the process, unless its pid was reused.
     fn signal(&self, signal: Signal) -> Result<(), Errno> {
         use rustix::process::{PidfdFlags, pidfd_open, pidfd_send_signal};
 
-        // Our own children keep their numbers until we reap them.
+        // A direct child keeps its pid until this process reaps it.
         if self.stat.parent == Pid::this() {
             return kill(self.pid, signal);
         }
         let pid = rustix::process::Pid::from_raw(self.pid.as_raw()).ok_or(Errno::ESRCH)?;
         let handle = pidfd_open(pid, PidfdFlags::empty());
-        // A zombie would take signals for as long as its parent leaves it there.
+        // A zombie accepts signals until it is reaped, so it would count as alive.
         if !stat(self.pid).is_some_and(|now| now.is_alive && now.started == self.stat.started) {
             return Err(Errno::ESRCH);
         }
@@ -146,7 +146,7 @@ pub(super) fn reap_orphans(child: Pid) {
     }
 }
 
-/// The children of a process, in all of its threads.
+/// Returns the children of all threads of a process.
 #[cfg(target_os = "linux")]
 fn children(parent: Pid) -> Vec<Pid> {
     let Ok(threads) = std::fs::read_dir(format!("/proc/{parent}/task")) else { return Vec::new() };
@@ -162,7 +162,7 @@ fn children(parent: Pid) -> Vec<Pid> {
     children.into_iter().map(Pid::from_raw).collect()
 }
 
-/// The children of a process, found among all processes.
+/// Returns the children of a process by scanning all processes.
 #[cfg(target_os = "linux")]
 fn search(parent: Pid) -> Vec<Pid> {
     let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
@@ -170,7 +170,7 @@ fn search(parent: Pid) -> Vec<Pid> {
     pids.map(Pid::from_raw).filter(|pid| parent_of(*pid) == Some(parent)).collect()
 }
 
-/// Whether this process descends from `ancestor`, which is alive then.
+/// Returns whether this process descends from `ancestor`.
 #[cfg(target_os = "linux")]
 pub(super) fn is_below(ancestor: Pid) -> bool {
     let mut above = Some(Pid::this());
@@ -183,26 +183,26 @@ pub(super) fn is_below(ancestor: Pid) -> bool {
     false
 }
 
-/// Whether `ancestor` is alive, which is all that can be said here.
+/// Returns whether `ancestor` is alive. This system doesn't show ancestry.
 #[cfg(not(target_os = "linux"))]
 pub(super) fn is_below(ancestor: Pid) -> bool {
     kill(ancestor, None) != Err(Errno::ESRCH)
 }
 
-/// The parent of a process.
+/// Returns the parent of a process.
 #[cfg(target_os = "linux")]
 pub(crate) fn parent_of(pid: Pid) -> Option<Pid> {
     stat(pid).map(|stat| stat.parent)
 }
 
-/// What the system says about a process.
+/// Fields of `/proc/PID/stat`.
 #[cfg(target_os = "linux")]
 struct Stat {
     parent: Pid,
-    /// In ticks since the system's start. With the number this tells it from all others.
+    /// The start time in ticks since boot. Together with the pid, it identifies the process.
     started: u64,
     is_alive: bool,
-    /// Another `pilotman run` below this one has it.
+    /// Whether it is the guardian of a nested `pilotman run`.
     is_guardian: bool,
 }
 
@@ -221,7 +221,7 @@ fn parse_stat(stat: &[u8]) -> Option<Stat> {
     Some(Stat {
         parent: Pid::from_raw(fields.get(1)?.parse().ok()?),
         started: number(19)?,
-        // The other threads of a process go on when its first one has ended.
+        // Other threads may still run after the main thread has ended.
         is_alive: *fields.first()? != "Z" || number(17)? > 1,
         is_guardian: stat.get(start..end)? == super::wrapper::GUARDIAN.to_bytes(),
     })
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processes_are_read() {
+    fn process_status_is_parsed() {
         let line = |name: &str, state: &str, threads: u32| {
             let before = "1 2 3 0 -1 4194560 1 2 3 4 5 6 7 8 20 0";
             parse_stat(format!("7 ({name}) {state} {before} {threads} 0 4711 1000 5 6\n").as_bytes()).unwrap()

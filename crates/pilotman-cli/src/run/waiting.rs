@@ -1,4 +1,4 @@
-//! The part of a wait that a server may let hang: it runs on a thread of its own.
+//! The thread that waits for the lock. A hung server can block it.
 
 use std::sync::mpsc::Sender;
 use std::time::Duration;
@@ -15,21 +15,21 @@ use super::signals;
 use crate::exit::{Code, Failure};
 use crate::panics;
 
-/// What the thread reports.
+/// A message from the waiting thread.
 pub(super) enum Report {
-    /// Others hold the lock: the backend has said so.
+    /// The backend reported that others hold the lock.
     Contended(Option<Inspection>),
-    /// The backend can't be reached and is tried again.
+    /// The backend is unreachable, and the wait retries.
     Unreachable(Failure),
     End(Result<Option<Hold>, Failure>),
 }
 
-/// Whether the backend can't be reached, and may be later.
+/// Returns whether the backend is unreachable and a retry may help.
 pub(super) fn is_outage(error: &Error) -> bool {
     Code::of(error.kind()) == Code::Unavailable && error.is_retryable()
 }
 
-/// Whether an outage doesn't end a wait for these locks.
+/// Returns whether waits continue during an outage.
 pub(super) fn retries(locks: &Locks) -> bool {
     locks.default_options().retry_unreachable
 }
@@ -37,16 +37,16 @@ pub(super) fn retries(locks: &Locks) -> bool {
 /// One wait.
 pub(super) struct Waiting {
     pub(super) locks: Locks,
-    pub(super) wanted: LockRequest,
+    pub(super) request: LockRequest,
     pub(super) limit: WaitLimit,
     pub(super) start: Moment,
-    /// Somebody wants to know who holds the lock.
+    /// Whether to query the holders.
     pub(super) inspects: bool,
     pub(super) sender: Sender<Report>,
 }
 
 impl Waiting {
-    /// Waits to the end, and reports it. `is_contended`: the backend has just said that others hold the lock.
+    /// Waits and reports the result. `is_contended`: an attempt has just found the lock held.
     pub(super) fn run(self, is_contended: bool) {
         let end = panics::catch(|| self.wait(is_contended).map_err(Failure::from));
         self.report(Report::End(end.flatten()));
@@ -54,18 +54,18 @@ impl Waiting {
 
     fn wait(&self, is_contended: bool) -> Result<Option<Hold>> {
         if !is_contended {
-            match self.wanted.try_once(&self.locks) {
+            match self.request.try_once(&self.locks) {
                 Err(error) if retries(&self.locks) && is_outage(&error) && self.limit != WaitLimit::Zero => {
                     self.report(Report::Unreachable(error.into()));
-                    return self.wanted.wait(&self.locks, self.left());
+                    return self.request.wait(&self.locks, self.left());
                 }
                 Ok(None) if self.limit != WaitLimit::Zero => {}
                 end => return end,
             }
         }
-        let holders = if self.inspects { inspect(&self.wanted, &self.locks, INSPECT_TIMEOUT) } else { None };
+        let holders = if self.inspects { inspect(&self.request, &self.locks, INSPECT_TIMEOUT) } else { None };
         self.report(Report::Contended(holders));
-        self.wanted.wait(&self.locks, self.left())
+        self.request.wait(&self.locks, self.left())
     }
 
     fn left(&self) -> Duration {
@@ -77,8 +77,8 @@ impl Waiting {
     }
 
     fn report(&self, report: Report) {
-        // Nobody listens any more if the wait has ended otherwise; a hold is then released as it is dropped.
+        // If the receiver is gone, dropping the report releases its hold.
         let _ = self.sender.send(report);
-        signals::nudge();
+        signals::wake_main_thread();
     }
 }

@@ -1,11 +1,10 @@
-//! The wrapper and its guardian.
+//! The two processes of `pilotman run`.
 //!
-//! `pilotman run` is two processes. The **wrapper** is the one that the user started: it passes signals on, stops with
-//! the job, and ends as the job does. The **guardian** is its child: it has the lock and the job. Whoever kills the
-//! wrapper kills no lock: the guardian holds and renews it until the whole tree of the job is dead. If the guardian is
-//! killed, the wrapper kills that tree.
+//! The user starts the **wrapper**. It forwards signals, stops with the job, and exits with the job's status. Its
+//! child, the **guardian**, holds the lock and runs the job. If the wrapper is killed, the guardian keeps the lock
+//! until the job's whole tree is dead. If the guardian is killed, the wrapper kills that tree.
 //!
-//! The guardian has a process group of its own, as groups are killed as a whole (`timeout -k`, `kill %1`).
+//! The guardian has its own process group, because `timeout -k` and `kill %1` kill whole groups.
 
 use std::cell::Cell;
 use std::io::{ErrorKind, Read, Write};
@@ -21,18 +20,18 @@ use super::signals::{Blocked, Notice, Signals};
 use super::tree;
 use crate::exit::{Code, Ending, Failure};
 
-/// What the guardian is called in lists of processes.
+/// The guardian's name in process lists.
 #[cfg(target_os = "linux")]
 pub(super) const GUARDIAN: &std::ffi::CStr = c"pilotman-guard";
 
-/// Who stops when the wrapper is asked to.
+/// The processes that a stop request applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Scope {
     Wrapper,
-    /// With those around it, whom the terminal would have stopped too.
+    /// The wrapper's whole group, as with a stop from the terminal.
     Group,
-    /// With the guardian, which has no job to look after yet.
+    /// The wrapper and the guardian, which has no job yet.
     Guardian,
 }
 
@@ -59,10 +58,10 @@ pub(crate) enum Role {
     Guardian(Wrapper),
 }
 
-/// Makes the guardian. Call it before there is any thread.
+/// Forks the guardian. Call it before starting any thread.
 pub(crate) fn split(blocked: Blocked) -> Result<Role, Failure> {
     let failed = |error: std::io::Error| match error.kind() {
-        // The system's limits, which may be less in the way another time.
+        // A resource limit was reached. A later attempt may succeed.
         ErrorKind::WouldBlock | ErrorKind::OutOfMemory => {
             Failure::new(Code::Unavailable, format!("can't start the guardian: {error}"))
         }
@@ -73,8 +72,8 @@ pub(crate) fn split(blocked: Blocked) -> Result<Role, Failure> {
         end.set_nonblocking(true).map_err(failed)?;
     }
     let (pid, group) = (getpid(), getpgrp());
-    #[expect(unsafe_code, reason = "a guardian that is made by exec would cost twice as much")]
-    // SAFETY: this process has one thread, so no lock is held by another and the child may do what it likes.
+    #[expect(unsafe_code, reason = "starting the guardian by exec would cost twice as much")]
+    // SAFETY: this process has one thread, so the child inherits no locked mutex.
     let forked = unsafe { fork() }.map_err(|error| failed(error.into()))?;
     match forked {
         ForkResult::Parent { child } => {
@@ -83,7 +82,7 @@ pub(crate) fn split(blocked: Blocked) -> Result<Role, Failure> {
         }
         ForkResult::Child => {
             drop(ours);
-            // It can't fail: a new child leads no session.
+            // This can't fail, because a new child is not a session leader.
             let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
             #[cfg(target_os = "linux")]
             let _ = nix::sys::prctl::set_name(GUARDIAN);
@@ -93,7 +92,7 @@ pub(crate) fn split(blocked: Blocked) -> Result<Role, Failure> {
     }
 }
 
-/// The wrapper of a guardian, if `pid` is one and its wrapper lives.
+/// Returns the wrapper of `pid`, if that is a guardian with a living wrapper.
 #[cfg(target_os = "linux")]
 pub(crate) fn of_guardian(pid: i32) -> Option<Pid> {
     let read = |pid: Pid, file| std::fs::read(format!("/proc/{pid}/{file}")).ok();
@@ -106,7 +105,7 @@ pub(crate) fn of_guardian(pid: i32) -> Option<Pid> {
 }
 
 impl Wrapper {
-    /// This process, for a command that runs no job.
+    /// Treats this process as the wrapper, for a command without a job.
     pub(crate) fn own(blocked: Blocked) -> Self {
         Self { pid: getpid(), group: getpgrp(), blocked, link: Link::Own }
     }
@@ -115,7 +114,7 @@ impl Wrapper {
         self.pid
     }
 
-    /// The process group that the user's shell knows.
+    /// Returns the process group that the user's shell controls.
     pub(crate) fn group(&self) -> Pid {
         self.group
     }
@@ -124,7 +123,7 @@ impl Wrapper {
         self.group == self.pid
     }
 
-    /// What is readable when there is news.
+    /// Returns the descriptor that is readable when a notice is pending.
     pub(crate) fn link(&self) -> Option<BorrowedFd<'_>> {
         match &self.link {
             Link::Guarded { stream, is_open } if is_open.get() => Some(stream.as_fd()),
@@ -132,8 +131,8 @@ impl Wrapper {
         }
     }
 
-    /// What has become of it, if that was not reported yet.
-    pub(crate) fn news(&self) -> Option<Notice> {
+    /// Returns the pending notice, if any.
+    pub(crate) fn notice(&self) -> Option<Notice> {
         let (mut stream, is_open) = match &self.link {
             Link::Guarded { stream, is_open } if is_open.get() => (stream, is_open),
             Link::Guarded { .. } | Link::Own => return None,
@@ -149,7 +148,7 @@ impl Wrapper {
         }
     }
 
-    /// Stops it as `signal` does. If this is another process, [`Notice::Resumed`] follows when it goes on.
+    /// Stops the wrapper with `signal`. A guardian gets [`Notice::Resumed`] when the wrapper continues.
     pub(crate) fn stop(&self, signal: Signal, scope: Scope) -> Result<(), Failure> {
         match &self.link {
             Link::Own => {
@@ -157,7 +156,7 @@ impl Wrapper {
                 stopped.map_err(|error| Failure::internal("can't stop", error))?;
             }
             Link::Guarded { stream, .. } => {
-                // If it is dead, its end of the link says so.
+                // If the wrapper is dead, the next read of the link reports that.
                 let _ = (&mut &*stream).write_all(&[signal as u8, scope as u8]);
                 let _ = kill(self.pid, Signal::SIGCHLD);
             }
@@ -166,7 +165,7 @@ impl Wrapper {
     }
 }
 
-/// What the wrapper does while the guardian works.
+/// The wrapper's side: it forwards signals to the guardian.
 pub(crate) struct Relay {
     guardian: Pid,
     blocked: Blocked,
@@ -174,9 +173,9 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Follows the guardian to its end, and says how it ended.
+    /// Waits for the guardian, and returns how it ended.
     pub(crate) fn run(mut self) -> Ending {
-        // For the case that the guardian is killed, which reports it if the system refuses this.
+        // This matters if the guardian is killed. The guardian makes the same call and reports a failure.
         let _ = tree::adopt_orphans();
         loop {
             if let Some(ending) = self.ended() {
@@ -186,14 +185,14 @@ impl Relay {
             match self.blocked.wait() {
                 Ok(Signal::SIGCHLD) | Err(_) => {}
                 Ok(signal) => {
-                    // It is our child and not reaped, so the number is its own.
+                    // The guardian is not reaped yet, so its pid can't be reused.
                     let _ = kill(self.guardian, signal);
                 }
             }
         }
     }
 
-    /// Reaps what has ended: the guardian, and, as the first process of a container, everybody's orphans.
+    /// Reaps ended children, including adopted orphans. Returns how the guardian ended, if it has.
     fn ended(&self) -> Option<Ending> {
         loop {
             let (pid, status) = match wait(WaitOptions::NOHANG) {
@@ -208,7 +207,7 @@ impl Relay {
                 return Some(Ending::Own(status.exit_status().unwrap_or(Code::Internal as i32) as u8));
             };
             if !Signal::try_from(signal).is_ok_and(Signals::is_ending) {
-                // The guardian blocks the others and ends by them only on purpose. This one has struck it down.
+                // The guardian was killed: it only raises forwarded signals on purpose.
                 tree::kill_all();
             }
             return Some(Ending::Signal(signal));

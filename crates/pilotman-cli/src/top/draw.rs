@@ -1,4 +1,4 @@
-//! What the live view shows, and what its keys do.
+//! Draws the live view and handles its keys.
 
 use std::time::Duration;
 
@@ -18,31 +18,31 @@ use crate::events::{age, printable};
 use crate::holder::owner;
 use crate::table;
 
-/// So many holders of a lock have a line of their own.
+/// The most holders that are listed for one lock.
 const HOLDERS: usize = 4;
 
-/// In a terminal that is as wide, all columns are always shown; else those only that have something to say.
+/// From this width on, empty columns are shown too.
 const WIDE: u16 = 120;
 
-/// Titles and widths of the columns behind the name and the holder.
+/// The titles and widths of the columns after the name and the holder.
 const COLUMNS: [(&str, u16); 6] = [("AS", 6), ("SINCE", 5), ("LEFT", 5), ("WAIT", 4), ("HAND/S", 6), ("LOST", 4)];
 
-/// What the last key asks of the program.
+/// The effect of a key on the program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     None,
     Quit,
 }
 
-/// The backend doesn't answer as it should.
+/// A failure or delay of the backend.
 #[derive(Debug)]
-pub(super) struct Trouble {
+pub(super) struct Outage {
     /// How long ago the last answer came, if there was one.
     pub(super) silent: Option<Duration>,
     pub(super) message: Option<String>,
 }
 
-/// What its user has chosen to see.
+/// The user's view settings.
 #[derive(Debug)]
 pub(super) struct View {
     pub(super) is_paused: bool,
@@ -111,7 +111,7 @@ impl View {
         Action::None
     }
 
-    /// The locks as they are shown, from the top.
+    /// Returns the visible locks in display order.
     fn rows<'a>(&self, picture: &'a Picture) -> Vec<&'a Lock> {
         let filter = self.filter.to_lowercase();
         let has = |text: &str| text.to_lowercase().contains(&filter);
@@ -142,11 +142,11 @@ impl View {
         rows.iter().position(|lock| lock.inspection.physical == *selected)
     }
 
-    pub(super) fn draw(&mut self, frame: &mut Frame<'_>, picture: &Picture, trouble: Option<Trouble>) {
+    pub(super) fn draw(&mut self, frame: &mut Frame<'_>, picture: &Picture, outage: Option<Outage>) {
         let rows = self.rows(picture);
         let selected = self.selected_of(&rows);
         let details = selected.map(|at| details(rows[at])).unwrap_or_default();
-        let headline = self.headline(picture, &rows, trouble.as_ref());
+        let headline = self.headline(picture, &rows, outage.as_ref());
         let lines = |line: &Line<'_>| wrapped_lines(&line.to_string(), frame.area().width);
         let height =
             |lines: usize| Constraint::Length(u16::try_from(lines).unwrap_or(u16::MAX).min(frame.area().height / 2));
@@ -171,7 +171,7 @@ impl View {
             };
             return frame.render_widget(Paragraph::new(text), middle);
         }
-        let table = self.table(&rows, picture, middle, trouble.is_some());
+        let table = self.table(&rows, picture, middle, outage.is_some());
         self.table.select(selected);
         frame.render_stateful_widget(table, middle, &mut self.table);
     }
@@ -180,8 +180,8 @@ impl View {
         if self.has_color { Style::new().fg(color) } else { Style::new().add_modifier(Modifier::BOLD) }
     }
 
-    fn headline(&self, picture: &Picture, rows: &[&Lock], trouble: Option<&Trouble>) -> Line<'static> {
-        if let Some(Trouble { silent, message }) = trouble {
+    fn headline(&self, picture: &Picture, rows: &[&Lock], outage: Option<&Outage>) -> Line<'static> {
+        if let Some(Outage { silent, message }) = outage {
             let since = silent.map_or_else(|| "yet".to_owned(), |silent| format!("for {}", shown(silent)));
             let why = message.as_ref().map(|message| format!(": {}", printable(message))).unwrap_or_default();
             let style = self.color(Color::Red).add_modifier(Modifier::BOLD | Modifier::REVERSED);
@@ -191,7 +191,7 @@ impl View {
             return Line::from(format!("{}: connecting", self.server));
         }
         let held = rows.iter().filter(|lock| lock.is_held()).count();
-        // Not every backend knows who waits.
+        // Some backends don't report waiters.
         let waiting = rows.iter().filter_map(|lock| lock.inspection.waiters).reduce(|all, more| all + more);
         let waiting = waiting.map(|waiting| format!(" {waiting} waiting,")).unwrap_or_default();
         let state =
@@ -217,10 +217,10 @@ impl View {
     fn table(&self, rows: &[&Lock], picture: &Picture, area: Rect, is_old: bool) -> Table<'static> {
         let passed = picture.last().map(|last| last.elapsed()).unwrap_or_default();
         let cells: Vec<[Vec<String>; COLUMNS.len()]> = rows.iter().map(|lock| figures(lock, picture, passed)).collect();
-        let tells = |column: usize| {
+        let has_content = |column: usize| {
             area.width >= WIDE || cells.iter().any(|row| row[column].iter().any(|text| !is_nothing(text)))
         };
-        let columns: Vec<usize> = (0..COLUMNS.len()).filter(|column| tells(*column)).collect();
+        let columns: Vec<usize> = (0..COLUMNS.len()).filter(|column| has_content(*column)).collect();
 
         let names: Vec<String> = rows.iter().map(|lock| printable(table::name(&lock.inspection))).collect();
         let holders: Vec<Vec<String>> = rows.iter().map(|lock| holders(lock)).collect();
@@ -268,7 +268,7 @@ fn next(order: Order) -> Order {
     }
 }
 
-/// How many lines a text takes that is wrapped between words.
+/// Returns the number of lines after wrapping at spaces.
 fn wrapped_lines(text: &str, width: u16) -> usize {
     let (mut lines, mut used) = (1, 0);
     for word in text.split(' ').map(|word| Line::from(word).width()) {
@@ -289,7 +289,7 @@ fn is_nothing(text: &str) -> bool {
     matches!(text, "-" | "0" | "mutex")
 }
 
-/// The lines of a lock: its holders, as far as there is room.
+/// Returns a line for each holder, up to [`HOLDERS`].
 fn holders(lock: &Lock) -> Vec<String> {
     let holders = &lock.inspection.holders;
     let mut lines: Vec<String> =
@@ -303,14 +303,14 @@ fn holders(lock: &Lock) -> Vec<String> {
     lines
 }
 
-/// Some backends end an owner with the id of the hold, which only the details have room for.
+/// Removes the owner id that some backends append. Only the details have room for it.
 fn without_id(owner: &str) -> &str {
     let id = owner.strip_suffix(')').and_then(|rest| rest.rsplit_once(" ("));
     id.filter(|(_, id)| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
         .map_or(owner, |(rest, _)| rest)
 }
 
-/// What stands in the [`COLUMNS`]: a line for each holder, or one for the lock.
+/// Returns the cells of the [`COLUMNS`]: a line for each holder, or one for the lock.
 fn figures(lock: &Lock, picture: &Picture, passed: Duration) -> [Vec<String>; COLUMNS.len()] {
     let inspection = &lock.inspection;
     let each = |text: &dyn Fn(&Holder) -> Option<String>| {
@@ -332,7 +332,7 @@ fn figures(lock: &Lock, picture: &Picture, passed: Duration) -> [Vec<String>; CO
     ]
 }
 
-/// All that is known of a lock, for which the table has no room.
+/// Returns the details of a lock that don't fit in the table.
 fn details(lock: &Lock) -> Vec<Line<'static>> {
     let inspection = &lock.inspection;
     let token = inspection.token.map(|token| format!(", last token {token}")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The live view: asks in one thread, and draws and listens to keys in another.
+//! Runs the live view. Queries, keys and drawing each have a thread.
 
 use std::io;
 use std::sync::mpsc;
@@ -10,29 +10,29 @@ use pilotman::Error;
 use pilotman::backend::Inspection;
 use pilotman::blocking::Locks;
 
-use super::draw::{Action, Trouble, View};
+use super::draw::{Action, Outage, View};
 use super::picture::Picture;
 use super::screen::{Screen, Signals};
-use super::{Question, is_final};
+use super::{Query, is_final};
 use crate::args::Top;
 use crate::exit::{Ending, Failure};
 
-/// Times on the screen, answers and signals are at most this late.
+/// The longest delay of a redraw, an answer or a signal.
 const TICK: Duration = Duration::from_millis(200);
 
-/// A question that is open for longer is an outage.
+/// A query that takes longer counts as an outage.
 const SLOW: Duration = Duration::from_secs(2);
 
 pub(super) fn watch(
     args: &Top,
     server: &str,
     locks: &Locks,
-    question: Question,
+    query: Query,
     signals: &Signals,
 ) -> Result<Ending, Failure> {
     let mut view = View::new(args, server);
     let mut picture = Picture::default();
-    let mut backend = Questions::start(locks.clone(), question)?;
+    let mut backend = QueryThread::start(locks.clone(), query)?;
     let failed = |error: io::Error| Failure::internal("can't use the terminal", error);
     let mut screen = Screen::take().map_err(failed)?;
     let input = read_input()?;
@@ -48,14 +48,14 @@ pub(super) fn watch(
         if let Some(signal) = signals.pending() {
             return Ok(Ending::Signal(signal));
         }
-        screen.terminal.draw(|frame| view.draw(frame, &picture, backend.trouble(&picture))).map_err(failed)?;
+        screen.terminal.draw(|frame| view.draw(frame, &picture, backend.outage(&picture))).map_err(failed)?;
         match input.recv_timeout(TICK) {
             Ok(event) => match event.map_err(failed)? {
                 Event::Key(key) if key.kind != KeyEventKind::Release => match view.press(key, &picture) {
                     Action::Quit => return Ok(Ending::Success),
                     Action::None => {}
                 },
-                // The next picture has the new size.
+                // The next frame uses the new size.
                 _ => {}
             },
             Err(mpsc::RecvTimeoutError::Timeout) => {}
@@ -67,10 +67,10 @@ pub(super) fn watch(
 }
 
 fn defect(what: &str) -> Failure {
-    Failure::internal("this is a defect of pilotman, please report it", what)
+    Failure::internal("internal error, please report this bug", what)
 }
 
-/// Reads the keys in a thread of its own, as an incomplete escape sequence keeps it waiting.
+/// Reads keys on a dedicated thread, because an incomplete escape sequence blocks the read.
 fn read_input() -> Result<mpsc::Receiver<io::Result<Event>>, Failure> {
     let (sender, input) = mpsc::channel();
     let read = move || while sender.send(event::read()).is_ok() {};
@@ -78,8 +78,8 @@ fn read_input() -> Result<mpsc::Receiver<io::Result<Event>>, Failure> {
     thread.map(|_| input).map_err(|error| Failure::internal("can't start a thread", error))
 }
 
-/// Asks the backend in a thread of its own, one question at a time.
-struct Questions {
+/// Runs one query at a time on a dedicated thread.
+struct QueryThread {
     requests: mpsc::Sender<()>,
     answers: mpsc::Receiver<Result<Vec<Inspection>, Error>>,
     state: State,
@@ -93,12 +93,12 @@ enum State {
     Answered(Instant),
 }
 
-impl Questions {
-    fn start(locks: Locks, question: Question) -> Result<Self, Failure> {
+impl QueryThread {
+    fn start(locks: Locks, query: Query) -> Result<Self, Failure> {
         let (requests, requested) = mpsc::channel();
         let (answer, answers) = mpsc::channel();
         let work = move || {
-            while requested.recv().is_ok() && answer.send(question.ask(&locks)).is_ok() {}
+            while requested.recv().is_ok() && answer.send(query.ask(&locks)).is_ok() {}
         };
         thread::Builder::new()
             .name("pilotman-top".into())
@@ -107,20 +107,20 @@ impl Questions {
         Ok(Self { requests, answers, state: State::New, error: None })
     }
 
-    /// Asks if the last answer is that old.
+    /// Starts a query if the last answer is older than `interval`.
     fn ask_after(&mut self, interval: Duration) {
         let is_time = match self.state {
             State::New => true,
             State::Asked(_) => false,
             State::Answered(at) => at.elapsed() >= interval,
         };
-        // If the thread has ended, `answer` says so.
+        // If the thread has ended, `answer` reports that.
         if is_time && self.requests.send(()).is_ok() {
             self.state = State::Asked(Instant::now());
         }
     }
 
-    /// The answer, if there is a new one.
+    /// Returns the new answer, if any.
     fn answer(&mut self) -> Result<Option<Result<Vec<Inspection>, Error>>, Failure> {
         match self.answers.try_recv() {
             Ok(answer) => {
@@ -129,14 +129,14 @@ impl Questions {
                 Ok(Some(answer))
             }
             Err(mpsc::TryRecvError::Empty) => Ok(None),
-            Err(mpsc::TryRecvError::Disconnected) => Err(defect("the thread that asks the backend has ended")),
+            Err(mpsc::TryRecvError::Disconnected) => Err(defect("the query thread has ended")),
         }
     }
 
-    /// What is wrong with the backend at the moment.
-    fn trouble(&self, picture: &Picture) -> Option<Trouble> {
+    /// Returns the backend's current failure or delay, if any.
+    fn outage(&self, picture: &Picture) -> Option<Outage> {
         let is_slow = matches!(self.state, State::Asked(at) if at.elapsed() >= SLOW);
-        (is_slow || self.error.is_some()).then(|| Trouble {
+        (is_slow || self.error.is_some()).then(|| Outage {
             silent: picture.last().map(|last| last.elapsed()),
             message: self.error.as_ref().map(ToString::to_string),
         })

@@ -1,4 +1,4 @@
-//! What several looks at the same locks tell together.
+//! Derives hand-offs and losses from successive snapshots.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -11,23 +11,23 @@ use crate::table;
 /// Hand-offs are counted over this time.
 const WINDOW: Duration = Duration::from_secs(30);
 
-/// Some backends know only by a second or so since when a lock is held.
+/// Some backends report the start of a hold only to about a second.
 const SINCE_ERROR: Duration = Duration::from_secs(2);
 
-/// In which order locks are shown. Those that are equal are sorted by name.
+/// The sort order of locks. Ties are sorted by name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[cfg_attr(not(feature = "top"), allow(dead_code, reason = "only keys choose another than the default"))]
+#[cfg_attr(not(feature = "top"), allow(dead_code, reason = "only the live view changes the order"))]
 pub(super) enum Order {
-    /// Those first for which the most wait, then those that are held.
+    /// Most waiters first, then held locks.
     #[default]
     Waiting,
-    /// Those first that are held for the longest time.
+    /// Oldest hold first.
     Oldest,
     HandOffs,
     Name,
 }
 
-/// The locks as the last answer has them, and what was seen of them before.
+/// The locks of the last snapshot, with their history.
 #[derive(Debug, Default)]
 pub(super) struct Picture {
     locks: BTreeMap<String, Lock>,
@@ -38,15 +38,15 @@ pub(super) struct Picture {
 #[derive(Debug, Default)]
 pub(super) struct Lock {
     pub(super) inspection: Inspection,
-    /// How many leases have ended that nobody renewed any more.
+    /// The number of leases that expired.
     pub(super) losses: u64,
-    /// The longest time that each holder had left at any look.
+    /// The longest remaining time seen for each holder.
     longest: Vec<Option<Duration>>,
     hand_offs: VecDeque<Instant>,
 }
 
 impl Picture {
-    /// When the backend last answered.
+    /// Returns when the backend last answered.
     pub(super) fn last(&self) -> Option<Instant> {
         self.last
     }
@@ -61,7 +61,7 @@ impl Picture {
             lock.update(inspection, passed.filter(|_| !is_new), now);
             self.locks.insert(lock.inspection.physical.clone(), lock);
         }
-        // Many backends list a lock only while it is held: what was seen of it counts on.
+        // Many backends list only held locks. Keep the history of the others.
         for (physical, mut lock) in unlisted {
             let mut free = lock.inspection.clone();
             free.holders.clear();
@@ -75,13 +75,13 @@ impl Picture {
         self.last = Some(now);
     }
 
-    /// The locks to show: without `all` those that are held, waited for, or were lost.
+    /// Returns the locks to show. Without `all`, omits those without holders, waiters or losses.
     pub(super) fn rows(&self, order: Order, all: bool) -> Vec<&Lock> {
         let mut rows: Vec<&Lock> = self.locks.values().filter(|lock| all || lock.is_of_interest()).collect();
         rows.sort_by_key(|lock| table::name(&lock.inspection));
         match order {
             Order::Waiting => rows.sort_by_key(|lock| Reverse((lock.inspection.waiters, lock.is_held()))),
-            // The free ones last.
+            // Free locks come last.
             Order::Oldest => rows.sort_by_key(|lock| (!lock.is_held(), lock.since().is_none(), lock.since())),
             Order::HandOffs => rows.sort_by_key(|lock| Reverse(lock.hand_offs.len())),
             Order::Name => {}
@@ -89,7 +89,7 @@ impl Picture {
         rows
     }
 
-    /// Changes from one holder to another, as far as looks can show them; `None` before the second one.
+    /// Returns the rate of holder changes between snapshots, or `None` before the second snapshot.
     pub(super) fn hand_offs_per_second(&self, lock: &Lock) -> Option<f64> {
         let seen = self.last?.duration_since(self.first?).min(WINDOW);
         (!seen.is_zero()).then(|| lock.hand_offs.len() as f64 / seen.as_secs_f64())
@@ -97,7 +97,7 @@ impl Picture {
 }
 
 impl Lock {
-    /// `passed` since the last look; `None` if this is the first one.
+    /// Adds a snapshot. `passed` is the time since the previous one, if any.
     fn update(&mut self, inspection: Inspection, passed: Option<Duration>, now: Instant) {
         let before = std::mem::replace(&mut self.inspection, inspection);
         let holders = &self.inspection.holders;
@@ -108,7 +108,7 @@ impl Lock {
             let came = holders.iter().filter(|holder| known(holder).is_none()).count();
             let gone = |(holder, _): &(&Holder, _)| !holders.iter().any(|other| is_same(holder, other));
             let gone: Vec<_> = before.holders.iter().zip(&self.longest).filter(gone).collect();
-            // A lease that is renewed never gets so short.
+            // A renewed lease never gets this short.
             let ended = |holder: &Holder, longest: Option<Duration>| {
                 holder.remaining.is_some_and(|left| left <= passed && is_at_risk(left, longest))
             };
@@ -133,19 +133,19 @@ impl Lock {
         self.inspection.holders.iter().filter_map(|holder| holder.since).min()
     }
 
-    /// Whether a holder, by its place, with this time left has missed a renewal.
+    /// Returns whether the holder at this index has missed a renewal.
     #[cfg(feature = "top")]
     pub(super) fn is_at_risk(&self, holder: usize, left: Duration) -> bool {
         is_at_risk(left, self.longest.get(holder).copied().flatten())
     }
 }
 
-/// Leases are renewed when a third of them has passed.
+/// Returns whether a renewal is overdue. It is due after a third of the lease.
 fn is_at_risk(left: Duration, longest: Option<Duration>) -> bool {
     longest.is_some_and(|longest| left < longest / 2)
 }
 
-/// Whether two looks saw the same hold.
+/// Returns whether two snapshots show the same hold.
 fn is_same(a: &Holder, b: &Holder) -> bool {
     let since = match (a.since, b.since) {
         (Some(a), Some(b)) => {
@@ -181,11 +181,11 @@ mod tests {
     }
 
     #[test]
-    fn most_waited_for_come_first_and_free_last() {
+    fn locks_are_sorted_by_waiters_with_free_ones_last() {
         let mut picture = Picture::default();
-        let looks =
+        let snapshots =
             vec![lock("free", &[], 0), lock("b", &[("x", 9)], 0), lock("a", &[("x", 9)], 0), lock("c", &[("x", 9)], 2)];
-        picture.add(looks, Instant::now());
+        picture.add(snapshots, Instant::now());
         assert_eq!(names(&picture.rows(Order::Waiting, true)), ["c", "a", "b", "free"]);
         assert_eq!(names(&picture.rows(Order::Name, false)), ["a", "b", "c"]);
     }
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_that_runs_out_is_loss_and_release_is_none() {
+    fn expiry_counts_as_loss_but_release_does_not() {
         let (mut picture, start) = (Picture::default(), Instant::now());
         for (second, holders) in [
             (0, &[("released", 29), ("died", 29)][..]),
@@ -218,6 +218,6 @@ mod tests {
         }
         assert_eq!(picture.locks["a"].losses, 1);
         picture.add(vec![], start + Duration::from_secs(99));
-        assert_eq!(names(&picture.rows(Order::Waiting, false)), ["a"], "it stays to be seen");
+        assert_eq!(names(&picture.rows(Order::Waiting, false)), ["a"], "a lost lock stays visible");
     }
 }

@@ -1,4 +1,4 @@
-//! The terminal, which is as it was before however the view ends.
+//! Takes over the terminal, and restores it however the view ends.
 
 use std::io::{self, Stdout, stdout};
 use std::sync::mpsc;
@@ -14,24 +14,24 @@ use crate::exit::Failure;
 /// The whole terminal, until this is dropped.
 pub(super) struct Screen {
     pub(super) terminal: Terminal<CrosstermBackend<Stdout>>,
-    _taken: Taken,
+    _taken: RestoreGuard,
 }
 
-/// Sees to it that the terminal is given back.
-struct Taken;
+/// Restores the terminal when dropped.
+struct RestoreGuard;
 
 impl Screen {
     pub(super) fn take() -> io::Result<Self> {
-        let taken = Taken;
+        let taken = RestoreGuard;
         enable_raw_mode()?;
         execute!(stdout(), EnterAlternateScreen, Hide)?;
         Ok(Self { terminal: Terminal::new(CrosstermBackend::new(stdout()))?, _taken: taken })
     }
 }
 
-impl Drop for Taken {
+impl Drop for RestoreGuard {
     fn drop(&mut self) {
-        // Whoever can't write to the terminal can't do more for it.
+        // If the terminal is gone, there is nothing to restore.
         let _ = execute!(stdout(), LeaveAlternateScreen, Show);
         let _ = disable_raw_mode();
     }
@@ -41,14 +41,14 @@ impl Drop for Taken {
 pub(super) struct Signals(mpsc::Receiver<i32>);
 
 impl Signals {
-    /// Takes them from now on. Call it before there is any other thread.
+    /// Starts receiving the signals. Call it before starting any other thread.
     #[cfg(unix)]
     pub(super) fn take() -> Result<Self, Failure> {
         use std::time::Duration;
 
         use nix::sys::signal::{SigSet, Signal};
 
-        /// A terminal that takes no output keeps the view from ending in its own way.
+        /// How long the view may take to exit. A stopped terminal blocks it.
         const LIMIT: Duration = Duration::from_secs(1);
 
         let ending: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT].into_iter().collect();
@@ -64,13 +64,13 @@ impl Signals {
         thread.map(|_| Self(signals)).map_err(|error| Failure::internal("can't start a thread", error))
     }
 
-    /// There are none: the system ends the process, and its console is as it was.
+    /// Receives nothing: this system ends the process and restores the console itself.
     #[cfg(not(unix))]
     pub(super) fn take() -> Result<Self, Failure> {
         Ok(Self(mpsc::channel().1))
     }
 
-    /// The one that has come, if any.
+    /// Returns the pending signal, if any.
     pub(super) fn pending(&self) -> Option<i32> {
         self.0.try_recv().ok()
     }

@@ -1,11 +1,11 @@
-//! The command on Azurite: where the account's secret may stand.
+//! Tests the sources of an account's secret on Azurite.
 
 use crate::common::*;
 use pilotman_testkit::servers::azurite::{ACCOUNT, KEY, endpoint_of};
 use pilotman_testkit::servers::shared;
 
 #[test]
-fn the_account_is_in_the_environment() {
+fn account_is_in_the_environment() {
     let server = shared("azurite").unwrap();
     let endpoint = endpoint_of(server.url()).unwrap();
     let container = format!("cli-{}", std::process::id());
@@ -31,7 +31,7 @@ fn the_account_is_in_the_environment() {
 }
 
 #[test]
-fn a_key_in_an_argument_is_warned_about_and_not_shown() {
+fn key_in_an_argument_is_warned_about_and_not_shown() {
     let key = "aHVudGVyMg==";
     let url = format!("azblob://locks?endpoint=http://127.0.0.1:1/acc&account-key={key}");
     let output = bare(&["--backend", &url, "run", "-n", "x", "--", "true"]).output().unwrap();

@@ -1,4 +1,4 @@
-//! Nobody who reads slowly, or not at all, holds up what has to be done.
+//! Tests that a slow or stalled reader never delays supervision.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -10,7 +10,7 @@ use crate::common::*;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::signal::Signal;
 
-/// A pipe that is full, and its reader.
+/// Returns both ends of a full pipe.
 pub(crate) fn full_pipe() -> (File, File) {
     let (reader, writer) = std::io::pipe().unwrap();
     let (reader, mut writer) = (File::from(OwnedFd::from(reader)), File::from(OwnedFd::from(writer)));
@@ -27,15 +27,15 @@ pub(crate) fn copy(file: &File) -> Stdio {
 
 #[test]
 fn full_stderr_does_not_delay_time_limit() {
-    let place = Place::new();
-    for voice in [&["-v"][..], &["-q"], &["--json"], &[]] {
+    let scratch = Scratch::new();
+    for verbosity in [&["-v"][..], &["-q"], &["--json"], &[]] {
         let (mut reader, writer) = full_pipe();
         let arguments =
-            [&["run"], voice, &["--hold-at-most", "500ms", "x", "--", "sh", "-c", "exec sleep 600"]].concat();
-        let mut wrapper = place.pilotman(&arguments).stderr(copy(&writer)).spawn().unwrap();
+            [&["run"], verbosity, &["--hold-at-most", "500ms", "x", "--", "sh", "-c", "exec sleep 600"]].concat();
+        let mut wrapper = scratch.pilotman(&arguments).stderr(copy(&writer)).spawn().unwrap();
         let flags = fcntl(&writer, FcntlArg::F_GETFL).unwrap();
         until("the end of the command", || wrapper.try_wait().unwrap().is_some());
-        assert_eq!(wrapper.wait().unwrap().code(), Some(76), "{voice:?}");
+        assert_eq!(wrapper.wait().unwrap().code(), Some(76), "{verbosity:?}");
         assert_eq!(flags & OFlag::O_NONBLOCK.bits(), 0, "others share the descriptor");
         drop(writer);
         let mut text = String::new();
@@ -46,9 +46,9 @@ fn full_stderr_does_not_delay_time_limit() {
 
 #[test]
 fn full_stderr_does_not_delay_signals() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     let (_reader, writer) = full_pipe();
-    let mut command = place.pilotman(&["run", "-v", "x", "--", "sh", "-c", "echo held; exec sleep 600"]);
+    let mut command = scratch.pilotman(&["run", "-v", "x", "--", "sh", "-c", "echo held; exec sleep 600"]);
     command.stderr(copy(&writer));
     let holder = Running::start(command, "held");
     signal(holder.wrapper_pid(), Signal::SIGTERM);
@@ -57,31 +57,31 @@ fn full_stderr_does_not_delay_signals() {
 
 #[test]
 fn full_stderr_does_not_delay_end_of_wait() {
-    let place = Place::new();
-    let _holder = place.hold("x", &[]);
+    let scratch = Scratch::new();
+    let _holder = scratch.hold("x", &[]);
     let (_reader, writer) = full_pipe();
     for command in [&["run", "-v", "-w", "200ms", "x", "--", "true"][..], &["wait", "-v", "-w", "200ms", "x"]] {
-        let mut waiter = place.pilotman(command).stderr(copy(&writer)).spawn().unwrap();
+        let mut waiter = scratch.pilotman(command).stderr(copy(&writer)).spawn().unwrap();
         until("the end of the wait", || waiter.try_wait().unwrap().is_some());
         assert_eq!(waiter.wait().unwrap().code(), Some(75), "{command:?}");
     }
 }
 
-/// Runs a command whose status descriptor is the standard output's copy, 3.
-fn with_status(place: &Place, status: &File, arguments: &str) -> std::process::Child {
+/// Starts a command that writes its events to `status`, as descriptor 3.
+fn with_status(scratch: &Scratch, status: &File, arguments: &str) -> std::process::Child {
     let script = format!("exec 3>&1 >/dev/null; exec {} run --status-fd 3 {arguments}", env!("CARGO_BIN_EXE_pilotman"));
     let mut shell = std::process::Command::new("sh");
-    shell.args(["-c", &script]).env("PILOTMAN_BACKEND", place.url()).current_dir(place.path(""));
+    shell.args(["-c", &script]).env("PILOTMAN_BACKEND", scratch.url()).current_dir(scratch.path(""));
     shell.stdin(Stdio::null()).stdout(copy(status)).spawn().unwrap()
 }
 
 #[test]
 fn stalled_status_reader_does_not_keep_command_from_running() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     let (mut reader, writer) = full_pipe();
-    let mut wrapper = with_status(&place, &writer, "x -- sh -c 'echo ran >ran'");
+    let mut wrapper = with_status(&scratch, &writer, "x -- sh -c 'echo ran >ran'");
     until("the end of the command", || wrapper.try_wait().unwrap().is_some());
-    assert_eq!((wrapper.wait().unwrap().code(), place.read("ran").as_str()), (Some(0), "ran\n"));
+    assert_eq!((wrapper.wait().unwrap().code(), scratch.read("ran").as_str()), (Some(0), "ran\n"));
     drop(writer);
     let mut text = String::new();
     reader.read_to_string(&mut text).unwrap();
@@ -90,11 +90,11 @@ fn stalled_status_reader_does_not_keep_command_from_running() {
 
 #[test]
 fn status_reader_that_comes_back_gets_whole_lines() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     let (mut reader, writer) = full_pipe();
-    nix::unistd::mkfifo(&place.path("end"), nix::sys::stat::Mode::S_IRWXU).unwrap();
-    let mut wrapper = with_status(&place, &writer, "x -- sh -c 'echo started >started; read line <end'");
-    until("the start of the command", || !place.read("started").is_empty());
+    nix::unistd::mkfifo(&scratch.path("end"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let mut wrapper = with_status(&scratch, &writer, "x -- sh -c 'echo started >started; read line <end'");
+    until("the start of the command", || !scratch.read("started").is_empty());
     drop(writer);
     let text = std::thread::scope(|scope| {
         let reading = scope.spawn(|| {
@@ -103,7 +103,7 @@ fn status_reader_that_comes_back_gets_whole_lines() {
             text
         });
         std::thread::sleep(Duration::from_millis(50));
-        std::fs::write(place.path("end"), "\n").unwrap();
+        std::fs::write(scratch.path("end"), "\n").unwrap();
         reading.join().unwrap()
     });
     assert_eq!(wrapper.wait().unwrap().code(), Some(0));
@@ -112,12 +112,12 @@ fn status_reader_that_comes_back_gets_whole_lines() {
 
 #[test]
 fn status_reader_that_leaves_costs_one_warning() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let script = format!("exec 3>&1; exec {} run --status-fd 3 x -- true", env!("CARGO_BIN_EXE_pilotman"));
     let mut shell = std::process::Command::new("sh");
-    shell.args(["-c", &script]).env("PILOTMAN_BACKEND", place.url()).current_dir(place.path(""));
+    shell.args(["-c", &script]).env("PILOTMAN_BACKEND", scratch.url()).current_dir(scratch.path(""));
     let output =
         shell.stdout(OwnedFd::from(writer)).stderr(Stdio::piped()).spawn().unwrap().wait_with_output().unwrap();
     assert_eq!(code(&output), 0);

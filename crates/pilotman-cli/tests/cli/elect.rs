@@ -1,4 +1,4 @@
-//! `pilotman elect`: one leader at a time, and who it is.
+//! Tests `pilotman elect`.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -9,22 +9,30 @@ use crate::common::*;
 
 #[test]
 fn command_runs_while_its_process_leads() {
-    let place = Place::new();
-    let mut observer = place.pilotman(&["elect", "--observe", "--json", "x"]).stdout(Stdio::piped()).spawn().unwrap();
+    let scratch = Scratch::new();
+    let mut observer = scratch.pilotman(&["elect", "--observe", "--json", "x"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(observer.stdout.take().unwrap()).lines();
     let mut next = || serde_json::from_str::<serde_json::Value>(&lines.next().unwrap().unwrap()).unwrap();
     assert_eq!(next()["value"], serde_json::Value::Null);
 
-    let mut command =
-        place.pilotman(&["elect", "--value", "one", "x", "--", "sh", "-c", "echo $PILOTMAN_TOKEN; read -r _; exit 7"]);
+    let mut command = scratch.pilotman(&[
+        "elect",
+        "--value",
+        "one",
+        "x",
+        "--",
+        "sh",
+        "-c",
+        "echo $PILOTMAN_TOKEN; read -r _; exit 7",
+    ]);
     command.stdin(Stdio::piped());
     let mut leader = Running::start(command, "");
     let seen = next();
     assert_eq!((&seen["value"], seen["token"].to_string()), (&"one".into(), leader.said.trim().to_owned()));
     // A plain lock of the same name is the same lock.
-    assert_eq!(code(&place.run(&["run", "-n", "x", "--", "true"])), 75);
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 75);
 
-    let second = place.pilotman(&["elect", "--value", "two", "x", "--", "sh", "-c", "echo leads; sleep 30"]);
+    let second = scratch.pilotman(&["elect", "--value", "two", "x", "--", "sh", "-c", "echo leads; sleep 30"]);
     let second = std::thread::spawn(|| Running::start(second, "leads"));
     drop(leader.wrapper.stdin.take());
     assert_eq!(leader.finish().0.code(), Some(7));
@@ -40,12 +48,12 @@ fn command_runs_while_its_process_leads() {
 
 #[test]
 fn leader_campaigns_again_until_a_signal() {
-    let place = Place::new();
-    let command = place.pilotman(&["elect", "--restart", "x", "--", "sh", "-c", "echo leads; test $((n=n+1)) -gt 5"]);
+    let scratch = Scratch::new();
+    let command = scratch.pilotman(&["elect", "--restart", "x", "--", "sh", "-c", "echo leads; test $((n=n+1)) -gt 5"]);
     let mut leader = Running::start(command, "leads");
     assert_eq!(leader.next_line().as_deref(), Some("leads"), "it leads again after its command has failed");
     signal(leader.wrapper_pid(), Signal::SIGTERM);
     let (status, _) = leader.finish();
     assert!(!status.success());
-    assert_eq!(code(&place.run(&["run", "-n", "x", "--", "true"])), 0);
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0);
 }

@@ -26,11 +26,11 @@ struct Candidate {
 }
 
 impl Candidate {
-    fn start(place: &Place, url: &str, name: &str, number: usize) -> Self {
+    fn start(scratch: &Scratch, url: &str, name: &str, number: usize) -> Self {
         let value = format!("candidate {number}");
         let work = "while :; do echo \"$PILOTMAN_TOKEN $(date +%s%N)\" >> log; sleep 0.05; done";
         let mut command = bare(&["elect", "-q", "--restart", "--value", &value, name, "--", "sh", "-c", work]);
-        command.env("PILOTMAN_BACKEND", url).current_dir(place.path("")).stderr(Stdio::null());
+        command.env("PILOTMAN_BACKEND", url).current_dir(scratch.path("")).stderr(Stdio::null());
         Self { wrapper: command.spawn().unwrap(), frozen: false }
     }
 
@@ -88,8 +88,8 @@ fn now() -> Duration {
 }
 
 /// What the leaders wrote: tokens and times, in the order in which they were written.
-fn history(place: &Place) -> Vec<(u64, Duration)> {
-    let log = std::fs::read_to_string(place.path("log")).unwrap_or_default();
+fn history(scratch: &Scratch) -> Vec<(u64, Duration)> {
+    let log = std::fs::read_to_string(scratch.path("log")).unwrap_or_default();
     let entry = |line: &str| {
         let (token, time) = line.split_once(' ')?;
         Some((token.parse().ok()?, Duration::from_nanos(time.parse().ok()?)))
@@ -99,15 +99,15 @@ fn history(place: &Place) -> Vec<(u64, Duration)> {
 
 fn run(url: &str, seed: u64) {
     let time: u64 = std::env::var("PILOTMAN_FAULTS_SECONDS").map_or(12, |seconds| seconds.parse().unwrap());
-    let (place, name) = (Place::new(), format!("election-{}-{seed}", std::process::id()));
-    let mut candidates: Vec<_> = (0..3).map(|number| Candidate::start(&place, url, &name, number)).collect();
+    let (scratch, name) = (Scratch::new(), format!("election-{}-{seed}", std::process::id()));
+    let mut candidates: Vec<_> = (0..3).map(|number| Candidate::start(&scratch, url, &name, number)).collect();
     let observer = Observer::start(url, &name);
     let (start, mut random, mut woken) = (Instant::now(), seed, Vec::new());
     let mut next = |most: usize| {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (random >> 33) as usize % most
     };
-    until("somebody leads", || !history(&place).is_empty());
+    until("somebody leads", || !history(&scratch).is_empty());
     while start.elapsed() < Duration::from_secs(time) {
         std::thread::sleep(Duration::from_millis(200 + next(1500) as u64));
         let number = next(candidates.len());
@@ -120,13 +120,13 @@ fn run(url: &str, seed: u64) {
             candidates[number].signal_tree(Signal::SIGSTOP);
             candidates[number].frozen = true;
         } else {
-            let new = Candidate::start(&place, url, &name, number);
+            let new = Candidate::start(&scratch, url, &name, number);
             std::mem::replace(&mut candidates[number], new).kill();
         }
     }
     woken.push(now());
     candidates.into_iter().for_each(Candidate::kill);
-    let (history, observed) = (history(&place), observer.finish());
+    let (history, observed) = (history(&scratch), observer.finish());
 
     let (mut latest, mut last) = (0, history[0].1);
     for (token, time) in &history {

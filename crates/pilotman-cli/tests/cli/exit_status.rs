@@ -1,4 +1,4 @@
-//! Every row of the table of exit statuses, and every bad input, which must be refused before anything is locked.
+//! Tests each exit status, and that bad input is refused before anything is locked.
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
@@ -6,65 +6,65 @@ use std::process::Stdio;
 use crate::common::*;
 
 #[test]
-fn the_childs_own_status_is_ours() {
-    let place = Place::new();
+fn status_of_job_is_passed_on() {
+    let scratch = Scratch::new();
     for status in [0, 1, 7, 64, 69, 75, 76, 126, 127, 128, 255] {
         let script = format!("exit {status}");
-        assert_eq!(code(&place.run(&["run", "x", "--", "sh", "-c", &script])), status);
+        assert_eq!(code(&scratch.run(&["run", "x", "--", "sh", "-c", &script])), status);
     }
 }
 
 #[test]
-fn a_signal_that_ends_the_child_is_128_and_its_number() {
-    let place = Place::new();
+fn killed_job_exits_with_128_plus_signal() {
+    let scratch = Scratch::new();
     for (signal, status) in [("TERM", 143), ("KILL", 137), ("HUP", 129), ("USR1", 138)] {
         let script = format!("kill -{signal} $$");
-        assert_eq!(code(&place.run(&["run", "x", "--", "sh", "-c", &script])), status);
+        assert_eq!(code(&scratch.run(&["run", "x", "--", "sh", "-c", &script])), status);
     }
 }
 
 #[test]
-fn a_signal_beyond_the_standard_ones_is_told_too() {
-    // Real-time signals have no names that all systems share, so they are easily forgotten.
+fn real_time_signal_is_reported() {
+    // Real-time signals have no portable names.
     if cfg!(target_os = "linux") {
-        let output = Place::new().run(&["run", "x", "--", "sh", "-c", "kill -40 $$"]);
+        let output = Scratch::new().run(&["run", "x", "--", "sh", "-c", "kill -40 $$"]);
         assert_eq!(code(&output), 168);
     }
 }
 
 #[test]
-fn a_held_lock_is_75_or_what_the_user_says() {
-    let place = Place::new();
-    let _holder = place.hold("x", &[]);
+fn conflict_exits_with_75_or_chosen_status() {
+    let scratch = Scratch::new();
+    let _holder = scratch.hold("x", &[]);
     for options in [&["-n"][..], &["-w", "0"], &["-w", "50ms"]] {
         let arguments = [&["run"], options, &["x", "--", "true"]].concat();
-        let output = place.run(&arguments);
+        let output = scratch.run(&arguments);
         assert_eq!(code(&output), 75);
         assert!(err(&output).contains("held by pid"), "{output:?}");
         let arguments = [&["run", "-E", "3", "-q"], options, &["x", "--", "true"]].concat();
-        let output = place.run(&arguments);
+        let output = scratch.run(&arguments);
         assert_eq!(code(&output), 3);
         assert_eq!(err(&output), "", "-q is quiet about conflicts");
     }
-    assert_eq!(code(&place.run(&["run", "-n", "y", "--", "true"])), 0, "another name is free");
+    assert_eq!(code(&scratch.run(&["run", "-n", "y", "--", "true"])), 0, "another name is free");
 }
 
 #[test]
-fn whose_a_status_is_can_be_told() {
-    let place = Place::new();
+fn status_descriptor_names_source_of_status() {
+    let scratch = Scratch::new();
     let exit = |arguments: &[&str]| {
-        // The shell gives us the descriptor, as a user's would.
+        // Open the descriptor in a shell, as a user would.
         let script =
             format!("exec {} run --status-fd 3 {} 3>status", env!("CARGO_BIN_EXE_pilotman"), arguments.join(" "));
         let mut shell = std::process::Command::new("sh");
         let output = shell
             .args(["-c", &script])
-            .env("PILOTMAN_BACKEND", place.url())
-            .current_dir(place.path(""))
+            .env("PILOTMAN_BACKEND", scratch.url())
+            .current_dir(scratch.path(""))
             .stdin(Stdio::null())
             .output()
             .unwrap();
-        let events = events(&place.read("status"));
+        let events = events(&scratch.read("status"));
         let last = events.last().unwrap().clone();
         assert_eq!(last["event"], "exit");
         assert_eq!(last["code"], code(&output));
@@ -72,7 +72,7 @@ fn whose_a_status_is_can_be_told() {
     };
     let theirs = exit(&["x", "--", "sh", "-c", "'exit 75'"]);
     assert_eq!(theirs, (75, "child".into(), "acquired released exit".into()));
-    let _holder = place.hold("x", &[]);
+    let _holder = scratch.hold("x", &[]);
     assert_eq!(exit(&["-n", "x", "--", "true"]), (75, "pilotman".into(), "not-acquired exit".into()));
     assert_eq!(exit(&["-w", "50ms", "x", "--", "true"]), (75, "pilotman".into(), "waiting not-acquired exit".into()));
     assert_eq!(exit(&["y", "--", "no-such-program"]), (127, "pilotman".into(), "error exit".into()));
@@ -80,51 +80,51 @@ fn whose_a_status_is_can_be_told() {
 }
 
 #[test]
-fn a_status_descriptor_that_is_not_there_is_refused() {
-    let place = Place::new();
-    let output = place.run(&["run", "--status-fd", "77", "x", "--", "true"]);
+fn closed_status_descriptor_is_refused() {
+    let scratch = Scratch::new();
+    let output = scratch.run(&["run", "--status-fd", "77", "x", "--", "true"]);
     assert_eq!(code(&output), 64);
     assert!(err(&output).contains("--status-fd 77"), "{output:?}");
-    assert_eq!(lock_files(&place.path("locks")), 0);
+    assert_eq!(lock_files(&scratch.path("locks")), 0);
 }
 
 #[test]
-fn the_child_does_not_hold_the_status_descriptor_open() {
-    let place = Place::new();
+fn child_does_not_hold_the_status_descriptor_open() {
+    let scratch = Scratch::new();
     let script =
         format!("exec {} run --status-fd 3 x -- sh -c 'echo bad >&3' 3>status", env!("CARGO_BIN_EXE_pilotman"));
     let mut shell = std::process::Command::new("sh");
-    shell.args(["-c", &script]).env("PILOTMAN_BACKEND", place.url()).current_dir(place.path(""));
+    shell.args(["-c", &script]).env("PILOTMAN_BACKEND", scratch.url()).current_dir(scratch.path(""));
     shell.stderr(Stdio::null()).status().unwrap();
-    let events = place.read("status");
+    let events = scratch.read("status");
     assert!(!events.contains("bad") && events.contains("exit"), "{events}");
 }
 
 #[test]
-fn a_missing_command_is_127_and_one_that_is_not_executable_126() {
-    let place = Place::new();
-    let script = place.write("script", "#!/bin/sh\n");
+fn missing_command_is_127_and_one_that_is_not_executable_126() {
+    let scratch = Scratch::new();
+    let script = scratch.write("script", "#!/bin/sh\n");
     let script = script.to_str().unwrap();
     for (program, status) in
         [("no-such-program", 127), ("./no-such-program", 127), ("", 127), (script, 126), ("/", 126), ("/dev/null", 126)]
     {
-        let output = place.run(&["run", "x", "--", program]);
+        let output = scratch.run(&["run", "x", "--", program]);
         assert_eq!(code(&output), status, "{program}: {output:?}");
         assert!(err(&output).starts_with("pilotman: "), "{output:?}");
     }
-    assert_eq!(lock_files(&place.path("locks")), 0, "nothing was locked");
+    assert_eq!(lock_files(&scratch.path("locks")), 0, "nothing was locked");
 
-    let orphan = place.write("orphan", "#!/no/such/interpreter\n");
+    let orphan = scratch.write("orphan", "#!/no/such/interpreter\n");
     std::fs::set_permissions(&orphan, PermissionsExt::from_mode(0o755)).unwrap();
-    let output = place.run(&["run", "x", "--", orphan.to_str().unwrap()]);
+    let output = scratch.run(&["run", "x", "--", orphan.to_str().unwrap()]);
     assert_eq!(code(&output), 127);
     assert!(err(&output).contains("interpreter"), "{output:?}");
-    assert_eq!(code(&place.run(&["run", "-n", "x", "--", "true"])), 0, "and the lock is free again");
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0, "and the lock is free again");
 }
 
 #[test]
 fn usage_errors_are_64_and_lock_nothing() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     let long = "x".repeat(100_000);
     for arguments in [
         &["run"][..],
@@ -164,31 +164,31 @@ fn usage_errors_are_64_and_lock_nothing() {
         &["no-such-command"],
         &[],
     ] {
-        let output = place.run(arguments);
+        let output = scratch.run(arguments);
         assert_eq!(code(&output), 64, "{arguments:?}: {output:?}");
         assert!(!output.stderr.is_empty() && output.stderr.len() < 3_000, "{arguments:?}: {output:?}");
-        assert_eq!(lock_files(&place.path("locks")), 0, "{arguments:?} locked something");
+        assert_eq!(lock_files(&scratch.path("locks")), 0, "{arguments:?} locked something");
     }
 }
 
 #[test]
 fn help_has_the_table_and_succeeds() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     for arguments in [&["--help"][..], &["run", "--help"], &["-h"]] {
-        let output = place.run(arguments);
+        let output = scratch.run(arguments);
         assert_eq!(code(&output), 0);
         for row in ["64 ", "69 ", "70 ", "75 ", "76 ", "78 ", "126 ", "127 ", "128+n"] {
             assert!(out(&output).contains(&format!("\n  {row}")), "{row} is missing from {arguments:?}");
         }
     }
-    assert_eq!(code(&place.run(&["--version"])), 0);
+    assert_eq!(code(&scratch.run(&["--version"])), 0);
 }
 
 #[test]
-fn what_is_misconfigured_is_78() {
-    let place = Place::new();
-    let file = place.write("file", "");
-    let dir = place.path("").display().to_string();
+fn misconfiguration_exits_with_78() {
+    let scratch = Scratch::new();
+    let file = scratch.write("file", "");
+    let dir = scratch.path("").display().to_string();
     for (url, expect) in [
         (format!("file://{dir}/locks?colour=blue"), "record-holder"),
         (format!("file://{dir}/locks?record-holder=maybe"), "record-holder"),
@@ -204,28 +204,28 @@ fn what_is_misconfigured_is_78() {
         assert!(err(&output).contains(expect), "{url}: {output:?}");
     }
     // Files have no leases.
-    let output = place.run(&["run", "--lease", "30s", "x", "--", "true"]);
+    let output = scratch.run(&["run", "--lease", "30s", "x", "--", "true"]);
     assert_eq!(code(&output), 78, "{output:?}");
-    assert_eq!(lock_files(&place.path("locks")), 0);
+    assert_eq!(lock_files(&scratch.path("locks")), 0);
 }
 
 #[test]
-fn a_directory_that_can_not_be_written_is_told() {
+fn unwritable_directory_is_reported() {
     if nix::unistd::geteuid().is_root() {
-        // Root can write anywhere; a directory below a file is refused to everybody.
+        // Root can write anywhere.
         return;
     }
-    let place = Place::new();
-    let locks = place.path("locks");
+    let scratch = Scratch::new();
+    let locks = scratch.path("locks");
     std::fs::create_dir(&locks).unwrap();
     std::fs::set_permissions(&locks, PermissionsExt::from_mode(0o500)).unwrap();
-    let output = place.run(&["run", "x", "--", "true"]);
+    let output = scratch.run(&["run", "x", "--", "true"]);
     assert_eq!(code(&output), 78, "{output:?}");
 }
 
 #[test]
 fn secrets_are_never_echoed_and_warned_about_in_arguments() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     for url in [
         "redis://user:hunter2@host:6379?colour=blue",
         "redis://user:hunter2@[host",
@@ -254,13 +254,13 @@ fn secrets_are_never_echoed_and_warned_about_in_arguments() {
             }
         }
     }
-    let output = place.run(&["run", "x", "--", "true"]);
+    let output = scratch.run(&["run", "x", "--", "true"]);
     assert_eq!(err(&output), "", "no warning without a secret");
 }
 
 #[test]
-fn a_name_of_ten_thousand_characters_is_fine() {
-    let place = Place::new();
+fn name_of_ten_thousand_characters_is_fine() {
+    let scratch = Scratch::new();
     let name = "ü".repeat(10_000);
-    assert_eq!(code(&place.run(&["run", &name, "--", "true"])), 0);
+    assert_eq!(code(&scratch.run(&["run", &name, "--", "true"])), 0);
 }

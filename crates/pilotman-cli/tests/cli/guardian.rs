@@ -1,5 +1,4 @@
-//! Nobody else gets the lock before the whole tree of the job is dead, whoever is killed and wherever the job's
-//! processes have gone.
+//! Tests that the job's whole tree is dead before the next holder starts.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -8,8 +7,8 @@ use crate::common::*;
 use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpgid};
 
-/// A job whose processes show that they live by writing: one in the job's group, one in a session of its own, and an
-/// orphan that has closed every descriptor it had, as programs started from Python do.
+/// A job with three processes that keep writing. One is in the job's group, and one has its own session. The third is
+/// an orphan that has closed its descriptors, like a child of Python.
 const TREE: &str = r#"
 cat >beat <<'END'
 trap "" TERM HUP
@@ -24,41 +23,41 @@ echo held $$
 exec sleep 30
 "#;
 
-/// What the next holder runs: succeeds if nobody writes any more.
+/// A script that succeeds if none of those processes still writes.
 const IS_QUIET: &str = r#"
 size() { cat beat-group beat-session beat-orphan | wc -c; }
 a=$(size); sleep 0.2; b=$(size)
 [ "$a" = "$b" ] && [ "$a" != 0 ]
 "#;
 
-/// A place for jobs on some backend.
+/// A directory and a backend for jobs.
 struct Jobs {
-    place: Place,
+    scratch: Scratch,
     url: String,
 }
 
 impl Jobs {
-    fn on(url: impl FnOnce(&Place) -> String) -> Self {
-        let place = Place::new();
-        let url = url(&place);
-        Self { place, url }
+    fn on(url: impl FnOnce(&Scratch) -> String) -> Self {
+        let scratch = Scratch::new();
+        let url = url(&scratch);
+        Self { scratch, url }
     }
 
     fn pilotman(&self, options: &[&str], script: &str) -> Command {
         let arguments = [&["run"], options, &["x", "--", "sh", "-c", script]].concat();
-        let mut command = self.place.pilotman(&arguments);
+        let mut command = self.scratch.pilotman(&arguments);
         command.env("PILOTMAN_BACKEND", &self.url);
         command
     }
 
     fn start_tree(&self, options: &[&str]) -> Running {
         for name in ["beat-group", "beat-session", "beat-orphan"] {
-            self.place.write(name, "");
+            self.scratch.write(name, "");
         }
         Running::start(self.pilotman(options, TREE), "held ")
     }
 
-    /// Waits for the lock while `end` ends the holder, and returns how long after that the next job has ended.
+    /// Queues the next job, and calls `end` to end the holder. Returns the time until the next job has finished.
     fn next_is_alone(&self, end: impl FnOnce()) -> Duration {
         let mut next = self.pilotman(&["-v"], IS_QUIET).stderr(Stdio::piped()).spawn().unwrap();
         let mut errors = std::io::BufReader::new(next.stderr.take().unwrap());
@@ -75,15 +74,15 @@ impl Jobs {
 }
 
 fn files() -> Jobs {
-    Jobs::on(Place::url)
+    Jobs::on(Scratch::url)
 }
 
 #[cfg(target_os = "linux")]
 #[test]
-pub(crate) fn killed_wrapper_takes_whole_tree_before_next_holder() {
+pub(crate) fn killed_wrapper_ends_whole_tree_before_next_holder() {
     let mut jobs = vec![(files(), &[][..]), (files(), &["--close"])];
     #[cfg(feature = "os")]
-    jobs.push((Jobs::on(|place| format!("os://?directory={}", place.path("").display())), &[]));
+    jobs.push((Jobs::on(|scratch| format!("os://?directory={}", scratch.path("").display())), &[]));
     for (jobs, options) in jobs {
         let holder = jobs.start_tree(options);
         jobs.next_is_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
@@ -92,7 +91,7 @@ pub(crate) fn killed_wrapper_takes_whole_tree_before_next_holder() {
 
 #[cfg(all(target_os = "linux", feature = "redis"))]
 #[test]
-pub(crate) fn killed_wrapper_takes_whole_tree_before_its_lease_ends() {
+pub(crate) fn killed_wrapper_ends_whole_tree_before_its_lease_ends() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     let jobs = Jobs::on(|_| format!("{}?lease=3s&prefix=guardian-{}:", server.url(), std::process::id()));
     let holder = jobs.start_tree(&[]);
@@ -103,10 +102,10 @@ pub(crate) fn killed_wrapper_takes_whole_tree_before_its_lease_ends() {
 /// `timeout -k` and a shell's `kill %1` kill the wrapper's whole process group.
 #[cfg(target_os = "linux")]
 #[test]
-fn killed_process_group_takes_whole_tree_before_next_holder() {
+fn killed_process_group_ends_whole_tree_before_next_holder() {
     let jobs = files();
     for name in ["beat-group", "beat-session", "beat-orphan"] {
-        jobs.place.write(name, "");
+        jobs.scratch.write(name, "");
     }
     let mut command = jobs.pilotman(&["--close"], TREE);
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
@@ -117,7 +116,7 @@ fn killed_process_group_takes_whole_tree_before_next_holder() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn killed_guardian_takes_whole_tree() {
+fn killed_guardian_ends_whole_tree() {
     let jobs = files();
     let holder = jobs.start_tree(&[]);
     let job = std::fs::read_to_string(format!("/proc/{}/stat", holder.child_pid())).unwrap();
@@ -129,7 +128,7 @@ fn killed_guardian_takes_whole_tree() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn time_limit_takes_whole_tree_before_next_holder() {
+fn time_limit_ends_whole_tree_before_next_holder() {
     let jobs = files();
     let _holder = jobs.start_tree(&["--close", "--hold-at-most", "3s"]);
     jobs.next_is_alone(|| {});
@@ -137,24 +136,24 @@ fn time_limit_takes_whole_tree_before_next_holder() {
 
 #[cfg(all(target_os = "linux", feature = "redis"))]
 #[test]
-fn broken_lock_takes_whole_tree_within_grace() {
+fn broken_lock_ends_whole_tree_within_grace() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     let jobs = Jobs::on(|_| format!("{}?lease=3s&prefix=broken-{}:", server.url(), std::process::id()));
     let holder = jobs.start_tree(&["--grace", "500ms"]);
     let mut release = bare(&["release", "--force", "--yes", "x"]);
     assert!(release.env("PILOTMAN_BACKEND", &jobs.url).status().unwrap().success());
     assert_eq!(holder.finish().0.code(), Some(76));
-    let quiet = Command::new("sh").args(["-c", IS_QUIET]).current_dir(jobs.place.path("")).status().unwrap();
+    let quiet = Command::new("sh").args(["-c", IS_QUIET]).current_dir(jobs.scratch.path("")).status().unwrap();
     assert!(quiet.success(), "a process outlived the wrapper");
 }
 
 #[test]
-fn job_that_ends_in_good_order_may_leave_daemon() {
-    let place = Place::new();
+fn job_that_exits_normally_may_leave_daemon() {
+    let scratch = Scratch::new();
     let script = "setsid sh -c 'echo $$ >daemon; exec sleep 600' >/dev/null 2>&1 </dev/null &
                   until [ -s daemon ]; do sleep 0.01; done";
-    assert_eq!(code(&place.run(&["run", "--close", "x", "--", "sh", "-c", script])), 0);
-    let daemon = Pid::from_raw(place.read("daemon").trim().parse().unwrap());
+    assert_eq!(code(&scratch.run(&["run", "--close", "x", "--", "sh", "-c", script])), 0);
+    let daemon = Pid::from_raw(scratch.read("daemon").trim().parse().unwrap());
     assert_eq!(getpgid(Some(daemon)), Ok(daemon), "it lives");
     nix::sys::signal::kill(daemon, Signal::SIGKILL).unwrap();
 }
@@ -163,7 +162,7 @@ fn job_that_ends_in_good_order_may_leave_daemon() {
 #[cfg(target_os = "linux")]
 #[test]
 fn file_system_that_hangs_does_not_delay_time_limit() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     let script = r#"
         mkdir -m 700 locks
         "$0" run --hold-at-most 2s x -- sh -c 'echo $$ >job; exec sleep 600' 2>/dev/null &
@@ -180,7 +179,7 @@ fn file_system_that_hangs_does_not_delay_time_limit() {
         [ $i -lt 300 ]"#;
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", script, env!("CARGO_BIN_EXE_pilotman")]).stdin(Stdio::null());
-    let output = command.current_dir(place.path("")).env("PILOTMAN_BACKEND", place.url()).output();
+    let output = command.current_dir(scratch.path("")).env("PILOTMAN_BACKEND", scratch.url()).output();
     match output.map(|output| output.status.code()) {
         // Only root may do this, and not in every container.
         Err(_) | Ok(Some(9)) => {}
@@ -188,40 +187,40 @@ fn file_system_that_hangs_does_not_delay_time_limit() {
     }
 }
 
-/// A shell whose command is killed goes on with the next one, unless it is dead before.
+/// A shell starts its next command if the current one is killed first.
 #[cfg(target_os = "linux")]
 #[test]
-fn killed_job_does_not_go_on_with_its_next_step() {
-    let place = Place::new();
+fn killed_job_does_not_start_its_next_step() {
+    let scratch = Scratch::new();
     let script = "trap '' TERM; echo held; sleep 600; echo ran >next-step";
     for round in 0..20 {
         let mut holder =
-            Running::start(place.pilotman(&["run", "x", "--", "setsid", "-w", "sh", "-c", script]), "held");
+            Running::start(scratch.pilotman(&["run", "x", "--", "setsid", "-w", "sh", "-c", script]), "held");
         holder.wrapper.kill().unwrap();
-        assert_eq!(code(&place.run(&["run", "x", "--", "true"])), 0);
-        assert!(!place.path("next-step").exists(), "round {round}");
+        assert_eq!(code(&scratch.run(&["run", "x", "--", "true"])), 0);
+        assert!(!scratch.path("next-step").exists(), "round {round}");
     }
 }
 
 #[cfg(target_os = "linux")]
 #[test]
 fn orphans_of_a_running_job_are_reaped() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     let script = "(sleep 0.1 & echo $! >orphan); until [ -s orphan ]; do :; done; sleep 0.1
                   while [ -e /proc/$(cat orphan) ]; do sleep 0.01; done; echo reaped";
-    let output = place.run(&["run", "x", "--", "sh", "-c", script]);
+    let output = scratch.run(&["run", "x", "--", "sh", "-c", script]);
     assert_eq!(out(&output), "reaped\n");
 }
 
-/// Without `/proc` nobody can be found who has left the job's group, so the lock is kept for as long as anybody lives.
+/// Without `/proc`, processes outside the job's group can't be found. So the lock is kept until they end.
 #[cfg(target_os = "linux")]
 #[test]
-fn without_proc_the_lock_outlives_what_can_not_be_found() {
-    let place = Place::new();
+fn without_proc_lock_outlives_hidden_descendants() {
+    let scratch = Scratch::new();
     let unshare = |script: &str| {
         let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-c", script]).env("PILOTMAN_BACKEND", place.url()).stdin(Stdio::null());
-        command.current_dir(place.path("")).output()
+        command.args(["--mount", "sh", "-c", script]).env("PILOTMAN_BACKEND", scratch.url()).stdin(Stdio::null());
+        command.current_dir(scratch.path("")).output()
     };
     if !unshare("umount -l /proc").is_ok_and(|output| output.status.success()) {
         return;
@@ -232,10 +231,10 @@ fn without_proc_the_lock_outlives_what_can_not_be_found() {
         unshare(&format!("umount -l /proc; {me} run --hold-at-most 700ms --close x -- sh -c \"{job}\"")).unwrap();
     assert_eq!(code(&output), 76, "{output:?}");
     assert!(err(&output).contains("/proc is not mounted"), "{output:?}");
-    assert_eq!(place.read("ended"), "ended\n", "it lived on when the lock was free");
+    assert_eq!(scratch.read("ended"), "ended\n", "it lived on when the lock was free");
 }
 
-/// As the first process of a container, which has to reap what others leave.
+/// PID 1 of a container must reap all orphans.
 #[cfg(target_os = "linux")]
 #[test]
 fn first_process_of_a_container_reaps_orphans() {
@@ -248,19 +247,19 @@ fn first_process_of_a_container_reaps_orphans() {
     if !unshare(&["true"]).output().is_ok_and(|output| output.status.success()) {
         return;
     }
-    let place = Place::new();
+    let scratch = Scratch::new();
     let me = env!("CARGO_BIN_EXE_pilotman");
     let script =
         "ps -o pid= -p 1 >/dev/null; (sleep 0.05 &); sleep 0.5; grep -l '^State:.Z' /proc/[0-9]*/status; exit 7";
     let mut command = unshare(&[me, "run", "x", "--", "sh", "-c", script]);
-    let output = command.env("PILOTMAN_BACKEND", place.url()).output().unwrap();
+    let output = command.env("PILOTMAN_BACKEND", scratch.url()).output().unwrap();
     assert_eq!((code(&output), out(&output).as_str()), (7, ""), "{output:?}");
 }
 
-/// Only root can have a job that belongs to somebody else than its `pilotman`.
+/// Only root can set up a job that runs as another user than `pilotman`.
 #[cfg(target_os = "linux")]
 #[test]
-fn command_that_can_not_be_killed_is_reported() {
+fn command_that_cannot_be_killed_is_reported() {
     use std::os::unix::fs::PermissionsExt;
 
     if !nix::unistd::geteuid().is_root() {

@@ -1,18 +1,19 @@
-//! The default backend, for jobs of which some can't see the user's home.
+//! Tests the default backend when some jobs can't see the user's home.
 
 use std::process::Command;
 
 use crate::common::*;
 
-/// Runs a script as root of a new namespace, whose home and `/var/tmp` are empty. `None` if this system makes none.
+/// Runs a script as root of a new namespace with an empty home and `/var/tmp`. Returns `None` if namespaces are
+/// unavailable.
 fn run(script: &str) -> Option<String> {
-    let place = Place::new();
-    let me = place.path("pilotman");
+    let scratch = Scratch::new();
+    let me = scratch.path("pilotman");
     std::fs::copy(env!("CARGO_BIN_EXE_pilotman"), &me).unwrap();
     let sees_home = std::fs::read_to_string("/etc/passwd").is_ok_and(|users| users.contains(":/root:"));
     let unshare = |script: &str| {
         let mut command = Command::new("unshare");
-        command.args(["--user", "--map-root-user", "--mount", "sh", "-euc", script]).current_dir(place.path("."));
+        command.args(["--user", "--map-root-user", "--mount", "sh", "-euc", script]).current_dir(scratch.path("."));
         for name in ["PILOTMAN_BACKEND", "PILOTMAN_HELD"] {
             command.env_remove(name);
         }
@@ -27,7 +28,7 @@ fn run(script: &str) -> Option<String> {
     Some(out(&output))
 }
 
-/// Holds the lock while `$1` runs, in a service from which the home is hidden.
+/// Holds the lock with the home hidden (mount options: `$1`), and prints the status of a competing job.
 const HIDDEN: &str = r#"
     hidden() {
         mkfifo held go
@@ -44,7 +45,7 @@ const HIDDEN: &str = r#"
 "#;
 
 #[test]
-fn jobs_that_can_not_see_home_exclude_those_that_can() {
+fn jobs_that_cannot_see_home_exclude_those_that_can() {
     let script = format!("{HIDDEN}\nhidden '-o ro'\nhidden ''\n$PILOTMAN run x true");
     if let Some(said) = run(&script) {
         assert_eq!(said, "75\n75\n");
@@ -52,7 +53,7 @@ fn jobs_that_can_not_see_home_exclude_those_that_can() {
 }
 
 #[test]
-fn nested_call_that_can_not_see_home_is_refused_the_lock_around_it() {
+fn nested_call_without_home_is_refused_outer_lock() {
     let script = r#"$PILOTMAN run x unshare --mount sh -c '
         mount -t tmpfs -o ro none /root; timeout 60 $PILOTMAN run x true 2>/dev/null; echo $?'"#;
     if let Some(said) = run(script) {

@@ -1,4 +1,4 @@
-//! Scheduled jobs: skipped while they run, and once in their interval.
+//! Tests scheduled jobs.
 
 use nix::sys::signal::Signal;
 
@@ -6,15 +6,15 @@ use crate::common::*;
 
 #[test]
 fn job_is_skipped_while_held() {
-    let place = Place::new();
-    let holder = place.hold("x", &[]);
-    let output = place.run(&["run", "--skip-if-held", "x", "--", "false"]);
+    let scratch = Scratch::new();
+    let holder = scratch.hold("x", &[]);
+    let output = scratch.run(&["run", "--skip-if-held", "x", "--", "false"]);
     assert_eq!(code(&output), 0);
     assert!(err(&output).contains("held by pid"), "{output:?}");
-    let output = place.run(&["run", "--skip-if-held", "-w", "50ms", "x", "--", "false"]);
+    let output = scratch.run(&["run", "--skip-if-held", "-w", "50ms", "x", "--", "false"]);
     assert_eq!(code(&output), 0);
     drop(holder);
-    assert_eq!(code(&place.run(&["run", "--skip-if-held", "-w", "20s", "x", "--", "false"])), 1);
+    assert_eq!(code(&scratch.run(&["run", "--skip-if-held", "-w", "20s", "x", "--", "false"])), 1);
 }
 
 #[test]
@@ -26,9 +26,9 @@ fn outage_does_not_skip_a_job() {
 
 #[test]
 fn job_runs_once_in_its_interval() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     let job = |options: &[&str], command: &str| {
-        place.run(&[&["run", "--at-least", "1h"], options, &["x", "--", "sh", "-c", command]].concat())
+        scratch.run(&[&["run", "--at-least", "1h"], options, &["x", "--", "sh", "-c", command]].concat())
     };
     assert_eq!(code(&job(&[], "exit 3")), 3);
     let output = job(&[], "exit 4");
@@ -43,22 +43,22 @@ fn job_runs_once_in_its_interval() {
     let skipped = events.iter().find(|event| event["event"] == "skipped").expect("it says so");
     assert_eq!(skipped["succeeded"], true);
     // The lock is free, and other commands under it are not jobs.
-    assert_eq!(code(&place.run(&["run", "-n", "x", "--", "true"])), 0);
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0);
 }
 
 /// A job that is killed at any moment of its run must not run twice in its interval.
 #[test]
 fn killed_job_does_not_run_twice() {
     for pause in [0, 1, 2, 5, 10, 20, 50] {
-        let place = Place::new();
-        let log = place.path("log");
+        let scratch = Scratch::new();
+        let log = scratch.path("log");
         let job = ["run", "--at-least", "1h", "x", "--", "sh", "-c", "echo ran >> log; sleep 30"];
-        let mut first = place.pilotman(&job).current_dir(place.path("")).spawn().unwrap();
+        let mut first = scratch.pilotman(&job).current_dir(scratch.path("")).spawn().unwrap();
         std::thread::sleep(std::time::Duration::from_millis(pause));
         signal(first.id() as i32, Signal::SIGKILL);
         first.wait().unwrap();
         let again = ["run", "--at-least", "1h", "x", "--", "sh", "-c", "echo ran >> log"];
-        let output = place.pilotman(&again).current_dir(place.path("")).output().unwrap();
+        let output = scratch.pilotman(&again).current_dir(scratch.path("")).output().unwrap();
         let runs = std::fs::read_to_string(&log).unwrap_or_default().lines().count();
         match code(&output) {
             0 => assert_eq!(runs, 1, "after {pause} ms"),
@@ -70,15 +70,15 @@ fn killed_job_does_not_run_twice() {
 
 #[test]
 fn times_that_contradict_each_other_are_refused() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     for options in [&["--at-least", "0"][..], &["--at-least", "2h", "--at-most", "1h"], &["--at-most", "0"]] {
-        let output = place.run(&[&["run"], options, &["x", "--", "true"]].concat());
+        let output = scratch.run(&[&["run"], options, &["x", "--", "true"]].concat());
         assert_eq!(code(&output), 64, "{output:?}");
     }
-    let output = place.run(&["--backend", "memory://", "run", "--at-least", "1h", "x", "--", "true"]);
+    let output = scratch.run(&["--backend", "memory://", "run", "--at-least", "1h", "x", "--", "true"]);
     assert_eq!(code(&output), 0, "{output:?}");
     if cfg!(target_os = "linux") {
-        let output = place.run(&["--backend", "os://", "run", "--at-least", "1h", "x", "--", "true"]);
+        let output = scratch.run(&["--backend", "os://", "run", "--at-least", "1h", "x", "--", "true"]);
         assert_eq!(code(&output), 78, "{output:?}");
         assert!(err(&output).contains("records"), "{output:?}");
     }

@@ -1,4 +1,4 @@
-//! What `--label` and `--show-command` show to those who look at a lock.
+//! Tests `--label` and `--show-command`.
 
 use std::process::Command;
 
@@ -15,7 +15,7 @@ fn run(url: &str, arguments: &[&str]) -> std::process::Output {
     on(url, arguments).output().unwrap()
 }
 
-/// Holds `name` with a bar and a colon in its label and its command, which separate fields in what Redis stores.
+/// Holds `name`. The label contains a bar and a colon, which are separators in Redis values.
 fn hold(url: &str, name: &str, options: &[&str]) -> Running {
     let label = ["run", "--label", "deploy=blue", "--label", "at=a:b|c"];
     let command = ["--", "sh", "-c", "echo held | cat; exec sleep 600"];
@@ -24,8 +24,8 @@ fn hold(url: &str, name: &str, options: &[&str]) -> Running {
 
 #[test]
 fn labels_are_shown_beside_holder() {
-    let place = Place::new();
-    let mut urls = vec![(place.url(), ",-s,-x,--permits=2")];
+    let scratch = Scratch::new();
+    let mut urls = vec![(scratch.url(), ",-s,-x,--permits=2")];
     let servers = [("redis", ",-s,--permits=2"), ("redlock", ""), ("postgres", ",-s"), ("zookeeper", "")];
     for (server, kinds) in servers {
         urls.extend(shared_or_skip(server).map(|server| (server.url().to_owned(), kinds)));
@@ -38,15 +38,16 @@ fn labels_are_shown_beside_holder() {
         for kind in kinds.split(',') {
             let kind: Vec<&str> = kind.split_whitespace().collect();
             let holder = hold(&url, &name, &kind);
-            for look in [vec!["status", &name], vec!["status", "--json", &name], vec!["list"]] {
-                let look = if look[0] == "status" { [look, kind.clone()].concat() } else { look };
-                let shown = out(&run(&url, &look));
-                assert!(shown.contains("deploy=blue at=a:b|c"), "{url} {look:?}: {shown}");
-                assert!(!shown.contains("sleep"), "the command stays secret: {url} {look:?}: {shown}");
+            for inspection in [vec!["status", &name], vec!["status", "--json", &name], vec!["list"]] {
+                let inspection =
+                    if inspection[0] == "status" { [inspection, kind.clone()].concat() } else { inspection };
+                let shown = out(&run(&url, &inspection));
+                assert!(shown.contains("deploy=blue at=a:b|c"), "{url} {inspection:?}: {shown}");
+                assert!(!shown.contains("sleep"), "the command stays secret: {url} {inspection:?}: {shown}");
                 assert!(!shown.contains("perhaps"), "it is known as ours: {shown}");
             }
             if kind.is_empty() {
-                // Finding out who holds it has a short limit, which a busy machine can exceed.
+                // The query for the holders has a short timeout, which a busy machine can exceed.
                 until("a conflict names the labels", || {
                     err(&run(&url, &["run", "-n", &name, "--", "true"])).contains("deploy=blue")
                 });
@@ -71,24 +72,24 @@ fn hand_off_and_breaking_reach_labelled_process() {
     let second = second.join().unwrap();
     let broken = run(url, &["release", "--force", "--yes", &name]);
     assert!(out(&broken).contains("deploy=blue"), "{broken:?}");
-    assert_eq!(second.finish().0.code(), Some(76), "whoever held it is told");
+    assert_eq!(second.finish().0.code(), Some(76), "the holder notices the loss");
 }
 
 #[test]
 fn command_line_is_shown_on_request() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     let arguments = ["run", "--show-command", "x", "--", "sh", "-c", "echo held; exec sleep 600 # \u{1b}[2J \u{e9}"];
-    let _holder = Running::start(place.pilotman(&arguments), "held");
-    let shown = out(&place.run(&["status", "x"]));
+    let _holder = Running::start(scratch.pilotman(&arguments), "held");
+    let shown = out(&scratch.run(&["status", "x"]));
     assert!(shown.contains(r#"(sh) command="sh -c echo held; exec sleep 600 # ?[2J ?""#), "{shown}");
     let long = format!("echo held; exec sleep 600 # {}", "x".repeat(500));
-    let _other = Running::start(place.pilotman(&["run", "--show-command", "y", "--", "sh", "-c", &long]), "held");
-    assert!(out(&place.run(&["status", "y"])).contains("xxx...\""), "it is cut");
+    let _other = Running::start(scratch.pilotman(&["run", "--show-command", "y", "--", "sh", "-c", &long]), "held");
+    assert!(out(&scratch.run(&["status", "y"])).contains("xxx...\""), "it is cut");
 }
 
 #[test]
-fn bad_labels_are_refused_with_what_to_write() {
-    let place = Place::new();
+fn bad_labels_are_refused_with_advice() {
+    let scratch = Scratch::new();
     let long = format!("a={}", "x".repeat(100));
     for (labels, said) in [
         (&["deploy"][..], "KEY=VALUE"),
@@ -98,7 +99,7 @@ fn bad_labels_are_refused_with_what_to_write() {
         (&[&long, &long], "fewer labels"),
     ] {
         let labels: Vec<&str> = labels.iter().flat_map(|label| ["--label", label]).collect();
-        let refused = place.run(&[&["run"], &labels[..], &["x", "--", "true"]].concat());
+        let refused = scratch.run(&[&["run"], &labels[..], &["x", "--", "true"]].concat());
         assert_eq!(code(&refused), 64, "{refused:?}");
         assert!(err(&refused).contains(said) && !err(&refused).contains('\u{1b}'), "{refused:?}");
     }

@@ -1,4 +1,4 @@
-//! Every wait has an end, whatever a server does.
+//! Tests that time limits hold whatever a server does.
 
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
@@ -7,10 +7,10 @@ use std::time::Duration;
 use crate::common::*;
 use nix::sys::signal::Signal;
 
-/// More than what is promised, and less than any timeout of a backend. Times here are those of an unoptimized build.
+/// Enough for an unoptimized build, and less than any timeout of a backend.
 const SLACK: Duration = Duration::from_millis(1_500);
 
-/// A server that takes connections and never answers.
+/// A server that accepts connections and never answers.
 pub(crate) struct Silent(TcpListener);
 
 impl Silent {
@@ -79,8 +79,8 @@ fn unreachable_backend_is_tried_again_on_request() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
-    let place = Place::new();
-    let socket = place.path("redis.sock");
+    let scratch = Scratch::new();
+    let socket = scratch.path("redis.sock");
     let url = format!("redis+unix://{}", socket.display());
     let run = |options: &[&str]| {
         let mut command = bare(&[&["run", "--json"], options, &["x", "--", "true"]].concat());
@@ -102,7 +102,7 @@ fn unreachable_backend_is_tried_again_on_request() {
     std::io::BufRead::read_line(&mut lines, &mut line).unwrap();
     assert!(line.contains("unreachable"), "{line}");
     let mut server = Command::new("redis-server");
-    server.args(["--port", "0", "--save", "", "--dir"]).arg(place.path("")).arg("--unixsocket").arg(&socket);
+    server.args(["--port", "0", "--save", "", "--dir"]).arg(scratch.path("")).arg("--unixsocket").arg(&socket);
     let mut server = server.stdout(Stdio::null()).spawn().unwrap();
     let status = waiter.wait().unwrap();
     server.kill().unwrap();
@@ -112,7 +112,7 @@ fn unreachable_backend_is_tried_again_on_request() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn wait_that_was_told_of_holder_ends_with_75_though_server_hangs() {
+fn wait_that_saw_holder_exits_with_75_if_server_hangs() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
@@ -136,11 +136,11 @@ fn wait_that_was_told_of_holder_ends_with_75_though_server_hangs() {
     assert!(took < Duration::from_secs(2) + SLACK, "{took:?}");
 }
 
-/// What the system refuses is an error: nothing hangs or panics for want of descriptors.
+/// A lack of descriptors must not cause a hang or a panic.
 #[test]
 fn too_few_descriptors_are_an_error() {
-    let place = Place::new();
-    let mut urls = vec![place.url()];
+    let scratch = Scratch::new();
+    let mut urls = vec![scratch.url()];
     if cfg!(feature = "redis") {
         urls.push("redis://127.0.0.1:1".into());
     }
@@ -152,7 +152,7 @@ fn too_few_descriptors_are_an_error() {
             let mut shell = shell.spawn().unwrap();
             until("its end", || shell.try_wait().unwrap().is_some());
             let output = shell.wait_with_output().unwrap();
-            // The loader of shared libraries needs some itself, and ends with 127.
+            // The dynamic loader needs descriptors too, and exits with 127.
             assert!([0, 69, 70, 78, 126, 127].contains(&code(&output)), "{descriptors}: {output:?}");
             assert!(!err(&output).contains("panic"), "{descriptors}: {output:?}");
         }

@@ -1,4 +1,4 @@
-//! What the command promises holds on a machine whose processors are busy. Times are less what that costs itself.
+//! Tests the command's time limits while all processors are busy. Measured times exclude the scheduling delay.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
@@ -11,11 +11,11 @@ use nix::sys::signal::Signal;
 
 const ROUNDS: usize = 50;
 
-/// The promise, and what an unoptimized build takes for its start.
+/// The documented limit, plus the startup time of an unoptimized build.
 const AFTER_LIMIT: Duration = Duration::from_millis(250 + 250);
 const AFTER_TERM: Duration = Duration::from_millis(500);
 
-/// Twice as many processes as processors that do nothing but compute.
+/// Two busy processes for each processor.
 struct Load(Vec<Child>);
 
 impl Load {
@@ -58,10 +58,10 @@ fn limits_are_kept_under_load() {
 #[ignore = "long: fifty rounds beside busy processors"]
 fn stalled_reader_does_not_delay_time_limit_under_load() {
     let _load = Load::new();
-    let place = Place::new();
+    let scratch = Scratch::new();
     let (_reader, writer) = full_pipe();
     for round in 0..ROUNDS {
-        let mut command = place.pilotman(&["run", "-v", "--hold-at-most", "500ms", "x", "--", "sleep", "600"]);
+        let mut command = scratch.pilotman(&["run", "-v", "--hold-at-most", "500ms", "x", "--", "sleep", "600"]);
         command.stderr(copy(&writer)).stdout(Stdio::null());
         let (status, took) = time_of(|| command.status().unwrap());
         assert_eq!(status.code(), Some(76));
@@ -71,10 +71,10 @@ fn stalled_reader_does_not_delay_time_limit_under_load() {
 
 #[test]
 #[ignore = "long: fifty rounds beside busy processors"]
-fn killed_wrapper_takes_whole_tree_under_load() {
+fn killed_wrapper_ends_whole_tree_under_load() {
     let _load = Load::new();
     for _ in 0..ROUNDS {
-        crate::guardian::killed_wrapper_takes_whole_tree_before_next_holder();
-        crate::guardian::killed_wrapper_takes_whole_tree_before_its_lease_ends();
+        crate::guardian::killed_wrapper_ends_whole_tree_before_next_holder();
+        crate::guardian::killed_wrapper_ends_whole_tree_before_its_lease_ends();
     }
 }

@@ -1,4 +1,4 @@
-//! The command, as its users see it.
+//! Tests the command as users run it.
 
 #[cfg(all(target_os = "linux", feature = "azure"))]
 mod azure;
@@ -18,6 +18,8 @@ mod guardian;
 #[cfg(target_os = "linux")]
 mod home;
 #[cfg(unix)]
+mod inspection;
+#[cfg(unix)]
 mod jobs;
 #[cfg(all(unix, feature = "redis", feature = "postgres", feature = "zookeeper"))]
 mod labels;
@@ -25,8 +27,6 @@ mod labels;
 mod limits;
 #[cfg(all(target_os = "linux", feature = "redis"))]
 mod load;
-#[cfg(unix)]
-mod look;
 #[cfg(unix)]
 mod lost;
 #[cfg(unix)]

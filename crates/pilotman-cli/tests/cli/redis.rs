@@ -1,4 +1,4 @@
-//! The command on a real Redis: what a lease and a server that can be away change.
+//! Tests leases and outages on a real Redis.
 
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use pilotman_testkit::servers::redis::Node;
 use pilotman_testkit::servers::{Shared, shared};
 use serde_json::Value;
 
-/// A server that others use too, with names of this test's own.
+/// A shared server, with names that only this test uses.
 struct Redis {
     server: Shared,
     prefix: String,
@@ -67,13 +67,13 @@ impl Drop for Waiting {
     }
 }
 
-/// A port where nobody listens.
+/// Returns a port without a listener.
 fn nowhere() -> u16 {
     pilotman_testkit::net::free_ports(1).unwrap()[0]
 }
 
 #[test]
-fn a_job_runs_under_a_lock_with_a_token() {
+fn job_runs_under_a_lock_with_a_token() {
     let redis = Redis::new("run");
     let token = || -> u64 {
         let script = "echo $PILOTMAN_TOKEN $PILOTMAN_NAME $PILOTMAN_BACKEND_KIND; env | grep -c PILOTMAN_BACKEND=";
@@ -88,7 +88,7 @@ fn a_job_runs_under_a_lock_with_a_token() {
     assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
     let shown = redis.run(&["run", "-v", "x", "--", "sh", "-c", "exit 5"]);
     assert_eq!(code(&shown), 5);
-    assert!(err(&shown).contains("got 'x'") && err(&shown).contains("gave 'x' back"), "{shown:?}");
+    assert!(err(&shown).contains("acquired 'x'") && err(&shown).contains("released 'x'"), "{shown:?}");
 }
 
 #[test]
@@ -98,8 +98,8 @@ fn refused_release_is_not_reported_as_release() {
     }
     let server = Node::start(&[]).unwrap();
     let refuse = |writes: &str| server.cli(&["CONFIG", "SET", "min-replicas-to-write", writes]).unwrap();
-    for voice in ["-v", "--json"] {
-        let mut command = on(&server.url(), &["run", voice, "x", "--", "sh", "-c", "echo held; read line; exit 0"]);
+    for verbosity in ["-v", "--json"] {
+        let mut command = on(&server.url(), &["run", verbosity, "x", "--", "sh", "-c", "echo held; read line; exit 0"]);
         command.stdin(Stdio::piped()).stderr(Stdio::piped());
         let mut holder = Running::start(command, "held");
         refuse("1");
@@ -108,10 +108,10 @@ fn refused_release_is_not_reported_as_release() {
         std::io::Read::read_to_string(&mut holder.wrapper.stderr.take().unwrap(), &mut said).unwrap();
         assert_eq!(holder.finish().0.code(), Some(0));
         assert!(said.contains("the lock is free within"), "{said}");
-        if voice == "--json" {
+        if verbosity == "--json" {
             assert_eq!(kinds(&events(&said)), ["acquired", "unreleased", "exit"]);
         } else {
-            assert!(said.contains("not released") && !said.contains("gave 'x' back"), "{said}");
+            assert!(said.contains("not released") && !said.contains("released 'x'"), "{said}");
         }
         refuse("0");
         server.cli(&["DEL", "x"]).unwrap();
@@ -119,7 +119,7 @@ fn refused_release_is_not_reported_as_release() {
 }
 
 #[test]
-fn who_holds_it_and_who_waits_is_told_and_a_lock_can_be_broken() {
+fn status_shows_holder_and_waiter_until_force_release() {
     let redis = Redis::new("look");
     assert_eq!(redis.status("x")["held"], false);
     let script = "echo held $PILOTMAN_TOKEN; exec sleep 600";
@@ -153,13 +153,13 @@ fn who_holds_it_and_who_waits_is_told_and_a_lock_can_be_broken() {
     let output = waiter.finish();
     assert_eq!(code(&output), 0, "the waiter has it: {output:?}");
     assert!(out(&output).trim().parse::<u64>().unwrap() > token, "{output:?}");
-    assert_eq!(holder.finish().0.code(), Some(76), "whoever held it is told");
+    assert_eq!(holder.finish().0.code(), Some(76), "the holder notices the loss");
     assert_eq!(code(&redis.run(&["wait", "x"])), 0);
     assert_eq!(redis.status("x")["held"], false);
 }
 
 #[test]
-fn other_kinds_of_locks_are_there() {
+fn all_primitives_work() {
     let redis = Redis::new("kinds");
     let holder =
         Running::start(redis.pilotman(&["run", "-s", "x", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
@@ -171,7 +171,7 @@ fn other_kinds_of_locks_are_there() {
 }
 
 #[test]
-fn a_server_that_is_down_is_69() {
+fn server_that_is_down_is_69() {
     let url = format!("127.0.0.1:{}", nowhere());
     for arguments in [
         &["run", "x", "--", "echo", "ran"][..],
@@ -196,9 +196,9 @@ fn a_server_that_is_down_is_69() {
     assert_eq!((&events[0]["code"], &events[1]["source"]), (&69.into(), &"pilotman".into()));
 }
 
-/// A server that hangs can't be asked for more time, so the lease ends: the command has to be dead before.
+/// A hung server renews nothing, so the command must be dead before the lease ends.
 #[test]
-fn a_frozen_server_ends_the_command_before_the_lease() {
+fn frozen_server_ends_the_command_before_the_lease() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
@@ -210,7 +210,7 @@ fn a_frozen_server_ends_the_command_before_the_lease() {
     let mut holder = Running::start(command, "held ");
     let child = Pid::from_raw(holder.child_pid());
     server.freeze().unwrap();
-    // From here on nothing is renewed, so the lease ends after this much at the latest.
+    // No renewal succeeds from here on.
     let frozen = Instant::now();
     until("the end of the command", || kill(child, None).is_err());
     assert!(frozen.elapsed() < LEASE, "it outlived its lease: {:?}", frozen.elapsed());
@@ -227,7 +227,7 @@ fn a_frozen_server_ends_the_command_before_the_lease() {
 }
 
 #[test]
-fn a_server_that_goes_away_ends_the_wait_with_69() {
+fn server_that_goes_away_ends_the_wait_with_69() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
@@ -282,7 +282,7 @@ fn secrets_are_used_and_never_shown() {
 }
 
 #[test]
-fn doctor_tells_what_is_wrong_and_how_to_put_it_right() {
+fn doctor_reports_problems_with_advice() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
@@ -304,10 +304,10 @@ fn doctor_tells_what_is_wrong_and_how_to_put_it_right() {
     server.cli(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]).unwrap();
     let output = doctor(&["--json"]);
     assert_eq!(code(&output), 0, "a warning is no problem: {output:?}");
-    let told: Value = serde_json::from_str(&out(&output)).unwrap();
-    assert_eq!((&told["backend"], &told["worst"]), (&"redis".into(), &"warning".into()), "{told}");
-    let first = &told["findings"][0];
-    assert_eq!((&first["severity"], &first["about"]), (&"warning".into(), &"persistence".into()), "{told}");
+    let report: Value = serde_json::from_str(&out(&output)).unwrap();
+    assert_eq!((&report["backend"], &report["worst"]), (&"redis".into(), &"warning".into()), "{report}");
+    let first = &report["findings"][0];
+    assert_eq!((&first["severity"], &first["about"]), (&"warning".into(), &"persistence".into()), "{report}");
     assert_eq!(first["node"], address.as_str());
-    assert!(first["advice"].as_str().unwrap().contains("append"), "{told}");
+    assert!(first["advice"].as_str().unwrap().contains("append"), "{report}");
 }

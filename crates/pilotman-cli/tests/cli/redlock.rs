@@ -1,4 +1,4 @@
-//! The command on a quorum of three nodes.
+//! Tests the command on a quorum.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ fn on(url: &str, arguments: &[&str]) -> Command {
 }
 
 #[test]
-fn a_job_runs_while_a_majority_is_there() {
+fn job_runs_while_majority_is_up() {
     if is_skipped("redis") {
         return;
     }
@@ -40,7 +40,7 @@ fn a_job_runs_while_a_majority_is_there() {
         assert_eq!(rest, "x redlock\n1\n", "a nested call finds the same locks");
         token.parse().unwrap()
     };
-    // The first time all nodes have to be there.
+    // The first use needs all nodes.
     let mut tokens = vec![token(), token()];
     let holder = Running::start(on(&url, &["run", "y", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
     assert_eq!(code(&on(&url, &["run", "-n", "y", "--", "true"]).output().unwrap()), 75);
@@ -86,7 +86,7 @@ fn hung_node_does_not_delay_a_job() {
     }
 }
 
-/// What is left of the quorum can't renew, so the command has to be dead before its lease ends.
+/// A minority can't renew the lease, so the command must be dead before it ends.
 #[test]
 fn losing_the_majority_ends_the_command_before_the_lease() {
     if is_skipped("redis") {
@@ -99,7 +99,7 @@ fn losing_the_majority_ends_the_command_before_the_lease() {
     let child = Pid::from_raw(holder.child_pid());
     nodes[0].freeze().unwrap();
     nodes[1].kill().unwrap();
-    // From here on nothing is renewed, so the lease ends after this much at the latest.
+    // No renewal succeeds from here on.
     let gone = Instant::now();
     until("the end of the command", || kill(child, None).is_err());
     assert!(gone.elapsed() < Duration::from_secs(5), "it outlived its lease: {:?}", gone.elapsed());

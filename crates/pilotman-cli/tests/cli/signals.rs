@@ -1,4 +1,4 @@
-//! Signals: what reaches the child, what ends us, and what the child's end means for the lock.
+//! Tests how signals affect the job, the wrapper and the lock.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
@@ -9,19 +9,19 @@ use nix::sys::signal::Signal;
 
 #[test]
 fn term_to_the_wrapper_ends_the_child_and_exits_143() {
-    let place = Place::new();
-    let holder = place.hold("x", &[]);
+    let scratch = Scratch::new();
+    let holder = scratch.hold("x", &[]);
     let child = holder.child_pid();
     signal(holder.wrapper_pid(), Signal::SIGTERM);
     let (status, _) = holder.finish();
     assert_eq!(status.code(), Some(143));
     assert!(nix::sys::signal::kill(nix::unistd::Pid::from_raw(child), None).is_err(), "the child is gone");
-    assert_eq!(code(&place.run(&["run", "-n", "x", "--", "true"])), 0, "and so is the lock");
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0, "and so is the lock");
 }
 
 #[test]
-fn a_childs_own_answer_to_a_signal_counts() {
-    let place = Place::new();
+fn job_that_handles_signal_sets_status() {
+    let scratch = Scratch::new();
     for (signal_, name) in [
         (Signal::SIGTERM, "TERM"),
         (Signal::SIGINT, "INT"),
@@ -31,7 +31,7 @@ fn a_childs_own_answer_to_a_signal_counts() {
         (Signal::SIGUSR2, "USR2"),
     ] {
         let script = format!("trap 'echo got {name}; exit 5' {name}; echo ready; while :; do sleep 0.05; done");
-        let holder = Running::start(place.pilotman(&["run", "x", "--", "sh", "-c", &script]), "ready");
+        let holder = Running::start(scratch.pilotman(&["run", "x", "--", "sh", "-c", &script]), "ready");
         signal(holder.wrapper_pid(), signal_);
         let (status, said) = holder.finish();
         assert_eq!((status.code(), said.trim()), (Some(5), format!("got {name}").as_str()));
@@ -40,33 +40,33 @@ fn a_childs_own_answer_to_a_signal_counts() {
 
 #[test]
 fn signals_reach_the_whole_group_of_the_child() {
-    let place = Place::new();
-    // The shell waits for its child, which the signal must reach too, as the shell alone doesn't end it.
+    let scratch = Scratch::new();
+    // The shell doesn't forward signals, so its child must get them directly.
     let script = "trap '' TERM; sh -c 'trap \"echo grandchild ended; exit 0\" TERM; echo ready; while :; do sleep 0.05; done'; exit 6";
-    let holder = Running::start(place.pilotman(&["run", "x", "--", "sh", "-c", script]), "ready");
+    let holder = Running::start(scratch.pilotman(&["run", "x", "--", "sh", "-c", script]), "ready");
     signal(holder.wrapper_pid(), Signal::SIGTERM);
-    // An ignored signal stays ignored in the inner shell, so it is USR1 that must get through.
+    // The inner shell inherits the ignored TERM, so test with USR1.
     signal(holder.wrapper_pid(), Signal::SIGUSR1);
     let (status, _) = holder.finish();
     assert_eq!(status.code(), Some(138));
 }
 
 #[test]
-fn an_interrupted_child_makes_us_look_interrupted() {
-    // A shell goes on with its script after a command that exits with 130, and not after one that died of SIGINT.
-    let place = Place::new();
-    let holder = place.hold("x", &[]);
+fn wrapper_dies_of_sigint_if_job_does() {
+    // A shell stops its script if a command dies of SIGINT, but not if it exits with 130.
+    let scratch = Scratch::new();
+    let holder = scratch.hold("x", &[]);
     signal(holder.wrapper_pid(), Signal::SIGINT);
     let (status, _) = holder.finish();
     assert_eq!(status.signal(), Some(Signal::SIGINT as i32));
 }
 
 #[test]
-fn a_signal_ends_the_wait_and_leaves_nothing_locked() {
-    let place = Place::new();
+fn signal_ends_the_wait_and_leaves_nothing_locked() {
+    let scratch = Scratch::new();
     for ending in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGUSR1] {
-        let holder = place.hold("x", &[]);
-        let mut waiter = place.pilotman(&["run", "-v", "x", "--", "sh", "-c", "echo ran"]);
+        let holder = scratch.hold("x", &[]);
+        let mut waiter = scratch.pilotman(&["run", "-v", "x", "--", "sh", "-c", "echo ran"]);
         let mut waiter = waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut heard = std::io::BufReader::new(waiter.stderr.take().unwrap());
         let mut lines = String::new();
@@ -78,20 +78,20 @@ fn a_signal_ends_the_wait_and_leaves_nothing_locked() {
         assert_eq!(output.status.signal(), Some(ending as i32));
         assert_eq!(out(&output), "", "the command was never started");
         drop(holder);
-        assert_eq!(code(&place.run(&["run", "-w", "20s", "x", "--", "true"])), 0);
+        assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "--", "true"])), 0);
     }
 }
 
 #[test]
-fn what_was_ignored_stays_ignored() {
-    let place = Place::new();
-    // As nohup does it.
+fn ignored_signal_stays_ignored() {
+    let scratch = Scratch::new();
+    // Ignore the signal, as nohup does.
     let script = format!(
         "trap '' HUP; exec {} run x -- sh -c 'kill -HUP $$; echo alive $PPID; sleep 600'",
         env!("CARGO_BIN_EXE_pilotman")
     );
     let mut shell = std::process::Command::new("sh");
-    shell.args(["-c", &script]).env("PILOTMAN_BACKEND", place.url()).stdin(Stdio::null());
+    shell.args(["-c", &script]).env("PILOTMAN_BACKEND", scratch.url()).stdin(Stdio::null());
     let holder = Running::start(shell, "alive ");
     signal(holder.wrapper_pid(), Signal::SIGHUP);
     signal(holder.wrapper_pid(), Signal::SIGTERM);
@@ -100,21 +100,21 @@ fn what_was_ignored_stays_ignored() {
 }
 
 #[test]
-fn ignored_children_are_reaped_nevertheless() {
-    let place = Place::new();
+fn status_survives_ignored_sigchld() {
+    let scratch = Scratch::new();
     let script = format!("trap '' CHLD; exec {} run x -- sh -c 'exit 9'", env!("CARGO_BIN_EXE_pilotman"));
     let mut shell = std::process::Command::new("sh");
-    let status = shell.args(["-c", &script]).env("PILOTMAN_BACKEND", place.url()).status().unwrap();
+    let status = shell.args(["-c", &script]).env("PILOTMAN_BACKEND", scratch.url()).status().unwrap();
     assert_eq!(status.code(), Some(9));
 }
 
 #[cfg(target_os = "linux")]
 #[test]
-fn the_child_has_the_signals_as_we_found_them() {
-    let place = Place::new();
+fn job_inherits_original_signal_state() {
+    let scratch = Scratch::new();
     let show = "grep -E '^Sig(Blk|Ign)' /proc/self/status";
     let bare = std::process::Command::new("sh").args(["-c", show]).output().unwrap();
-    let under = place.run(&["run", "x", "--", "sh", "-c", show]);
+    let under = scratch.run(&["run", "x", "--", "sh", "-c", show]);
     assert_eq!(out(&under), out(&bare));
 }
 
@@ -122,23 +122,23 @@ fn the_child_has_the_signals_as_we_found_them() {
 /// within a second.
 #[cfg(target_os = "linux")]
 #[test]
-fn a_killed_wrapper_takes_its_child_along_before_anyone_else_holds() {
-    let place = Place::new();
+fn job_of_killed_wrapper_dies_before_next_holder() {
+    let scratch = Scratch::new();
     for _ in 0..5 {
-        std::fs::write(place.path("beat"), "").unwrap();
-        // The child shows that it lives by writing without a pause.
+        std::fs::write(scratch.path("beat"), "").unwrap();
+        // The child keeps writing while it lives.
         let script = "echo held $$; while :; do echo x; done >>beat";
-        let holder = Running::start(place.pilotman(&["run", "x", "--", "sh", "-c", script]), "held ");
+        let holder = Running::start(scratch.pilotman(&["run", "x", "--", "sh", "-c", script]), "held ");
         let size = "stat -c %s beat";
         let script = format!("a=$({size}); echo in; sleep 0.1; b=$({size}); [ $a = $b ] && [ $a != 0 ]");
-        let mut waiter = place.pilotman(&["run", "-v", "x", "--", "sh", "-c", &script]);
+        let mut waiter = scratch.pilotman(&["run", "-v", "x", "--", "sh", "-c", &script]);
         let mut waiter = waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut heard = std::io::BufReader::new(waiter.stderr.take().unwrap());
         let mut lines = String::new();
         while !lines.contains("waiting for") {
             assert_ne!(std::io::BufRead::read_line(&mut heard, &mut lines).unwrap(), 0, "{lines}");
         }
-        until("the child writes", || !place.read("beat").is_empty());
+        until("the child writes", || !scratch.read("beat").is_empty());
 
         let killed = Instant::now();
         signal(holder.wrapper_pid(), Signal::SIGKILL);
@@ -153,21 +153,21 @@ fn a_killed_wrapper_takes_its_child_along_before_anyone_else_holds() {
 }
 
 #[test]
-fn a_signal_during_the_rest_of_hold_at_least_ends_it() {
-    let place = Place::new();
-    let command = place.pilotman(&["run", "--hold-at-least", "600s", "x", "--", "sh", "-c", "echo over"]);
+fn signal_during_the_rest_of_hold_at_least_ends_it() {
+    let scratch = Scratch::new();
+    let command = scratch.pilotman(&["run", "--hold-at-least", "600s", "x", "--", "sh", "-c", "echo over"]);
     let holder = Running::start(command, "over");
-    until("the lock is kept", || code(&place.run(&["run", "-n", "x", "--", "true"])) == 75);
+    until("the lock is kept", || code(&scratch.run(&["run", "-n", "x", "--", "true"])) == 75);
     signal(holder.wrapper_pid(), Signal::SIGTERM);
     let (status, _) = holder.finish();
     assert_eq!(status.signal(), Some(Signal::SIGTERM as i32));
-    assert_eq!(code(&place.run(&["run", "-n", "x", "--", "true"])), 0);
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0);
 }
 
 #[test]
 fn term_ends_a_stopped_command() {
-    let place = Place::new();
-    let holder = place.hold("x", &[]);
+    let scratch = Scratch::new();
+    let holder = scratch.hold("x", &[]);
     signal(holder.child_pid(), Signal::SIGSTOP);
     let is_stopped = || {
         let state = std::process::Command::new("ps").args(["-o", "stat=", "-p", &holder.said]).output().unwrap();
@@ -178,25 +178,25 @@ fn term_ends_a_stopped_command() {
     assert_eq!(holder.finish().0.code(), Some(143));
 }
 
-/// Signals that a supervisor easily forgets, as they come from timers and limits.
+/// Timers and resource limits send these signals.
 #[test]
-fn alarm_and_used_up_time_end_the_command() {
-    let place = Place::new();
+fn alarm_and_cpu_limit_end_job() {
+    let scratch = Scratch::new();
     for (signal_, status) in [(Signal::SIGALRM, 142), (Signal::SIGXCPU, 143)] {
-        let holder = place.hold("x", &[]);
+        let holder = scratch.hold("x", &[]);
         signal(holder.wrapper_pid(), signal_);
         assert_eq!(holder.finish().0.code(), Some(status));
     }
 }
 
 #[test]
-fn a_limit_on_file_size_is_an_error_and_not_a_signal() {
-    let place = Place::new();
+fn limit_on_file_size_is_an_error_and_not_a_signal() {
+    let scratch = Scratch::new();
     let limited = |arguments: &str| {
         let script = format!("ulimit -f 0; exec {} {arguments}", env!("CARGO_BIN_EXE_pilotman"));
         let mut shell = std::process::Command::new("sh");
-        shell.args(["-c", &script]).env("PILOTMAN_BACKEND", place.url()).stdin(Stdio::null()).output().unwrap()
+        shell.args(["-c", &script]).env("PILOTMAN_BACKEND", scratch.url()).stdin(Stdio::null()).output().unwrap()
     };
-    // With or without a lock: the wrapper ends by a status that says which.
+    // The acquire may fail, but no signal may end the wrapper.
     assert!(limited("run x -- true").status.code().is_some());
 }

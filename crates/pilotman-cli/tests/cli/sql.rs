@@ -1,4 +1,4 @@
-//! The command on real PostgreSQL and MariaDB servers: locks that end with a session.
+//! Tests session locks on real PostgreSQL and MariaDB servers.
 
 use std::process::{Command, Output, Stdio};
 
@@ -6,7 +6,7 @@ use crate::common::*;
 use pilotman_testkit::servers::{Shared, shared};
 use serde_json::Value;
 
-/// A server that others use too, with a name of this test's own.
+/// A shared server, with names that only this test uses.
 struct Server {
     shared: Shared,
     kind: &'static str,
@@ -53,24 +53,24 @@ fn on(url: &str, arguments: &[&str]) -> Command {
 }
 
 #[test]
-fn a_job_runs_under_a_lock_and_others_wait_for_it() {
+fn job_runs_under_a_lock_and_others_wait_for_it() {
     for server in Server::all("run") {
         let name = server.name.as_str();
         let holder = server.held();
         assert_eq!(holder.said, server.kind);
         assert_eq!(code(&server.run(&["run", "-n", name, "--", "true"])), 75);
-        // Enough to hear from the server on a busy machine: otherwise it would be 69.
+        // The server must answer within this time, or the status is 69.
         assert_eq!(code(&server.run(&["run", "-w", "6s", name, "--", "true"])), 75);
         let mut waiter = server.pilotman(&["run", name, "--", "echo", "next"]);
         let waiter = waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         match server.kind {
             "postgres" => until("a waiter", || server.status()["waiters"] == 1),
-            // Its user may not see who waits.
+            // This account can't see waiters.
             _ => std::thread::sleep(std::time::Duration::from_millis(300)),
         }
         let status = server.status();
         assert_eq!((&status["held"], status["holders"].as_array().unwrap().len()), (&true.into(), 1), "{status}");
-        // It is killed, and its lock ends with its session.
+        // Killing the holder ends its session, and so its lock.
         drop(holder);
         let output = waiter.wait_with_output().unwrap();
         assert_eq!((code(&output), out(&output).as_str()), (0, "next\n"), "{output:?}");
@@ -94,18 +94,18 @@ fn tokens_are_given_on_request_and_grow() {
 }
 
 #[test]
-fn a_lock_that_is_broken_ends_its_command() {
+fn lock_that_is_broken_ends_its_command() {
     for server in Server::all("broken") {
         let holder = server.held();
         let broken = server.run(&["release", "--force", "--yes", &server.name]);
         assert_eq!(code(&broken), 0, "{broken:?}");
-        assert_eq!(holder.finish().0.code(), Some(76), "whoever held it is told");
+        assert_eq!(holder.finish().0.code(), Some(76), "the holder notices the loss");
         assert_eq!(code(&server.run(&["wait", "-w", "20s", &server.name])), 0);
     }
 }
 
 #[test]
-fn what_name_prints_is_taken_with_physical() {
+fn printed_name_is_accepted_as_physical() {
     for server in Server::all("physical") {
         let printed = server.run(&["name", &server.name]);
         let physical = out(&printed).trim().to_owned();
@@ -127,9 +127,9 @@ fn what_name_prints_is_taken_with_physical() {
     }
 }
 
-/// The golden vectors, as an operator sees them.
+/// Compares the printed names with recorded ones.
 #[test]
-fn a_name_is_shown_as_the_server_sees_it() {
+fn name_is_shown_as_the_server_sees_it() {
     for (url, name, physical) in [
         ("postgres://host/db", "漢漢漢漢漢漢漢漢漢漢漢漢漢漢漢漢漢漢", "-5707277204051710361"),
         ("postgres://host/db", "00000000000000ff", "255"),
@@ -143,7 +143,7 @@ fn a_name_is_shown_as_the_server_sees_it() {
 }
 
 #[test]
-fn a_server_that_is_down_is_69_and_a_wrong_password_78() {
+fn server_that_is_down_is_69_and_a_wrong_password_78() {
     for server in Server::all("down") {
         let nowhere = pilotman_testkit::net::free_ports(1).unwrap()[0];
         let port = server.shared.ports()[0].to_string();
@@ -165,8 +165,8 @@ fn doctor_finds_nothing_that_endangers_locks() {
     for server in Server::all("doctor") {
         let output = server.run(&["doctor", "--json"]);
         assert_eq!(code(&output), 0, "{output:?}");
-        let told: Value = serde_json::from_str(&out(&output)).unwrap();
-        assert_eq!(told["backend"], server.kind);
-        assert!(!told["findings"].as_array().unwrap().is_empty(), "{told}");
+        let report: Value = serde_json::from_str(&out(&output)).unwrap();
+        assert_eq!(report["backend"], server.kind);
+        assert!(!report["findings"].as_array().unwrap().is_empty(), "{report}");
     }
 }

@@ -1,4 +1,4 @@
-//! What the child finds: its environment, its arguments, its input, and the lock itself.
+//! Tests what the job inherits: environment, arguments, input and the lock.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -8,9 +8,9 @@ use crate::common::*;
 const SHOW: &str = "env | grep ^PILOTMAN | sort";
 
 #[test]
-fn the_environment_tells_about_the_lock() {
-    let place = Place::new();
-    let output = place.run(&["run", "nightly", "--", "sh", "-c", SHOW]);
+fn environment_describes_lock() {
+    let scratch = Scratch::new();
+    let output = scratch.run(&["run", "nightly", "--", "sh", "-c", SHOW]);
     let text = out(&output);
     assert!(text.contains("PILOTMAN_NAME=nightly\n") && text.contains("PILOTMAN_BACKEND_KIND=file\n"), "{text}");
     assert!(text.contains("PILOTMAN_OWNER="), "{text}");
@@ -19,9 +19,9 @@ fn the_environment_tells_about_the_lock() {
 
 #[test]
 fn tokens_increase_from_holder_to_holder() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     let token = || -> u64 {
-        let output = place.run(&["run", "--token", "x", "--", "sh", "-c", "echo $PILOTMAN_TOKEN"]);
+        let output = scratch.run(&["run", "--token", "x", "--", "sh", "-c", "echo $PILOTMAN_TOKEN"]);
         out(&output).trim().parse().unwrap()
     };
     let tokens: Vec<_> = (0..5).map(|_| token()).collect();
@@ -30,10 +30,10 @@ fn tokens_increase_from_holder_to_holder() {
 
 #[test]
 fn in_nested_calls_the_inner_values_win() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     let me = env!("CARGO_BIN_EXE_pilotman");
     let inner = format!("{me} run inner -- sh -c '{SHOW}'");
-    let output = place.run(&["run", "--token", "outer", "--", "sh", "-c", &inner]);
+    let output = scratch.run(&["run", "--token", "outer", "--", "sh", "-c", &inner]);
     let text = out(&output);
     assert!(text.contains("PILOTMAN_NAME=inner\n"), "{text}");
     assert!(!text.contains("PILOTMAN_TOKEN"), "the outer lock's token is not the inner lock's: {text}");
@@ -41,12 +41,12 @@ fn in_nested_calls_the_inner_values_win() {
 }
 
 #[test]
-fn the_url_is_passed_on_only_if_it_came_from_there_and_holds_no_secret() {
-    let place = Place::new();
-    let kept = place.run(&["run", "x", "--", "sh", "-c", SHOW]);
+fn url_is_inherited_only_from_environment() {
+    let scratch = Scratch::new();
+    let kept = scratch.run(&["run", "x", "--", "sh", "-c", SHOW]);
     assert!(out(&kept).contains("PILOTMAN_BACKEND=file://"), "a nested call has to find the same locks");
-    // An argument is not in the environment, and what was there before is another backend.
-    let url = place.url();
+    // The variable names another backend than the argument, so the job must not inherit it.
+    let url = scratch.url();
     let mut command = bare(&["run", "--backend", &url, "x", "--", "sh", "-c", SHOW]);
     let replaced = command.env("PILOTMAN_BACKEND", "memory://").output().unwrap();
     assert_eq!(code(&replaced), 0);
@@ -55,16 +55,16 @@ fn the_url_is_passed_on_only_if_it_came_from_there_and_holds_no_secret() {
 
 #[test]
 fn arguments_are_passed_on_as_they_are() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     let arguments = ["--", "-n", "--json", "", "a b", "*", "$HOME", "ü", "--help"];
     let command = ["run", "x", "--", "sh", "-c", "for a; do printf '[%s]' \"$a\"; done", "sh"];
-    let output = place.run(&[&command[..], &arguments].concat());
+    let output = scratch.run(&[&command[..], &arguments].concat());
     assert_eq!(out(&output), arguments.map(|a| format!("[{a}]")).concat());
 }
 
 #[test]
-fn the_program_sees_its_name_as_it_was_given() {
-    let output = Place::new().run(&[
+fn program_sees_its_name_as_it_was_given() {
+    let output = Scratch::new().run(&[
         "run",
         "x",
         "--",
@@ -77,17 +77,17 @@ fn the_program_sees_its_name_as_it_was_given() {
 
 #[test]
 fn script_without_interpreter_line_runs_with_many_arguments() {
-    let place = Place::new();
-    let script = place.write("script", "echo $#\n");
+    let scratch = Scratch::new();
+    let script = scratch.write("script", "echo $#\n");
     std::fs::set_permissions(script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    let output = place.pilotman(&["run", "x", "--", "./script"]).args(vec!["a"; 20_000]).output().unwrap();
+    let output = scratch.pilotman(&["run", "x", "--", "./script"]).args(vec!["a"; 20_000]).output().unwrap();
     assert_eq!(out(&output), "20000\n", "{output:?}");
 }
 
 #[test]
 fn input_and_output_pass_through() {
-    let place = Place::new();
-    let mut command = place.pilotman(&["run", "x", "--", "sh", "-c", "cat; echo wrong >&2"]);
+    let scratch = Scratch::new();
+    let mut command = scratch.pilotman(&["run", "x", "--", "sh", "-c", "cat; echo wrong >&2"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"one\0two\xff").unwrap();
     let output = child.wait_with_output().unwrap();
@@ -95,35 +95,35 @@ fn input_and_output_pass_through() {
 }
 
 #[test]
-fn the_lock_stays_with_what_the_child_leaves_behind() {
-    let place = Place::new();
-    let fifo = place.path("end");
+fn background_process_keeps_inherited_lock() {
+    let scratch = Scratch::new();
+    let fifo = scratch.path("end");
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
     let leave = "(cat end >/dev/null) >/dev/null 2>&1 </dev/null & echo left $!";
-    let output = place.run(&["run", "x", "--", "sh", "-c", leave]);
+    let output = scratch.run(&["run", "x", "--", "sh", "-c", leave]);
     assert_eq!(code(&output), 0);
-    let still_held = code(&place.run(&["run", "-n", "x", "--", "true"]));
+    let still_held = code(&scratch.run(&["run", "-n", "x", "--", "true"]));
     std::fs::write(&fifo, "").unwrap();
     assert_eq!(still_held, 75, "as with flock(1)");
-    assert_eq!(code(&place.run(&["run", "-w", "20s", "x", "--", "true"])), 0, "until the last one has ended");
+    assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "--", "true"])), 0, "until the last one has ended");
 }
 
 #[test]
 fn with_close_the_lock_ends_with_the_child() {
-    let place = Place::new();
-    let fifo = place.path("end");
+    let scratch = Scratch::new();
+    let fifo = scratch.path("end");
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
     let leave = "(cat end >/dev/null) >/dev/null 2>&1 </dev/null & echo left $!";
-    let output = place.run(&["run", "--close", "x", "--", "sh", "-c", leave]);
+    let output = scratch.run(&["run", "--close", "x", "--", "sh", "-c", leave]);
     assert_eq!(code(&output), 0);
-    let free = code(&place.run(&["run", "-n", "x", "--", "true"]));
+    let free = code(&scratch.run(&["run", "-n", "x", "--", "true"]));
     std::fs::write(&fifo, "").unwrap();
     assert_eq!(free, 0);
 }
 
 #[test]
-fn the_default_backend_does_not_depend_on_the_environment() {
-    // Only looked at, not locked: it is the user's own.
+fn default_backend_does_not_depend_on_the_environment() {
+    // Don't lock anything: this is the user's real directory.
     let show = |home: &str| {
         let output =
             bare(&["name", "some name of a test"]).env("HOME", home).env("XDG_STATE_HOME", home).output().unwrap();
@@ -135,18 +135,18 @@ fn the_default_backend_does_not_depend_on_the_environment() {
 }
 
 #[test]
-fn verbose_tells_where_the_locks_are() {
-    let place = Place::new();
-    let output = place.run(&["run", "-v", "x", "--", "true"]);
+fn verbose_prints_backend() {
+    let scratch = Scratch::new();
+    let output = scratch.run(&["run", "-v", "x", "--", "true"]);
     let text = err(&output);
-    assert!(text.contains(&place.url()) && text.contains("of PILOTMAN_BACKEND"), "{text}");
-    assert!(text.contains("got 'x'") && text.contains("gave 'x' back") && text.contains("exit status 0"), "{text}");
+    assert!(text.contains(&scratch.url()) && text.contains("of PILOTMAN_BACKEND"), "{text}");
+    assert!(text.contains("acquired 'x'") && text.contains("released 'x'") && text.contains("exit status 0"), "{text}");
 }
 
 #[test]
 fn json_goes_to_standard_error_one_event_a_line() {
-    let place = Place::new();
-    let output = place.run(&["run", "--json", "x", "--", "sh", "-c", "exit 4"]);
+    let scratch = Scratch::new();
+    let output = scratch.run(&["run", "--json", "x", "--", "sh", "-c", "exit 4"]);
     let events = events(&err(&output));
     assert_eq!(kinds(&events), ["acquired", "released", "exit"]);
     assert!(events.iter().all(|event| event["name"] == "x"));
@@ -155,18 +155,18 @@ fn json_goes_to_standard_error_one_event_a_line() {
 }
 
 #[test]
-fn spaces_in_a_list_of_names_are_no_part_of_them() {
-    let place = Place::new();
+fn listed_names_are_trimmed() {
+    let scratch = Scratch::new();
     let inner = format!("{} run -n b -- echo beside", env!("CARGO_BIN_EXE_pilotman"));
-    let output = place.run(&["run", "--all", "a, b ,c", "--", "sh", "-c", &inner]);
+    let output = scratch.run(&["run", "--all", "a, b ,c", "--", "sh", "-c", &inner]);
     assert_eq!((code(&output), out(&output).as_str()), (75, ""), "{output:?}");
 }
 
 #[test]
 fn directories_of_locks_can_be_used_whatever_the_umask() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     for backend in ["file://DIR/new/locks", "os://?directory=DIR/os/table"] {
-        let backend = backend.replace("DIR", place.path("").to_str().unwrap());
+        let backend = backend.replace("DIR", scratch.path("").to_str().unwrap());
         for mask in ["0177", "022"] {
             let script =
                 format!("umask {mask}; {0} run x true && {0} run --permits 2 x true", env!("CARGO_BIN_EXE_pilotman"));
@@ -178,9 +178,9 @@ fn directories_of_locks_can_be_used_whatever_the_umask() {
 }
 
 #[test]
-fn doctor_makes_no_directory() {
-    let place = Place::new();
-    let directory = place.path("none/locks");
+fn doctor_creates_no_directory() {
+    let scratch = Scratch::new();
+    let directory = scratch.path("none/locks");
     let url = format!("file://{}", directory.display());
     let output = bare(&["--backend", &url, "doctor"]).output().unwrap();
     assert_eq!(code(&output), 0, "{output:?}");
@@ -188,24 +188,24 @@ fn doctor_makes_no_directory() {
     assert!(!directory.exists());
 }
 
-/// Threads count as processes. Whatever can't be started is told as what it is, and costs no job that runs already.
+/// Threads count towards the limit on processes. A failed start is reported, and never ends a running job.
 #[cfg(target_os = "linux")]
 #[test]
-fn limits_of_processes_end_no_job() {
+fn process_limit_never_ends_running_job() {
     use std::os::unix::fs::PermissionsExt;
 
     if !nix::unistd::geteuid().is_root() {
         return;
     }
-    // A user of nobody's, who can reach the program.
+    // An unused user id.
     const USER: u32 = 64_321;
-    let place = Place::new();
-    let me = place.path("pilotman");
+    let scratch = Scratch::new();
+    let me = scratch.path("pilotman");
     std::fs::copy(env!("CARGO_BIN_EXE_pilotman"), &me).unwrap();
-    let directory = place.path("of the user");
+    let directory = scratch.path("of the user");
     std::fs::create_dir(&directory).unwrap();
     std::os::unix::fs::chown(&directory, Some(USER), None).unwrap();
-    for above in place.path("x").ancestors().skip(1).take(2) {
+    for above in scratch.path("x").ancestors().skip(1).take(2) {
         // Only add bits: the outer directory may be /tmp.
         let mode = above.metadata().unwrap().permissions().mode();
         std::fs::set_permissions(above, std::fs::Permissions::from_mode(mode | 0o011)).unwrap();
@@ -221,7 +221,7 @@ fn limits_of_processes_end_no_job() {
             .unwrap();
         let ran = out(&output) == "ran\n";
         assert_eq!(code(&output) == 0, ran, "{limit}: {output:?}");
-        // 2: the job itself has got no process for its `sleep`.
+        // 2: the job couldn't start `sleep`.
         assert!([0, 2, 69].contains(&code(&output)), "{limit}: {output:?}");
         assert!(ran || !err(&output).is_empty(), "{limit}: it says nothing");
         codes.push(code(&output));

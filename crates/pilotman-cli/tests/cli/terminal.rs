@@ -1,4 +1,4 @@
-//! Job control, on a pseudo-terminal with an interactive shell, as a person has it.
+//! Tests job control with an interactive shell on a pseudo-terminal.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -18,10 +18,14 @@ struct Session {
 }
 
 impl Session {
-    fn start(place: &Place) -> Self {
+    fn start(scratch: &Scratch) -> Self {
         let mut command = Command::new("sh");
-        command.arg("-i").current_dir(place.path(""));
-        command.env("PILOTMAN_BACKEND", place.url()).env("PS1", "ready> ").env("ENV", "/dev/null").env("TERM", "dumb");
+        command.arg("-i").current_dir(scratch.path(""));
+        command
+            .env("PILOTMAN_BACKEND", scratch.url())
+            .env("PS1", "ready> ")
+            .env("ENV", "/dev/null")
+            .env("TERM", "dumb");
         let (shell, keyboard) = on_terminal(command, None);
         let screen = Arc::new(Mutex::new(String::new()));
         let (mut from, to) = (keyboard.try_clone().unwrap(), screen.clone());
@@ -36,12 +40,12 @@ impl Session {
         session
     }
 
-    /// Types `keys`. What they are is echoed, so words that are waited for must not stand in them as they are.
+    /// Types `keys`. The terminal echoes them, so they must not contain the expected text literally.
     fn send(&mut self, keys: &str) {
         self.keyboard.write_all(keys.as_bytes()).unwrap();
     }
 
-    /// Waits until `text` appears after what was expected last; returns what stands between.
+    /// Waits until `text` appears after the previous match. Returns the output in between.
     fn expect(&mut self, text: &str) -> String {
         let start = Instant::now();
         loop {
@@ -59,7 +63,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // The terminal hangs up, which ends whoever is left on it.
+        // The hangup ends the remaining processes on the terminal.
         let _ = self.shell.kill();
         let _ = self.shell.wait();
     }
@@ -70,9 +74,9 @@ fn me() -> &'static str {
 }
 
 #[test]
-fn a_child_can_use_the_terminal() {
-    let place = Place::new();
-    let mut session = Session::start(&place);
+fn child_can_use_the_terminal() {
+    let scratch = Scratch::new();
+    let mut session = Session::start(&scratch);
     session.send(&format!("{} run x -- sh -c 'echo wa\"\"iting; read a; echo \"got\"\"-$a\"'\n", me()));
     session.expect("waiting");
     session.send("hello\n");
@@ -82,24 +86,24 @@ fn a_child_can_use_the_terminal() {
 
 #[test]
 fn ctrl_c_ends_the_child_and_the_shell_sees_it() {
-    let place = Place::new();
-    let mut session = Session::start(&place);
+    let scratch = Scratch::new();
+    let mut session = Session::start(&scratch);
     session.send(&format!("WAIT_TO_BE_ENDED=1 {} run x -- {}\n", me(), waiter()));
     session.expect("the child is up");
     session.send("\x03");
     session.expect("ready> ");
     session.send("echo status-$?\n");
     session.expect("status-130");
-    assert_eq!(code(&place.run(&["run", "-n", "x", "--", "true"])), 0);
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0);
 }
 
-/// A child that prints "the child is up" and then does nothing until a signal ends it. `sh -c 'echo running; sleep 600'` would not
-/// do: where a shell starts its command by `vfork`, it can lose a Ctrl-C at that moment, and both go on.
+/// Returns a command that prints "the child is up" and waits for a signal. A shell script won't do: a shell can lose a
+/// Ctrl-C during `vfork`.
 fn waiter() -> String {
     format!("{} --exact terminal::wait_to_be_ended --nocapture", std::env::current_exe().unwrap().display())
 }
 
-/// Not a test but that child.
+/// The job for the test above. It does nothing when run as a test.
 #[test]
 fn wait_to_be_ended() {
     if std::env::var_os("WAIT_TO_BE_ENDED").is_some() {
@@ -110,9 +114,9 @@ fn wait_to_be_ended() {
 
 #[test]
 fn ctrl_c_reaches_the_child_once() {
-    let place = Place::new();
+    let scratch = Scratch::new();
     for in_script in [false, true] {
-        let mut session = Session::start(&place);
+        let mut session = Session::start(&scratch);
         let counter = std::env::current_exe().unwrap();
         let command = format!(
             "COUNT_INTERRUPTS=1 {} run x -- {} --exact terminal::count_interrupts --nocapture",
@@ -120,8 +124,8 @@ fn ctrl_c_reaches_the_child_once() {
             counter.display()
         );
         if in_script {
-            // The shell around it gets the signal too, and must not die of it before the result is there.
-            place.write("script", &format!("trap : INT\n{command}\n"));
+            // The script gets the signal too, and must survive until the result is printed.
+            scratch.write("script", &format!("trap : INT\n{command}\n"));
             session.send("sh script\n");
         } else {
             session.send(&format!("{command}\n"));
@@ -132,7 +136,7 @@ fn ctrl_c_reaches_the_child_once() {
     }
 }
 
-/// Not a test but the child of the one above.
+/// The job for the test above. It does nothing when run as a test.
 #[test]
 fn count_interrupts() {
     use nix::sys::signal::Signal;
@@ -159,8 +163,8 @@ extern "C" fn count(_: i32) {
 
 #[test]
 fn ctrl_z_stops_the_job_and_fg_continues_it() {
-    let place = Place::new();
-    let mut session = Session::start(&place);
+    let scratch = Scratch::new();
+    let mut session = Session::start(&scratch);
     session.send(&format!("{} run x -- sh -c 'echo wa\"\"iting; read a; echo \"got\"\"-$a\"'\n", me()));
     session.expect("waiting");
     session.send("\x1a");
@@ -168,7 +172,7 @@ fn ctrl_z_stops_the_job_and_fg_continues_it() {
     session.send("jobs\n");
     let stopped = session.expect("pilotman") + &session.expect("ready> ");
     assert!(stopped.contains("Stopped") || stopped.contains("Suspended"), "{stopped}");
-    assert_eq!(code(&place.run(&["run", "-n", "x", "--", "true"])), 75, "the lock is still held");
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 75, "the lock is still held");
 
     session.send("fg\n");
     session.expect("pilotman");
@@ -178,9 +182,9 @@ fn ctrl_z_stops_the_job_and_fg_continues_it() {
 }
 
 #[test]
-fn a_job_in_the_background_is_stopped_when_it_wants_the_terminal() {
-    let place = Place::new();
-    let mut session = Session::start(&place);
+fn job_in_the_background_is_stopped_when_it_wants_the_terminal() {
+    let scratch = Scratch::new();
+    let mut session = Session::start(&scratch);
     session.send(&format!("{} run x -- sh -c 'echo wa\"\"iting; read a; echo \"got\"\"-$a\"' &\n", me()));
     session.expect("waiting");
     until("the job is stopped", || {
@@ -197,13 +201,13 @@ fn a_job_in_the_background_is_stopped_when_it_wants_the_terminal() {
 
 #[test]
 fn in_a_script_ctrl_c_ends_the_script_too() {
-    let place = Place::new();
-    let mut session = Session::start(&place);
+    let scratch = Scratch::new();
+    let mut session = Session::start(&scratch);
     for child in [&waiter(), "sh -c 'echo the child is up; read a'"] {
-        place.write("script", &format!("WAIT_TO_BE_ENDED=1 {} run x -- {child}\necho 'went on'\n", me()));
+        scratch.write("script", &format!("WAIT_TO_BE_ENDED=1 {} run x -- {child}\necho 'went on'\n", me()));
         session.send("sh script\n");
         session.expect("the child is up");
-        // The second one has to get the terminal first, which it does by being stopped for reading.
+        // The second job gets the terminal only after it was stopped for reading.
         thread::sleep(Duration::from_millis(200));
         session.send("\x03");
         let said = session.expect("ready> ");
@@ -213,9 +217,9 @@ fn in_a_script_ctrl_c_ends_the_script_too() {
 
 #[test]
 fn in_a_script_the_child_gets_the_terminal_when_it_reads_it() {
-    let place = Place::new();
-    let mut session = Session::start(&place);
-    place.write("script", &format!("{} run x -- sh -c 'read a; echo \"got-$a\"'\nread b\necho \"then-$b\"\n", me()));
+    let scratch = Scratch::new();
+    let mut session = Session::start(&scratch);
+    scratch.write("script", &format!("{} run x -- sh -c 'read a; echo \"got-$a\"'\nread b\necho \"then-$b\"\n", me()));
     session.send("sh script\n");
     session.send("hello\n");
     session.expect("got-hello");
@@ -224,10 +228,10 @@ fn in_a_script_the_child_gets_the_terminal_when_it_reads_it() {
 }
 
 #[test]
-fn waiting_is_told_on_a_terminal() {
-    let place = Place::new();
-    let holder = place.hold("x", &[]);
-    let mut session = Session::start(&place);
+fn wait_is_reported_on_terminal() {
+    let scratch = Scratch::new();
+    let holder = scratch.hold("x", &[]);
+    let mut session = Session::start(&scratch);
     session.send(&format!("{} run x -- echo its\"\" turn\n", me()));
     session.expect("pilotman: waiting for 'x', held by pid");
     drop(holder);
@@ -236,9 +240,9 @@ fn waiting_is_told_on_a_terminal() {
 
 #[test]
 fn ctrl_c_ends_the_wait() {
-    let place = Place::new();
-    let _holder = place.hold("x", &[]);
-    let mut session = Session::start(&place);
+    let scratch = Scratch::new();
+    let _holder = scratch.hold("x", &[]);
+    let mut session = Session::start(&scratch);
     session.send(&format!("{} run x -- echo its\"\" turn\n", me()));
     session.expect("waiting for 'x'");
     session.send("\x03");
@@ -249,53 +253,53 @@ fn ctrl_c_ends_the_wait() {
 }
 
 #[test]
-fn a_stopped_terminal_does_not_delay_time_limit() {
-    let place = Place::new();
-    let mut session = Session::start(&place);
+fn stopped_terminal_does_not_delay_time_limit() {
+    let scratch = Scratch::new();
+    let mut session = Session::start(&scratch);
     let child = "sh -c 'echo the child is up; exec sleep 600'";
     session.send(&format!("{} run -v --hold-at-most 1s x -- {child}\n", me()));
     session.expect("the child is up");
     session.send("\x13");
-    assert_eq!(code(&place.run(&["run", "-w", "20s", "x", "--", "true"])), 0, "the lock is free at the limit");
+    assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "--", "true"])), 0, "the lock is free at the limit");
     session.send("\x11");
     session.expect("ready> ");
 }
 
 #[test]
-fn a_killed_job_of_the_shell_takes_its_command_along() {
-    let place = Place::new();
-    let mut session = Session::start(&place);
+fn killing_shell_job_ends_command() {
+    let scratch = Scratch::new();
+    let mut session = Session::start(&scratch);
     session.send(&format!("{} run --close x -- sh -c 'echo wa\"\"iting; exec sleep 600'\n", me()));
     session.expect("waiting");
     session.send("\x1a");
     session.expect("ready> ");
     session.send("kill -9 %1\n");
-    assert_eq!(code(&place.run(&["run", "-w", "20s", "x", "--", "true"])), 0);
+    assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "--", "true"])), 0);
 }
 
 #[test]
 fn only_the_holder_that_was_shown_loses_the_lock() {
-    let place = Place::new();
-    let first = place.hold("x", &[]);
-    let mut session = Session::start(&place);
+    let scratch = Scratch::new();
+    let first = scratch.hold("x", &[]);
+    let mut session = Session::start(&scratch);
     session.send(&format!("{} release --force x\n", me()));
     session.expect(&format!("pid {}", first.wrapper_pid()));
     session.expect("[y/N]");
     drop(first);
-    let second = place.hold("x", &[]);
+    let second = scratch.hold("x", &[]);
     session.send("y\n");
     session.expect(&format!("pid {}", second.wrapper_pid()));
     session.expect("[y/N]");
     session.send("n\n");
     session.expect("nothing was done");
-    assert_eq!(code(&place.run(&["run", "-n", "x", "--", "true"])), 75);
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 75);
 }
 
 #[test]
-fn a_stopped_waiter_that_is_killed_leaves_nothing() {
-    let place = Place::new();
-    let holder = place.hold("x", &[]);
-    let mut session = Session::start(&place);
+fn stopped_waiter_that_is_killed_leaves_nothing() {
+    let scratch = Scratch::new();
+    let holder = scratch.hold("x", &[]);
+    let mut session = Session::start(&scratch);
     session.send(&format!("{} run x -- echo its\"\" turn\n", me()));
     session.expect("waiting for 'x'");
     session.send("\x1a");
@@ -303,5 +307,5 @@ fn a_stopped_waiter_that_is_killed_leaves_nothing() {
     session.send("kill -9 %1\n");
     session.expect("ready> ");
     drop(holder);
-    assert_eq!(code(&place.run(&["run", "-w", "20s", "x", "--", "true"])), 0);
+    assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "--", "true"])), 0);
 }

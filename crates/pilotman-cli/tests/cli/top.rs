@@ -1,4 +1,4 @@
-//! `pilotman top`, on a terminal that the test looks at and types into.
+//! Tests `pilotman top` on a pseudo-terminal.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -17,7 +17,7 @@ use pilotman_testkit::servers::redis::Node;
 use pilotman_testkit::servers::shared;
 use serde_json::Value;
 
-/// The command on a terminal, and what can be seen there.
+/// The command on a terminal, and the content of its screen.
 struct Screen {
     top: Child,
     keyboard: File,
@@ -26,7 +26,7 @@ struct Screen {
 
 struct Seen {
     terminal: vt100::Parser,
-    /// All that the terminal was sent.
+    /// All bytes that the terminal received.
     sent: Vec<u8>,
 }
 
@@ -52,7 +52,7 @@ impl Screen {
         self.seen.lock().unwrap().terminal.screen().contents()
     }
 
-    /// Waits until the screen is as it should be, and returns its text.
+    /// Waits until the screen meets a condition, and returns its text.
     fn expect(&self, what: &str, is_so: impl Fn(&str) -> bool) -> String {
         let start = Instant::now();
         loop {
@@ -60,7 +60,7 @@ impl Screen {
             if is_so(&text) {
                 return text;
             }
-            assert!(start.elapsed() < LONG, "{what} is not to be seen:\n{text}");
+            assert!(start.elapsed() < LONG, "{what} did not appear:\n{text}");
             thread::sleep(Duration::from_millis(20));
         }
     }
@@ -76,13 +76,13 @@ impl Screen {
     fn resize(&self, rows: u16, columns: u16) {
         self.seen.lock().unwrap().terminal.screen_mut().set_size(size(rows), size(columns));
         let size = nix::pty::Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-        #[expect(unsafe_code, reason = "a system call without a safe form")]
+        #[expect(unsafe_code, reason = "a system call without a safe wrapper")]
         // SAFETY: it reads a structure of the right type that lives until it returns.
         let done = unsafe { nix::libc::ioctl(self.keyboard.as_raw_fd(), nix::libc::TIOCSWINSZ, &size) };
         assert_eq!(done, 0);
     }
 
-    /// Waits for the end, after which the terminal is as it was before.
+    /// Waits for the exit, and checks that the terminal is restored.
     fn finish(mut self) -> ExitStatus {
         until("the end", || self.top.try_wait().unwrap().is_some());
         let is_restored = || {
@@ -118,7 +118,7 @@ fn hold(url: &str, name: &str) -> Running {
     Running::start(on(url, &command), "held")
 }
 
-/// Goes through an outage: what was seen stays, keys work, and the view recovers by itself.
+/// Checks that the view keeps its content during an outage, handles keys, and recovers.
 fn survives_restart<S>(
     url: &str,
     mut server: S,
@@ -174,10 +174,10 @@ fn hanging_server_blocks_no_key() {
 
 #[test]
 fn files_are_shown_in_every_size() {
-    let place = Place::new();
-    let _holder = hold(&place.url(), "nightly");
-    place.run(&["run", "free one", "--", "true"]);
-    let mut screen = Screen::start(&place.url(), &[]);
+    let scratch = Scratch::new();
+    let _holder = hold(&scratch.url(), "nightly");
+    scratch.run(&["run", "free one", "--", "true"]);
+    let mut screen = Screen::start(&scratch.url(), &[]);
     let text = screen.expect_text("nightly");
     assert!(text.contains("(sh) deploy=blue") && !text.contains("free one") && !text.contains("LOST"), "{text}");
     screen.resize(50, 160);
@@ -196,9 +196,9 @@ fn files_are_shown_in_every_size() {
 }
 
 #[test]
-fn no_escape_sequence_of_others_reaches_terminal() {
+fn untrusted_escape_sequences_never_reach_terminal() {
     let server = Node::start(&[]).unwrap();
-    // As a program that is not ours may write it.
+    // Another program could write this value.
     let owner = "host\x1b]0;title\x07 deploy=\x1b[31mred\u{202e}:42:0000000000000007";
     let value = format!("pm:{:032x}:1798145259946731:0:{owner}", 7);
     server.cli(&["SET", "evil\x1b[2J\u{9b}name", &value, "PX", "600000"]).unwrap();
@@ -236,19 +236,19 @@ fn colours_are_left_out_on_request() {
 }
 
 #[test]
-fn scripts_get_an_object_for_each_look() {
+fn json_has_one_object_per_snapshot() {
     let mut server = Node::start(&[]).unwrap();
     let url = server.url();
     let _holder = hold(&url, "nightly");
     let output = on(&url, &["top", "--once", "--json"]).output().unwrap();
-    let look: Value = serde_json::from_str(out(&output).trim_end()).unwrap();
-    assert_eq!((&look["backend"], &look["locks"][0]["name"]), (&"redis".into(), &"nightly".into()));
-    assert!(look["locks"][0]["holders"][0]["owner"].as_str().unwrap().contains("deploy=blue"), "{look}");
+    let snapshot: Value = serde_json::from_str(out(&output).trim_end()).unwrap();
+    assert_eq!((&snapshot["backend"], &snapshot["locks"][0]["name"]), (&"redis".into(), &"nightly".into()));
+    assert!(snapshot["locks"][0]["holders"][0]["owner"].as_str().unwrap().contains("deploy=blue"), "{snapshot}");
     assert!(out(&on(&url, &["top", "--once"]).output().unwrap()).contains("nightly"));
 
-    let mut looks = Running::start(on(&url, &["top", "--json", "--interval", "100ms"]), "{");
+    let mut snapshots = Running::start(on(&url, &["top", "--json", "--interval", "100ms"]), "{");
     server.kill().unwrap();
-    let mut next = || serde_json::from_str::<Value>(&looks.next_line().unwrap()).unwrap();
+    let mut next = || serde_json::from_str::<Value>(&snapshots.next_line().unwrap()).unwrap();
     until("an outage", || next()["error"].is_string());
     server.restart().unwrap();
     until("a recovery", || next()["locks"].is_array());
@@ -257,7 +257,7 @@ fn scripts_get_an_object_for_each_look() {
 }
 
 #[test]
-fn backend_without_list_wants_names() {
+fn backend_without_list_requires_names() {
     let server = shared("mariadb").unwrap();
     let name = format!("cli-{}-top", std::process::id());
     let _holder = hold(server.url(), &name);
@@ -272,14 +272,14 @@ fn backend_without_list_wants_names() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
-    let place = Place::new();
+fn invalid_options_are_refused() {
+    let scratch = Scratch::new();
     for (arguments, said) in [
-        (&["top"][..], "no terminal; use --once"),
+        (&["top"][..], "not a terminal; use --once"),
         (&["top", "--once", "--interval", "1ms"], "at least 100ms"),
-        (&["top", "--once", "-s"], "belong to a name"),
+        (&["top", "--once", "-s"], "require a name"),
     ] {
-        let refused = place.run(arguments);
+        let refused = scratch.run(arguments);
         assert_eq!(code(&refused), 64, "{refused:?}");
         assert!(err(&refused).contains(said), "{refused:?}");
     }

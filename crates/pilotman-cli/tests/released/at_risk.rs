@@ -1,4 +1,4 @@
-//! A lease that can't be renewed is reported by both releases in the same way.
+//! Tests that both releases report a failed renewal in the same way.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::command::{Running, releases};
 
 #[test]
-fn a_frozen_server_puts_holds_at_risk() {
+fn frozen_server_puts_holds_at_risk() {
     if is_skipped("redis") {
         return;
     }
@@ -32,7 +32,7 @@ fn a_frozen_server_puts_holds_at_risk() {
     }
 }
 
-/// The fields of the event `at-risk`, as soon as it is there.
+/// Waits for the event `at-risk`, and returns its fields.
 fn report(holder: &mut Running) -> BTreeMap<String, Value> {
     let find = |events: &str| events.lines().find(|event| event.contains("\"at-risk\"")).map(str::to_owned);
     holder.wait_for("the report", |_, events| find(events).is_some());

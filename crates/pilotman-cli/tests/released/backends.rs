@@ -20,7 +20,7 @@ fn first_url(server: &Shared) -> String {
     server.url().to_owned()
 }
 
-/// A lease that outlives each wait of these tests: a waiter that gets its turn by the end of a lease comes too late.
+/// The lease is longer than any wait here, so a waiter that relies on its expiry fails the test.
 fn with_long_lease(server: &Shared) -> String {
     format!("{}?lease=5m", server.url())
 }
@@ -95,6 +95,6 @@ fn mssql() {
 #[test]
 fn oracle() {
     let server = Oracle::start().unwrap();
-    // It has none of the views by which locks are looked at.
+    // This server lacks the views that show locks.
     check("oracle", &server.url(), Inspection::Nothing);
 }

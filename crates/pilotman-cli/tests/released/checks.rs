@@ -1,4 +1,4 @@
-//! What must hold between two releases on one backend.
+//! The checks for two releases on one backend.
 
 use std::fs;
 use std::thread;
@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::command::{Release, releases};
 use crate::tokens;
 
-/// What a backend is able to do, as the released command says.
+/// The capabilities of a backend, as the released command reports them.
 struct Capabilities(Value);
 
 impl Capabilities {
@@ -31,7 +31,7 @@ impl Capabilities {
     }
 }
 
-/// Which subcommands that look at locks a server serves, beyond what its backend says.
+/// The inspection commands that a server supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Inspection {
     All,
@@ -72,12 +72,12 @@ pub(crate) fn check(kind: &str, url: &str, inspection: Inspection) {
     }
 }
 
-/// The second is refused while the first holds, waits, and gets the lock with the release.
-fn hand_over(first: &Release, second: &Release, url: &str, held: &[&str], wanted: &[&str]) {
+/// Checks that the second release is excluded, waits, and acquires after the first one.
+fn hand_over(first: &Release, second: &Release, url: &str, held: &[&str], request: &[&str]) {
     let holder = first.hold(url, held);
-    let is_excluded = !second.acquires(url, wanted);
-    assert!(is_excluded, "the {} command holds {held:?}, and the {} one acquires {wanted:?}", first.name, second.name);
-    let mut waiter = second.start(url, &[&["run", "--json"], wanted, &["--", "echo", "next"]].concat());
+    let is_excluded = !second.acquires(url, request);
+    assert!(is_excluded, "the {} command holds {held:?}, and the {} one acquires {request:?}", first.name, second.name);
+    let mut waiter = second.start(url, &[&["run", "--json"], request, &["--", "echo", "next"]].concat());
     waiter.wait_for("the wait", |_, events| events.contains("\"waiting\""));
     holder.wait().expect(0);
     assert_eq!(waiter.wait().expect(0), "next\n");
@@ -123,7 +123,7 @@ fn status_shows_the_hold(first: &Release, second: &Release, url: &str, name: &st
     holder.wait().expect(0);
 }
 
-/// Where the server can't tell the holder, its next renewal does: hence the short lease.
+/// Some holders notice the loss only at their next renewal, so use a short lease.
 fn forced_release_breaks_the_hold(first: &Release, second: &Release, url: &str, name: &str, lease: Option<String>) {
     let options: Vec<&str> = lease.iter().map(String::as_str).chain([name]).collect();
     let holder = first.hold(url, &options);
@@ -132,7 +132,7 @@ fn forced_release_breaks_the_hold(first: &Release, second: &Release, url: &str, 
     holder.wait_with_input().expect(76);
 }
 
-/// Several processes of both releases add to a number in a file, which loses an addition as soon as two hold the lock.
+/// Lets processes of both releases increment a number in a file. Overlapping holds would lose updates.
 fn no_update_is_lost(releases: [&Release; 2], url: &str, name: &str) {
     const PROCESSES: usize = 2;
     const ROUNDS: usize = 5;

@@ -95,7 +95,7 @@ impl Release {
     }
 }
 
-/// A command that runs. It is killed when this is dropped.
+/// A running command. Dropping this kills it.
 #[derive(Debug)]
 pub(crate) struct Running {
     process: Child,
@@ -105,7 +105,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// What it has reported so far.
+    /// Returns the standard error so far.
     pub(crate) fn stderr(&self) -> String {
         read(&self.stderr)
     }
@@ -122,14 +122,14 @@ impl Running {
         });
     }
 
-    /// Ends its input, with which the job of [`Release::hold`] ends, and waits for its end.
+    /// Closes the input, which ends the job of [`Release::hold`], and waits for the exit.
     #[track_caller]
     pub(crate) fn wait(mut self) -> Ended {
         drop(self.stdin.take());
         self.wait_with_input()
     }
 
-    /// Waits for an end that something else brings about.
+    /// Waits for the exit without closing the input.
     #[track_caller]
     pub(crate) fn wait_with_input(mut self) -> Ended {
         let mut ended = None;
@@ -143,7 +143,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Both fail when it has ended, which is the usual case.
+        // Both calls fail if the process has ended.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -159,7 +159,7 @@ pub(crate) fn until(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-/// The whole content. The process that writes has the same offset, so it must not move.
+/// Reads the whole file without moving the offset, which the writer shares.
 fn read(file: &File) -> String {
     let mut content = vec![0; file.metadata().unwrap().len() as usize];
     file.read_exact_at(&mut content, 0).unwrap();

@@ -1,9 +1,9 @@
-//! The first release beside today's command, on every backend that can be started here.
+//! Runs the first release beside the current command, on every backend that can start here.
 //!
-//! What a release has stored stays good: lock files, token counters, tables, keys, nodes. So two releases on one server
-//! or directory exclude each other, hand locks to each other, and give tokens that go on rising.
+//! Stored formats stay valid. So two releases on one server or directory exclude each other, hand off locks, and issue
+//! increasing tokens.
 //!
-//! `cargo xtask compat --full` builds the command of that release and runs this; plain `cargo test` leaves it out.
+//! `cargo xtask compat --full` builds the first release and runs these tests. Plain `cargo test` skips them.
 
 #![cfg(target_os = "linux")]
 

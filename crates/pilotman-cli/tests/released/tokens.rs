@@ -1,4 +1,4 @@
-//! Fencing tokens rise from holder to holder, whichever release gives them.
+//! Tests that fencing tokens increase across releases.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use crate::command::{Release, releases};
 
 const TURNS: usize = 3;
 
-/// The tokens of holders that take turns between the releases. `between` runs after each of them.
+/// Returns the tokens of holders from alternating releases. Calls `between` after each one.
 pub(crate) fn of_alternating_holders(
     releases: [&Release; 2],
     url: &str,
@@ -34,7 +34,7 @@ fn is_rising(tokens: &[u64]) -> bool {
 }
 
 #[test]
-fn a_restarted_counter_is_found() {
+fn restarted_counter_is_found() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("file://{}", directory.path().join("locks").display());
     let [released, today] = releases();

@@ -1,4 +1,4 @@
-//! Where signals, news of the wrapper and time are waited for at once.
+//! Waits for a signal, a notice from the wrapper, or a timeout.
 
 #[cfg(target_os = "linux")]
 pub(super) use with_signalfd::Source;
@@ -22,13 +22,13 @@ mod with_signalfd {
     use super::super::{Notice, Wrapper};
     use crate::run::clock::Moment;
 
-    /// A sleep of the machine matters to waits longer than this. Shorter ones need no timer of their own.
+    /// Longer waits use a timer that counts a suspend.
     const SHORT: Duration = Duration::from_secs(1);
 
     #[derive(Debug)]
     pub(crate) struct Source {
         signals: SignalFd,
-        /// Runs while the machine sleeps, as `poll` doesn't.
+        /// Keeps running during a suspend, unlike the timeout of `poll`.
         timer: OnceCell<Option<OwnedFd>>,
     }
 
@@ -52,18 +52,18 @@ mod with_signalfd {
                 }
                 let timeout = match until.map(Moment::remaining) {
                     Some(Duration::ZERO) => return Ok(None),
-                    // Rounded up, lest we spin in the last millisecond.
+                    // Round up to avoid spinning in the last millisecond.
                     Some(left) => PollTimeout::try_from(left.as_millis() + 1).unwrap_or(PollTimeout::MAX),
                     None => PollTimeout::NONE,
                 };
                 let readable = |fd| PollFd::new(fd, PollFlags::POLLIN);
                 let signals = self.signals.as_fd();
-                // What isn't there is replaced by the signals.
+                // The signal descriptor stands in for missing ones.
                 let timer = timer.map_or(signals, AsFd::as_fd);
                 let mut all = [readable(wrapper.link().unwrap_or(signals)), readable(signals), readable(timer)];
                 match poll(&mut all, timeout) {
                     Ok(_) if all[0].any() == Some(true) => {
-                        if let Some(notice) = wrapper.news() {
+                        if let Some(notice) = wrapper.notice() {
                             return Ok(Some(notice));
                         }
                     }
@@ -73,7 +73,7 @@ mod with_signalfd {
             }
         }
 
-        /// Without a timer, `poll` has to do.
+        /// Starts the timer. If that fails, the timeout of `poll` still applies.
         fn start_timer(&self, limit: Duration) -> Option<&OwnedFd> {
             let new = || timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK).ok();
             let timer = self.timer.get_or_init(new).as_ref()?;
@@ -84,7 +84,7 @@ mod with_signalfd {
     }
 }
 
-/// Where nothing waits for signals and time at once, a thread that sleeps stands in for the time.
+/// These systems can't wait for a signal with a timeout, so a thread provides the timeout.
 #[cfg(not(target_os = "linux"))]
 mod with_sigwait {
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -95,9 +95,9 @@ mod with_sigwait {
     use nix::errno::Errno;
     use nix::sys::signal::{SigSet, Signal};
 
-    use super::super::{Notice, Wrapper, nudge};
+    use super::super::{Notice, Wrapper, wake_main_thread};
 
-    /// How often the wrapper is checked, as its end sends no signal.
+    /// How often to check the wrapper, whose death sends no signal.
     const WRAPPER_INTERVAL: Duration = Duration::from_millis(500);
 
     #[derive(Debug)]
@@ -114,7 +114,7 @@ mod with_sigwait {
             wrapper: &Wrapper,
             limit: Option<Duration>,
         ) -> Result<Option<Notice>, Errno> {
-            if let Some(notice) = wrapper.news() {
+            if let Some(notice) = wrapper.notice() {
                 return Ok(Some(notice));
             }
             let check = wrapper.link().map(|_| WRAPPER_INTERVAL);
@@ -127,12 +127,12 @@ mod with_sigwait {
             let alarm = thread::spawn(move || {
                 if is_done.recv_timeout(limit) == Err(mpsc::RecvTimeoutError::Timeout) {
                     rang.store(true, Ordering::SeqCst);
-                    nudge();
+                    wake_main_thread();
                 }
             });
             let signal = watched.wait()?;
             drop(done);
-            // The thread does nothing but the above, so it can't have panicked, and it ends at once.
+            // The thread can't panic, and it ends at once.
             let _ = alarm.join();
             let is_alarm = signal == Signal::SIGCHLD && timed_out.load(Ordering::SeqCst);
             Ok((!is_alarm).then_some(Notice::Signal(signal)))

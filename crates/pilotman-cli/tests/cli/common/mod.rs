@@ -1,4 +1,4 @@
-//! What the tests of the command share.
+//! Helpers for the tests of the command.
 
 #![allow(dead_code, unreachable_pub, reason = "each test file uses a part of it")]
 
@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Longer than anything here takes on a machine that is busy.
+/// A timeout that is long enough for a busy machine.
 pub const LONG: Duration = Duration::from_secs(30);
 
-/// A directory of a test's own, with the locks in it.
-pub struct Place(tempfile::TempDir);
+/// A temporary directory for one test and its locks.
+pub struct Scratch(tempfile::TempDir);
 
-impl Place {
+impl Scratch {
     pub fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
@@ -31,19 +31,19 @@ impl Place {
         format!("file://{}", self.path("locks").display())
     }
 
-    /// The command, with the backend in its environment and nothing else of ours.
+    /// Returns the command, with `PILOTMAN_BACKEND` set to this directory.
     pub fn pilotman(&self, arguments: &[&str]) -> Command {
         let mut command = bare(arguments);
         command.env("PILOTMAN_BACKEND", self.url()).current_dir(self.0.path());
         command
     }
 
-    /// Runs it to its end.
+    /// Runs the command to its end.
     pub fn run(&self, arguments: &[&str]) -> Output {
         self.pilotman(arguments).output().unwrap()
     }
 
-    /// A holder of `name` that holds it until it is dropped.
+    /// Holds `name` until the result is dropped.
     pub fn hold(&self, name: &str, options: &[&str]) -> Running {
         let mut arguments = vec!["run"];
         arguments.extend(options);
@@ -51,7 +51,7 @@ impl Place {
         Running::start(self.pilotman(&arguments), "held ")
     }
 
-    /// A holder of several locks.
+    /// Holds several locks until the result is dropped.
     pub fn hold_all(&self, names: &str) -> Running {
         let arguments = ["run", "--all", names, "--", "sh", "-c", "echo held $$; exec sleep 600"];
         Running::start(self.pilotman(&arguments), "held ")
@@ -79,7 +79,7 @@ pub fn bare(arguments: &[&str]) -> Command {
     command
 }
 
-/// Starts a command as the leader of a session on a terminal of its own, whose other end is returned. `size`: rows and columns.
+/// Starts a command as session leader on a new terminal, and returns the master side. `size`: rows and columns.
 #[cfg(unix)]
 pub fn on_terminal(mut command: Command, size: Option<(u16, u16)>) -> (Child, std::fs::File) {
     use std::os::unix::process::CommandExt;
@@ -102,10 +102,10 @@ pub fn on_terminal(mut command: Command, size: Option<(u16, u16)>) -> (Child, st
     (command.spawn().unwrap(), pty.master.into())
 }
 
-/// A `pilotman run` whose child has said that it is there.
+/// A `pilotman run` whose job has started.
 pub struct Running {
     pub wrapper: Child,
-    /// What the child said after the word that was waited for.
+    /// The rest of the line that `start` waited for.
     pub said: String,
     pub stdout: std::process::ChildStdout,
 }
@@ -116,7 +116,7 @@ impl Running {
         let mut wrapper = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut stdout = wrapper.stdout.take().unwrap();
         let said = loop {
-            let line = line(&mut stdout).expect("the command ended without a word");
+            let line = line(&mut stdout).expect("the command ended without the expected output");
             if let Some(rest) = line.strip_prefix(word) {
                 break rest.to_owned();
             }
@@ -136,7 +136,7 @@ impl Running {
         line(&mut self.stdout)
     }
 
-    /// Waits for the end and returns it, with the rest of what was said.
+    /// Waits for the exit. Returns the status and the remaining output.
     pub fn finish(mut self) -> (std::process::ExitStatus, String) {
         let mut rest = String::new();
         self.stdout.read_to_string(&mut rest).unwrap();
@@ -163,7 +163,7 @@ fn line(from: &mut impl Read) -> Option<String> {
     None
 }
 
-/// Measures how long others keep a thread from its processor. A process that ran at the same time was late by as much.
+/// Measures the scheduling delay of a thread. Other processes are delayed about as much at the same time.
 pub struct Delay(Arc<AtomicBool>, JoinHandle<Duration>);
 
 impl Delay {
@@ -190,7 +190,7 @@ impl Delay {
     }
 }
 
-/// Returns how long `work` takes, less what other processes on this machine add to it.
+/// Returns how long `work` takes, minus the scheduling delay.
 pub fn time_of<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let (delay, start) = (Delay::start(), Instant::now());
     let done = work();
@@ -198,7 +198,7 @@ pub fn time_of<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (done, took.saturating_sub(delay.stop()))
 }
 
-/// Waits until `done` says so.
+/// Waits until `done` returns `true`.
 pub fn until(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {
@@ -219,18 +219,18 @@ pub fn out(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// The events that a status descriptor or `--json` got, without what a shell may have said between them.
+/// Parses JSON events, and skips other lines.
 pub fn events(text: &str) -> Vec<serde_json::Value> {
     let lines = text.lines().filter(|line| line.starts_with('{'));
     lines.map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("no JSON: {line}"))).collect()
 }
 
-/// The names of the events.
+/// Returns the names of the events.
 pub fn kinds(events: &[serde_json::Value]) -> Vec<&str> {
     events.iter().map(|event| event["event"].as_str().unwrap()).collect()
 }
 
-/// The number of lock files in a directory: nothing was locked if there are none.
+/// Returns the number of files in a lock directory. Zero means that nothing was locked.
 pub fn lock_files(directory: &Path) -> usize {
     std::fs::read_dir(directory).map_or(0, |entries| entries.count())
 }

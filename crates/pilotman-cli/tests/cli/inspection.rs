@@ -1,4 +1,4 @@
-//! The commands that look at locks and the one that breaks them.
+//! Tests the commands that inspect and break locks.
 
 use crate::common::*;
 use serde_json::Value;
@@ -8,29 +8,29 @@ fn json(text: &str) -> Value {
 }
 
 #[test]
-fn status_tells_who_holds_a_lock() {
-    let place = Place::new();
-    let free = place.run(&["status", "x"]);
+fn status_shows_holder() {
+    let scratch = Scratch::new();
+    let free = scratch.run(&["status", "x"]);
     assert_eq!(code(&free), 0);
     assert!(out(&free).contains("nobody"), "{free:?}");
-    assert_eq!(json(&out(&place.run(&["status", "--json", "x"])))["held"], false);
+    assert_eq!(json(&out(&scratch.run(&["status", "--json", "x"])))["held"], false);
 
-    let holder = place.hold("x", &[]);
-    let status = json(&out(&place.run(&["status", "--json", "x"])));
+    let holder = scratch.hold("x", &[]);
+    let status = json(&out(&scratch.run(&["status", "--json", "x"])));
     assert_eq!((&status["held"], &status["name"]), (&true.into(), &"x".into()));
     let owner = status["holders"][0]["owner"].as_str().unwrap();
     assert!(owner.contains(&holder.wrapper_pid().to_string()), "{owner}");
-    let text = out(&place.run(&["status", "x"]));
+    let text = out(&scratch.run(&["status", "x"]));
     assert!(text.contains(owner) && text.contains("physical name: "), "{text}");
 }
 
 #[cfg(target_os = "linux")]
 #[test]
-fn holders_are_shown_as_their_users_know_them() {
-    let place = Place::new();
+fn holders_are_shown_with_pid_of_wrapper() {
+    let scratch = Scratch::new();
     for kind in [&[][..], &["-s"], &["-x"], &["--permits", "2"]] {
-        let holder = place.hold("x", kind);
-        let status = json(&out(&place.run(&[&["status", "--json", "x"], kind].concat())));
+        let holder = scratch.hold("x", kind);
+        let status = json(&out(&scratch.run(&[&["status", "--json", "x"], kind].concat())));
         let owner = status["holders"][0]["owner"].as_str().unwrap();
         assert!(owner.starts_with(&format!("pid {} on ", holder.wrapper_pid())), "{kind:?}: {owner}");
         assert!(owner.ends_with(" (sh)"), "{kind:?}: {owner}");
@@ -47,72 +47,72 @@ fn holders_are_shown_as_their_users_know_them() {
 }
 
 #[test]
-fn list_tells_the_names() {
-    let place = Place::new();
-    assert_eq!(code(&place.run(&["list"])), 0, "no directory is no lock");
-    assert_eq!(json(&out(&place.run(&["list", "--json"]))), json("[]"));
-    place.run(&["run", "free one", "--", "true"]);
-    let _holder = place.hold("held one", &[]);
-    let all = json(&out(&place.run(&["list", "--json"])));
+fn list_shows_names() {
+    let scratch = Scratch::new();
+    assert_eq!(code(&scratch.run(&["list"])), 0, "no directory is no lock");
+    assert_eq!(json(&out(&scratch.run(&["list", "--json"]))), json("[]"));
+    scratch.run(&["run", "free one", "--", "true"]);
+    let _holder = scratch.hold("held one", &[]);
+    let all = json(&out(&scratch.run(&["list", "--json"])));
     let names: Vec<_> = all.as_array().unwrap().iter().map(|lock| lock["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["free one", "held one"]);
-    let held = json(&out(&place.run(&["list", "--held", "--json"])));
+    let held = json(&out(&scratch.run(&["list", "--held", "--json"])));
     assert_eq!((held.as_array().unwrap().len(), &held[0]["name"]), (1, &"held one".into()));
-    assert!(out(&place.run(&["list"])).contains("held one"));
+    assert!(out(&scratch.run(&["list"])).contains("held one"));
 }
 
 #[test]
-fn name_tells_the_file() {
-    let place = Place::new();
-    let name = |arguments: &[&str]| out(&place.run(&[&["name"], arguments].concat()));
-    assert!(name(&["x"]).starts_with(place.path("locks").to_str().unwrap()));
+fn name_prints_lock_file() {
+    let scratch = Scratch::new();
+    let name = |arguments: &[&str]| out(&scratch.run(&[&["name"], arguments].concat()));
+    assert!(name(&["x"]).starts_with(scratch.path("locks").to_str().unwrap()));
     assert_eq!(name(&["-s", "x"]), name(&["-x", "x"]));
     assert_ne!(name(&["-s", "x"]), name(&["x"]));
     assert_ne!(name(&["X"]), name(&["x"]));
-    assert_eq!(lock_files(&place.path("locks")), 0, "asking locks nothing");
+    assert_eq!(lock_files(&scratch.path("locks")), 0, "asking locks nothing");
 }
 
 #[test]
 fn wait_waits_until_a_lock_is_free() {
-    let place = Place::new();
-    assert_eq!(code(&place.run(&["wait", "x"])), 0);
-    let holder = place.hold("x", &[]);
-    assert_eq!(code(&place.run(&["wait", "-w", "100ms", "x"])), 75);
-    assert_eq!(code(&place.run(&["wait", "-n", "-E", "9", "x"])), 9);
+    let scratch = Scratch::new();
+    assert_eq!(code(&scratch.run(&["wait", "x"])), 0);
+    let holder = scratch.hold("x", &[]);
+    assert_eq!(code(&scratch.run(&["wait", "-w", "100ms", "x"])), 75);
+    assert_eq!(code(&scratch.run(&["wait", "-n", "-E", "9", "x"])), 9);
     let waited = std::thread::scope(|scope| {
-        let waiter = scope.spawn(|| place.run(&["wait", "-v", "x"]));
+        let waiter = scope.spawn(|| scratch.run(&["wait", "-v", "x"]));
         std::thread::sleep(std::time::Duration::from_millis(200));
         drop(holder);
         waiter.join().unwrap()
     });
     assert_eq!(code(&waited), 0);
     assert!(err(&waited).contains("waiting for 'x'") && err(&waited).contains("was free"), "{waited:?}");
-    assert_eq!(code(&place.run(&["run", "-n", "x", "--", "true"])), 0, "it was given back");
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0, "the lock was released");
 }
 
 #[test]
-fn a_lock_can_be_broken_on_request() {
-    let place = Place::new();
-    let unforced = place.run(&["release", "x"]);
+fn lock_can_be_broken_on_request() {
+    let scratch = Scratch::new();
+    let unforced = scratch.run(&["release", "x"]);
     assert_eq!(code(&unforced), 64);
     assert!(err(&unforced).contains("--force"), "{unforced:?}");
-    assert_eq!(out(&place.run(&["release", "--force", "--yes", "x"])), "nobody holds 'x'\n");
+    assert_eq!(out(&scratch.run(&["release", "--force", "--yes", "x"])), "nobody holds 'x'\n");
 
-    let holder = place.hold("x", &[]);
-    let unasked = place.run(&["release", "--force", "x"]);
-    assert_eq!(code(&unasked), 64, "nobody is there to be asked: {unasked:?}");
+    let holder = scratch.hold("x", &[]);
+    let unasked = scratch.run(&["release", "--force", "x"]);
+    assert_eq!(code(&unasked), 64, "standard input is not a terminal: {unasked:?}");
     assert!(err(&unasked).contains("held by pid"), "{unasked:?}");
-    assert_eq!(code(&place.run(&["run", "-n", "x", "--", "true"])), 75);
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 75);
 
-    let broken = place.run(&["release", "--force", "--yes", "x"]);
+    let broken = scratch.run(&["release", "--force", "--yes", "x"]);
     assert_eq!(code(&broken), 0, "{broken:?}");
     assert!(out(&broken).contains(&format!("pid {}", holder.wrapper_pid())), "{broken:?}");
-    assert_eq!(code(&place.run(&["run", "-n", "x", "--", "true"])), 0);
-    assert_eq!(holder.finish().0.code(), Some(76), "whoever held it is told");
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0);
+    assert_eq!(holder.finish().0.code(), Some(76), "the holder notices the loss");
 }
 
 #[test]
-fn backends_lists_what_is_built() {
+fn backends_lists_built_backends() {
     let output = bare(&["backends"]).output().unwrap();
     assert!(out(&output).contains("file") && out(&output).contains("memory"), "{output:?}");
     let all = json(&out(&bare(&["backends", "--json"]).output().unwrap()));
@@ -134,28 +134,28 @@ fn completions_and_pages_are_generated() {
 }
 
 #[test]
-fn a_reader_that_leaves_early_is_no_error() {
+fn closed_output_is_not_an_error() {
     let script = format!("{} man | head -c 1 >/dev/null; echo $?", env!("CARGO_BIN_EXE_pilotman"));
     let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
     assert_eq!((err(&output).as_str(), out(&output).as_str()), ("", "0\n"));
 }
 
 #[test]
-fn doctor_looks_whether_files_can_be_locked() {
-    let place = Place::new();
-    std::fs::create_dir(place.path("locks")).unwrap();
-    let output = place.run(&["doctor"]);
+fn doctor_checks_that_files_can_be_locked() {
+    let scratch = Scratch::new();
+    std::fs::create_dir(scratch.path("locks")).unwrap();
+    let output = scratch.run(&["doctor"]);
     assert_eq!(code(&output), 0, "{output:?}");
     assert_eq!(out(&output), "fine     use\n         it can be reached and used\nall is well\n");
-    assert_eq!(out(&place.run(&["doctor", "-q"])), "");
-    let told = json(&out(&place.run(&["doctor", "--json"])));
-    assert_eq!((&told["backend"], &told["worst"]), (&"file".into(), &"fine".into()), "{told}");
-    let finding = &told["findings"][0];
-    assert_eq!((&finding["severity"], &finding["about"]), (&"fine".into(), &"use".into()), "{told}");
-    assert!(finding["node"].is_null() && finding["advice"].is_null(), "{told}");
-    assert_eq!(lock_files(&place.path("locks")), 0, "it has left something");
+    assert_eq!(out(&scratch.run(&["doctor", "-q"])), "");
+    let report = json(&out(&scratch.run(&["doctor", "--json"])));
+    assert_eq!((&report["backend"], &report["worst"]), (&"file".into(), &"fine".into()), "{report}");
+    let finding = &report["findings"][0];
+    assert_eq!((&finding["severity"], &finding["about"]), (&"fine".into(), &"use".into()), "{report}");
+    assert!(finding["node"].is_null() && finding["advice"].is_null(), "{report}");
+    assert_eq!(lock_files(&scratch.path("locks")), 0, "it has left something");
 
-    let file = place.write("no-directory", "");
+    let file = scratch.write("no-directory", "");
     let output = bare(&["--backend", &format!("file://{}", file.display()), "doctor"]).output().unwrap();
     assert_eq!(code(&output), 78, "{output:?}");
     assert_eq!(out(&output), "");
@@ -164,7 +164,7 @@ fn doctor_looks_whether_files_can_be_locked() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn waiting_for_a_free_lock_keeps_nobody_from_it() {
+fn inspection_never_blocks_an_acquire() {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     let server = pilotman_testkit::servers::shared("redis").unwrap();
