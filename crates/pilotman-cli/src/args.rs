@@ -14,7 +14,7 @@ use crate::labels::LabelOptions;
 /// Locks work across threads, processes and machines. They use a coordination service that you already run, or local
 /// files.
 #[derive(Debug, Parser)]
-#[command(name = "pilotman", version, after_help = exit::TABLE, max_term_width = 100)]
+#[command(name = "pilotman", version, after_help = exit::table(), max_term_width = 100)]
 pub(crate) struct Cli {
     /// The URL of the backend, such as `file:///var/lock/jobs` [env: PILOTMAN_BACKEND] [default: files in a per-user
     /// directory, shown by -v]
@@ -148,7 +148,7 @@ fn parse_listed_name(name: &str) -> Result<String, std::convert::Infallible> {
 #[cfg(unix)]
 #[derive(Debug, Args)]
 #[command(
-    after_help = exit::TABLE,
+    after_help = exit::table(),
     override_usage = "pilotman run [OPTIONS] NAME [--] COMMAND [ARG]...\n       pilotman run [OPTIONS] --all NAMES -- COMMAND [ARG]..."
 )]
 pub(crate) struct Run {
@@ -253,7 +253,7 @@ impl Run {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = exit::TABLE,
+    after_help = exit::table(),
     override_usage = "pilotman elect [OPTIONS] NAME [--] COMMAND [ARG]...\n       pilotman elect --observe [--json] NAME"
 )]
 pub(crate) struct Elect {

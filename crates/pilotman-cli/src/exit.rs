@@ -4,18 +4,44 @@ use std::fmt;
 
 use pilotman::{Error, ErrorKind};
 
-/// The statuses that `pilotman` itself sets. The numbers come from `sysexits.h` and the shell.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
-pub(crate) enum Code {
-    Usage = 64,
-    Unavailable = 69,
-    Internal = 70,
-    NotAcquired = 75,
-    Lost = 76,
-    Misconfigured = 78,
-    NotExecutable = 126,
-    NotFound = 127,
+/// Defines each status once, for both [`Code`] and [`table`].
+macro_rules! statuses {
+    ($($name:ident = $number:literal: $meaning:literal,)*) => {
+        /// The statuses that `pilotman` itself sets. The numbers come from `sysexits.h` and the shell.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[repr(u8)]
+        pub(crate) enum Code {
+            $($name = $number,)*
+        }
+
+        /// Each exit status and its meaning.
+        pub(crate) const STATUSES: &[(&str, &str)] = &[
+            ("0..255", "the status of COMMAND, if it ran and kept the lock until it ended"),
+            ("128+n", "signal n ended COMMAND, or pilotman while it waited"),
+            $((stringify!($number), $meaning),)*
+        ];
+    };
+}
+
+statuses! {
+    Usage = 64: "usage: an option or a name is wrong; nothing was locked",
+    Unavailable = 69: "the backend can't be reached, or there is no quorum",
+    Internal = 70: "internal error",
+    NotAcquired = 75: "not acquired: others hold the lock (changed by -E)",
+    Lost = 76: "the lock was lost or reached its time limit while COMMAND ran",
+    Misconfigured = 78: "misconfigured: URL, permissions, an unsupported option, or a problem that doctor found",
+    NotExecutable = 126: "COMMAND can't be executed",
+    NotFound = 127: "COMMAND was not found",
+}
+
+/// The note below the exit statuses.
+pub(crate) const NOTE: &str = "COMMAND may use the same numbers; use --status-fd to tell them apart.";
+
+/// Returns the exit statuses for `--help`. A test compares the manual pages and the README with it.
+pub(crate) fn table() -> String {
+    let rows =
+        STATUSES.iter().fold(String::new(), |rows, (status, meaning)| rows + &format!("  {status:<8}{meaning}\n"));
+    format!("Exit status:\n{rows}{NOTE}")
 }
 
 impl Code {
@@ -32,21 +58,6 @@ impl Code {
     }
 }
 
-/// The table of exit statuses for `--help` and the manual pages. A test compares the README with it.
-pub(crate) const TABLE: &str = "\
-Exit status:
-  0..255  the status of COMMAND, if it ran and kept the lock until it ended
-  128+n   signal n ended COMMAND, or pilotman while it waited
-  64      usage: an option or a name is wrong; nothing was locked
-  69      the backend can't be reached, or there is no quorum
-  70      internal error
-  75      not acquired: others hold the lock (changed by -E)
-  76      the lock was lost or reached its time limit while COMMAND ran
-  78      misconfigured: URL, permissions, an unsupported option, or a problem that doctor found
-  126     COMMAND can't be executed
-  127     COMMAND was not found
-COMMAND may use the same numbers; use --status-fd to tell them apart.";
-
 /// An error message and its exit status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
@@ -61,6 +72,16 @@ impl Failure {
 
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(Code::Usage, message)
+    }
+
+    /// Describes a failed system call. A resource limit counts as unavailable, because a later attempt may succeed.
+    #[cfg(unix)]
+    pub(crate) fn system(what: &str, error: impl Into<std::io::Error>) -> Self {
+        use nix::libc::{EAGAIN, EMFILE, ENFILE, ENOMEM};
+
+        let error = error.into();
+        let is_limit = matches!(error.raw_os_error(), Some(EAGAIN | EMFILE | ENFILE | ENOMEM));
+        Self::new(if is_limit { Code::Unavailable } else { Code::Internal }, format!("{what}: {error}"))
     }
 
     pub(crate) fn internal(what: &str, error: impl fmt::Display) -> Self {
@@ -112,20 +133,6 @@ impl From<Code> for Ending {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn every_code_of_ours_is_in_the_table() {
-        use Code::*;
-        for code in [Usage, Unavailable, Internal, NotAcquired, Lost, Misconfigured, NotExecutable, NotFound] {
-            let row = format!("\n  {:<8}", code as u8);
-            assert!(TABLE.contains(&row), "{code:?} is missing");
-        }
-    }
-
-    #[test]
-    fn manual_has_the_same_table() {
-        assert!(include_str!("../README.md").contains(TABLE));
-    }
 
     #[test]
     fn errors_have_the_status_of_their_kind() {

@@ -4,11 +4,11 @@ use clap::CommandFactory;
 use clap_complete::Shell;
 
 use crate::args::{Cli, Completions, Man};
-use crate::exit::{Ending, Failure};
+use crate::exit::{Ending, Failure, NOTE, STATUSES};
 use crate::output::print;
 
 /// When the texts of the manual were last revised.
-const REVISED: &str = "2026-12-18";
+const REVISED: &str = "2026-12-25";
 
 const EXAMPLES: &str = "\
 Run a job after any other run of it has ended:
@@ -84,12 +84,18 @@ pub(crate) fn man(args: &Man) -> Result<Ending, Failure> {
             all.find_subcommand(name).ok_or_else(unknown)?.clone().display_name(page)
         }
     };
+    // roff would join the rows of the help text into one paragraph.
+    let has_statuses = command.get_after_help().is_some();
     let mut page = Vec::new();
-    clap_mangen::Man::new(command)
+    clap_mangen::Man::new(command.after_help(None))
         .date(REVISED)
         .render(&mut page)
         .map_err(|error| Failure::internal("can't render the manual page", error))?;
     let mut page = String::from_utf8_lossy(&page).into_owned();
+    if has_statuses {
+        let rows: Vec<_> = STATUSES.iter().map(|(status, meaning)| format!("{status}\n {meaning}\n")).collect();
+        page += &section("EXIT STATUS", &(rows.concat() + NOTE));
+    }
     if args.subcommand.as_deref().is_none_or(|name| name == "run") {
         page += &section("EXAMPLES", EXAMPLES);
     }

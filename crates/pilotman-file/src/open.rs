@@ -29,34 +29,38 @@ pub(crate) enum Access {
     Write,
 }
 
-/// Opens the file, and creates it and its directory if they are missing. A new file gets `note` as its content.
+/// Opens the file, and creates it and its directory if they are missing. An empty file gets `note` as its content.
 pub(crate) fn open_or_create(
     lock_path: &LockPath,
     trust: Trust,
     access: Access,
     note: Option<&str>,
 ) -> Result<LockFile> {
+    let note = note.filter(|note| note.len() <= MAX_NOTE_BYTES);
     for _ in 0..MAX_RACES {
         let directory = directory::open_or_create(&lock_path.directory, trust)?;
-        if let Some(file) = open_in(&directory, lock_path, trust, access)? {
+        if let Some(file) = open_in(&directory, lock_path, trust, access, note)? {
             return Ok(file);
         }
         create(&directory, lock_path, trust, |file| {
-            let note = note.filter(|note| note.len() <= MAX_NOTE_BYTES).unwrap_or_default();
-            if let Err(errno) = write_at(file, note.as_bytes(), 0) {
-                // Only `list` needs the name.
-                tracing::debug!(path = %lock_path.path.display(), %errno, "can't write the lock's name into its file");
-            }
+            write_note(file, lock_path, note);
             Ok(())
         })?;
     }
     Err(Error::unavailable(format!("{} keeps being removed", lock_path.path.display())).no_effect(true))
 }
 
+fn write_note(file: &OwnedFd, lock_path: &LockPath, note: Option<&str>) {
+    if let Some(Err(errno)) = note.map(|note| write_at(file, note.as_bytes(), 0)) {
+        // Only `list` needs the name.
+        tracing::debug!(path = %lock_path.path.display(), %errno, "can't write the lock's name into its file");
+    }
+}
+
 /// Opens the file. Returns `None` if it doesn't exist.
 pub(crate) fn open_existing(lock_path: &LockPath, trust: Trust, access: Access) -> Result<Option<LockFile>> {
     match directory::open(&lock_path.directory, trust)? {
-        Some(directory) => open_in(&directory, lock_path, trust, access),
+        Some(directory) => open_in(&directory, lock_path, trust, access, None),
         None => Ok(None),
     }
 }
@@ -66,7 +70,13 @@ fn flags() -> OFlags {
     OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY
 }
 
-fn open_in(directory: &OwnedFd, lock_path: &LockPath, trust: Trust, access: Access) -> Result<Option<LockFile>> {
+fn open_in(
+    directory: &OwnedFd,
+    lock_path: &LockPath,
+    trust: Trust,
+    access: Access,
+    note: Option<&str>,
+) -> Result<Option<LockFile>> {
     // Don't use CREATE: Linux refuses it for files of other users in a sticky directory.
     let open = |mode: OFlags| rustix::fs::openat(directory, &lock_path.name, flags() | mode, Mode::empty());
     let remote = is_remote(directory);
@@ -91,6 +101,10 @@ fn open_in(directory: &OwnedFd, lock_path: &LockPath, trust: Trust, access: Acce
     if !lock_path.is_users && stat.st_uid == trust.user && mode(&stat) & STICKY != STICKY {
         // An earlier release created the file without the bit. If it can't be set, the lock still works.
         let _ = rustix::fs::fchmod(&fd, Mode::from_raw_mode((mode(&stat) | STICKY) as _));
+    }
+    // The disk may have been full when this backend created the file.
+    if stat.st_size == 0 && stat.st_nlink == 1 && mode(&stat) & STICKY != 0 {
+        write_note(&fd, lock_path, note);
     }
     Ok((stat.st_nlink > 0).then(|| LockFile::new(fd, &stat, remote)))
 }

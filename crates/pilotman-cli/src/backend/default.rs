@@ -23,7 +23,7 @@ pub(crate) fn url() -> Result<String, Failure> {
     use nix::unistd::{Uid, User};
 
     let uid = Uid::effective();
-    let user = User::from_uid(uid).map_err(|error| Failure::internal("can't look up the user", error))?;
+    let user = User::from_uid(uid).map_err(|error| Failure::system("can't look up the user", error))?;
     let home = user.map(|user| user.dir);
     let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     let (directory, other) = directories(home.as_deref(), uid.as_raw(), outer_id(uid.as_raw(), &map));

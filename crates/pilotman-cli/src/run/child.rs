@@ -53,7 +53,7 @@ impl Child {
     ) -> Result<Self, Failure> {
         let program = line.first().ok_or_else(|| Failure::usage("there is no command to run"))?;
         let take_terminal =
-            terminal.take_in_child().map_err(|error| Failure::internal("can't use the terminal", error))?;
+            terminal.take_in_child().map_err(|error| Failure::system("can't use the terminal", error))?;
         let restore_signals = signals.restore_in_child();
         let parent = std::process::id();
         let prepare = move || {

@@ -145,11 +145,16 @@ impl Job<'_> {
         if !locks.capabilities().cross_process {
             reporter.warn(&format!("a {} lock doesn't exclude other processes", locks.backend_kind()));
         }
+        let restarts = self.campaign.as_ref().is_some_and(|campaign| campaign.restart);
         loop {
             let start = Moment::now();
-            let (ending, is_last) = self.run_on(&locks, &backend, &file, &signals, reporter)?;
-            if is_last || !self.campaign.as_ref().is_some_and(|campaign| campaign.restart) {
-                return Ok(ending);
+            match self.run_on(&locks, &backend, &file, &signals, reporter) {
+                Ok((_, false)) if restarts => {}
+                // A fault between the grant and the proclamation costs only this term.
+                Err(failure) if restarts && matches!(failure.code, Code::Unavailable | Code::Lost) => {
+                    reporter.report(&Event::Unreachable(&failure));
+                }
+                result => return result.map(|(ending, _)| ending),
             }
             // Others can lead meanwhile.
             if let Some(signal) = self.rest(start.elapsed() + TERM_PAUSE, start, &signals)? {

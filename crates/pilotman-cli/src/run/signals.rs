@@ -103,7 +103,9 @@ pub(crate) struct Signals {
 
 impl Signals {
     pub(crate) fn new(blocked: Blocked) -> Result<Self, Failure> {
-        Ok(Self { blocked, source: Source::new(&blocked.watched).map_err(failed)? })
+        let source =
+            Source::new(&blocked.watched).map_err(|error| Failure::system("the system refuses signalfd", error))?;
+        Ok(Self { blocked, source })
     }
 
     /// Returns whether `signal` asks a process to end.
@@ -145,7 +147,7 @@ pub(crate) fn die_by(signal: Signal) {
 }
 
 fn failed(error: Errno) -> Failure {
-    Failure::internal("can't handle signals", error)
+    Failure::system("can't handle signals", error)
 }
 
 #[expect(unsafe_code, reason = "a system call without a safe wrapper")]

@@ -60,13 +60,7 @@ pub(crate) enum Role {
 
 /// Forks the guardian. Call it before starting any thread.
 pub(crate) fn split(blocked: Blocked) -> Result<Role, Failure> {
-    let failed = |error: std::io::Error| match error.kind() {
-        // A resource limit was reached. A later attempt may succeed.
-        ErrorKind::WouldBlock | ErrorKind::OutOfMemory => {
-            Failure::new(Code::Unavailable, format!("can't start the guardian: {error}"))
-        }
-        _ => Failure::internal("can't start the guardian", error),
-    };
+    let failed = |error: std::io::Error| Failure::system("can't start the guardian", error);
     let (ours, theirs) = UnixStream::pair().map_err(failed)?;
     for end in [&ours, &theirs] {
         end.set_nonblocking(true).map_err(failed)?;

@@ -123,3 +123,25 @@ fn status_reader_that_leaves_costs_one_warning() {
     assert_eq!(code(&output), 0);
     assert_eq!(err(&output).matches("status descriptor").count(), 1, "{output:?}");
 }
+
+#[cfg(feature = "redis")]
+#[test]
+pub(crate) fn full_stderr_does_not_delay_loss() {
+    let mut server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
+    let (url, (_reader, writer)) = (format!("{}?lease=2s", server.url()), full_pipe());
+    for freezes in [false, true] {
+        let mut command = bare(&["--backend", &url, "run", "-v", "x", "sh", "-c", "echo held $$; exec sleep 30"]);
+        command.stderr(copy(&writer));
+        let holder = Running::start(command, "held ");
+        match freezes {
+            true => server.freeze().unwrap(),
+            false => {
+                assert_eq!(code(&bare(&["--backend", &url, "release", "--force", "-y", "x"]).output().unwrap()), 0)
+            }
+        }
+        let job = nix::unistd::Pid::from_raw(holder.child_pid());
+        let ((), took) = time_of(|| until("the end of the job", || nix::sys::signal::kill(job, None).is_err()));
+        assert!(took < Duration::from_secs(2), "the job outlived its lease: {took:?}");
+        assert_eq!(holder.finish().0.code(), Some(76));
+    }
+}

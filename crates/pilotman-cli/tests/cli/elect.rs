@@ -57,3 +57,17 @@ fn leader_campaigns_again_until_a_signal() {
     assert!(!status.success());
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0);
 }
+
+#[test]
+fn leader_campaigns_again_after_failed_proclamation() {
+    let scratch = Scratch::new();
+    assert_eq!(code(&scratch.run(&["elect", "x", "--", "true"])), 0);
+    let record = std::fs::File::open(format!("{}.pm-election", out(&scratch.run(&["name", "x"])).trim())).unwrap();
+    record.lock().unwrap();
+    let mut command = scratch.pilotman(&["elect", "--restart", "x", "--", "echo", "leads"]);
+    command.stderr(std::fs::File::create(scratch.path("errors")).unwrap());
+    let leader = std::thread::spawn(|| Running::start(command, "leads"));
+    until("the failure", || scratch.read("errors").contains("locked"));
+    record.unlock().unwrap();
+    leader.join().unwrap();
+}

@@ -1,85 +1,142 @@
-//! Elections while candidates are killed and frozen: one leader at a time, soon a next one, and observers that never go back.
+//! Tests elections while candidates are killed, frozen and cut off, against the bounds in `docs/elections.md`.
 
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::fs::File;
+use std::process::Child;
+use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use nix::sys::signal::Signal;
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::redis::Node;
 use pilotman_testkit::servers::shared;
-use serde_json::Value;
+use pilotman_testkit::timing::Stalls;
 
 use crate::common::*;
 
-/// A term ends with this lease, where there are leases.
-const LEASE: &str = "2s";
-/// The next leader comes within the lease or the session timeout. The rest is for a busy machine.
-const NEXT: Duration = Duration::from_secs(30);
-/// A frozen command may do one more step before its guardian, which was frozen as well, kills it.
-const AWAKE: Duration = Duration::from_secs(5);
+/// The lease, the session timeout, or two heartbeats.
+const TERM: Duration = Duration::from_secs(3);
+/// The time to start or end a job, before stalls of the machine are added.
+const REACTION: Duration = Duration::from_millis(500);
+/// How long a candidate may pause after its last term or outage.
+const PAUSE: Duration = Duration::from_secs(1);
 
-/// A candidate whose command writes its token down all the time while it leads.
-struct Candidate {
-    wrapper: Child,
-    frozen: bool,
+struct Backend {
+    url: String,
+    ports: Vec<u16>,
+    /// When the next term begins after a crash. Zero: the term ends with its connection, and has no lease.
+    failover: Duration,
 }
 
-impl Candidate {
-    fn start(scratch: &Scratch, url: &str, name: &str, number: usize) -> Self {
-        let value = format!("candidate {number}");
-        let work = "while :; do echo \"$PILOTMAN_TOKEN $(date +%s%N)\" >> log; sleep 0.05; done";
-        let mut command = bare(&["elect", "-q", "--restart", "--value", &value, name, "--", "sh", "-c", work]);
-        command.env("PILOTMAN_BACKEND", url).current_dir(scratch.path("")).stderr(Stdio::null());
-        Self { wrapper: command.spawn().unwrap(), frozen: false }
-    }
-
-    /// The wrapper and everything below it.
-    fn signal_tree(&self, signal: Signal) {
-        let mut tree = vec![self.wrapper.id()];
-        let mut next = 0;
-        while let Some(pid) = tree.get(next) {
-            let children = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
-            tree.extend(children.split_whitespace().filter_map(|child| child.parse::<u32>().ok()));
-            next += 1;
-        }
-        for pid in tree {
-            crate::common::signal(pid as i32, signal);
-        }
-    }
-
-    fn kill(mut self) {
-        if self.frozen {
-            self.signal_tree(Signal::SIGCONT);
-        }
-        self.wrapper.kill().unwrap();
-        self.wrapper.wait().unwrap();
-    }
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    /// Kills all processes of a candidate, so that none resigns.
+    Crash,
+    Freeze,
+    /// Makes the network silent.
+    Partition,
+    /// Resets all connections and refuses new ones.
+    Reset,
+    KillWrapper,
 }
 
-/// Prints each change of the leader.
-struct Observer(Child, Arc<Mutex<Vec<u64>>>);
+const FAULTS: [Fault; 5] = [Fault::Crash, Fault::Freeze, Fault::Partition, Fault::Reset, Fault::KillWrapper];
 
-impl Observer {
-    fn start(url: &str, name: &str) -> Self {
-        let mut command: Command = bare(&["elect", "--observe", "--json", name]);
-        command.env("PILOTMAN_BACKEND", url).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut child = command.spawn().unwrap();
-        let (lines, tokens) = (BufReader::new(child.stdout.take().unwrap()).lines(), Arc::new(Mutex::new(Vec::new())));
-        let seen = tokens.clone();
-        std::thread::spawn(move || {
-            for line in lines.map_while(Result::ok) {
-                let event: Value = serde_json::from_str(&line).unwrap();
-                seen.lock().unwrap().extend(event["token"].as_u64());
+/// A candidate or an observer, with its own network.
+struct Client {
+    process: Child,
+    proxies: Vec<Proxy>,
+    frozen: Vec<i32>,
+}
+
+impl Client {
+    fn start(scratch: &Scratch, backend: &Backend, arguments: &[&str], output: &str) -> Self {
+        let proxies: Vec<_> = backend.ports.iter().map(|port| Proxy::before(*port).unwrap()).collect();
+        let mut url = backend.url.clone();
+        for (port, proxy) in backend.ports.iter().zip(&proxies) {
+            url = url.replace(&format!(":{port}"), &format!(":{}", proxy.port()));
+        }
+        let append = |name| File::options().create(true).append(true).open(scratch.path(name)).unwrap();
+        let mut command = scratch.pilotman(arguments);
+        command.env("PILOTMAN_BACKEND", url).stdout(append(output)).stderr(append("errors"));
+        Self { process: command.spawn().unwrap(), proxies, frozen: Vec::new() }
+    }
+
+    fn suffer(&mut self, fault: Fault) {
+        match fault {
+            Fault::Crash => {
+                self.suffer(Fault::Freeze);
+                self.frozen.drain(..).rev().for_each(|pid| send(pid, Signal::SIGKILL));
             }
-        });
-        Self(child, tokens)
+            Fault::Freeze => {
+                let mut running = vec![self.process.id() as i32];
+                while let Some(pid) = running.pop() {
+                    send(pid, Signal::SIGSTOP);
+                    self.frozen.push(pid);
+                    let children = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"));
+                    running.extend(children.unwrap_or_default().split_whitespace().flat_map(str::parse::<i32>));
+                }
+            }
+            Fault::Partition => self.proxies.iter().for_each(|proxy| {
+                proxy.requests(Flow::Hold);
+                proxy.replies(Flow::Hold);
+            }),
+            Fault::Reset => self.proxies.iter().for_each(|proxy| {
+                proxy.refuse();
+                proxy.cut(Cut::Reset);
+            }),
+            Fault::KillWrapper => self.process.kill().unwrap(),
+        }
     }
 
-    fn finish(mut self) -> Vec<u64> {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-        std::mem::take(&mut *self.1.lock().unwrap())
+    fn recover(&mut self) {
+        self.frozen.drain(..).rev().for_each(|pid| send(pid, Signal::SIGCONT));
+        self.proxies.iter().for_each(|proxy| proxy.pass().unwrap());
+    }
+
+    fn assert_running(&mut self, scratch: &Scratch) {
+        assert_eq!(self.process.try_wait().unwrap(), None, "a fault ended a client: {}", scratch.read("errors"));
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.frozen.drain(..).rev().for_each(|pid| send(pid, Signal::SIGCONT));
+        // Both calls fail only if the process has ended.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// Signals a process of a job, which may have just ended.
+fn send(pid: i32, signal: Signal) {
+    assert!(matches!(kill(Pid::from_raw(pid), signal), Ok(()) | Err(Errno::ESRCH)));
+}
+
+/// Evidence that a candidate acted as the leader.
+#[derive(Debug, Clone, Copy)]
+struct Step {
+    candidate: usize,
+    token: u64,
+    time: Duration,
+}
+
+impl Step {
+    fn parse(line: &str) -> Option<Self> {
+        let mut numbers = line.strip_suffix('.')?.split(' ').flat_map(str::parse::<u64>);
+        let (candidate, token) = (numbers.next()? as usize, numbers.next()?);
+        Some(Self { candidate, token, time: Duration::from_nanos(numbers.next()?) })
+    }
+
+    /// Waits until the latest step meets a condition.
+    fn wait_for(scratch: &Scratch, what: &str, condition: impl Fn(&Self) -> bool) -> Self {
+        let mut found = None;
+        until(what, || {
+            found = scratch.read("steps").lines().rev().find_map(Self::parse).filter(&condition);
+            found.is_some()
+        });
+        found.unwrap()
     }
 }
 
@@ -87,69 +144,116 @@ fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap()
 }
 
-/// What the leaders wrote: tokens and times, in the order in which they were written.
-fn history(scratch: &Scratch) -> Vec<(u64, Duration)> {
-    let log = std::fs::read_to_string(scratch.path("log")).unwrap_or_default();
-    let entry = |line: &str| {
-        let (token, time) = line.split_once(' ')?;
-        Some((token.parse().ok()?, Duration::from_nanos(time.parse().ok()?)))
-    };
-    log.lines().filter_map(entry).collect()
-}
-
-fn run(url: &str, seed: u64) {
-    let time: u64 = std::env::var("PILOTMAN_FAULTS_SECONDS").map_or(12, |seconds| seconds.parse().unwrap());
+/// Applies each fault to the leader once, then random faults until `PILOTMAN_FAULTS_SECONDS` have passed.
+fn run(backend: &Backend, mut seed: u64) {
+    let seconds = std::env::var("PILOTMAN_FAULTS_SECONDS").map_or(0, |seconds| seconds.parse().unwrap());
     let (scratch, name) = (Scratch::new(), format!("election-{}-{seed}", std::process::id()));
-    let mut candidates: Vec<_> = (0..3).map(|number| Candidate::start(&scratch, url, &name, number)).collect();
-    let observer = Observer::start(url, &name);
-    let (start, mut random, mut woken) = (Instant::now(), seed, Vec::new());
-    let mut next = |most: usize| {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (random >> 33) as usize % most
+    let mut random = |bound: usize| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (seed >> 33) as usize % bound
     };
-    until("somebody leads", || !history(&scratch).is_empty());
-    while start.elapsed() < Duration::from_secs(time) {
-        std::thread::sleep(Duration::from_millis(200 + next(1500) as u64));
-        let number = next(candidates.len());
-        let candidate = &mut candidates[number];
-        if candidate.frozen {
-            woken.push(now());
-            candidate.signal_tree(Signal::SIGCONT);
-            candidate.frozen = false;
-        } else if next(2) == 0 && candidates.iter().filter(|other| other.frozen).count() < 2 {
-            candidates[number].signal_tree(Signal::SIGSTOP);
-            candidates[number].frozen = true;
-        } else {
-            let new = Candidate::start(&scratch, url, &name, number);
-            std::mem::replace(&mut candidates[number], new).kill();
+    let candidate = |number: usize| {
+        let job = format!("while :; do date \"+{number} $PILOTMAN_TOKEN %s%N.\"; sleep 0.05; done");
+        Client::start(&scratch, backend, &["elect", "--restart", &name, "--", "sh", "-c", &job], "steps")
+    };
+    let mut candidates: Vec<_> = (0..3).map(candidate).collect();
+    let mut observer = Client::start(&scratch, backend, &["elect", "--observe", "--json", &name], "observed");
+    let (start, stalls, has_lease) = (Instant::now(), Stalls::watch(), !backend.failover.is_zero());
+    let reaction = || REACTION + 4 * stalls.longest();
+    let (mut thaws, mut newest, mut slowest) = (Vec::new(), 0, Duration::ZERO);
+
+    for round in (0..).take_while(|round| *round < FAULTS.len() || start.elapsed().as_secs() < seconds) {
+        let settled = now() + Duration::from_millis(200 + random(1_000) as u64);
+        let leader = Step::wait_for(&scratch, "a term", |step| step.time > settled && step.token >= newest);
+        candidates.iter_mut().for_each(|candidate| candidate.assert_running(&scratch));
+        let fault = FAULTS.get(round).copied().unwrap_or_else(|| FAULTS[random(FAULTS.len())]);
+        let ends_term = round < FAULTS.len() || random(2) == 0;
+        let victim = if ends_term { leader.candidate } else { random(candidates.len()) };
+        if round % 2 == 1 {
+            observer.suffer([Fault::Freeze, Fault::Partition, Fault::Reset][random(3)]);
+        }
+        candidates[victim].suffer(fault);
+        if ends_term {
+            if !has_lease && matches!(fault, Fault::Freeze | Fault::Partition) {
+                // The connection stays open. End the session, as the server does when it notices a lost machine.
+                let output = scratch.run(&["--backend", &backend.url, "release", "--force", "--yes", &name]);
+                assert!([0, 75].contains(&code(&output)), "{output:?}");
+            }
+            let (since, what) = (now(), format!("round {round}: the next term after {fault:?}"));
+            let next = Step::wait_for(&scratch, &what, |step| step.token > leader.token);
+            let took = next.time.saturating_sub(since);
+            assert!(took <= backend.failover + PAUSE + reaction(), "{what} took {took:?}");
+            (newest, slowest) = (next.token, slowest.max(took));
+            if !has_lease && fault == Fault::Partition {
+                // The old leader must stop without hearing from the server.
+                sleep(TERM + 2 * reaction());
+            }
+        }
+        sleep(Duration::from_millis(random(if ends_term { 500 } else { 4_000 }) as u64));
+        match fault {
+            Fault::Crash | Fault::KillWrapper => candidates[victim] = candidate(victim),
+            Fault::Freeze => thaws.push((victim, now())),
+            Fault::Partition | Fault::Reset => {}
+        }
+        candidates[victim].recover();
+        observer.recover();
+    }
+
+    let observed =
+        || -> Vec<_> { events(&scratch.read("observed")).iter().flat_map(|e| e["token"].as_u64()).collect() };
+    until("the observer's report of the last term", || {
+        observer.assert_running(&scratch);
+        observed().last() >= Some(&newest)
+    });
+    assert!(observed().is_sorted(), "the observer went back: {:?}", observed());
+
+    let mut steps: Vec<_> = scratch.read("steps").lines().filter_map(Step::parse).collect();
+    steps.sort_by_key(|step| step.time);
+    // The first step of each term.
+    let mut terms: Vec<Step> = Vec::new();
+    for step in steps {
+        let same = terms.iter().find(|term| term.token == step.token);
+        assert!(same.is_none_or(|term| term.candidate == step.candidate), "two leaders share a token: {step:?}");
+        if let Some(next) = terms.iter().find(|term| term.token > step.token) {
+            let was_paused =
+                thaws.iter().any(|(who, at)| *who == step.candidate && (*at..*at + reaction()).contains(&step.time));
+            let is_in_time = !has_lease && step.time - next.time <= TERM + reaction();
+            assert!(was_paused || is_in_time, "{step:?} came after {next:?}");
+        } else if same.is_none() {
+            terms.push(step);
         }
     }
-    woken.push(now());
-    candidates.into_iter().for_each(Candidate::kill);
-    let (history, observed) = (history(&scratch), observer.finish());
+    println!("{} terms, slowest failover {slowest:?}, longest stall {:?}", terms.len(), stalls.longest());
+}
 
-    let (mut latest, mut last) = (0, history[0].1);
-    for (token, time) in &history {
-        let has_just_woken = woken.iter().any(|at| *time + Duration::from_millis(50) >= *at && *time <= *at + AWAKE);
-        assert!(*token >= latest || has_just_woken, "the leader {token} goes on after {latest}: {history:?}");
-        assert!(time.saturating_sub(last) < NEXT, "nobody led for {:?}", *time - last);
-        (latest, last) = (latest.max(*token), *time);
-    }
-    assert!(observed.is_sorted(), "an observer went back: {observed:?}");
-    assert!(!observed.is_empty());
+fn run_on_server(server: &str, option: &str, failover: Duration, seed: u64) {
+    let server = shared(server).unwrap();
+    run(&Backend { url: with_option(server.url(), option), ports: vec![server.ports()[0]], failover }, seed);
 }
 
 #[test]
-fn one_leads_while_candidates_fail_on_redis() {
-    run(&format!("{}?lease={LEASE}", shared("redis").unwrap().url()), 1);
+fn election_survives_faults_on_redis() {
+    run_on_server("redis", "lease=3s", TERM, 1);
 }
 
 #[test]
-#[ignore = "long: a quorum, PostgreSQL and ZooKeeper, one after the other"]
-fn one_leads_while_candidates_fail_elsewhere() {
+#[ignore = "long: waits for several leases"]
+fn election_survives_faults_on_quorum() {
     let nodes: Vec<_> = (0..3).map(|_| Node::start(&[]).unwrap()).collect();
-    let hosts: Vec<_> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.port())).collect();
-    run(&format!("redlock://{}?lease={LEASE}&longest-lease=5s", hosts.join(",")), 2);
-    run(shared("postgres").unwrap().url(), 3);
-    run(shared("zookeeper").unwrap().url(), 4);
+    let ports: Vec<_> = nodes.iter().map(Node::port).collect();
+    let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    run(&Backend { url: format!("redlock://{}?lease=3s&longest-lease=5s", hosts.join(",")), ports, failover: TERM }, 2);
+}
+
+#[test]
+#[ignore = "long: waits for several heartbeats"]
+fn election_survives_faults_on_postgres() {
+    run_on_server("postgres", "heartbeat=1500ms", Duration::ZERO, 3);
+}
+
+#[test]
+#[ignore = "long: waits for several sessions to expire"]
+fn election_survives_faults_on_zookeeper() {
+    // Sessions expire up to two ticks late, and a tick of the test server is 200 ms.
+    run_on_server("zookeeper", "session-timeout=3s", TERM + Duration::from_millis(400), 4);
 }

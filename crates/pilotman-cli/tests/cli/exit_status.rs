@@ -172,16 +172,41 @@ fn usage_errors_are_64_and_lock_nothing() {
 }
 
 #[test]
-fn help_has_the_table_and_succeeds() {
-    let scratch = Scratch::new();
-    for arguments in [&["--help"][..], &["run", "--help"], &["-h"]] {
-        let output = scratch.run(arguments);
-        assert_eq!(code(&output), 0);
-        for row in ["64 ", "69 ", "70 ", "75 ", "76 ", "78 ", "126 ", "127 ", "128+n"] {
-            assert!(out(&output).contains(&format!("\n  {row}")), "{row} is missing from {arguments:?}");
+fn help_manual_and_pages_have_same_exit_statuses() {
+    let print = |arguments: &[&str]| {
+        let output = bare(arguments).env_remove("COLUMNS").output().unwrap();
+        assert_eq!(code(&output), 0, "{arguments:?}");
+        out(&output)
+    };
+    let words = |text: &str, start: &str, end: &str| -> Vec<String> {
+        let table = text.split_once(start).unwrap().1.split(end).next().unwrap();
+        table.split_whitespace().map(str::to_owned).collect()
+    };
+    let documented = words(include_str!("../../README.md"), "Exit status:\n", "```");
+    for subcommand in [&[][..], &["run"], &["elect"]] {
+        for help in ["-h", "--help"] {
+            assert_eq!(words(&print(&[subcommand, &[help]].concat()), "Exit status:\n", "\n\n"), documented);
         }
+        let page = print(&[&["man"], subcommand].concat()).replace(".TP", "").replace("\\-", "-").replace("\\(aq", "'");
+        assert_eq!(words(&page, ".SH EXIT STATUS\n", ".SH"), documented);
     }
-    assert_eq!(code(&scratch.run(&["--version"])), 0);
+    for status in ["64", "69", "70", "75", "76", "78", "126", "127", "128+n"] {
+        assert!(documented.contains(&status.into()), "{status} is missing");
+    }
+    let jobs = words(include_str!("../../../../docs/jobs.md"), "| exit status |", "\n\n");
+    for status in jobs.iter().filter(|word| word.parse::<u8>().is_ok_and(|status| status > 0)) {
+        assert!(documented.contains(status), "the page on jobs has the unknown status {status}");
+    }
+    print(&["--version"]);
+}
+
+#[test]
+fn subcommand_help_starts_with_its_summary() {
+    let help = out(&bare(&["-h"]).output().unwrap());
+    for subcommand in ["run", "elect", "status", "top", "name", "wait", "release"] {
+        let own = out(&bare(&[subcommand, "-h"]).output().unwrap());
+        assert!(help.contains(own.lines().next().unwrap()) && own.contains("--backend"), "{own}");
+    }
 }
 
 #[test]

@@ -284,3 +284,26 @@ fn command_that_cannot_be_killed_is_reported() {
     assert_eq!(code(&output), 76, "{output:?}");
     assert_eq!(kinds(&events(&err(&output))), ["acquired", "lost", "overdue", "exit"]);
 }
+
+#[cfg(all(target_os = "linux", feature = "postgres"))]
+#[test]
+fn killed_wrapper_ends_whole_tree_before_its_session() {
+    let server = pilotman_testkit::servers::shared("postgres").unwrap();
+    let jobs = Jobs::on(|_| server.url().to_owned());
+    let holder = jobs.start_tree(&[]);
+    jobs.next_is_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
+}
+
+/// The kernel clears the parent-death signal when a process changes its group.
+#[cfg(target_os = "linux")]
+#[test]
+fn killed_wrapper_ends_job_that_changed_its_credentials() {
+    if !nix::unistd::geteuid().is_root() {
+        return;
+    }
+    let jobs = files();
+    jobs.scratch.write("tree", TREE);
+    let holder =
+        Running::start(jobs.pilotman(&["--close"], "exec setpriv --regid=65534 --clear-groups sh tree"), "held ");
+    jobs.next_is_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
+}

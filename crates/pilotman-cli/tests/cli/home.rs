@@ -6,7 +6,7 @@ use crate::common::*;
 
 /// Runs a script as root of a new namespace with an empty home and `/var/tmp`. Returns `None` if namespaces are
 /// unavailable.
-fn run(script: &str) -> Option<String> {
+pub(crate) fn run_in_namespace(script: &str) -> Option<String> {
     let scratch = Scratch::new();
     let me = scratch.path("pilotman");
     std::fs::copy(env!("CARGO_BIN_EXE_pilotman"), &me).unwrap();
@@ -47,7 +47,7 @@ const HIDDEN: &str = r#"
 #[test]
 fn jobs_that_cannot_see_home_exclude_those_that_can() {
     let script = format!("{HIDDEN}\nhidden '-o ro'\nhidden ''\n$PILOTMAN run x true");
-    if let Some(said) = run(&script) {
+    if let Some(said) = run_in_namespace(&script) {
         assert_eq!(said, "75\n75\n");
     }
 }
@@ -56,7 +56,7 @@ fn jobs_that_cannot_see_home_exclude_those_that_can() {
 fn nested_call_without_home_is_refused_outer_lock() {
     let script = r#"$PILOTMAN run x unshare --mount sh -c '
         mount -t tmpfs -o ro none /root; timeout 60 $PILOTMAN run x true 2>/dev/null; echo $?'"#;
-    if let Some(said) = run(script) {
+    if let Some(said) = run_in_namespace(script) {
         assert_eq!(said, "75\n");
     }
 }
@@ -64,7 +64,7 @@ fn nested_call_without_home_is_refused_outer_lock() {
 #[test]
 fn nested_call_gets_no_option_that_earlier_releases_refuse() {
     let script = "$PILOTMAN run x sh -c 'echo ${PILOTMAN_BACKEND-none}; $PILOTMAN run y true'";
-    if let Some(said) = run(script) {
+    if let Some(said) = run_in_namespace(script) {
         assert_eq!(said, "none\n");
     }
 }

@@ -55,6 +55,11 @@ fn waiter_at_silent_server_ends_soon_after_term() {
 #[cfg(feature = "redis")]
 #[test]
 fn frozen_server_does_not_keep_wrapper_after_its_job() {
+    check_exit_after_job(SLACK);
+}
+
+#[cfg(feature = "redis")]
+pub(crate) fn check_exit_after_job(limit: Duration) {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
@@ -70,7 +75,7 @@ fn frozen_server_does_not_keep_wrapper_after_its_job() {
     let mut said = String::new();
     std::io::Read::read_to_string(&mut messages, &mut said).unwrap();
     assert!(said.contains("not released yet") && said.contains("free within"), "{said}");
-    assert!(took < SLACK, "{took:?}");
+    assert!(took < limit, "{took:?}");
 }
 
 #[cfg(feature = "redis")]
@@ -113,6 +118,11 @@ fn unreachable_backend_is_tried_again_on_request() {
 #[cfg(feature = "redis")]
 #[test]
 fn wait_that_saw_holder_exits_with_75_if_server_hangs() {
+    check_wait_behind_holder(SLACK);
+}
+
+#[cfg(feature = "redis")]
+pub(crate) fn check_wait_behind_holder(slack: Duration) {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
@@ -133,7 +143,7 @@ fn wait_that_saw_holder_exits_with_75_if_server_hangs() {
     server.freeze().unwrap();
     let (status, took) = time_of(|| waiter.wait().unwrap());
     assert_eq!(status.code(), Some(75));
-    assert!(took < Duration::from_secs(2) + SLACK, "{took:?}");
+    assert!(took < Duration::from_secs(2) + slack, "{took:?}");
 }
 
 /// A lack of descriptors must not cause a hang or a panic.
@@ -153,8 +163,32 @@ fn too_few_descriptors_are_an_error() {
             until("its end", || shell.try_wait().unwrap().is_some());
             let output = shell.wait_with_output().unwrap();
             // The dynamic loader needs descriptors too, and exits with 127.
-            assert!([0, 69, 70, 78, 126, 127].contains(&code(&output)), "{descriptors}: {output:?}");
+            assert!([0, 69, 127].contains(&code(&output)), "{descriptors}: {output:?}");
             assert!(!err(&output).contains("panic"), "{descriptors}: {output:?}");
         }
+    }
+}
+
+#[test]
+fn outage_is_not_contention() {
+    check_outages(SLACK);
+}
+
+/// Checks that no job is skipped because its server is silent or refuses connections.
+pub(crate) fn check_outages(slack: Duration) {
+    let silent = Silent::new();
+    let ports = [silent.0.local_addr().unwrap().port(), pilotman_testkit::net::free_ports(1).unwrap()[0]];
+    let urls = [
+        cfg!(feature = "redis").then_some("redis://HOST"),
+        cfg!(feature = "redis").then_some("redis-sentinel://HOST/primary"),
+        cfg!(feature = "postgres").then_some("postgres://user@HOST/db"),
+        cfg!(feature = "mysql").then_some("mysql://user@HOST/db"),
+    ];
+    for url in urls.iter().flatten().flat_map(|url| ports.map(|port| url.replace("HOST", &format!("127.0.0.1:{port}"))))
+    {
+        let mut job = bare(&["--backend", &url, "run", "--skip-if-held", "-w", "100ms", "x", "--", "true"]);
+        let (output, took) = time_of(|| job.output().unwrap());
+        assert_eq!(code(&output), 69, "{url}: {output:?}");
+        assert!(took < Duration::from_millis(100) + slack, "{url}: {took:?}");
     }
 }

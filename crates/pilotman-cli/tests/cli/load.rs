@@ -78,3 +78,27 @@ fn killed_wrapper_ends_whole_tree_under_load() {
         crate::guardian::killed_wrapper_ends_whole_tree_before_its_lease_ends();
     }
 }
+
+#[test]
+#[ignore = "long: fifty rounds beside busy processors"]
+fn stalled_reader_does_not_delay_loss_under_load() {
+    let _load = Load::new();
+    (0..ROUNDS).for_each(|_| crate::diagnostics::full_stderr_does_not_delay_loss());
+}
+
+#[test]
+#[ignore = "long: fifty rounds beside busy processors"]
+fn outage_is_not_contention_under_load() {
+    let _load = Load::new();
+    (0..ROUNDS).for_each(|_| crate::limits::check_outages(AFTER_LIMIT));
+}
+
+#[test]
+#[ignore = "long: fifty rounds beside busy processors"]
+fn frozen_server_does_not_delay_exit_under_load() {
+    let _load = Load::new();
+    for _ in 0..ROUNDS {
+        crate::limits::check_exit_after_job(AFTER_TERM);
+        crate::limits::check_wait_behind_holder(Duration::from_millis(250));
+    }
+}

@@ -19,6 +19,8 @@ mod guardian;
 mod home;
 #[cfg(unix)]
 mod inspection;
+#[cfg(all(target_os = "linux", feature = "postgres", feature = "redis"))]
+mod job_steps;
 #[cfg(unix)]
 mod jobs;
 #[cfg(all(unix, feature = "redis", feature = "postgres", feature = "zookeeper"))]
@@ -35,6 +37,8 @@ mod nested;
 mod redis;
 #[cfg(all(unix, feature = "redis"))]
 mod redlock;
+#[cfg(target_os = "linux")]
+mod sandbox;
 #[cfg(unix)]
 mod service;
 #[cfg(unix)]

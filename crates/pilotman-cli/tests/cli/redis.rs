@@ -311,3 +311,13 @@ fn doctor_reports_problems_with_advice() {
     assert_eq!(first["node"], address.as_str());
     assert!(first["advice"].as_str().unwrap().contains("append"), "{report}");
 }
+
+#[test]
+fn failed_acquire_of_several_locks_releases_them_before_exit() {
+    let server = Node::start(&[]).unwrap();
+    server.cli(&["RPUSH", "c", "not a lock"]).unwrap();
+    for _ in 0..10 {
+        assert_eq!(code(&on(&server.url(), &["run", "--all", "a,c", "--", "true"]).output().unwrap()), 78);
+        assert_eq!(code(&on(&server.url(), &["run", "-n", "a", "--", "true"]).output().unwrap()), 0);
+    }
+}

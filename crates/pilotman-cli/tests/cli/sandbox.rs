@@ -1,0 +1,83 @@
+//! Tests the command where the system refuses calls, file events or disk space.
+
+use std::os::unix::process::CommandExt;
+use std::process::Output;
+
+use nix::errno::Errno;
+use nix::libc;
+
+use crate::common::*;
+use crate::home::run_in_namespace;
+
+/// Runs a job while a seccomp filter refuses one system call.
+fn run_without(call: libc::c_long) -> Output {
+    let instruction = |code: u32, jf, k| libc::sock_filter { code: code as u16, jt: 0, jf, k };
+    let mut filter = [
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+        instruction(libc::BPF_JMP | libc::BPF_JEQ, 1, call as u32),
+        instruction(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | libc::EPERM as u32),
+        instruction(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
+    ];
+    let scratch = Scratch::new();
+    let mut command = scratch.pilotman(&["run", "x", "--", "true"]);
+    #[expect(unsafe_code, reason = "the filter must be installed before exec")]
+    // SAFETY: the closure makes two system calls, and the filter outlives them.
+    unsafe {
+        command.pre_exec(move || {
+            nix::sys::prctl::set_no_new_privs()?;
+            let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+            let mode = libc::c_ulong::from(libc::SECCOMP_MODE_FILTER);
+            Errno::result(libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program))?;
+            Ok(())
+        });
+    }
+    command.output().unwrap()
+}
+
+#[test]
+fn refused_system_call_is_named() {
+    for (call, name, status) in [(libc::SYS_prctl, "prctl", 0), (libc::SYS_signalfd4, "signalfd", 70)] {
+        let output = run_without(call);
+        assert!(code(&output) == status && err(&output).contains(name), "{output:?}");
+    }
+}
+
+#[test]
+fn without_file_events_doctor_warns_and_loss_is_noticed() {
+    // This limit applies only to the new user namespace.
+    let script = r#"echo 0 >/proc/sys/user/max_inotify_instances
+        $PILOTMAN run x sh -c "sleep 0.3; $PILOTMAN release --force --yes x; sleep 30; echo survived" || echo "exit $?"
+        $PILOTMAN doctor"#;
+    let Some(text) = run_in_namespace(script) else { return };
+    assert!(text.contains("exit 76") && !text.contains("survived") && text.contains("warning  events"), "{text}");
+}
+
+#[test]
+fn full_disk_is_reported_and_lock_gets_its_name_later() {
+    let script = r#"mkdir disk; mount -t tmpfs -o size=64k,mode=700 disk disk; head -c 65536 /dev/zero >disk/filler
+        export PILOTMAN_BACKEND="file://$PWD/disk"
+        $PILOTMAN run 'a name' true; $PILOTMAN doctor
+        rm disk/filler; $PILOTMAN run 'a name' true; $PILOTMAN list"#;
+    let Some(text) = run_in_namespace(script) else { return };
+    assert!(text.contains("warning  space") && text.contains("a name"), "{text}");
+}
+
+#[cfg(feature = "os")]
+#[test]
+fn doctor_warns_of_lock_table_on_overlayfs() {
+    // Before Linux 5.11, a user namespace can't mount overlayfs.
+    let script = "cd /var/tmp; mkdir -m 700 low up work both
+        mount -t overlay -o lowerdir=low,upperdir=up,workdir=work overlay both || exit 0
+        $PILOTMAN --backend 'os://?directory=/var/tmp/both' doctor";
+    let Some(text) = run_in_namespace(script).filter(|text| !text.is_empty()) else { return };
+    assert!(text.contains("warning  disk"), "{text}");
+}
+
+#[cfg(feature = "os")]
+#[test]
+fn doctor_says_when_systemd_removes_lock_table() {
+    let script = "mount -t tmpfs shm /dev/shm
+        for user in 999 1000; do unshare --map-user=$user $PILOTMAN --backend os:// doctor; done";
+    let Some(text) = run_in_namespace(script) else { return };
+    assert!(text.contains("note     unit") && text.contains("note     logout"), "{text}");
+}
