@@ -242,7 +242,14 @@ fn election_survives_faults_on_quorum() {
     let nodes: Vec<_> = (0..3).map(|_| Node::start(&[]).unwrap()).collect();
     let ports: Vec<_> = nodes.iter().map(Node::port).collect();
     let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    run(&Backend { url: format!("redlock://{}?lease=3s&longest-lease=5s", hosts.join(",")), ports, failover: TERM }, 2);
+    run(
+        &Backend {
+            url: format!("redlock://{}?lease=3s&longest-lease=5s&quorum-name=q", hosts.join(",")),
+            ports,
+            failover: TERM,
+        },
+        2,
+    );
 }
 
 #[test]

@@ -170,3 +170,29 @@ fn doctor_finds_nothing_that_endangers_locks() {
         assert!(!report["findings"].as_array().unwrap().is_empty(), "{report}");
     }
 }
+
+#[test]
+fn force_release_spares_holder_that_was_not_shown() {
+    for server in Server::all("shown") {
+        let locks = pilotman::blocking::Locks::connect(&server.url()).unwrap();
+        let first = server.held();
+        let shown = locks.inspect(&server.name, pilotman::Primitive::Mutex).unwrap().holders;
+        drop(first);
+        let _second = server.held();
+        assert_eq!(locks.force_release_of(&server.name, pilotman::Primitive::Mutex, &shown).unwrap(), []);
+        assert_eq!(code(&server.run(&["run", "-n", &server.name, "--", "true"])), 75);
+    }
+}
+
+#[test]
+#[ignore = "long: starts its own MariaDB"]
+fn wait_ends_in_time_on_account_with_one_connection() {
+    use pilotman_testkit::servers::mysql::{Flavour, MySql};
+
+    let server = MySql::start(Flavour::MariaDb, &["--max-user-connections=1"]).unwrap();
+    let _holder =
+        Running::start(on(&server.admin_url(), &["run", "x", "sh", "-c", "echo held; exec sleep 600"]), "held");
+    let (output, took) = time_of(|| on(&server.url(), &["run", "-w", "2s", "x", "true"]).output().unwrap());
+    assert_eq!(code(&output), 75, "{output:?}");
+    assert!(took < std::time::Duration::from_secs(3), "{took:?}");
+}
