@@ -2,24 +2,24 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder, Holding, Inspection,
-    Outcome, Prepared, RecordStore, Released, Renewal, Spec,
+    Outcome, Prepared, RecordStore, Released, Renewal, Spec, operation_limit,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 use redis::Value;
 
 use crate::failure::{not_released, unexpected_reply};
 use crate::free_turns::LockTurns;
-use crate::lock::{Asking, Kind, RedisLock, Reply, millis};
+use crate::lock::{AcquireMode, Kind, RedisLock, Reply, millis};
 use crate::node::Node;
 use crate::options::RedisNode;
 use crate::scripts::Script;
-use crate::waiting::OPERATION;
 use crate::{doctor, dotnet, inspect, process, scripts, waiting};
 
 /// As many holds are renewed by one script at most: it must not keep others from the server for long.
@@ -77,11 +77,13 @@ impl RedisBackend {
     }
 
     /// The lock as attempts and holds use it.
-    fn prepared(&self, target: &Target) -> Result<RedisLock> {
+    fn prepared(&self, target: &Target, options: &LockOptions) -> Result<RedisLock> {
         let mut lock = self.lock(target)?;
         if lock.kind == Kind::Mutex {
             lock.turns = LockTurns::new(FreeTurns::with_share(self.node.spec.leave_free)?, lock.keys.slot);
         }
+        // Free turns begin by the time in the token.
+        lock.needs_token = !options.declines_token() || lock.turns.arguments().next().is_some();
         Ok(lock)
     }
 
@@ -95,18 +97,33 @@ impl RedisBackend {
 
     /// Bounds one of several exchanges that the engine asks for at once and whose time it limits together: one server of a
     /// cluster that hangs must not take the answers of the others along.
-    async fn apart<T>(&self, lease: Option<Duration>, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
-        let limit = OPERATION.min(lease.unwrap_or(Self::DEFAULT_LEASE) / 6) * 3 / 4;
+    async fn bounded_in_batch<T>(
+        &self,
+        lease: Option<Duration>,
+        work: impl Future<Output = Result<T>> + Send,
+    ) -> Result<T> {
+        let limit = operation_limit(lease) * 3 / 4;
         let limit = self.node.spec.response_timeout.map_or(limit, |set| set.min(limit));
         waiting::within(&self.node, limit, work).await
     }
 
-    async fn attempt(&self, attempt: &Attempt, asking: Asking<'_>) -> Result<Outcome> {
-        let sent = self.node.now();
-        match self.bounded(lock_of(attempt).acquire(&self.node, attempt, asking)).await? {
+    async fn attempt(&self, attempt: &Attempt, mode: AcquireMode<'_>) -> Result<Outcome> {
+        let (lock, sent) = (lock_of(attempt), self.node.now());
+        let acquire = pin!(async {
+            // The driver of a cluster repeats requests, and only a script recognises its own earlier success.
+            if !lock.needs_token
+                && lock.kind == Kind::Mutex
+                && !self.node.spec.is_clustered()
+                && let Some(live) = lock.acquire_without_token(&self.node, attempt).await?
+            {
+                return Ok((Reply::Ours { token: 0, free: Duration::ZERO }, live));
+            }
+            lock.acquire(&self.node, attempt, mode).await
+        });
+        match self.bounded(acquire).await? {
             (Reply::Ours { token, .. }, live) => {
                 self.node.confirm(&live).await?;
-                Ok(Outcome::Granted(Grant { token: Some(token), valid_from: Some(sent), ..Grant::default() }))
+                Ok(Outcome::Granted(Grant { token: lock.token(token), valid_from: Some(sent), ..Grant::default() }))
             }
             (Reply::Others { left, .. }, _) => Ok(Outcome::Contended { retry_after: left }),
         }
@@ -114,7 +131,7 @@ impl RedisBackend {
 
     async fn release_one(&self, hold: &Holding) -> Result<Released> {
         let lock = lock_of(&hold.attempt);
-        let released = self.bounded(lock.release(&self.node, hold.attempt.id, None)).await;
+        let released = self.bounded(pin!(lock.release(&self.node, hold.attempt.id, None))).await;
         let lease = hold.attempt.spec.lease.unwrap_or(Self::DEFAULT_LEASE);
         Ok(match released.map_err(|error| not_released(error, lease))? {
             // The queue has given it to whoever was first.
@@ -194,8 +211,7 @@ impl Backend for RedisBackend {
     }
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
-        let _ = options;
-        Ok(Arc::new(self.prepared(target)?))
+        Ok(Arc::new(self.prepared(target, options)?))
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {
@@ -218,7 +234,7 @@ impl Backend for RedisBackend {
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
-        Box::pin(self.attempt(attempt, Asking::Once))
+        Box::pin(self.attempt(attempt, AcquireMode::Once))
     }
 
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
@@ -228,8 +244,10 @@ impl Backend for RedisBackend {
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
         Box::pin(join_all(attempts.iter().map(|attempt| async move {
             let lock = lock_of(attempt);
-            let place = lock.place(attempt, self.node.process());
-            self.apart(attempt.spec.lease, lock.release(&self.node, attempt.id, place.as_ref())).await.map(drop)
+            let place = lock.queue_entry(attempt, self.node.process());
+            self.bounded_in_batch(attempt.spec.lease, lock.release(&self.node, attempt.id, place.as_ref()))
+                .await
+                .map(drop)
         })))
     }
 
@@ -246,7 +264,7 @@ impl Backend for RedisBackend {
             // All at once: they go out one behind the other on the same connection.
             let renewals = batches.iter().map(|&batch| {
                 let lease = batch.first().and_then(|(_, hold)| hold.attempt.spec.lease);
-                self.apart(lease, self.renew_batch(batch))
+                self.bounded_in_batch(lease, self.renew_batch(batch))
             });
             let answers = join_all(renewals).await;
             let mut results: Vec<Result<Renewal>> = Vec::new();
@@ -265,7 +283,10 @@ impl Backend for RedisBackend {
             match holds {
                 [one] => vec![self.release_one(one).await],
                 many => {
-                    join_all(many.iter().map(|hold| self.apart(hold.attempt.spec.lease, self.release_one(hold)))).await
+                    join_all(
+                        many.iter().map(|hold| self.bounded_in_batch(hold.attempt.spec.lease, self.release_one(hold))),
+                    )
+                    .await
                 }
             }
         })
@@ -273,7 +294,7 @@ impl Backend for RedisBackend {
 
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let minted = self.bounded(lock_of(&hold.attempt).mint(&self.node, hold.attempt.id)).await?;
+            let minted = self.bounded(lock_of(&hold.attempt).next_token(&self.node, hold.attempt.id)).await?;
             let (token, live) = minted.ok_or_else(|| Error::lost(LossReason::Gone))?;
             self.node.confirm(&live).await?;
             Ok(token)
@@ -324,11 +345,11 @@ impl Backend for RedisBackend {
 
 impl DirectBackend for RedisBackend {
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>> {
-        Box::pin(async { self.attempt(attempt, Asking::Once).await.map(Some) })
+        Box::pin(async { self.attempt(attempt, AcquireMode::Once).await.map(Some) })
     }
 
     fn begin_wait<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>> {
-        Box::pin(async { self.attempt(attempt, Asking::First).await.map(Some) })
+        Box::pin(async { self.attempt(attempt, AcquireMode::First).await.map(Some) })
     }
 
     fn release<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {

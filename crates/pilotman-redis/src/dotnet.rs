@@ -41,7 +41,7 @@ macro_rules! scripts {
 scripts! {
     ACQUIRE = "acquire";
     RELEASE = "release" with RELEASED;
-    MINT = "mint";
+    NEXT_TOKEN = "next_token";
     INSPECT = "inspect";
     BREAK = "break";
 }

@@ -22,7 +22,7 @@ const REFUSALS: [&str; 12] = [
 ];
 
 /// What servers say without a code of its own, and the code that we have for it.
-const WORDS: [(&str, &str); 11] = [
+const WORDS: [(&str, &str); 12] = [
     // Redis 5 doesn't even know how to be asked for RESP3, and some proxies don't.
     ("unknown command 'HELLO'", "NOPROTO"),
     ("unknown command", "NOCOMMAND"),
@@ -35,6 +35,7 @@ const WORDS: [(&str, &str); 11] = [
     ("DB index is out of range", "NODATABASE"),
     ("SELECT is not allowed in cluster mode", "NODATABASE"),
     ("cluster support disabled", "NOCLUSTER"),
+    ("max number of clients", "MAXCLIENTS"),
     ("appendonly is disabled", "NOFILE"),
 ];
 
@@ -76,7 +77,7 @@ pub(crate) fn failed(error: RedisError) -> Error {
         ),
         "NOPERM" => (
             Misconfigured,
-            "the Redis user may not do all that a lock needs",
+            "the Redis user lacks a permission that locks need",
             "allow it the keys and channels that begin with the key format's prefix, and reading, writing, scripts and \
              publishing; `pilotman doctor` names what is missing",
         ),
@@ -91,11 +92,11 @@ pub(crate) fn failed(error: RedisError) -> Error {
             "use a smaller one, or raise `databases` in its configuration; a cluster has database 0 only",
         ),
         "NOCLUSTER" => {
-            (Misconfigured, "this server is no part of a Redis Cluster", "use redis:// instead of redis-cluster://")
+            (Misconfigured, "this server is not part of a Redis Cluster", "use redis:// instead of redis-cluster://")
         }
         "NOFILE" => (
             Misconfigured,
-            "the server writes nothing to disk that could be waited for",
+            "the server has no append-only file, which wait-on-disk needs",
             "set appendonly yes (CONFIG SET and redis.conf, or the parameters of a managed service)",
         ),
         "MOVED" | "ASK" | "CROSSSLOT" => {
@@ -112,21 +113,33 @@ pub(crate) fn failed(error: RedisError) -> Error {
             "raise maxmemory, or give locks a Redis of their own with the policy noeviction",
         ),
         "MISCONF" => {
-            (Unavailable, "the Redis refuses writes because it can't save its data", "look at its log and its disk")
+            (Unavailable, "the Redis refuses writes because it can't save its data", "check its log and its disk")
         }
         "LOADING" => (Unavailable, "the Redis is still loading its data", "try again in a moment"),
         "MASTERDOWN" | "NOREPLICAS" => {
-            (Unavailable, "the Redis has lost touch with its primary or replicas", "look at the replication")
+            (Unavailable, "the Redis has lost contact with its primary or replicas", "check the replication")
         }
-        "CLUSTERDOWN" | "TRYAGAIN" => {
-            (Unavailable, "the Redis Cluster can't serve this key at the moment", "see CLUSTER INFO if it goes on")
-        }
+        "CLUSTERDOWN" | "TRYAGAIN" => (
+            Unavailable,
+            "the Redis Cluster can't serve this key at the moment",
+            "check CLUSTER INFO if the error persists",
+        ),
         "WRONGTYPE" => (
             Misconfigured,
-            "the key of this lock holds something that is no lock of this kind",
+            "the key of this lock holds something other than a lock of this kind",
             "use another name or key format; Redisson, for one, keeps hashes where others keep strings",
         ),
         "NOPROTO" => (Misconfigured, "this server does not speak RESP3", "use Redis 6 or newer, or Valkey"),
+        "MAXCLIENTS" => (
+            Unavailable,
+            "the Redis has reached its limit of connections",
+            "close unused connections, or raise maxclients",
+        ),
+        "DENIED" => (
+            Misconfigured,
+            "the Redis is in protected mode and accepts only local clients",
+            "set a password for the user 'default' on the server",
+        ),
         "BUSY" => (Unavailable, "the Redis is busy with a script that does not end", "see SCRIPT KILL"),
         _ => return unknown(error),
     };
@@ -153,11 +166,11 @@ fn unknown(error: RedisError) -> Error {
             "the answer is not that of a Redis",
             "check host and port, and whether the port speaks TLS (then use rediss://)",
         ),
-        Server(_) => (ErrorKind::Unavailable, "the Redis refused a command", "look at its log"),
+        Server(_) => (ErrorKind::Unavailable, "the Redis refused a command", "check its log"),
         _ if is_broken(&error) => {
-            (ErrorKind::Unavailable, "the connection to the Redis ended", "look whether the server runs")
+            (ErrorKind::Unavailable, "the connection to the Redis ended", "check that the server runs")
         }
-        _ => (ErrorKind::Unavailable, "the Redis could not be asked", "look whether the server runs"),
+        _ => (ErrorKind::Unavailable, "the request to the Redis failed", "check that the server runs"),
     };
     with_source(Error::new(kind, message).with_advice(advice), error).no_effect(false)
 }
@@ -177,7 +190,7 @@ const CERTIFICATES: [(&str, &str); 7] = [
     ("not valid for name", OTHER_NAME),
     ("UnknownIssuer", "name the authority that signed the server's certificate in ca-file"),
     ("BadSignature", "another authority signed the server's certificate: name that one in ca-file"),
-    ("CertificateRequired", "the server asks for a certificate of ours: give cert-file and key-file"),
+    ("CertificateRequired", "the server asks for a client certificate: give cert-file and key-file"),
 ];
 
 /// The error of a connection that could not be made; nothing has been asked of the server yet.
@@ -200,12 +213,12 @@ pub(crate) fn unconnected(error: RedisError, server: &str, tls: bool) -> Error {
     }
     let advice = match tls {
         false if !error.is_connection_refusal() => {
-            "look whether the server runs, and whether this port speaks TLS (then use rediss://)"
+            "check that the server runs, and whether this port speaks TLS (then use rediss://)"
         }
         true if !error.is_connection_refusal() => {
-            "look whether the server runs, and whether it asks for a certificate of ours (cert-file and key-file)"
+            "check that the server runs, and whether it asks for a client certificate (cert-file and key-file)"
         }
-        _ => "look whether the server runs and can be reached from here",
+        _ => "check that the server runs and can be reached from here",
     };
     let refused = Error::unavailable(format!("can't connect to the Redis at {server}")).with_advice(advice);
     with_source(refused, error).no_effect(true)
@@ -213,9 +226,9 @@ pub(crate) fn unconnected(error: RedisError, server: &str, tls: bool) -> Error {
 
 /// The error of a key that holds what is no lock, for all that can be seen. Nothing of it is shown.
 pub(crate) fn no_lock(key: &str) -> Error {
-    Error::misconfigured(format!("the key '{key}' holds data that is no lock")).with_advice(
+    Error::misconfigured(format!("the key '{key}' holds data that is not a lock")).with_advice(
         "use another name, or a prefix for all of them (prefix=app:); if it is the lock of a program that sets no expiry, \
-         foreign=no-expiry has it respected",
+         set foreign=no-expiry",
     )
 }
 
@@ -237,7 +250,7 @@ fn echoes(error: &RedisError) -> bool {
 
 /// The error of an answer that the scripts never give.
 pub(crate) fn unexpected_reply(what: &str, answer: &redis::Value) -> Error {
-    tracing::debug!(?answer, "an answer to {what} that makes no sense");
-    Error::new(ErrorKind::Internal, format!("the Redis answered {what} with something else than the script gives"))
+    tracing::debug!(?answer, "unexpected reply to {what}");
+    Error::new(ErrorKind::Internal, format!("the Redis sent an unexpected reply to {what}"))
         .with_advice("something between this process and the Redis may alter answers")
 }

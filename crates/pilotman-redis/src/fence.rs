@@ -157,10 +157,10 @@ fn failed(error: RedisError, command: &str) -> Error {
             "put the name of the lock in braces into the key, as in {invoice:42}:total",
         )
     } else if matches!(failure::code(&error), Some("WRONGTYPE")) {
-        ("the key holds another type than the command needs", "look at the key with TYPE")
+        ("the key holds another type than the command needs", "check the key with TYPE")
     } else if matches!(failure::code(&error), Some("ERR")) {
         return Error::misconfigured(format!("the Redis refuses the command {command}"))
-            .with_advice("see whether its name and arguments are right")
+            .with_advice("check its name and arguments")
             .with_source(error);
     } else {
         return failure::failed(error);

@@ -53,7 +53,7 @@ impl fmt::Display for Incident {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let server = &self.server;
         match &self.kind {
-            IncidentKind::Restarted => write!(f, "{server} was started anew"),
+            IncidentKind::Restarted => write!(f, "{server} has restarted"),
             IncidentKind::Promoted => write!(f, "{server} became the primary"),
             IncidentKind::Flushed => write!(f, "the data of {server} was removed"),
             IncidentKind::ClockStepped { by, forward } => {

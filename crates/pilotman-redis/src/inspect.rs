@@ -28,7 +28,7 @@ struct Hold {
 
 /// Who holds a lock.
 pub(crate) async fn inspect(node: &Arc<Node>, lock: RedisLock, target: &Target) -> Result<Inspection> {
-    let (holds, waiters) = look(node, &lock).await?;
+    let (holds, waiters) = read_holds(node, &lock).await?;
     let mut inspection = Inspection::default();
     inspection.name = Some(target.name.as_str().to_owned());
     inspection.physical.clone_from(&lock.keys.lock);
@@ -39,7 +39,7 @@ pub(crate) async fn inspect(node: &Arc<Node>, lock: RedisLock, target: &Target) 
 }
 
 /// The holds of a lock, and how many wait for it.
-async fn look(node: &Arc<Node>, lock: &RedisLock) -> Result<(Vec<Hold>, Option<usize>)> {
+async fn read_holds(node: &Arc<Node>, lock: &RedisLock) -> Result<(Vec<Hold>, Option<usize>)> {
     let script = lock.script(&scripts::MUTEX_INSPECT, &scripts::SHARED_INSPECT, &dotnet::INSPECT);
     let answer = lock.run(node, script, &[]).await?;
     let (holds, waiters) =
@@ -149,7 +149,7 @@ pub(crate) fn shared_holder(hold: &Value) -> Option<Holder> {
 /// Breaks the holds of those who were shown, or of all who hold the lock now. Whoever comes after this look keeps the lock,
 /// also when the request is repeated.
 pub(crate) async fn force_release(node: &Arc<Node>, lock: RedisLock, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
-    let mut holds = look(node, &lock).await?.0;
+    let mut holds = read_holds(node, &lock).await?.0;
     holds.retain(|hold| shown.is_none_or(|shown| hold.holder.is_among(shown)));
     if holds.is_empty() {
         return Ok(Vec::new());

@@ -39,7 +39,7 @@ impl KeyFormat {
     pub(crate) fn parse(format: &str) -> Result<Self> {
         let refuse = |why: &str| {
             Err(Error::misconfigured(format!("the key format '{format}' {why}"))
-                .with_advice("write the name's place once as {}, as in 'redlock:{}'"))
+                .with_advice("write the placeholder {} once, as in 'redlock:{}'"))
         };
         let placeholder = if format.contains("{}") { "{}" } else { "{0}" };
         let Some((prefix, suffix)) = format.split_once(placeholder) else {
@@ -151,8 +151,8 @@ impl Keys {
                 return Ok(of_key(physical));
             }
             Primitive::Mutex => {
-                return Err(Error::invalid_name("the key is one of pilotman's own, and no mutex")
-                    .with_advice("name a reader-writer lock or a semaphore as what it is"));
+                return Err(Error::invalid_name("the key is an internal key of pilotman, not a mutex")
+                    .with_advice("give the primitive if it is a reader-writer lock or a semaphore"));
             }
             Primitive::Permit(_) => "semaphore",
             _ => "rw",

@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, AttemptId};
+use pilotman_core::backend::{Attempt, AttemptId, drift};
 use pilotman_core::clock::Time;
-use pilotman_core::{Primitive, Result, Target};
-use redis::Value;
+use pilotman_core::{Error, Primitive, Result, Target};
+use redis::{Cmd, Value};
 
 use crate::dotnet;
 use crate::failure::{no_lock, unexpected_reply};
@@ -30,6 +30,7 @@ pub(crate) struct RedisLock {
     /// It is a reader-writer lock in the layout of .NET, which has scripts of its own.
     pub(crate) is_dotnet_rw: bool,
     pub(crate) turns: LockTurns,
+    pub(crate) needs_token: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,7 +107,7 @@ impl Other {
 
 /// How an attempt asks for the lock.
 #[derive(Clone, Copy)]
-pub(crate) enum Asking<'a> {
+pub(crate) enum AcquireMode<'a> {
     /// Once.
     Once,
     /// As long as it isn't in the queue: it waits next.
@@ -132,6 +133,7 @@ impl RedisLock {
             kind: Kind::of(target.primitive),
             is_dotnet_rw: dotnet::is_rw(node, target.primitive),
             turns: LockTurns::default(),
+            needs_token: true,
         })
     }
 
@@ -155,7 +157,7 @@ impl RedisLock {
     }
 
     /// The place in the queue of an attempt that waits.
-    pub(crate) fn place(&self, attempt: &Attempt, process: &str) -> Option<QueueEntry> {
+    pub(crate) fn queue_entry(&self, attempt: &Attempt, process: &str) -> Option<QueueEntry> {
         if !attempt.waits {
             return None;
         }
@@ -183,18 +185,57 @@ impl RedisLock {
         }
     }
 
+    /// Tries to take a free mutex with plain commands, which cost the server far less than a script. The token is 0.
+    /// `None`: the attempt holds nothing new, and [`Self::acquire`] has to decide.
+    pub(crate) async fn acquire_without_token(&self, node: &Arc<Node>, attempt: &Attempt) -> Result<Option<Arc<Live>>> {
+        let Keys { lock, queue, details: free_turn, .. } = &self.keys;
+        let value = [&show_id(attempt.id), ":0:0:", node.process()].concat();
+        let mut commands = redis::Pipeline::with_capacity(2);
+        let (mut set, mut exists) = (Cmd::with_capacity(6, 256), Cmd::with_capacity(3, 256));
+        set.arg("SET").arg(lock).arg(value).arg("NX").arg("PX").arg(millis(attempt.spec.lease.unwrap_or(FIRST_LEASE)));
+        // This needs no transaction. A waiter from before the `SET` is still queued after it, unless it has given up.
+        exists.arg("EXISTS").arg(queue).arg(free_turn);
+        commands.add_command(set).add_command(exists);
+        let live = node.live().await?;
+        match node.pipeline(&live, &commands).await.as_deref() {
+            Ok([Value::Okay, Value::Int(0)]) => return Ok(Some(live)),
+            Ok([Value::Nil | Value::ServerError(_), _]) => return Ok(None),
+            replies => tracing::debug!(?replies, "undoing an acquire that may have overtaken a waiter"),
+        }
+        Box::pin(self.undo(node, attempt.id)).await.map_err(|error| error.no_effect(false))?;
+        Ok(None)
+    }
+
+    /// Releases the hold of an attempt that goes on under the same id.
+    async fn undo(&self, node: &Arc<Node>, id: AttemptId) -> Result<()> {
+        let generation = node.live().await?.generation;
+        self.release(node, id, None).await?;
+        // A copy of the release that is stuck in an old connection could end the next hold of this id.
+        match node.generation() == Some(generation) {
+            true => Ok(()),
+            false => {
+                Err(Error::unavailable("the connection to the Redis ended during the acquire").with_advice("try again"))
+            }
+        }
+    }
+
+    /// Returns the token that the engine gets for a grant.
+    pub(crate) fn token(&self, token: u64) -> Option<u64> {
+        self.needs_token.then_some(token)
+    }
+
     /// Asks for the lock, or for the place in the queue.
     pub(crate) async fn acquire(
         &self,
         node: &Arc<Node>,
         attempt: &Attempt,
-        asking: Asking<'_>,
+        mode: AcquireMode<'_>,
     ) -> Result<(Reply, Arc<Live>)> {
         let member = self.member(attempt.id);
         let lease = millis(attempt.spec.lease.unwrap_or(FIRST_LEASE)).to_string();
-        let (entry, first) = match asking {
-            Asking::Queued(place) => (place.entry.as_str(), millis(place.first).to_string()),
-            Asking::Once | Asking::First => ("", String::new()),
+        let (entry, first) = match mode {
+            AcquireMode::Queued(place) => (place.entry.as_str(), millis(place.first).to_string()),
+            AcquireMode::Once | AcquireMode::First => ("", String::new()),
         };
         let permits = match self.kind {
             Kind::Mutex => Cow::Borrowed(""),
@@ -203,10 +244,10 @@ impl RedisLock {
         let script = self.script(&scripts::MUTEX_ACQUIRE, &scripts::SHARED_ACQUIRE, &dotnet::ACQUIRE);
         let arguments = [&member, node.process(), &lease, node.publish(), entry, &first, &permits];
         // Each argument costs the server a little.
-        let arguments = match (self.kind, asking) {
-            (Kind::Mutex, Asking::First) => &arguments[..4],
-            (Kind::Mutex, Asking::Once) => &arguments[..5],
-            (Kind::Mutex, Asking::Queued(_)) => &arguments[..6],
+        let arguments = match (self.kind, mode) {
+            (Kind::Mutex, AcquireMode::First) => &arguments[..4],
+            (Kind::Mutex, AcquireMode::Once) => &arguments[..5],
+            (Kind::Mutex, AcquireMode::Queued(_)) => &arguments[..6],
             (Kind::Shared { .. }, _) => &arguments[..],
         };
         let answer = self.run(node, script, arguments).await?;
@@ -214,7 +255,7 @@ impl RedisLock {
         match &reply {
             // A place in the queue is given up by whoever asked for it.
             Reply::Others { holder: Other::Data, .. } if !node.spec.foreign_without_expiry => {
-                return Err(no_lock(&self.keys.lock).no_effect(!matches!(asking, Asking::Queued(_))));
+                return Err(no_lock(&self.keys.lock).no_effect(!matches!(mode, AcquireMode::Queued(_))));
             }
             Reply::Others { holder: Other::Nobody, left: Some(free), .. } | Reply::Ours { free, .. } => {
                 self.turns.set_free(node.now(), *free);
@@ -250,9 +291,9 @@ impl RedisLock {
     }
 
     /// A new token for a hold; `None` if it is gone.
-    pub(crate) async fn mint(&self, node: &Arc<Node>, id: AttemptId) -> Result<Option<(u64, Arc<Live>)>> {
+    pub(crate) async fn next_token(&self, node: &Arc<Node>, id: AttemptId) -> Result<Option<(u64, Arc<Live>)>> {
         let member = self.member(id);
-        let script = self.script(&scripts::MUTEX_MINT, &scripts::SHARED_MINT, &dotnet::MINT);
+        let script = self.script(&scripts::MUTEX_NEXT_TOKEN, &scripts::SHARED_NEXT_TOKEN, &dotnet::NEXT_TOKEN);
         let arguments: Vec<&str> = std::iter::once(member.as_str()).chain(self.turns.arguments()).collect();
         let answer = self.run(node, script, &arguments).await?;
         match &answer.value {
@@ -301,7 +342,7 @@ fn parse_reply(value: &Value) -> Option<Reply> {
 
 /// When a hold ends that was handed to us, by our clock and with the drift that the engine allows for.
 pub(crate) fn ends(answered: Time, first: Duration) -> Time {
-    answered.after(first).before(first / 100 + Duration::from_millis(2))
+    answered.after(first).before(drift(first))
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 
 use std::collections::HashSet;
 use std::fmt;
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -12,11 +11,9 @@ use pilotman_core::backend::{AttemptId, Environment};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
-use redis::cluster_async::ClusterConnection;
-use redis::cluster_routing::{Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
-use redis::{Cmd, RedisError, RedisResult, Value};
+use redis::{Cmd, Pipeline, RedisError, RedisResult, Value};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use crate::failure;
 use crate::incident::IncidentKind;
@@ -24,28 +21,27 @@ use crate::options::RedisNode;
 use crate::push::Pushes;
 use crate::scripts::Script;
 
+mod cluster;
 mod confirm;
 mod connect;
 mod health;
+mod loan;
 mod sentinel;
 mod silence;
+mod socket;
 mod survey;
 
+use cluster::{Cluster, Replacement};
 use confirm::Confirmer;
 use health::Health;
+use loan::Lender;
 use silence::Silence;
 pub(crate) use survey::{Login, Primary, ServerConnection};
 
 /// A command that a cluster can't serve at the moment is repeated after this pause.
-const MOMENT: Duration = Duration::from_millis(10);
-/// As many commands may be under way to a cluster. The driver sees to all of them in one task, and when that task has used
-/// up the turn that the runtime gives it, commands can be left with a lock in their hands that the driver then waits for
-/// for ever, as soon as a slot has moved.
-const CONCURRENT: usize = 16;
-/// A command counts as one of these for so long at most.
-const TURN: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// The server is looked at this often at most, and only while it is used.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// See the [module](self).
 pub(crate) struct Node {
@@ -55,11 +51,13 @@ pub(crate) struct Node {
     pub(crate) pushes: Pushes,
     environment: OnceLock<Environment>,
     live: Mutex<Option<Arc<Live>>>,
-    connecting: Mutex<Option<Outcome>>,
+    connecting: Mutex<Option<ConnectResult>>,
     generation: AtomicU64,
     health: Health,
     /// The connection that was made last, as its server knows it.
     last: Mutex<Option<Session>>,
+    /// Connections to a cluster that the next connect puts to use.
+    replacement: Mutex<Option<Replacement>>,
     /// `true` once nothing is to be connected any more.
     closed: watch::Sender<bool>,
     sentinel_watched: AtomicBool,
@@ -82,11 +80,13 @@ pub(crate) enum Notice {
 }
 
 /// How an attempt to connect ends, for all who wait for it.
-type Outcome = watch::Receiver<Option<Result<Arc<Live>>>>;
+type ConnectResult = watch::Receiver<Option<Result<Arc<Live>>>>;
 
 /// A connection that works, as far as is known.
 pub(crate) struct Live {
     conn: Conn,
+    /// `None`: the connection stays with the I/O thread.
+    lender: Option<Lender>,
     /// What is at the other end, for people.
     pub(crate) server: String,
     /// Another one after each start of the server; empty where this user may not ask for it.
@@ -95,7 +95,7 @@ pub(crate) struct Live {
     /// Channels of the cluster's slots that are subscribed to.
     channels: Mutex<HashSet<u16>>,
     confirmer: Option<Confirmer>,
-    looked: AtomicU64,
+    last_check: AtomicU64,
     silence: Silence,
 }
 
@@ -108,14 +108,7 @@ struct Session {
 
 enum Conn {
     One(MultiplexedConnection),
-    Cluster {
-        commands: ClusterConnection,
-        /// Apart from the commands: when a slot moves, the server says so unasked, and the driver takes that for the
-        /// answer of whatever was asked last; all answers behind it would then be those of others.
-        channels: ClusterConnection,
-        /// Commands that may be under way: see [`CONCURRENT`].
-        turns: Semaphore,
-    },
+    Cluster(Cluster),
 }
 
 /// The answer of a script.
@@ -140,27 +133,19 @@ impl Live {
     async fn send(&self, slot: u16, cmd: &Cmd) -> RedisResult<Value> {
         match &self.conn {
             Conn::One(connection) => {
+                self.count_request();
                 let answer = exchange(connection, cmd).await;
                 self.silence.answered();
                 answer
             }
-            Conn::Cluster { commands, turns, .. } => {
-                // It is never closed.
-                let turn = turns.acquire().await;
-                let route = SingleNodeRoutingInfo::SpecificNode(Route::new(slot, SlotAddr::Master));
-                let mut commands = commands.clone();
-                let mut answer = pin!(commands.route_command(cmd.clone(), RoutingInfo::SingleNode(route)));
-                let answer = match tokio::time::timeout(TURN, answer.as_mut()).await {
-                    Ok(answer) => answer,
-                    // A node that hangs must not keep commands from the others.
-                    Err(_) => {
-                        drop(turn);
-                        answer.await
-                    }
-                };
-                // The driver hands a refusal on as an answer.
-                answer?.extract_error()
-            }
+            // Boxed, so that the futures of requests to one server stay small.
+            Conn::Cluster(cluster) => Box::pin(cluster.send(slot, cmd)).await,
+        }
+    }
+
+    fn count_request(&self) {
+        if let Some(lender) = &self.lender {
+            lender.count_request();
         }
     }
 }
@@ -177,6 +162,7 @@ impl Node {
             generation: AtomicU64::new(0),
             health: Health::default(),
             last: Mutex::default(),
+            replacement: Mutex::default(),
             closed: watch::Sender::new(false),
             sentinel_watched: AtomicBool::new(false),
             runtime: OnceLock::new(),
@@ -264,7 +250,7 @@ impl Node {
         }
     }
 
-    fn connecting(self: &Arc<Self>) -> Result<Outcome> {
+    fn connecting(self: &Arc<Self>) -> Result<ConnectResult> {
         if *self.closed.borrow() {
             return Err(Error::new(pilotman_core::ErrorKind::Closed, "the connections of these locks are closed"));
         }
@@ -321,6 +307,28 @@ impl Node {
         is_current
     }
 
+    /// Sends one request, and watches the connection for silence.
+    async fn send(self: &Arc<Self>, live: &Arc<Live>, slot: u16, cmd: &Cmd) -> RedisResult<Value> {
+        if self.spec.is_clustered() {
+            return Box::pin(self.send_to_cluster(live, slot, cmd)).await;
+        }
+        self.watch_silence(live);
+        live.send(slot, cmd).await
+    }
+
+    /// Sends commands to one server in one write, and never repeats them. Refusals are among the replies.
+    pub(crate) async fn pipeline(self: &Arc<Self>, live: &Arc<Live>, commands: &Pipeline) -> Result<Vec<Value>> {
+        let Conn::One(connection) = &live.conn else { return Err(Error::unsupported("a cluster takes no pipelines")) };
+        self.watch_silence(live);
+        live.count_request();
+        let replies = connection.clone().send_packed_commands(commands, 0, commands.len()).await;
+        live.silence.answered();
+        replies.map_err(|error| {
+            self.drop_connection(live, &error);
+            failure::failed(error)
+        })
+    }
+
     /// Runs a script. It is repeated once if the connection breaks, where the script bears that.
     pub(crate) async fn run(
         self: &Arc<Self>,
@@ -346,17 +354,16 @@ impl Node {
         loop {
             // What was sent before may have been done.
             let live = self.live().await.map_err(|error| if repeated { error.no_effect(false) } else { error })?;
-            self.watch_silence(&live);
-            let mut result = live.send(slot, &cmd).await;
+            let mut result = self.send(&live, slot, &cmd).await;
             if let Err(error) = &result
                 && failure::code(error) == Some("NOSCRIPT")
             {
                 tracing::debug!(script = script.name, server = live.server, "loading a script");
-                result = live.send(slot, &build("EVAL", &script.body)).await;
+                result = Box::pin(self.send(&live, slot, &build("EVAL", &script.body))).await;
             }
             let error = match result {
                 Ok(value) => {
-                    self.look_if_due(&live);
+                    self.check_if_due(&live);
                     return Ok(Answer { value, repeated, live });
                 }
                 Err(error) => error,
@@ -366,7 +373,7 @@ impl Node {
                     return Err(failure::failed(error));
                 }
                 // The caller's time is limited, so this ends.
-                tokio::time::sleep(MOMENT).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             }
             let broken = failure::is_broken(&error);
@@ -384,18 +391,18 @@ impl Node {
     }
 
     fn drop_connection(&self, live: &Live, error: &RedisError) {
-        if matches!(live.conn, Conn::Cluster { .. }) {
+        if matches!(live.conn, Conn::Cluster(_)) {
             // It finds its nodes again by itself.
             return;
         }
-        tracing::debug!(server = live.server, %error, "a connection is given up");
+        tracing::debug!(server = live.server, %error, "dropping a connection");
         self.invalidate(live.generation);
     }
 
     /// A command of our own on the connection.
     pub(crate) async fn command(self: &Arc<Self>, cmd: &Cmd) -> Result<Value> {
         let live = self.live().await?;
-        match live.send(0, cmd).await {
+        match self.send(&live, 0, cmd).await {
             Ok(value) => Ok(value),
             Err(error) => {
                 if failure::is_broken(&error) {
@@ -409,13 +416,13 @@ impl Node {
     /// Makes sure that this process hears of what happens in a slot. On one node it does so from the start.
     pub(crate) async fn listen(self: &Arc<Self>, slot: u16, channels: &str) -> Result<()> {
         let live = self.live().await?;
-        let Conn::Cluster { channels: connection, .. } = &live.conn else { return Ok(()) };
+        let Conn::Cluster(cluster) = &live.conn else { return Ok(()) };
         if lock(&live.channels).contains(&slot) {
             return Ok(());
         }
-        let mut connection = connection.clone();
+        let mut connection = cluster.channels.clone();
         let subscribed = connection.ssubscribe(format!("{channels}{}", self.process()));
-        let Ok(subscribed) = tokio::time::timeout(LOOK, subscribed).await else {
+        let Ok(subscribed) = tokio::time::timeout(CHECK_INTERVAL, subscribed).await else {
             tracing::debug!(slot, "no answer to a subscription");
             return Ok(());
         };
@@ -452,7 +459,7 @@ impl Node {
         match self.current() {
             Some(current) if current.generation == live.generation => Ok(()),
             _ => {
-                Err(Error::unavailable("the connection changed before the replicas were known to have it")
+                Err(Error::unavailable("the connection changed before the replicas confirmed the write")
                     .no_effect(false))
             }
         }
@@ -469,6 +476,7 @@ impl Node {
     /// Ends the connection.
     pub(crate) fn close(&self) {
         self.closed.send_replace(true);
+        lock(&self.replacement).take();
         lock(&self.live).take();
     }
 }

@@ -243,7 +243,7 @@ impl RedisNode {
         self
     }
 
-    /// As [`Self::ca`], read by this function for each new connection, for a cluster only once. It must not block for long.
+    /// As [`Self::ca`], read by this function for each new connection. It must not block for long.
     pub fn ca_from(mut self, read: impl Fn() -> Result<Vec<u8>> + Send + Sync + 'static) -> Self {
         self.tls_mut().ca = Some(Source::Read(Arc::new(read)));
         self
@@ -255,8 +255,7 @@ impl RedisNode {
         self
     }
 
-    /// As [`Self::client_certificate`], both read by this function for each new connection, for a cluster only once. It must not
-    /// block for long.
+    /// As [`Self::client_certificate`], both read by this function for each new connection. It must not block for long.
     pub fn client_certificate_from(
         mut self,
         read: impl Fn() -> Result<(Vec<u8>, Vec<u8>)> + Send + Sync + 'static,
@@ -371,10 +370,10 @@ impl RedisNode {
     /// Checks what can be checked without a server.
     pub(crate) fn check(&self) -> Result<()> {
         if self.connect_timeout.is_zero() {
-            return Err(Error::misconfigured("a connect time-out of zero would never connect"));
+            return Err(Error::misconfigured("a connect timeout of zero would never connect"));
         }
         if self.response_timeout.is_some_and(|limit| limit.is_zero()) {
-            return Err(Error::misconfigured("a response time-out of zero would never get an answer"));
+            return Err(Error::misconfigured("a response timeout of zero would never get an answer"));
         }
         FreeTurns::with_share(self.leave_free)?;
         let clustered = self.is_clustered();
@@ -386,11 +385,11 @@ impl RedisNode {
         }
         if let Some(confirm) = &self.confirm {
             if clustered {
-                return Err(Error::unsupported("waiting for replicas is not to be had on a Redis Cluster")
+                return Err(Error::unsupported("waiting for replicas is not supported on a Redis Cluster")
                     .with_advice("use a primary with replicas, or a quorum of independent nodes"));
             }
             if confirm.within.is_zero() {
-                return Err(Error::misconfigured("waiting for replicas for no time would always fail"));
+                return Err(Error::misconfigured("a wait-timeout of zero would always fail"));
             }
         }
         let unix = |addresses: &[ConnectionAddr]| addresses.iter().any(|at| matches!(at, ConnectionAddr::Unix(_)));
@@ -407,7 +406,7 @@ impl RedisNode {
             Topology::Client(_) | Topology::ClusterClient(_)
                 if self.tls.is_some() || self.username.is_some() || self.password.is_some() =>
             {
-                Err(Error::misconfigured("a client that is handed in brings its credentials and TLS settings along"))
+                Err(Error::misconfigured("an existing client has its own credentials and TLS settings"))
             }
             _ => Ok(()),
         }
@@ -530,7 +529,7 @@ fn parse_address(text: &str, default_port: u16) -> Result<ConnectionAddr> {
     };
     let fits = |c: char| c.is_alphanumeric() || matches!(c, '-' | '.' | '_' | ':' | '%');
     if host.is_empty() || !host.chars().all(fits) {
-        return refuse("has no host, or one with characters that no host has");
+        return refuse("has no host, or a host with invalid characters");
     }
     match port.map_or(Ok(default_port), str::parse) {
         Ok(port) if port > 0 => Ok(ConnectionAddr::Tcp(host.to_owned(), port)),

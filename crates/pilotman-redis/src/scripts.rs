@@ -27,9 +27,9 @@ pub(crate) const SHOWN: &str = include_str!("scripts/shown.lua");
 pub(crate) const RELEASED: &str = include_str!("scripts/released.lua");
 pub(crate) const COMMON: &str = include_str!("scripts/common.lua");
 const MUTEX_KEYS: &str = "local LOCK, QUEUE, WAITERS, COUNTER, TURN, DONE = unpack(KEYS)\n";
-const MUTEX_ADVANCE: &str = include_str!("scripts/mutex_advance.lua");
+const MUTEX_HAND_OFF: &str = include_str!("scripts/mutex_hand_off.lua");
 const SHARED_KEYS: &str = "local HOLDERS, QUEUE, WAITERS, COUNTER, DETAILS, DONE = unpack(KEYS)\n";
-const SHARED_ADVANCE: &str = include_str!("scripts/shared_advance.lua");
+const SHARED_HAND_OFF: &str = include_str!("scripts/shared_hand_off.lua");
 
 macro_rules! mutex {
     ($($name:ident = $file:literal $(after $fast:literal)? $(with $more:expr)?;)*) => {$(
@@ -37,7 +37,7 @@ macro_rules! mutex {
         pub(crate) static $name: LazyLock<Script> = LazyLock::new(|| {
             let fast = concat!($(include_str!(concat!("scripts/", $fast, ".lua")))?);
             let body = include_str!(concat!("scripts/", $file, ".lua"));
-            Script::new($file, &[fast, MUTEX_KEYS, $($more,)? SHOWN, COMMON, MUTEX_ADVANCE, body])
+            Script::new($file, &[fast, MUTEX_KEYS, $($more,)? SHOWN, COMMON, MUTEX_HAND_OFF, body])
         });
     )*};
 }
@@ -47,7 +47,7 @@ macro_rules! shared {
         #[doc = concat!("`", $file, ".lua`.")]
         pub(crate) static $name: LazyLock<Script> = LazyLock::new(|| {
             let body = include_str!(concat!("scripts/", $file, ".lua"));
-            Script::new($file, &[SHARED_KEYS, $($more,)? COMMON, SHARED_ADVANCE, body])
+            Script::new($file, &[SHARED_KEYS, $($more,)? COMMON, SHARED_HAND_OFF, body])
         });
     )*};
 }
@@ -55,7 +55,7 @@ macro_rules! shared {
 mutex! {
     MUTEX_ACQUIRE = "mutex_acquire" after "mutex_acquire_fast";
     MUTEX_RELEASE = "mutex_release" after "mutex_release_fast" with RELEASED;
-    MUTEX_MINT = "mutex_mint";
+    MUTEX_NEXT_TOKEN = "mutex_next_token";
     MUTEX_BREAK = "mutex_break";
     MUTEX_INSPECT = "mutex_inspect";
 }
@@ -63,7 +63,7 @@ mutex! {
 shared! {
     SHARED_ACQUIRE = "shared_acquire";
     SHARED_RELEASE = "shared_release" with RELEASED;
-    SHARED_MINT = "shared_mint";
+    SHARED_NEXT_TOKEN = "shared_next_token";
     SHARED_BREAK = "shared_break";
     SHARED_INSPECT = "shared_inspect";
 }
@@ -81,13 +81,13 @@ pub(crate) fn all() -> [&'static Script; 12] {
         &MUTEX_ACQUIRE,
         &MUTEX_RELEASE,
         &MUTEX_RENEW,
-        &MUTEX_MINT,
+        &MUTEX_NEXT_TOKEN,
         &MUTEX_BREAK,
         &MUTEX_INSPECT,
         &SHARED_ACQUIRE,
         &SHARED_RELEASE,
         &SHARED_RENEW,
-        &SHARED_MINT,
+        &SHARED_NEXT_TOKEN,
         &SHARED_BREAK,
         &SHARED_INSPECT,
     ]

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, Grant};
+use pilotman_core::backend::{self, Attempt, Grant, OPERATION_LIMIT, next_pause, operation_limit};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, Result};
 
-use crate::lock::{Asking, QueueEntry, RedisLock, Reply, ends};
+use crate::lock::{AcquireMode, QueueEntry, RedisLock, Reply, ends};
 use crate::node::{Live, Node};
 
 /// One question may take this long, or a sixth of the lease if that is less.
-pub(crate) const OPERATION: Duration = Duration::from_secs(2);
+pub(crate) const OPERATION: Duration = OPERATION_LIMIT;
 /// How long after the holder's end the first waiter asks; each one behind it that much later, so that they don't ask at
 /// once.
 pub(crate) const AFTER_END: Duration = Duration::from_millis(2);
@@ -31,7 +31,7 @@ pub(crate) const RETRY_LONGEST: Duration = Duration::from_millis(500);
 pub(crate) const LEAVE_FREE: Duration = Duration::from_millis(15);
 
 /// How one wait for word ended.
-enum Woken {
+enum WakeReason {
     Granted(Grant),
     /// It is time to ask.
     Ask,
@@ -39,7 +39,7 @@ enum Woken {
 
 /// See the [module](self).
 pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) -> Result<Grant> {
-    let Some(place) = lock.place(attempt, node.process()) else {
+    let Some(place) = lock.queue_entry(attempt, node.process()) else {
         return Err(Error::unsupported("an attempt that doesn't wait was put in the queue"));
     };
     let clock = node.environment()?.clock.clone();
@@ -57,7 +57,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
         match if left_behind { within(node, OPERATION, asked).await } else { asked.await } {
             Ok((Reply::Ours { token, .. }, live)) => {
                 node.confirm(&live).await?;
-                return Ok(Grant { token: Some(token), valid_from: Some(sent), ..Grant::default() });
+                return Ok(Grant { token: lock.token(token), valid_from: Some(sent), ..Grant::default() });
             }
             Ok((Reply::Others { left, place: before, holder, ticket }, live)) => {
                 let plain = holder.is_foreign();
@@ -66,7 +66,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
                 left_behind = true;
                 plain_seen |= plain;
                 let until = if plain {
-                    poll = next_poll(node, poll, longest_poll);
+                    poll = next_pause(node.random(), poll, POLL_FIRST, longest_poll);
                     sent.after(left.map_or(poll, |left| poll.min(left + AFTER_END)))
                 } else {
                     poll = POLL_FIRST.min(longest_poll);
@@ -74,13 +74,13 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
                     let refresh = sent.after((place.first / 3).min(REFRESH));
                     left.map_or(refresh, |left| refresh.min(clock.now().after(left + AFTER_END + apart)))
                 };
-                let answered = Answered { sent, ticket, plain_seen };
+                let answered = LastReply { sent, ticket, plain_seen };
                 match listen(node, &registered, &place, answered, until).await {
-                    Woken::Granted(grant) => {
+                    WakeReason::Granted(grant) => {
                         node.confirm(&live).await?;
-                        return Ok(grant);
+                        return Ok(Grant { token: grant.token.filter(|_| lock.needs_token), ..grant });
                     }
-                    Woken::Ask => {}
+                    WakeReason::Ask => {}
                 }
             }
             // A server that starts again, or is replaced at once, costs no place in the queue. A longer outage is the engine's.
@@ -102,7 +102,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
 
 /// The last answer that said "not yours".
 #[derive(Clone, Copy)]
-struct Answered {
+struct LastReply {
     /// When its question was sent.
     sent: Time,
     ticket: u64,
@@ -113,9 +113,9 @@ struct Answered {
 async fn ask(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt, place: &QueueEntry) -> Result<(Reply, Arc<Live>)> {
     // Connecting has a limit of its own.
     node.listen(lock.keys.slot, &lock.keys.channels).await?;
-    let limit = attempt.spec.lease.map_or(OPERATION, |lease| OPERATION.min(lease / 6));
+    let limit = operation_limit(attempt.spec.lease);
     let limit = node.spec.response_timeout.map_or(limit, |set| set.min(limit));
-    within(node, limit, lock.acquire(node, attempt, Asking::Queued(place))).await
+    within(node, limit, lock.acquire(node, attempt, AcquireMode::Queued(place))).await
 }
 
 /// Bounds something that a person asks for, connecting included.
@@ -125,16 +125,10 @@ pub(crate) async fn asked<T>(node: &Arc<Node>, work: impl Future<Output = Result
 
 /// Bounds one exchange with the server.
 pub(crate) async fn within<T>(node: &Arc<Node>, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    let mut timer = pin!(Sleep::new(node.environment()?.clock.clone(), limit));
-    let mut work = pin!(work);
-    std::future::poll_fn(|cx| match work.as_mut().poll(cx) {
-        Poll::Ready(result) => Poll::Ready(result),
-        Poll::Pending => timer.as_mut().poll(cx).map(|()| {
-            node.doubt();
-            Err(no_answer(limit))
-        }),
+    backend::within(&node.environment()?.clock, limit, pin!(work)).await.unwrap_or_else(|| {
+        node.doubt();
+        Err(no_answer(limit))
     })
-    .await
 }
 
 pub(crate) fn no_answer(limit: Duration) -> Error {
@@ -146,10 +140,10 @@ async fn listen(
     node: &Node,
     registered: &crate::push::Registered<'_>,
     place: &QueueEntry,
-    answered: Answered,
+    answered: LastReply,
     mut until: Time,
-) -> Woken {
-    let Ok(environment) = node.environment() else { return Woken::Ask };
+) -> WakeReason {
+    let Ok(environment) = node.environment() else { return WakeReason::Ask };
     let clock = &environment.clock;
     loop {
         let mail = {
@@ -161,10 +155,10 @@ async fn listen(
             })
             .await
         };
-        let Some(mail) = mail else { return Woken::Ask };
+        let Some(mail) = mail else { return WakeReason::Ask };
         // Perhaps from a server that no longer counts; a question settles it.
         if mail.ask {
-            return Woken::Ask;
+            return WakeReason::Ask;
         }
         // A word about an earlier place of ours is of a hold that may have ended: only the place that the last answer
         // spoke of can have been granted after it.
@@ -172,28 +166,21 @@ async fn listen(
         if let Some(&(_, token)) = granted {
             // It came late otherwise: a question settles it.
             if clock.now() < ends(answered.sent, place.first) {
-                return Woken::Granted(Grant {
+                return WakeReason::Granted(Grant {
                     token: Some(token),
                     valid_from: Some(answered.sent),
                     lease: Some(place.first),
                     ..Grant::default()
                 });
             }
-            return Woken::Ask;
+            return WakeReason::Ask;
         }
         if mail.free {
             if !answered.plain_seen {
-                return Woken::Ask;
+                return WakeReason::Ask;
             }
             let pause = LEAVE_FREE + Duration::from_nanos(node.random() % LEAVE_FREE.as_nanos() as u64);
             until = until.min(clock.now().after(pause));
         }
     }
-}
-
-/// Decorrelated jitter.
-fn next_poll(node: &Node, last: Duration, longest: Duration) -> Duration {
-    let first = POLL_FIRST.min(longest);
-    let span = (last * 3).min(longest).saturating_sub(first).as_nanos().max(1) as u64;
-    first + Duration::from_nanos(node.random() % span)
 }

@@ -9,7 +9,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, Value};
 use tokio::sync::{mpsc, oneshot};
 
-use super::connect::Way;
+use super::connect::Connector;
 use super::{exchange, health};
 use crate::failure::{failed, is_broken};
 use crate::options::Confirm;
@@ -26,8 +26,8 @@ pub(super) struct Confirmer {
 }
 
 /// What is asked, and where.
-pub(super) struct Asker {
-    pub(super) way: Way,
+pub(super) struct ConfirmRequest {
+    pub(super) connector: Connector,
     /// The run id of the server whose writes are to be confirmed; empty if it is not known.
     pub(super) run_id: String,
     /// A key that nobody reads.
@@ -36,8 +36,8 @@ pub(super) struct Asker {
 }
 
 impl Confirmer {
-    pub(super) async fn start(asker: Asker) -> Result<Self> {
-        let mut connection = Some(asker.way.open_silent().await?);
+    pub(super) async fn start(request: ConfirmRequest) -> Result<Self> {
+        let mut connection = Some(request.connector.open_silent().await?);
         let (sender, mut asked) = mpsc::unbounded_channel::<Reply>();
         tokio::spawn(async move {
             while let Some(first) = asked.recv().await {
@@ -45,7 +45,7 @@ impl Confirmer {
                 while let Ok(next) = asked.try_recv() {
                     waiting.push(next);
                 }
-                let result = asker.confirm(&mut connection).await;
+                let result = request.confirm(&mut connection).await;
                 if connection.is_none() {
                     // Before anybody hears of it, so that they see it.
                     asked.close();
@@ -72,7 +72,7 @@ impl Confirmer {
     }
 }
 
-impl Asker {
+impl ConfirmRequest {
     /// Leaves no connection if this one has ended and no other can be made.
     async fn confirm(&self, connection: &mut Option<MultiplexedConnection>) -> Result<()> {
         if let Some(open) = connection.take()
@@ -92,17 +92,17 @@ impl Asker {
     async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let limit = self.wanted.within + OPERATION;
         tokio::time::timeout(limit, work).await.map_err(|_| {
-            Error::unavailable(format!("{} gave no answer within {limit:?}", self.way.server)).no_effect(false)
+            Error::unavailable(format!("{} gave no answer within {limit:?}", self.connector.server)).no_effect(false)
         })
     }
 
     /// A new connection to the same server: another one would speak of what it has itself.
     async fn reopen(&self) -> Result<MultiplexedConnection> {
-        let connection = self.way.open_silent().await?;
-        let seen = health::look(&connection).await.map_err(failed)?;
-        match seen {
-            Some(seen) if !self.run_id.is_empty() && seen.run_id != self.run_id => {
-                Err(Error::unavailable(format!("another server has taken the place of {}", self.way.server))
+        let connection = self.connector.open_silent().await?;
+        let identity = health::identify(&connection).await.map_err(failed)?;
+        match identity {
+            Some(identity) if !self.run_id.is_empty() && identity.run_id != self.run_id => {
+                Err(Error::unavailable(format!("another server has replaced {}", self.connector.server))
                     .with_advice("try again")
                     .no_effect(false))
             }
@@ -151,7 +151,7 @@ impl Asker {
             _ => format!("{replicas} of {wanted} replicas have it"),
         };
         Err(Error::unavailable(format!("not confirmed within {within:?}: {what}"))
-            .with_advice("look at the replication, or allow it more time")
+            .with_advice("check the replication, or allow it more time")
             .no_effect(false))
     }
 }

@@ -1,63 +1,77 @@
 //! Finds the primary and makes a connection to it.
 
-use std::collections::HashSet;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use futures_util::stream::{self, Stream, StreamExt};
 use pilotman_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
-use redis::cluster::{ClusterClientBuilder, ClusterConfig};
 use redis::io::AsyncDNSResolver;
 use redis::io::tcp::{TcpSettings, socket2};
 use redis::{
-    AsyncConnectionConfig, BasicAuth, ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo,
-    ProtocolVersion, PushInfo, PushKind, RedisConnectionInfo, RedisError, RedisFuture, RedisResult,
-    StreamingCredentialsProvider, TlsCertificates, TlsMode, Value,
+    AsyncConnectionConfig, ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion,
+    PushInfo, PushKind, RedisConnectionInfo, RedisError, RedisFuture, RedisResult, TlsCertificates, Value,
 };
-use tokio::sync::Semaphore;
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-use super::confirm::{Asker, Confirmer};
-use super::health::{self, Seen};
+use super::confirm::{ConfirmRequest, Confirmer};
+use super::health::{self, ServerIdentity};
+use super::loan::Lender;
 use super::silence::Silence;
-use super::{CONCURRENT, Conn, Live, Node, Session, exchange, lock, sentinel};
-use crate::failure::{failed, unconnected};
+use super::socket::Socket;
+use super::{Conn, Live, Node, Session, exchange, lock, sentinel};
+use crate::failure::{self, failed, unconnected};
 use crate::incident::IncidentKind;
 use crate::options::{Password, RedisNode, Source, Tls, Topology};
 
 /// Once one primary was found among several servers, the others have this long to say that they are one too.
-const SECOND_OPINION: Duration = Duration::from_millis(500);
+const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);
 /// A peer that is cut off is given up after this long; a frozen one still acknowledges what it gets, and is kept.
-const CUT_OFF: Duration = Duration::from_secs(4);
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a server has to repeat why it closes new connections.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Commands that may wait to be written.
 const BUFFER: usize = 4096;
 
 /// A connection to one server, and what it said about itself.
-pub(super) struct Reached {
+pub(super) struct NewConnection {
     pub(super) connection: MultiplexedConnection,
+    lender: Option<Lender>,
     pub(super) server: String,
-    pub(super) seen: Option<Seen>,
+    pub(super) identity: Option<ServerIdentity>,
     pub(super) generation: u64,
-    pub(super) way: Way,
+    pub(super) connector: Connector,
 }
 
 /// How a server is connected to.
-pub(super) struct Way {
+pub(super) struct Connector {
     pub(super) info: ConnectionInfo,
     resolver: Option<Resolver>,
     /// The server, for people.
     pub(super) server: String,
 }
 
-impl Way {
+impl Connector {
     /// Makes a connection over which nothing is pushed.
     pub(super) async fn open_silent(&self) -> Result<MultiplexedConnection> {
-        open(self, |_: PushInfo| Ok(())).await
+        Ok(open(self, |_: PushInfo| Ok(())).await?.0)
+    }
+
+    /// Returns the server's reason for closing a new connection, or else `error`. The driver logs in with several
+    /// commands, and drops a reply that comes alone. So this connects again with a single command.
+    pub(super) async fn recover_refusal(&self, error: RedisError) -> RedisError {
+        if !error.is_connection_dropped() || error.is_connection_refusal() {
+            return error;
+        }
+        let hello = RedisConnectionInfo::default().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
+        let again = connect_to(self.info.clone().set_redis_settings(hello), config(self.resolver.clone()));
+        match tokio::time::timeout(REFUSAL_TIMEOUT, again).await {
+            Ok(Err(refusal)) if matches!(failure::code(&refusal), Some("DENIED" | "MAXCLIENTS")) => refusal,
+            _ => error,
+        }
     }
 }
 
@@ -74,7 +88,7 @@ impl Node {
     }
 
     /// Finds the primary, and connects to it.
-    pub(super) async fn find(self: &Arc<Self>) -> Result<Reached> {
+    pub(super) async fn find(self: &Arc<Self>) -> Result<NewConnection> {
         match &self.spec.topology {
             Topology::Sentinel { .. } => sentinel::find(self).await,
             Topology::Endpoints(endpoints) => self.find_primary(endpoints.clone()).await,
@@ -85,8 +99,8 @@ impl Node {
                     install_tls();
                 }
                 let server = info.addr().to_string();
-                let way = Way { info: info.set_redis_settings(settings), resolver: None, server };
-                self.check_role(self.reach_by(way).await?)
+                let connector = Connector { info: info.set_redis_settings(settings), resolver: None, server };
+                self.check_role(self.reach_by(connector).await?)
             }
             Topology::Cluster(_) | Topology::ClusterClient(_) => unreachable!("a cluster has many primaries"),
         }
@@ -99,17 +113,15 @@ impl Node {
             Err(_) => Err(Error::unavailable(format!("no connection to the Redis within {limit:?}"))
                 .with_advice(match self.spec.tls {
                     // A server that waits for the rest of what it takes for a command says nothing.
-                    Some(_) => {
-                        "look whether the server runs and can be reached from here, and whether its port speaks TLS"
-                    }
-                    None => "look whether the server runs and can be reached from here",
+                    Some(_) => "check that the server runs and can be reached from here, and that its port speaks TLS",
+                    None => "check that the server runs and can be reached from here",
                 })
                 .no_effect(true)),
         }
     }
 
     /// Connects to all of these at once and keeps the primary.
-    async fn find_primary(self: &Arc<Self>, endpoints: Vec<ConnectionAddr>) -> Result<Reached> {
+    async fn find_primary(self: &Arc<Self>, endpoints: Vec<ConnectionAddr>) -> Result<NewConnection> {
         if let [only] = &endpoints[..] {
             return self.check_role(self.reach(only.clone()).await?);
         }
@@ -121,26 +133,26 @@ impl Node {
                 (server, node.reach(endpoint).await)
             });
         }
-        let mut primary: Option<Reached> = None;
+        let mut primary: Option<NewConnection> = None;
         let mut others = Vec::new();
         loop {
             let next = match &primary {
                 None => attempts.join_next().await,
-                Some(_) => tokio::time::timeout(SECOND_OPINION, attempts.join_next()).await.unwrap_or_default(),
+                Some(_) => tokio::time::timeout(SECOND_PRIMARY_TIMEOUT, attempts.join_next()).await.unwrap_or_default(),
             };
             match next {
                 None => break,
                 Some(Err(_)) => {}
                 Some(Ok((server, Err(error)))) => others.push(format!("{server}: {error}")),
-                Some(Ok((server, Ok(reached)))) => match (&primary, &reached.seen) {
-                    (_, Some(seen)) if !seen.primary => others.push(format!("{server}: a replica")),
+                Some(Ok((server, Ok(reached)))) => match (&primary, &reached.identity) {
+                    (_, Some(identity)) if !identity.primary => others.push(format!("{server}: a replica")),
                     (None, _) => primary = Some(reached),
                     (Some(first), _) => {
                         return Err(Error::unavailable(format!(
                             "both {} and {server} say that they are the primary",
                             first.server
                         ))
-                        .with_advice("locks would be given twice; make one of them a replica of the other")
+                        .with_advice("both would grant locks; make one of them a replica of the other")
                         .no_effect(true));
                     }
                 },
@@ -153,14 +165,14 @@ impl Node {
         })
     }
 
-    pub(super) fn check_role(&self, reached: Reached) -> Result<Reached> {
-        match &reached.seen {
-            Some(seen) if seen.sentinel => {
+    pub(super) fn check_role(&self, reached: NewConnection) -> Result<NewConnection> {
+        match &reached.identity {
+            Some(identity) if identity.sentinel => {
                 Err(Error::misconfigured(format!("the server at {} is a Sentinel", reached.server)).with_advice(
                     "use redis-sentinel://host:port/service, with the name of the service that it watches",
                 ))
             }
-            Some(seen) if !seen.primary => {
+            Some(identity) if !identity.primary => {
                 Err(Error::unavailable(format!("the Redis at {} is a read-only replica", reached.server))
                     .with_advice("connect to the primary, or name all servers of the set so that the primary is found")
                     .no_effect(true))
@@ -169,31 +181,34 @@ impl Node {
         }
     }
 
-    pub(super) async fn reach(self: &Arc<Self>, address: ConnectionAddr) -> Result<Reached> {
+    pub(super) async fn reach(self: &Arc<Self>, address: ConnectionAddr) -> Result<NewConnection> {
         let spec = &self.spec;
-        let mut way = way(address, spec, spec.username.as_deref(), spec.password.as_ref())?;
+        let mut connector = connector(address, spec, spec.username.as_deref(), spec.password.as_ref())?;
         if let Some(number) = spec.database {
-            let settings = way.info.redis_settings().clone().set_db(number);
-            way.info = way.info.set_redis_settings(settings);
+            let settings = connector.info.redis_settings().clone().set_db(number);
+            connector.info = connector.info.set_redis_settings(settings);
         }
-        let reached = self.reach_by(way).await;
+        let reached = self.reach_by(connector).await;
         // What is read for each connection may be about to change.
         let rotates = matches!(spec.password, Some(Password::Read(_)));
         reached.map_err(|error| if rotates { error.retryable(true) } else { error })
     }
 
-    async fn reach_by(self: &Arc<Self>, way: Way) -> Result<Reached> {
-        let server = way.server.clone();
+    async fn reach_by(self: &Arc<Self>, connector: Connector) -> Result<NewConnection> {
+        let server = connector.server.clone();
         let generation = self.generation.fetch_add(1, Ordering::Relaxed) + 1;
         let (node, pushing) = (Arc::downgrade(self), server.clone());
-        let connection = open(&way, move |push: PushInfo| deliver(&node, &pushing, generation, &push)).await?;
-        let seen = health::look(&connection).await.map_err(|error| unconnected(error, &server, is_tls(&way.info)))?;
-        Ok(Reached { connection, server, seen, generation, way })
+        let (connection, lender) =
+            open(&connector, move |push: PushInfo| deliver(&node, &pushing, generation, &push)).await?;
+        let identity = health::identify(&connection)
+            .await
+            .map_err(|error| unconnected(error, &server, is_tls(&connector.info)))?;
+        Ok(NewConnection { connection, lender, server, identity, generation, connector })
     }
 
     /// Makes a connection to the primary ready for use.
-    async fn set_up(self: &Arc<Self>, reached: Reached) -> Result<Arc<Live>> {
-        let Reached { connection, server, seen, generation, way } = reached;
+    async fn set_up(self: &Arc<Self>, reached: NewConnection) -> Result<Arc<Live>> {
+        let NewConnection { connection, lender, server, identity, generation, connector } = reached;
         let name = self.spec.client_name.as_deref().unwrap_or("pilotman");
         let channel = format!("{}push:{}", self.spec.key_format.own(), self.process());
         let mut subscribing = connection.clone();
@@ -210,7 +225,7 @@ impl Node {
                 }
             }
         };
-        let run_id = seen.as_ref().map(|seen| seen.run_id.clone()).unwrap_or_default();
+        let run_id = identity.as_ref().map(|identity| identity.run_id.clone()).unwrap_or_default();
         let (named, subscribed, (), ()) = tokio::join!(
             exchange(&connection, &set_name),
             subscribing.subscribe(&channel),
@@ -224,21 +239,22 @@ impl Node {
         let confirmer = match self.spec.confirm {
             Some(wanted) => {
                 let key = format!("{}confirm", self.spec.key_format.own());
-                Some(Confirmer::start(Asker { way, run_id: run_id.clone(), key, wanted }).await?)
+                Some(Confirmer::start(ConfirmRequest { connector, run_id: run_id.clone(), key, wanted }).await?)
             }
             None => None,
         };
-        self.noticed(&server, seen.as_ref());
+        self.compare_identity(&server, identity.as_ref());
         self.mark(&connection).await;
         tracing::debug!(server, "connected");
         Ok(Arc::new(Live {
             conn: Conn::One(connection),
+            lender,
             server,
             run_id,
             generation,
             channels: Mutex::default(),
             confirmer,
-            looked: AtomicU64::new(self.now().as_nanos()),
+            last_check: AtomicU64::new(self.now().as_nanos()),
             silence: Silence::default(),
         }))
     }
@@ -256,91 +272,16 @@ impl Node {
         let Some(before) = before.filter(|before| before.run_id == run_id) else { return };
         match exchange(connection, kill.arg("KILL").arg("ID").arg(before.id)).await {
             Ok(_) => {}
-            Err(error) => tracing::debug!(%error, "the connection before this one could not be ended"),
+            Err(error) => tracing::debug!(%error, "can't close the previous connection"),
         }
-    }
-
-    async fn connect_cluster(self: &Arc<Self>) -> Result<Arc<Live>> {
-        let generation = self.generation.fetch_add(1, Ordering::Relaxed) + 1;
-        let node = Arc::downgrade(self);
-        let sender = move |push: PushInfo| {
-            if let Some(node) = Weak::upgrade(&node) {
-                match push.kind {
-                    // Also when the slot of a channel has moved to another node.
-                    PushKind::Disconnection | PushKind::SUnsubscribe => node.listen_again(),
-                    _ => node.pushes.take(&push),
-                }
-            }
-            Ok::<_, Infallible>(())
-        };
-        let spec = &self.spec;
-        let about = |error| unconnected(error, "the cluster", spec.tls.is_some());
-        let client = match &spec.topology {
-            Topology::ClusterClient(client) => (**client).clone(),
-            Topology::Cluster(nodes) => {
-                let mut infos = Vec::new();
-                for node in nodes {
-                    infos.push(way(node.clone(), spec, None, None)?.info);
-                }
-                let mut builder = ClusterClientBuilder::new(infos)
-                    .use_protocol(ProtocolVersion::RESP3)
-                    .connection_timeout(spec.connect_timeout)
-                    // The engine ends what takes too long; this only keeps lost commands from piling up.
-                    .response_timeout(spec.connect_timeout)
-                    .retries(4)
-                    .min_retry_wait(5)
-                    .max_retry_wait(100)
-                    .tcp_settings(tcp_settings());
-                if let Some(tls) = &spec.tls {
-                    install_tls();
-                    builder = builder.tls(TlsMode::Secure).certs(certificates(tls)?);
-                }
-                if let Some(password) = &spec.password {
-                    // What is wrong with it now is told now.
-                    password.read()?;
-                    let username = spec.username.clone().unwrap_or_else(|| "default".to_owned());
-                    builder = builder.set_credentials_provider(Credentials { username, password: password.clone() });
-                }
-                builder.build().map_err(about)?
-            }
-            _ => unreachable!("only called for clusters"),
-        };
-        let pushing = ClusterConfig::new().set_push_sender(sender);
-        let channels = client.get_async_connection_with_config(pushing);
-        let (commands, channels) = tokio::try_join!(client.get_async_connection(), channels).map_err(about)?;
-        Ok(Arc::new(Live {
-            conn: Conn::Cluster { commands, channels, turns: Semaphore::new(CONCURRENT) },
-            server: "the cluster".to_owned(),
-            run_id: String::new(),
-            generation,
-            channels: Mutex::new(HashSet::new()),
-            confirmer: None,
-            looked: AtomicU64::new(self.now().as_nanos()),
-            silence: Silence::default(),
-        }))
-    }
-}
-
-/// Has the driver read the password for each connection to a node of a cluster.
-struct Credentials {
-    username: String,
-    password: Password,
-}
-
-impl StreamingCredentialsProvider for Credentials {
-    fn subscribe(&self) -> Pin<Box<dyn Stream<Item = RedisResult<BasicAuth>> + Send + 'static>> {
-        let read = self.password.read().map(|password| BasicAuth::new(self.username.clone(), password));
-        let read = read.map_err(|error| {
-            RedisError::from((redis::ErrorKind::AuthenticationFailed, "no password", error.to_string()))
-        });
-        // A connection stays logged in: there is never another one for it.
-        Box::pin(stream::iter([read]).chain(stream::pending()))
     }
 }
 
 /// Takes what a connection to one server brings.
 fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) -> Result<(), Infallible> {
     if let Some(node) = node.upgrade() {
+        // During a loan, this runs on a caller's runtime. Tasks that it spawns must not depend on that runtime.
+        let _entered = node.runtime.get().map(Handle::enter);
         match push.kind {
             PushKind::Disconnection => {
                 let current = lock(&node.live).as_ref().is_some_and(|live| live.generation == generation);
@@ -358,14 +299,27 @@ fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) ->
 }
 
 /// Makes a connection and has its pushes taken by `push`.
-pub(super) async fn open<F>(way: &Way, push: F) -> Result<MultiplexedConnection>
+pub(super) async fn open<F>(connector: &Connector, push: F) -> Result<(MultiplexedConnection, Option<Lender>)>
 where
     F: Fn(PushInfo) -> std::result::Result<(), Infallible> + Send + Sync + 'static,
 {
-    let about = |error| unconnected(error, &way.server, is_tls(&way.info));
-    let client = redis::Client::open(way.info.clone()).map_err(about)?;
-    let config = config(way.resolver.clone()).set_push_sender(push);
-    client.get_multiplexed_async_connection_with_config(&config).await.map_err(about)
+    match connect_to(connector.info.clone(), config(connector.resolver.clone()).set_push_sender(push)).await {
+        Ok(opened) => Ok(opened),
+        Err(error) => {
+            Err(unconnected(connector.recover_refusal(error).await, &connector.server, is_tls(&connector.info)))
+        }
+    }
+}
+
+async fn connect_to(
+    info: ConnectionInfo,
+    config: AsyncConnectionConfig,
+) -> RedisResult<(MultiplexedConnection, Option<Lender>)> {
+    let Some(socket) = Socket::connect(&info).await? else {
+        return Ok((redis::Client::open(info)?.get_multiplexed_async_connection_with_config(&config).await?, None));
+    };
+    let (connection, future) = MultiplexedConnection::new_with_config(info.redis_settings(), socket, config).await?;
+    Ok((connection, Some(Lender::start(future))))
 }
 
 fn is_tls(info: &ConnectionInfo) -> bool {
@@ -404,12 +358,12 @@ impl AsyncDNSResolver for Resolver {
 }
 
 /// How an address of this node is connected to.
-pub(super) fn way(
+pub(super) fn connector(
     address: ConnectionAddr,
     spec: &RedisNode,
     username: Option<&str>,
     password: Option<&Password>,
-) -> Result<Way> {
+) -> Result<Connector> {
     let server = address.to_string();
     let mut resolver = None;
     let address = match (address, &spec.tls) {
@@ -446,27 +400,28 @@ pub(super) fn way(
         let client = redis::Client::build_with_tls(info, certificates(tls)?).map_err(about)?;
         info = client.get_connection_info().clone();
     }
-    Ok(Way { info, resolver, server })
+    Ok(Connector { info, resolver, server })
 }
 
-fn certificates(tls: &Tls) -> Result<TlsCertificates> {
+pub(super) fn certificates(tls: &Tls) -> Result<TlsCertificates> {
     let certificate = tls.certificate.as_ref().map(Source::read).transpose()?;
     let client_tls = certificate.map(|(client_cert, client_key)| ClientTlsConfig { client_cert, client_key });
     Ok(TlsCertificates { client_tls, root_cert: tls.ca.as_ref().map(Source::read).transpose()? })
 }
 
 /// The driver uses the provider of the process; we set one only if nobody has.
-fn install_tls() {
+pub(super) fn install_tls() {
     if rustls::crypto::CryptoProvider::get_default().is_none() {
         // Somebody else was faster: as good.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     }
 }
 
-fn tcp_settings() -> TcpSettings {
-    let settings =
-        TcpSettings::default().set_nodelay(true).set_keepalive(socket2::TcpKeepalive::new().with_time(CUT_OFF));
+pub(super) fn tcp_settings() -> TcpSettings {
+    let settings = TcpSettings::default()
+        .set_nodelay(true)
+        .set_keepalive(socket2::TcpKeepalive::new().with_time(DEAD_PEER_TIMEOUT));
     #[cfg(target_os = "linux")]
-    let settings = settings.set_user_timeout(CUT_OFF);
+    let settings = settings.set_user_timeout(DEAD_PEER_TIMEOUT);
     settings
 }

@@ -9,7 +9,7 @@ use pilotman_core::clock::Time;
 use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, Value};
 
-use super::{Conn, LOOK, Live, Node, Notice, exchange, lock};
+use super::{CHECK_INTERVAL, Conn, Live, Node, Notice, exchange, lock};
 use crate::failure;
 use crate::incident::{Incident, IncidentKind};
 
@@ -18,7 +18,7 @@ const STEP: Duration = Duration::from_millis(100);
 
 /// What a server says about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct ServerIdentity {
     pub(super) run_id: String,
     replication: String,
     /// The replication that this one goes on from, after a promotion.
@@ -30,12 +30,12 @@ pub(super) struct Seen {
 
 /// What is known about the server from before.
 #[derive(Default)]
-pub(super) struct Health(Mutex<Known>);
+pub(super) struct Health(Mutex<History>);
 
 #[derive(Default)]
-struct Known {
+struct History {
     server: String,
-    seen: Option<Seen>,
+    identity: Option<ServerIdentity>,
     /// What we left on the server, which goes when its data does.
     mark: Option<Vec<u8>>,
     clock: Option<Reading>,
@@ -51,7 +51,7 @@ struct Reading {
 }
 
 /// Asks a server who it is. Whoever may not ask for more still learns its role.
-pub(super) async fn look(connection: &MultiplexedConnection) -> RedisResult<Option<Seen>> {
+pub(super) async fn identify(connection: &MultiplexedConnection) -> RedisResult<Option<ServerIdentity>> {
     let section = |name: &str| {
         let mut cmd = redis::cmd("INFO");
         cmd.arg(name);
@@ -61,7 +61,7 @@ pub(super) async fn look(connection: &MultiplexedConnection) -> RedisResult<Opti
     let (server, replication) = match (server, replication) {
         (Err(error), _) | (_, Err(error)) if matches!(failure::code(&error), Some("NOPERM" | "NOCOMMAND")) => {
             tracing::debug!(%error, "can't ask this server about restarts and promotions");
-            return Ok(exchange(connection, &redis::cmd("HELLO")).await.ok().map(greeted));
+            return Ok(exchange(connection, &redis::cmd("HELLO")).await.ok().map(parse_hello));
         }
         (server, replication) => (text(server?), text(replication?)),
     };
@@ -69,7 +69,7 @@ pub(super) async fn look(connection: &MultiplexedConnection) -> RedisResult<Opti
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         value.unwrap_or_default().trim().to_owned()
     };
-    Ok(Some(Seen {
+    Ok(Some(ServerIdentity {
         run_id: field(&server, "run_id"),
         replication: field(&replication, "master_replid"),
         former: field(&replication, "master_replid2"),
@@ -79,7 +79,7 @@ pub(super) async fn look(connection: &MultiplexedConnection) -> RedisResult<Opti
 }
 
 /// What a greeting says.
-fn greeted(value: Value) -> Seen {
+fn parse_hello(value: Value) -> ServerIdentity {
     let fields = match value {
         Value::Map(fields) => fields,
         _ => Vec::new(),
@@ -88,7 +88,7 @@ fn greeted(value: Value) -> Seen {
         let found = fields.iter().find(|(key, _)| text(key.clone()) == name);
         found.map(|(_, value)| text(value.clone())).unwrap_or_default()
     };
-    Seen {
+    ServerIdentity {
         run_id: String::new(),
         replication: String::new(),
         former: String::new(),
@@ -97,7 +97,7 @@ fn greeted(value: Value) -> Seen {
     }
 }
 
-fn text(value: Value) -> String {
+pub(super) fn text(value: Value) -> String {
     match value {
         Value::BulkString(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Value::VerbatimString { text, .. } | Value::SimpleString(text) => text,
@@ -124,20 +124,20 @@ impl Node {
     }
 
     /// Compares what a newly connected server says with what was known.
-    pub(super) fn noticed(&self, server: &str, seen: Option<&Seen>) {
-        let Some(seen) = seen else { return };
+    pub(super) fn compare_identity(&self, server: &str, identity: Option<&ServerIdentity>) {
+        let Some(identity) = identity else { return };
         let incident = {
             let mut known = lock(&self.health.0);
-            let before = known.seen.replace(seen.clone());
+            let before = known.identity.replace(identity.clone());
             let moved = std::mem::replace(&mut known.server, server.to_owned()) != server;
             if moved {
                 known.clock = None;
             }
             match before {
                 None => None,
-                Some(before) if before.run_id == seen.run_id && !moved => {
+                Some(before) if before.run_id == identity.run_id && !moved => {
                     // A primary also begins a new replication with its first replica.
-                    let promoted = before.replication != seen.replication && seen.former == before.replication;
+                    let promoted = before.replication != identity.replication && identity.former == before.replication;
                     (promoted || !before.primary).then_some(IncidentKind::Promoted)
                 }
                 Some(_) if moved => Some(IncidentKind::Promoted),
@@ -170,37 +170,40 @@ impl Node {
     }
 
     /// Has a look at the server if the last one was a while ago. Costs nothing otherwise.
-    pub(super) fn look_if_due(self: &Arc<Self>, live: &Arc<Live>) {
+    pub(super) fn check_if_due(self: &Arc<Self>, live: &Arc<Live>) {
         let Conn::One(connection) = &live.conn else { return };
         let now = self.now();
-        let looked = live.looked.load(Ordering::Relaxed);
-        if now < Time::from_nanos(looked).after(LOOK)
-            || live.looked.compare_exchange(looked, now.as_nanos(), Ordering::Relaxed, Ordering::Relaxed).is_err()
+        let last_check = live.last_check.load(Ordering::Relaxed);
+        if now < Time::from_nanos(last_check).after(CHECK_INTERVAL)
+            || live
+                .last_check
+                .compare_exchange(last_check, now.as_nanos(), Ordering::Relaxed, Ordering::Relaxed)
+                .is_err()
         {
             return;
         }
         let (node, live, connection) = (self.clone(), live.clone(), connection.clone());
         self.spawn(async move {
-            if tokio::time::timeout(LOOK, node.look_again(&live, &connection)).await.is_err() {
-                tracing::debug!(server = live.server, "no answer to a look");
+            if tokio::time::timeout(CHECK_INTERVAL, node.check_health(&live, &connection)).await.is_err() {
+                tracing::debug!(server = live.server, "a health check timed out");
             }
         });
     }
 
-    async fn look_again(self: &Arc<Self>, live: &Live, connection: &MultiplexedConnection) {
+    async fn check_health(self: &Arc<Self>, live: &Live, connection: &MultiplexedConnection) {
         let mut get = redis::cmd("GET");
         get.arg(format!("{}mark", self.spec.key_format.own()));
         let clock = redis::cmd("TIME");
         let sent = self.now();
-        let (seen, mark, time) =
-            tokio::join!(look(connection), exchange(connection, &get), exchange(connection, &clock));
+        let (identity, mark, time) =
+            tokio::join!(identify(connection), exchange(connection, &get), exchange(connection, &clock));
         if let Ok(Value::Array(parts)) = time {
             self.read_clock(&live.server, &parts, sent);
         }
-        match seen {
-            Ok(Some(seen)) => {
-                self.noticed(&live.server, Some(&seen));
-                if !seen.primary {
+        match identity {
+            Ok(Some(identity)) => {
+                self.compare_identity(&live.server, Some(&identity));
+                if !identity.primary {
                     // It was demoted on a living connection.
                     self.invalidate(live.generation);
                     return;
@@ -208,7 +211,7 @@ impl Node {
             }
             Ok(None) => {}
             Err(error) => {
-                tracing::debug!(%error, server = live.server, "no look at the server");
+                tracing::debug!(%error, server = live.server, "a health check failed");
                 return;
             }
         }

@@ -10,7 +10,7 @@ use redis::{ConnectionAddr, PushInfo, PushKind, Value};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::connect::{Reached, open, way};
+use super::connect::{NewConnection, connector, open};
 use super::{Node, exchange};
 use crate::failure::failed;
 use crate::options::Topology;
@@ -20,7 +20,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15);
 
 /// Asks all Sentinels at once; the first whose primary says that it is one is believed.
-pub(super) async fn find(node: &Arc<Node>) -> Result<Reached> {
+pub(super) async fn find(node: &Arc<Node>) -> Result<NewConnection> {
     let Topology::Sentinel { sentinels, service, .. } = &node.spec.topology else {
         unreachable!("only called for Sentinels")
     };
@@ -63,7 +63,7 @@ pub(super) async fn find(node: &Arc<Node>) -> Result<Reached> {
         }
     }
     Err(Error::unavailable(format!("no Sentinel knows a working primary of '{service}': {}", said.join("; ")))
-        .with_advice("a failover takes a few seconds; look at the Sentinels if it goes on")
+        .with_advice("a failover takes a few seconds; check the Sentinels if the error persists")
         .no_effect(true))
 }
 
@@ -76,8 +76,8 @@ pub(super) async fn listen(
         unreachable!("only called for Sentinels")
     };
     let (sender, pushes) = mpsc::unbounded_channel();
-    let way = way(sentinel, &node.spec, username.as_deref(), password.as_ref())?;
-    let connection = open(&way, move |push| {
+    let connector = connector(sentinel, &node.spec, username.as_deref(), password.as_ref())?;
+    let (connection, _) = open(&connector, move |push| {
         // Who no longer listens doesn't want to know.
         let _ = sender.send(push);
         Ok(())
@@ -94,7 +94,7 @@ async fn ask(node: &Node, connection: &MultiplexedConnection) -> Result<Connecti
     let answer = exchange(connection, &cmd).await.map_err(failed)?;
     let unknown = || {
         Error::misconfigured(format!("the Sentinel knows no service '{service}'"))
-            .with_advice("check the name after the hosts; SENTINEL MASTERS lists what there is")
+            .with_advice("check the name after the hosts; SENTINEL MASTERS lists the services")
     };
     let Value::Array(parts) = answer else { return Err(unknown()) };
     let text = |at: usize| match parts.get(at) {
@@ -151,7 +151,7 @@ fn watch(node: &Arc<Node>) {
                     }
                     drop(connection);
                 }
-                Ok(Err(error)) => tracing::debug!(%error, "a Sentinel can't be listened to"),
+                Ok(Err(error)) => tracing::debug!(%error, "can't subscribe to a Sentinel"),
                 Err(_) => tracing::debug!("a Sentinel gives no answer"),
             }
             tokio::select! {

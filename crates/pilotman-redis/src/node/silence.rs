@@ -10,16 +10,16 @@ use super::{Live, Node};
 use crate::incident::IncidentKind;
 
 /// A connection that has brought no answer for this long has to prove that it works.
-const SILENT: Duration = Duration::from_millis(250);
+const SILENCE_LIMIT: Duration = Duration::from_millis(250);
 /// It has this long for that.
-const PROOF: Duration = Duration::from_millis(300);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Since when nothing has come over a connection, though something was asked.
 #[derive(Default)]
 pub(super) struct Silence {
     /// As a [`Time`]; 0: nothing is awaited.
     since: AtomicU64,
-    is_doubted: AtomicBool,
+    is_checking: AtomicBool,
 }
 
 impl Silence {
@@ -30,8 +30,17 @@ impl Silence {
                 self.since.store(now.as_nanos(), Ordering::Relaxed);
                 false
             }
-            since => now.since(Time::from_nanos(since)) >= SILENT && !self.is_doubted.swap(true, Ordering::AcqRel),
+            since => now.since(Time::from_nanos(since)) >= SILENCE_LIMIT && self.begin_check(),
         }
+    }
+
+    /// Returns `false` if a check is running already.
+    pub(super) fn begin_check(&self) -> bool {
+        !self.is_checking.swap(true, Ordering::AcqRel)
+    }
+
+    pub(super) fn end_check(&self) {
+        self.is_checking.store(false, Ordering::Release);
     }
 
     pub(super) fn answered(&self) {
@@ -49,24 +58,24 @@ impl Node {
 
     /// To be called before each question. A connection whose answers nobody waited for seems silent too, so it has to prove it.
     pub(super) fn watch_silence(self: &Arc<Self>, live: &Arc<Live>) {
-        // The driver of clusters sees to its connections itself.
+        // In a cluster, answers of other nodes would hide the silence: see `check_slot`.
         if self.spec.is_clustered() || !live.silence.asked(self.now()) {
             return;
         }
         let (node, live) = (self.clone(), live.clone());
         self.spawn(async move {
             let ping = redis::cmd("PING");
-            match tokio::time::timeout(PROOF, live.send(0, &ping)).await {
+            match tokio::time::timeout(PROBE_TIMEOUT, live.send(0, &ping)).await {
                 Ok(Ok(_)) => live.silence.answered(),
                 Ok(Err(error)) => tracing::debug!(%error, server = live.server, "a silent connection has ended"),
                 Err(_) => {
-                    tracing::info!(server = live.server, "a connection has fallen silent, and is made anew");
+                    tracing::info!(server = live.server, "replacing a silent connection");
                     if node.invalidate(live.generation) {
                         node.report(&live.server, IncidentKind::Disconnected);
                     }
                 }
             }
-            live.silence.is_doubted.store(false, Ordering::Release);
+            live.silence.end_check();
         });
     }
 }

@@ -18,10 +18,10 @@ use crate::options::Topology;
 pub(crate) struct ServerConnection {
     /// The server, for people: `host:port`, or the path of a socket.
     pub(crate) server: String,
-    talk: Talk,
+    transport: Transport,
 }
 
-enum Talk {
+enum Transport {
     One(MultiplexedConnection),
     /// The primary of this slot. The connection is that of the locks.
     Slot(ClusterConnection, u16),
@@ -47,9 +47,9 @@ pub(crate) struct Login {
 impl ServerConnection {
     /// One command and its answer.
     pub(crate) async fn ask(&self, cmd: &Cmd) -> RedisResult<Value> {
-        match &self.talk {
-            Talk::One(connection) => exchange(connection, cmd).await,
-            Talk::Slot(connection, slot) => {
+        match &self.transport {
+            Transport::One(connection) => exchange(connection, cmd).await,
+            Transport::Slot(connection, slot) => {
                 let route = SingleNodeRoutingInfo::SpecificNode(Route::new(*slot, SlotAddr::Master));
                 let mut connection = connection.clone();
                 connection.route_command(cmd.clone(), RoutingInfo::SingleNode(route)).await?.extract_error()
@@ -65,7 +65,7 @@ impl Node {
             return self.primaries_of_cluster().await;
         }
         let reached = self.in_time(self.spec.connect_timeout, self.find()).await?;
-        let info = &reached.way.info;
+        let info = &reached.connector.info;
         let settings = info.redis_settings();
         let primary = Primary {
             tls: Some(matches!(info.addr(), ConnectionAddr::TcpTls { .. })),
@@ -73,14 +73,14 @@ impl Node {
                 user: settings.username().map(str::to_owned),
                 password: settings.password().is_some(),
             }),
-            line: ServerConnection { server: reached.server, talk: Talk::One(reached.connection) },
+            line: ServerConnection { server: reached.server, transport: Transport::One(reached.connection) },
         };
         Ok(vec![primary])
     }
 
     async fn primaries_of_cluster(self: &Arc<Self>) -> Result<Vec<Primary>> {
         let live = self.live().await?;
-        let Conn::Cluster { commands, .. } = &live.conn else {
+        let Conn::Cluster(cluster) = &live.conn else {
             return Err(Error::unavailable("the connection to the cluster has ended"));
         };
         let mut cmd = redis::cmd("CLUSTER");
@@ -92,7 +92,7 @@ impl Node {
         Ok(found
             .into_iter()
             .map(|(server, slot)| Primary {
-                line: ServerConnection { server, talk: Talk::Slot(commands.clone(), slot) },
+                line: ServerConnection { server, transport: Transport::Slot(cluster.commands.clone(), slot) },
                 tls: (!given).then_some(self.spec.tls.is_some()),
                 login: (!given).then(|| login.clone()),
             })
@@ -110,7 +110,7 @@ impl Node {
             let node = node.clone();
             async move {
                 let reached = node.in_time(node.spec.connect_timeout, node.reach(endpoint)).await?;
-                Ok(reached.seen.is_none_or(|seen| seen.primary))
+                Ok(reached.identity.is_none_or(|identity| identity.primary))
             }
         })
         .await
@@ -119,7 +119,7 @@ impl Node {
     /// A way to ask any server of the set, with the credentials of the primary.
     pub(crate) async fn line_to(self: &Arc<Self>, host: String, port: u16) -> Result<ServerConnection> {
         let reached = self.in_time(self.spec.connect_timeout, self.reach(ConnectionAddr::Tcp(host, port))).await?;
-        Ok(ServerConnection { server: reached.server, talk: Talk::One(reached.connection) })
+        Ok(ServerConnection { server: reached.server, transport: Transport::One(reached.connection) })
     }
 
     /// A way to ask each Sentinel. Empty without Sentinels.
@@ -132,7 +132,7 @@ impl Node {
                 let server = address.to_string();
                 let connecting = async { Ok(sentinel::listen(&node, address).await?.0) };
                 let connection = node.in_time(node.spec.connect_timeout, connecting).await?;
-                Ok(ServerConnection { server, talk: Talk::One(connection) })
+                Ok(ServerConnection { server, transport: Transport::One(connection) })
             }
         })
         .await

@@ -2,7 +2,7 @@
 
 -- A token larger than all before, also when the counter lost its last steps to a failover: the clock is its floor. Both
 -- are texts of digits, which are compared as such: making numbers of them takes longer than all else.
-local function mint()
+local function next_token()
   local time = redis.call('TIME')
   local token = time[1] .. string.sub('00000' .. time[2], -6)
   local last = redis.call('GETSET', COUNTER, token)
@@ -25,10 +25,10 @@ end
 
 -- Takes or refreshes a place in the queue, and returns its ticket: a number that never comes twice, whatever the clock
 -- does, since a waiter tells by it which of its places a grant was for.
-local function stand(entry, ms)
+local function enqueue(entry, ms)
   local ticket = redis.call('ZSCORE', QUEUE, entry)
   if not ticket then
-    ticket = mint()
+    ticket = next_token()
     redis.call('ZADD', QUEUE, ticket, entry)
   else
     -- A write that a full server allows; it lets the next one pass.

@@ -10,7 +10,7 @@ local free = value and 0 or left_free()
 local ticket
 
 local function take()
-  local token = mint()
+  local token = next_token()
   redis.call('SET', LOCK, ARGV[1] .. ':' .. token .. ':0:' .. ARGV[2], 'PX', ARGV[3])
   return token
 end
@@ -19,8 +19,8 @@ if free > 0 then
   if is_single then return {take(), free} end
 elseif not value then
   -- Free, but others came first.
-  if waits then ticket = stand(ARGV[5], tonumber(ARGV[6])) end
-  advance(ARGV[4], 0)
+  if waits then ticket = enqueue(ARGV[5], tonumber(ARGV[6])) end
+  hand_off(ARGV[4], 0)
   value = redis.call('GET', LOCK)
   -- They are dead, or can't be told.
   if not value and not waits then return take() end
@@ -40,5 +40,5 @@ local left = value and redis.call('PTTL', LOCK) or free
 local what = string.match(value and shown(value, left) or 'pm', '^%a+')
 local holder = free > 0 and 3 or what == 'pm' and 0 or what == 'data' and 2 or 1
 if not waits then return {left, 0, holder, ''} end
-ticket = stand(ARGV[5], tonumber(ARGV[6]))
+ticket = enqueue(ARGV[5], tonumber(ARGV[6]))
 return {left, redis.call('ZRANK', QUEUE, ARGV[5]), holder, ticket}

@@ -1,5 +1,5 @@
 -- The way of nearly every acquire, before anything that costs more is set up: nobody has the lock or waits for it, and it is
--- not left free. What it does is `mint` and what `mutex_acquire` does, in fewer steps.
+-- not left free. What it does is `next_token` and what `mutex_acquire` does, in fewer steps.
 if redis.call('EXISTS', KEYS[1], KEYS[2], KEYS[5]) == 0 then
   local time = redis.call('TIME')
   local token = time[1] .. string.sub('00000' .. time[2], -6)

@@ -6,6 +6,6 @@ if not value or shown(value, redis.call('PTTL', LOCK)) ~= ARGV[3] then return 0 
 redis.call('DEL', LOCK)
 local id, owner = string.match(value, '^(pm:%x+):%d+:%d+:(.*)$')
 if id then redis.call(ARGV[1], ARGV[2] .. owner, 'lost ' .. id) end
-mint()
-advance(ARGV[1], 0)
+next_token()
+hand_off(ARGV[1], 0)
 return 1

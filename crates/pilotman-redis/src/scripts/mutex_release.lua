@@ -10,7 +10,7 @@ local value = redis.call('GET', LOCK)
 local left = (ARGV[3] or '') ~= '' and leave(ARGV[3])
 if not value then
   -- Whoever left may have been told that the lock is free.
-  if left then advance(ARGV[2], 0) end
+  if left then hand_off(ARGV[2], 0) end
   return 0
 end
 if string.sub(value, 1, #ARGV[1]) ~= ARGV[1] then return 2 end
@@ -27,7 +27,7 @@ if redis.call('EXISTS', QUEUE) == 1 then
   if count >= HAND_OFFS then
     wake(ARGV[2])
   else
-    advance(ARGV[2], count)
+    hand_off(ARGV[2], count)
   end
 end
 return 1

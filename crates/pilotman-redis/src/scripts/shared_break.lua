@@ -13,6 +13,6 @@ for i = 3, #ARGV, 2 do
     broken[#broken + 1] = member
   end
 end
-if #broken > 0 then mint() end
-advance(ARGV[1], now)
+if #broken > 0 then next_token() end
+hand_off(ARGV[1], now)
 return broken

@@ -7,5 +7,5 @@ local left = ARGV[3] and leave(ARGV[3])
 local held = redis.call('ZREM', HOLDERS, ARGV[1])
 redis.call('HDEL', DETAILS, ARGV[1])
 if held == 1 then note_release() end
-if (held == 1 or left) and redis.call('EXISTS', QUEUE) == 1 then advance(ARGV[2], now) end
+if (held == 1 or left) and redis.call('EXISTS', QUEUE) == 1 then hand_off(ARGV[2], now) end
 return held

@@ -82,7 +82,7 @@ async fn a_user_who_may_not_lock_is_told_what_is_missing() {
     let user =
         |format: &str| locks(at(node.port()).username("narrow").password("user-secret").key_format(format).unwrap());
     let error = refused(&user("{}")).await;
-    assert_says(&error, ErrorKind::Misconfigured, &["may not", "keys and channels", "prefix"]);
+    assert_says(&error, ErrorKind::Misconfigured, &["lacks a permission", "keys and channels", "prefix"]);
     assert_eq!(keys(&node), [""; 0]);
     let locks = user("mine:{}");
     let (rw, semaphore, mutex) = (locks.rw_lock("rw"), locks.semaphore("s", 1), locks.mutex("m"));
@@ -183,7 +183,7 @@ async fn a_key_of_another_kind_is_left_alone() {
         let tried = lock.try_acquire().await.unwrap_err();
         let waited = lock.acquire_timeout(LONG).await.unwrap_err();
         for error in [tried, waited] {
-            assert_says(&error, ErrorKind::Misconfigured, &["no lock of this kind", "another name"]);
+            assert_says(&error, ErrorKind::Misconfigured, &["other than a lock of this kind", "another name"]);
             assert!(error.has_no_effect(), "{error:?}");
         }
     }

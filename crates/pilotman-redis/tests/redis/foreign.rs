@@ -25,7 +25,7 @@ fn assert_refused(errors: &[Error], key: &str) {
         let shown = format!("{error} {error:?}");
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{shown}");
         assert!(!shown.contains("hunter2"), "{shown}");
-        assert!(shown.contains(key) || shown.contains("no lock"), "{shown}");
+        assert!(shown.contains(key) || shown.contains("not a lock"), "{shown}");
     }
 }
 

@@ -20,10 +20,10 @@ async fn what_will_never_work_is_misconfigured(release: ServerRelease) {
     wrong(&refused(at(node.port()).database(99)).await, &["no database of this number"]);
     wrong(&refused(at(node.port())).await, &["command that locks need", "doctor"]);
     let cluster = RedisNode::cluster([format!("127.0.0.1:{}", node.port())]).unwrap();
-    wrong(&refused(cluster).await, &["no part of a Redis Cluster", "redis://"]);
+    wrong(&refused(cluster).await, &["not part of a Redis Cluster", "redis://"]);
     node.cli(&["ACL", "SETUSER", "job", "on", ">job-secret", "~*", "&*", "+@all", "-time"]).unwrap();
     let user = at(node.port()).username("job").password("job-secret");
-    wrong(&refused(user).await, &["may not do all", "doctor"]);
+    wrong(&refused(user).await, &["lacks a permission", "doctor"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,9 +1,11 @@
 //! Fencing tokens strictly increase, whatever the server forgets.
 
-use pilotman_core::Locks;
+use futures_util::FutureExt;
+use pilotman_core::{ErrorKind, Locks, Release};
+use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::redis::{Node, Replicated};
 
-use crate::common::{among, locks, locks_at};
+use crate::common::{LONG, SHORTLY, among, at, get, granted, locks, locks_at, nothing_left, queued, waiter};
 
 /// One hold of each primitive; their tokens must be larger than all before.
 async fn take(locks: &Locks, last: &mut u64) {
@@ -49,4 +51,72 @@ async fn tokens_increase_over_a_failover_that_loses_the_last_ones() {
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
     take(&locks, &mut last).await;
+}
+
+#[tokio::test]
+async fn mutex_without_token_excludes_and_creates_no_token() {
+    let node = Node::start(&[]).unwrap();
+    let (ours, others) = (locks_at(node.port()), locks_at(node.port()));
+    let mutex = ours.mutex("m").without_token();
+    let first = mutex.try_acquire().await.unwrap().unwrap();
+    assert!(others.mutex("m").try_acquire().await.unwrap().is_none());
+    assert!(others.mutex("m").without_token().try_acquire().await.unwrap().is_none());
+    let mut next = Box::pin(mutex.acquire());
+    assert!(next.as_mut().now_or_never().is_none());
+    first.release().await.unwrap();
+    let second = next.await.unwrap();
+    assert_eq!((second.token(), get(&node, "pilotman:token")), (None, None));
+
+    let waiting = waiter(&others.mutex("m"));
+    queued(&node, "m", 1).await;
+    assert_eq!(second.release().await.unwrap(), Release::Released);
+    let token = granted("the hand-off", SHORTLY, waiting).await.token().unwrap();
+    assert!(mutex.fenced().unwrap().acquire().await.unwrap().token() > token);
+}
+
+#[tokio::test]
+async fn mutex_without_token_overtakes_no_waiter() {
+    let node = Node::start(&[]).unwrap();
+    let ours = locks_at(node.port());
+    let _expired = ours.mutex("m").acquire().await.unwrap();
+    let waiting = waiter(&locks_at(node.port()).mutex("m").without_token());
+    queued(&node, "m", 1).await;
+    node.cli(&["DEL", "m"]).unwrap();
+    assert!(ours.mutex("m").without_token().try_acquire().await.unwrap().is_none());
+    assert_eq!(granted("the waiter is first", SHORTLY, waiting).await.token(), None);
+}
+
+#[tokio::test]
+async fn mutex_without_token_respects_data_and_free_turns() {
+    let node = Node::start(&[]).unwrap();
+    let ours = locks_at(node.port());
+    node.cli(&["SET", "data", "text"]).unwrap();
+    assert_eq!(ours.mutex("data").without_token().try_acquire().await.unwrap_err().kind(), ErrorKind::Misconfigured);
+    assert_eq!(get(&node, "data").unwrap(), "text");
+
+    node.cli(&["SET", "pilotman:free:{m}", "", "PX", "600000"]).unwrap();
+    let _waiting = waiter(&ours.mutex("m").without_token());
+    queued(&node, "m", 1).await;
+    assert_eq!(get(&node, "m"), None);
+
+    let guard = locks(at(node.port()).leave_free(20)).mutex("n").without_token().try_acquire().await.unwrap().unwrap();
+    assert_eq!(guard.token(), None);
+    assert_ne!(get(&node, "n").unwrap().split(':').nth(2), Some("0"), "free turns need the time of the grant");
+}
+
+#[tokio::test]
+async fn mutex_without_token_survives_a_lost_reply_but_never_follows_a_repeated_release() {
+    let node = Node::start(&[]).unwrap();
+    let proxy = Proxy::before(node.port()).unwrap();
+    let mutex = locks_at(proxy.port()).mutex("lost-m").without_token();
+    proxy.lose_reply("lost-m", 0);
+    let guard = mutex.try_acquire().await.unwrap().expect("the lock is free");
+    assert!(proxy.wait_lost_replies(1, LONG));
+    assert_eq!(guard.release().await.unwrap(), Release::Released);
+
+    // The entry of a dead waiter makes the attempt undo its `SET`.
+    node.cli(&["ZADD", "pilotman:queue:mutex:{lost-m}", "1", "dead"]).unwrap();
+    proxy.lose_reply("EVALSHA", 0);
+    assert_eq!(mutex.try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
+    nothing_left(&node, SHORTLY).await;
 }

@@ -1,4 +1,4 @@
-//! The scripts, line by line as they are in `mutex_acquire.lua`, `mutex_advance.lua`, `mutex_release.lua`,
+//! The scripts, line by line as they are in `mutex_acquire.lua`, `mutex_hand_off.lua`, `mutex_release.lua`,
 //! `mutex_renew.lua` and `common.lua`.
 
 use super::state::{Entry, Id, Lock, Message, Request, State, What};

@@ -6,7 +6,7 @@ local is_open = not writer or writer == mark(member)
 local readers = redis.call('SCARD', READERS)
 -- It may have been asked before, and the answer was lost.
 if holds(member) or is_open and (is_reader(member) or readers == 0) then
-  local token = mint()
+  local token = next_token()
   if is_reader(member) then
     redis.call('SADD', READERS, member)
     keep(READERS, lease)

@@ -17,5 +17,5 @@ for i = 3, #ARGV, 2 do
     broken[#broken + 1] = member
   end
 end
-if #broken > 0 then mint() end
+if #broken > 0 then next_token() end
 return broken

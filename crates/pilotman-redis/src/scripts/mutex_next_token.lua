@@ -10,6 +10,6 @@ if left > 0 then redis.call('PEXPIRE', LOCK, left) end
 local last, count, owner = string.match(value, '^pm:%x+:(%d+):(%d+):(.*)$')
 leave_free_if_due(last, ARGV[2], ARGV[3], ARGV[4])
 if left_free() > 0 then return -1 end
-local token = mint()
+local token = next_token()
 redis.call('SET', LOCK, ARGV[1] .. ':' .. token .. ':' .. count .. ':' .. owner, 'KEEPTTL')
 return token

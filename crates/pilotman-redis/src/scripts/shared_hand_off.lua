@@ -27,7 +27,7 @@ local function hold(member, owner, ms, now, token)
 end
 
 -- Lets in the waiters that can come in, in their order. Whether one is left who can be told and has to wait.
-local function advance(publish, now)
+local function hand_off(publish, now)
   local at = 0
   while true do
     local entry, ticket = living(at, now)
@@ -37,7 +37,7 @@ local function advance(publish, now)
     local admitted = admits(string.sub(member, 1, 1), tonumber(permits))
     -- Who can't be told, because its process has died, keeps nobody out.
     if hears and not admitted then return true end
-    local token = hears and admitted and mint()
+    local token = hears and admitted and next_token()
     if token and redis.call(publish, channel, 'granted ' .. string.sub(member, 3) .. ' ' .. ticket .. ' ' .. token) > 0 then
       leave(entry)
       hold(member, owner, tonumber(ms), now, token)

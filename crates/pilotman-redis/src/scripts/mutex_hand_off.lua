@@ -16,7 +16,7 @@ local function leave_free_if_due(token, period, shift, length)
 end
 
 -- Gives the free lock to the first waiter who lives and can hear of it. `count` hand-offs came before.
-local function advance(publish, count)
+local function hand_off(publish, count)
   if left_free() > 0 then return end
   local now = math.floor(micros_now() / 1000)
   local at = 0
@@ -24,7 +24,7 @@ local function advance(publish, count)
     local entry, ticket = living(at, now)
     if not entry then return end
     local id, ms, channel, owner = string.match(entry, '^([^|]*)|(%d+)|(.*)|([^|]*)$')
-    local token = listens(publish, channel) and mint()
+    local token = listens(publish, channel) and next_token()
     if token and redis.call(publish, channel, 'granted ' .. id .. ' ' .. ticket .. ' ' .. token) > 0 then
       leave(entry)
       redis.call('SET', LOCK, id .. ':' .. token .. ':' .. count .. ':' .. owner, 'PX', ms)

@@ -6,7 +6,7 @@ local ends = redis.call('ZSCORE', HOLDERS, ARGV[1])
 if not ends or ends + 0 <= now then return 0 end
 -- A write that a full server allows; it lets the others pass.
 redis.call('PEXPIRE', HOLDERS, math.max(redis.call('PTTL', HOLDERS), 1))
-local token = mint()
+local token = next_token()
 local details = redis.call('HGET', DETAILS, ARGV[1]) or '0:'
 redis.call('HSET', DETAILS, ARGV[1], token .. ':' .. string.match(details, '^%d+:(.*)$'))
 return token

@@ -1,0 +1,302 @@
+//! The connections to a cluster, and their replacement.
+//!
+//! The driver reconnects by itself, but it keeps a silent connection and the certificates that it started with. So a
+//! request without an answer starts a check. If new connections reach its slot and the old ones don't, they take over.
+
+use std::convert::Infallible;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::stream::{self, Stream, StreamExt};
+use pilotman_core::{Error, Result};
+use redis::cluster::{ClusterClient, ClusterClientBuilder, ClusterConfig};
+use redis::cluster_async::ClusterConnection;
+use redis::cluster_routing::{MultipleNodeRoutingInfo, Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
+use redis::{
+    BasicAuth, Cmd, ProtocolVersion, PushInfo, PushKind, RedisError, RedisResult, StreamingCredentialsProvider,
+    TlsMode, Value,
+};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, timeout};
+
+use super::connect::{certificates, connector, install_tls, tcp_settings};
+use super::health::text;
+use super::silence::{PROBE_TIMEOUT, Silence};
+use super::{CHECK_INTERVAL, Conn, Live, Node, lock};
+use crate::failure::{self, failed, unconnected};
+use crate::options::{Password, Topology};
+use crate::slots;
+
+/// How many commands may be in flight. The driver serves all of them in one task. When that task has used up its budget
+/// of the runtime, a command can keep a lock for which the driver waits for ever once a slot has moved.
+const MAX_IN_FLIGHT: usize = 16;
+/// A command counts as in flight for this long at most, so that a hung node doesn't block commands to the others.
+const PERMIT_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// Two connections to each node.
+pub(super) struct Cluster {
+    pub(super) commands: ClusterConnection,
+    /// Separate from the commands. The server notifies subscribers when a slot moves, and the driver takes that for the
+    /// reply to the last request. All later replies would then go to the wrong requests.
+    pub(super) channels: ClusterConnection,
+    permits: Semaphore,
+    /// The address of each node, and its `CLIENT INFO` about the connection for commands.
+    clients: Mutex<Vec<(String, String)>>,
+    is_replaced: watch::Sender<bool>,
+}
+
+/// New connections that work, and the old ones that they replace.
+pub(super) struct Replacement {
+    new: Arc<Live>,
+    old_clients: Vec<(String, String)>,
+}
+
+/// Starts a check when it is dropped, unless the request got its answer.
+struct RequestGuard<'a> {
+    node: &'a Arc<Node>,
+    live: &'a Arc<Live>,
+    slot: u16,
+    is_answered: bool,
+}
+
+impl Drop for RequestGuard<'_> {
+    fn drop(&mut self) {
+        if self.is_answered || !self.live.silence.begin_check() {
+            return;
+        }
+        let (node, live, slot) = (self.node.clone(), self.live.clone(), self.slot);
+        self.node.spawn(async move {
+            let mut closed = node.closed.subscribe();
+            tokio::select! {
+                biased;
+                _ = closed.wait_for(|is_closed| *is_closed) => {}
+                () = node.check_slot(&live, slot) => live.silence.end_check(),
+            }
+        });
+    }
+}
+
+impl Cluster {
+    pub(super) async fn send(&self, slot: u16, cmd: &Cmd) -> RedisResult<Value> {
+        let request = async {
+            let permit = self.permits.acquire().await;
+            let route = SingleNodeRoutingInfo::SpecificNode(Route::new(slot, SlotAddr::Master));
+            let mut answer = pin!(self.route(cmd, RoutingInfo::SingleNode(route)));
+            if let Ok(answer) = timeout(PERMIT_TIMEOUT, answer.as_mut()).await {
+                return answer;
+            }
+            drop(permit);
+            answer.await
+        };
+        let mut is_replaced = self.is_replaced.subscribe();
+        tokio::select! {
+            biased;
+            // The old driver must not repeat the request: it could arrive after the release that undoes it.
+            _ = is_replaced.wait_for(|is_replaced| *is_replaced) => Err(io::Error::from(io::ErrorKind::ConnectionAborted).into()),
+            answer = request => answer,
+        }
+    }
+
+    async fn route(&self, cmd: &Cmd, routing: RoutingInfo) -> RedisResult<Value> {
+        self.commands.clone().route_command(cmd.clone(), routing).await?.extract_error()
+    }
+
+    /// Records how the nodes know the connections. A silent connection can't report that any more.
+    async fn identify(&self) {
+        let all = RoutingInfo::MultiNode((MultipleNodeRoutingInfo::AllNodes, None));
+        match timeout(CHECK_INTERVAL, self.route(redis::cmd("CLIENT").arg("INFO"), all)).await {
+            Ok(Ok(Value::Map(clients))) => {
+                *lock(&self.clients) = clients.into_iter().map(|(node, info)| (text(node), text(info))).collect();
+            }
+            answer => tracing::debug!(?answer, "can't identify the connections to the cluster"),
+        }
+    }
+
+    /// Closes an old connection at its node, so that the node never runs the requests that are stuck in it.
+    async fn kill(&self, node: &str, info: &str) {
+        let field = |name| info.split(' ').find_map(|field| field.strip_prefix(name));
+        let address = node.rsplit_once(':').and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?)));
+        let (Some((host, port)), Some(id), Some(peer)) = (address, field("id="), field("addr=")) else { return };
+        let mut kill = redis::cmd("CLIENT");
+        // After a restart, the id alone may be that of another client.
+        kill.arg("KILL").arg("ID").arg(id).arg("ADDR").arg(peer);
+        let routing = RoutingInfo::SingleNode(SingleNodeRoutingInfo::ByAddress { host, port });
+        let answer = timeout(CHECK_INTERVAL, self.route(&kill, routing)).await;
+        tracing::debug!(node, ?answer, "asked a node to close the previous connection");
+    }
+}
+
+impl Node {
+    /// Sends a request, and checks the connection if no answer comes.
+    pub(super) async fn send_to_cluster(
+        self: &Arc<Self>,
+        live: &Arc<Live>,
+        slot: u16,
+        cmd: &Cmd,
+    ) -> RedisResult<Value> {
+        let mut guard = RequestGuard { node: self, live, slot, is_answered: false };
+        let answer = live.send(slot, cmd).await;
+        // Without a connection to the right node, the driver asks another one.
+        guard.is_answered = !answer.as_ref().is_err_and(|error| matches!(failure::code(error), None | Some("MOVED")));
+        drop(guard);
+        answer
+    }
+
+    /// Replaces the connections if only new ones reach this slot. A node that is down costs the others nothing.
+    async fn check_slot(self: &Arc<Self>, live: &Live, slot: u16) {
+        let Conn::Cluster(old) = &live.conn else { return };
+        if *old.is_replaced.borrow() {
+            return;
+        }
+        let mut probe = redis::cmd("EXISTS");
+        probe.arg(format!("{}token:{{{}}}", self.spec.key_format.own(), slots::tag(slot)));
+        let open = self.in_time(PROBE_TIMEOUT.saturating_add(self.spec.connect_timeout), async {
+            sleep(PROBE_TIMEOUT).await;
+            let new = self.open_cluster().await?;
+            new.send(slot, &probe).await.map_err(failed)?;
+            Ok(new)
+        });
+        let new = tokio::select! {
+            biased;
+            Ok(_) = old.send(slot, &probe) => return,
+            new = open => new,
+        };
+        let replace = async {
+            *lock(&self.replacement) = Some(Replacement { new: new?, old_clients: lock(&old.clients).clone() });
+            tracing::info!(slot, "replacing the connections to the cluster, because one no longer works");
+            self.invalidate(live.generation);
+            old.is_replaced.send_replace(true);
+            self.live().await
+        };
+        if let Err(error) = replace.await {
+            tracing::debug!(%error, slot, "new connections don't reach the slot either");
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn connect_cluster(self: &Arc<Self>) -> Result<Arc<Live>> {
+        let replacement = lock(&self.replacement).take();
+        let Some(Replacement { new, old_clients }) = replacement else { return self.open_cluster().await };
+        if let Conn::Cluster(cluster) = &new.conn {
+            join_all(old_clients.iter().map(|(node, info)| cluster.kill(node, info))).await;
+        }
+        Ok(new)
+    }
+
+    async fn open_cluster(self: &Arc<Self>) -> Result<Arc<Live>> {
+        let node = Arc::downgrade(self);
+        let for_channels = ClusterConfig::new().set_push_sender(move |push: PushInfo| {
+            if let Some(node) = node.upgrade() {
+                match push.kind {
+                    // Also when the slot of a channel has moved to another node.
+                    PushKind::Disconnection | PushKind::SUnsubscribe => node.listen_again(),
+                    _ => node.pushes.take(&push),
+                }
+            }
+            Ok::<_, Infallible>(())
+        });
+        // Without subscriptions, every push is a disconnection.
+        let (disconnected, disconnections) = watch::channel(());
+        let for_commands = ClusterConfig::new().set_push_sender(move |_: PushInfo| disconnected.send(()));
+        let client = self.build_cluster_client()?;
+        let connect = |config| client.get_async_connection_with_config(config);
+        let (commands, channels) = match tokio::try_join!(connect(for_commands), connect(for_channels)) {
+            Ok(connections) => connections,
+            Err(error) => return Err(self.explain_cluster(error).await),
+        };
+        let cluster = Cluster {
+            commands,
+            channels,
+            permits: Semaphore::new(MAX_IN_FLIGHT),
+            clients: Mutex::default(),
+            is_replaced: watch::Sender::new(false),
+        };
+        cluster.identify().await;
+        let live = Arc::new(Live {
+            conn: Conn::Cluster(cluster),
+            lender: None,
+            server: "the cluster".to_owned(),
+            run_id: String::new(),
+            generation: self.generation.fetch_add(1, Ordering::Relaxed) + 1,
+            channels: Mutex::default(),
+            confirmer: None,
+            last_check: AtomicU64::new(self.now().as_nanos()),
+            silence: Silence::default(),
+        });
+        self.spawn(identify_after_reconnects(Arc::downgrade(&live), disconnections));
+        Ok(live)
+    }
+
+    /// Returns the error of a failed connect, with the reason of the first node if it gives one.
+    async fn explain_cluster(&self, mut error: RedisError) -> Error {
+        if let Topology::Cluster(nodes) = &self.spec.topology
+            && let Some(Ok(connector)) = nodes.first().map(|first| connector(first.clone(), &self.spec, None, None))
+        {
+            error = connector.recover_refusal(error).await;
+        }
+        unconnected(error, "the cluster", self.spec.tls.is_some())
+    }
+
+    fn build_cluster_client(&self) -> Result<ClusterClient> {
+        let spec = &self.spec;
+        let nodes = match &spec.topology {
+            Topology::ClusterClient(client) => return Ok((**client).clone()),
+            Topology::Cluster(nodes) => nodes,
+            _ => unreachable!("only called for clusters"),
+        };
+        let mut infos = Vec::new();
+        for node in nodes {
+            infos.push(connector(node.clone(), spec, None, None)?.info);
+        }
+        let mut builder = ClusterClientBuilder::new(infos)
+            .use_protocol(ProtocolVersion::RESP3)
+            .connection_timeout(spec.connect_timeout)
+            // The engine ends what takes too long; this only keeps lost commands from piling up.
+            .response_timeout(spec.connect_timeout)
+            .retries(4)
+            .min_retry_wait(5)
+            .max_retry_wait(100)
+            .tcp_settings(tcp_settings());
+        if let Some(tls) = &spec.tls {
+            install_tls();
+            builder = builder.tls(TlsMode::Secure).certs(certificates(tls)?);
+        }
+        if let Some(password) = &spec.password {
+            // What is wrong with it now is told now.
+            password.read()?;
+            let username = spec.username.clone().unwrap_or_else(|| "default".to_owned());
+            builder = builder.set_credentials_provider(Credentials { username, password: password.clone() });
+        }
+        builder.build().map_err(|error| unconnected(error, "the cluster", spec.tls.is_some()))
+    }
+}
+
+async fn identify_after_reconnects(live: Weak<Live>, mut disconnections: watch::Receiver<()>) {
+    while disconnections.changed().await.is_ok() {
+        sleep(CHECK_INTERVAL).await;
+        if let Some(Live { conn: Conn::Cluster(cluster), .. }) = live.upgrade().as_deref() {
+            cluster.identify().await;
+        }
+    }
+}
+
+/// Has the driver read the password for each connection to a node of a cluster.
+struct Credentials {
+    username: String,
+    password: Password,
+}
+
+impl StreamingCredentialsProvider for Credentials {
+    fn subscribe(&self) -> Pin<Box<dyn Stream<Item = RedisResult<BasicAuth>> + Send + 'static>> {
+        let read = self.password.read().map(|password| BasicAuth::new(self.username.clone(), password));
+        let read = read.map_err(|error| {
+            RedisError::from((redis::ErrorKind::AuthenticationFailed, "no password", error.to_string()))
+        });
+        // A connection stays logged in: there is never another one for it.
+        Box::pin(stream::iter([read]).chain(stream::pending()))
+    }
+}

@@ -1,0 +1,152 @@
+//! Lends a connection to the runtime that keeps it busy, which saves two thread switches for each request.
+//!
+//! One future reads and writes the connection, and the I/O thread normally polls it. During a loan, a task of the callers'
+//! runtime polls it, and the [socket](super::socket) follows. Requests keep their order, because they still pass through
+//! one queue and one socket.
+//!
+//! No hold depends on the borrower. The I/O thread ends the loan without its help:
+//!
+//! - at once, when a request comes from anywhere else, such as a renewal;
+//! - after an [`INTERVAL`] without a poll, because the borrower is idle, blocked, starved or gone.
+
+use std::future::{Future, poll_fn};
+use std::sync::{Arc, Mutex, Weak};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use pilotman_core::backend::BoxFuture;
+use tokio::runtime::{Handle, Id, RuntimeFlavor};
+use tokio::sync::watch;
+
+use super::lock;
+
+/// A runtime gets the connection after this many requests in a row, if they average one for each [`INTERVAL`] or more.
+const STREAK: u32 = 8;
+/// How often the I/O thread checks that the borrower polls the connection.
+const INTERVAL: Duration = Duration::from_millis(5);
+/// The pause after a loan that ended within one interval. Such loans cost more than they save.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Decides which runtime drives a connection.
+pub(super) struct Lender {
+    owner: Id,
+    streak: Mutex<Streak>,
+    borrower: watch::Sender<Option<Handle>>,
+}
+
+/// The latest requests, which all came from one runtime.
+struct Streak {
+    /// `None`: from callers that can't borrow.
+    runtime: Option<Id>,
+    requests: u32,
+    since: Instant,
+}
+
+struct Connection {
+    /// Reads and writes. `None`: it has ended or panicked.
+    future: Option<BoxFuture<'static, ()>>,
+    /// Increases with each change of runtime. A task of an earlier epoch must not poll: it would take the wake-ups.
+    epoch: u64,
+    was_polled: bool,
+}
+
+impl Lender {
+    /// Drives the future of a connection to its end. The current runtime is its owner.
+    pub(super) fn start(future: impl Future<Output = ()> + Send + 'static) -> Self {
+        let borrower = watch::Sender::new(None);
+        let connection = Connection { future: Some(Box::pin(future)), epoch: 0, was_polled: false };
+        tokio::spawn(own(Arc::new(Mutex::new(connection)), borrower.clone()));
+        let streak = Streak { runtime: None, requests: 0, since: Instant::now() };
+        Self { owner: Handle::current().id(), streak: Mutex::new(streak), borrower }
+    }
+
+    /// Counts a request of the current task, which may begin or end a loan.
+    pub(super) fn count_request(&self) {
+        // A caller in `block_on` needs a thread switch in any case. A current-thread runtime often has no I/O driver,
+        // and stops between two calls of `block_on`.
+        let caller = tokio::task::try_id()
+            .and_then(|_| Handle::try_current().ok())
+            .filter(|caller| caller.runtime_flavor() == RuntimeFlavor::MultiThread && caller.id() != self.owner);
+        let runtime = caller.as_ref().map(Handle::id);
+        let mut streak = lock(&self.streak);
+        streak.requests += 1;
+        if streak.runtime != runtime {
+            self.borrower.send_if_modified(|borrower| borrower.take().is_some());
+        } else if streak.requests < STREAK {
+            return;
+        } else if caller.is_some() && self.borrower.borrow().is_none() && streak.since.elapsed() < STREAK * INTERVAL {
+            self.borrower.send_replace(caller);
+        }
+        *streak = Streak { runtime, requests: 0, since: Instant::now() };
+    }
+}
+
+/// The task of the owner. It drives the connection between loans.
+async fn own(connection: Arc<Mutex<Connection>>, borrower: watch::Sender<Option<Handle>>) {
+    let mut changes = borrower.subscribe();
+    let mut needs_pause = false;
+    loop {
+        let next_borrower = async {
+            if needs_pause {
+                tokio::time::sleep(PAUSE).await;
+            }
+            borrower.send_replace(None);
+            changes.wait_for(|next| next.as_ref().is_some_and(has_io_driver)).await.ok()?.clone()
+        };
+        let runtime = tokio::select! {
+            biased;
+            () = take_over(&connection) => return,
+            Some(runtime) = next_borrower => runtime,
+        };
+        let task = runtime.spawn(take_over(&connection));
+        needs_pause = true;
+        while tokio::time::timeout(INTERVAL, changes.changed()).await.is_err()
+            && std::mem::take(&mut lock(&connection).was_polled)
+        {
+            needs_pause = false;
+        }
+        task.abort();
+    }
+}
+
+/// Returns the only future that drives the connection from now on. It completes with the connection or the next takeover.
+fn take_over(connection: &Arc<Mutex<Connection>>) -> impl Future<Output = ()> + Send + use<> {
+    let epoch = {
+        let mut connection = lock(connection);
+        connection.was_polled = false;
+        connection.epoch += 1;
+        connection.epoch
+    };
+    // A blocked borrower must not keep the socket open.
+    let connection: Weak<_> = Arc::downgrade(connection);
+    poll_fn(move |cx| {
+        let Some(connection) = connection.upgrade() else { return Poll::Ready(()) };
+        let mut connection = lock(&connection);
+        let is_current = connection.epoch == epoch;
+        let Some(mut future) = connection.future.take_if(|_| is_current) else { return Poll::Ready(()) };
+        connection.was_polled = true;
+        let poll = future.as_mut().poll(cx);
+        connection.future = poll.is_pending().then_some(future);
+        poll
+    })
+}
+
+/// Returns whether a runtime can watch sockets. Tokio reveals that only by a panic, so each runtime gets to fail once.
+#[cfg(all(unix, panic = "unwind"))]
+fn has_io_driver(runtime: &Handle) -> bool {
+    static WITHOUT: Mutex<Vec<Id>> = Mutex::new(Vec::new());
+    let mut without = lock(&WITHOUT);
+    if without.contains(&runtime.id()) {
+        return false;
+    }
+    let _entered = runtime.enter();
+    std::panic::catch_unwind(|| tokio::net::UnixDatagram::unbound().is_ok()).unwrap_or_else(|_| {
+        without.push(runtime.id());
+        false
+    })
+}
+
+#[cfg(not(all(unix, panic = "unwind")))]
+fn has_io_driver(_: &Handle) -> bool {
+    false
+}

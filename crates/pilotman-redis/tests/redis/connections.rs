@@ -1,0 +1,95 @@
+//! Servers that refuse connections, and connections to a cluster that stop working.
+
+use std::io::Write;
+use std::net::TcpListener;
+use std::sync::{Arc, Mutex};
+
+use pilotman_core::{ErrorKind, Release};
+use pilotman_redis::RedisNode;
+use pilotman_testkit::certificates::Certificates;
+use pilotman_testkit::proxy::Proxy;
+use pilotman_testkit::servers::redis::{ADMIN_PASSWORD, Cluster, Node, Tls};
+
+use crate::common::{LONG, assert_says, at, eventually, get, locks, ms};
+
+fn cluster_at(port: u16) -> RedisNode {
+    RedisNode::cluster([format!("127.0.0.1:{port}")]).unwrap()
+}
+
+#[tokio::test]
+async fn error_quotes_a_server_at_maxclients() {
+    let node = Node::start(&[]).unwrap();
+    let mut only = node.connect().unwrap();
+    only.call(&["CONFIG", "SET", "maxclients", "1"]).unwrap();
+    for options in [at(node.port()), at(node.port()).password("secret").database(1), cluster_at(node.port())] {
+        let error = locks(options).mutex("m").try_acquire().await.unwrap_err();
+        assert_says(&error, ErrorKind::Unavailable, &["max number of clients reached", "maxclients"]);
+        assert!(error.is_retryable() && error.has_no_effect(), "{error:?}");
+    }
+}
+
+/// A real server never refuses loopback clients, so a stand-in sends the start of its message.
+#[tokio::test]
+async fn error_quotes_a_server_in_protected_mode() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        for client in listener.incoming() {
+            client.unwrap().write_all(b"-DENIED Redis is running in protected mode\r\n").unwrap();
+        }
+    });
+    let error = locks(at(port)).mutex("m").try_acquire().await.unwrap_err();
+    assert_says(&error, ErrorKind::Misconfigured, &["running in protected mode", "set a password"]);
+}
+
+#[tokio::test]
+#[ignore = "long: a cluster has to form, and a request to time out"]
+async fn silent_connection_to_a_cluster_node_is_replaced() {
+    let cluster = Cluster::start(&[]).unwrap();
+    let node = &cluster.nodes[cluster.owner(cluster.slot("m").unwrap()).unwrap()];
+    let proxy = Proxy::before(node.port()).unwrap();
+    node.cli(&["CONFIG", "SET", "cluster-announce-port", &proxy.port().to_string()]).unwrap();
+    let knows_proxy =
+        |node: &Node| node.cli(&["CLUSTER", "NODES"]).unwrap().to_string().contains(&format!(":{}@", proxy.port()));
+    eventually("all nodes name the proxy", LONG, || cluster.nodes.iter().all(knows_proxy)).await;
+    let locks = locks(cluster_at(proxy.port()));
+    let held = locks.mutex("{m}held").acquire().await.unwrap();
+    proxy.stick();
+    assert_eq!(locks.mutex("{m}stuck").try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
+    let guard = locks.mutex("{m}stuck").retry_unreachable().acquire_timeout(LONG / 2).await.unwrap();
+    for guard in [guard, held] {
+        assert_eq!(guard.release().await.unwrap(), Release::Released);
+    }
+    let counter = node.cli(&["KEYS", "pilotman:token:{*}"]).unwrap().items()[0].to_string();
+    let last_token = get(node, &counter);
+    proxy.unstick();
+    tokio::time::sleep(ms(300)).await;
+    assert_eq!(get(node, &counter), last_token, "the node ran the acquire from the old connection");
+}
+
+#[tokio::test]
+#[ignore = "long: a cluster has to form"]
+async fn cluster_reads_rotated_certificates() {
+    let bus = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let arguments =
+        format!("--cluster-enabled yes --tls-cluster yes --cluster-announce-ip 127.0.0.1 --cluster-port {bus}");
+    let Tls { node, certificates } = Tls::start(&arguments.split(' ').collect::<Vec<_>>()).unwrap();
+    node.cli(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).unwrap();
+    eventually("the cluster is up", LONG, || node.cli(&["CLUSTER", "INFO"]).unwrap().to_string().contains("state:ok"))
+        .await;
+    let ca = Arc::new(Mutex::new(certificates.ca));
+    let path = ca.clone();
+    let read = move || Ok(std::fs::read(&*path.lock().unwrap()).unwrap());
+    let locks = locks(cluster_at(node.port()).password(ADMIN_PASSWORD).ca_from(read));
+    let held = locks.mutex("held").acquire().await.unwrap();
+
+    let directory = node.directory().join("rotated");
+    std::fs::create_dir(&directory).unwrap();
+    let rotated = Certificates::make(&directory).unwrap();
+    let (certificate, key) = (rotated.server.to_str().unwrap(), rotated.server_key.to_str().unwrap());
+    node.cli(&["CONFIG", "SET", "tls-cert-file", certificate, "tls-key-file", key]).unwrap();
+    *ca.lock().unwrap() = rotated.ca;
+    node.cli(&["CLIENT", "KILL", "USER", "default"]).unwrap();
+    drop(locks.mutex("m").retry_unreachable().acquire_timeout(LONG / 2).await.unwrap());
+    assert_eq!(held.release().await.unwrap(), Release::Released);
+}

@@ -1,0 +1,190 @@
+//! A runtime that borrows the connection harms no hold, whatever it does.
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Wake, Waker};
+use std::thread;
+use std::time::Instant;
+
+use futures_util::FutureExt;
+use pilotman_core::{HoldState, Locks, Release, blocking};
+use pilotman_testkit::proxy::{Cut, Proxy};
+use pilotman_testkit::servers::redis::Node;
+use tokio::runtime::{Builder, Runtime};
+
+use crate::common::{LONG, SHORTLY, eventually, get, locks_at, ms, nothing_left};
+
+const WORKER: &str = "borrower";
+
+fn runtime() -> Runtime {
+    Builder::new_multi_thread().worker_threads(1).thread_name(WORKER).enable_all().build().unwrap()
+}
+
+fn run_task<T: Send + 'static>(runtime: &Runtime, task: impl Future<Output = T> + Send + 'static) -> T {
+    runtime.block_on(runtime.spawn(task)).unwrap()
+}
+
+/// Notes wake-ups that come from other threads than the worker.
+struct SwitchDetector(Waker, Arc<AtomicBool>);
+
+impl Wake for SwitchDetector {
+    fn wake(self: Arc<Self>) {
+        self.1.fetch_or(thread::current().name() != Some(WORKER), Ordering::SeqCst);
+        self.0.wake_by_ref();
+    }
+}
+
+/// Acquires and releases until no other thread takes part in that.
+async fn borrow_connection(locks: &Locks) {
+    let (start, has_switched) = (Instant::now(), Arc::new(AtomicBool::new(true)));
+    while has_switched.swap(false, Ordering::SeqCst) {
+        assert!(start.elapsed() < LONG, "replies still come through the I/O thread");
+        let mut pairs = pin!(async {
+            for _ in 0..4 {
+                locks.mutex("busy").acquire().await.unwrap().release().await.unwrap();
+            }
+        });
+        let mut waits = 0;
+        poll_fn(|cx| {
+            let waker = Waker::from(Arc::new(SwitchDetector(cx.waker().clone(), has_switched.clone())));
+            let poll = pairs.as_mut().poll(&mut Context::from_waker(&waker));
+            waits += u32::from(poll.is_pending());
+            poll
+        })
+        .await;
+        // Only another thread can deliver a reply without a wait.
+        has_switched.fetch_or(waits < 8, Ordering::SeqCst);
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Fault {
+    Blocked,
+    Starved,
+    Gone,
+}
+
+fn holds_survive(fault: Fault) {
+    let node = Node::start(&[]).unwrap();
+    let (locks, borrower, other) = (locks_at(node.port()), runtime(), runtime());
+    let beside = other.block_on(locks.mutex("beside").lease(ms(6000)).acquire()).unwrap();
+    let ((send_guard, guard), (_keep_faulty, faulty)) = (mpsc::channel(), mpsc::channel::<()>());
+    let theirs = locks.clone();
+    borrower.spawn(async move {
+        let guard = theirs.mutex("own").lease(ms(6000)).acquire().await.unwrap();
+        borrow_connection(&theirs).await;
+        send_guard.send(guard).unwrap();
+        while fault != Fault::Gone && faulty.recv_timeout(ms(3)) == Err(mpsc::RecvTimeoutError::Timeout) {
+            if fault == Fault::Starved {
+                // Keeps the loan alive, with little time to serve it.
+                theirs.mutex("busy").acquire().await.unwrap().release().await.unwrap();
+            }
+        }
+    });
+    let own = guard.recv().unwrap();
+    if fault == Fault::Gone {
+        drop(borrower);
+    }
+    for (before, guard) in [own, beside].map(|guard| (guard.renewals(), guard)) {
+        other.block_on(eventually("a renewal", LONG, || guard.renewals() > before || guard.state() == HoldState::Lost));
+        assert_eq!(other.block_on(guard.release()).unwrap(), Release::Released);
+    }
+}
+
+#[test]
+fn holds_survive_a_blocked_borrower() {
+    holds_survive(Fault::Blocked);
+}
+
+#[test]
+fn holds_survive_a_starved_borrower() {
+    holds_survive(Fault::Starved);
+}
+
+#[test]
+fn holds_survive_a_borrower_that_is_gone() {
+    holds_survive(Fault::Gone);
+}
+
+#[test]
+fn loss_is_reported_while_the_borrower_is_blocked() {
+    let node = Node::start(&[]).unwrap();
+    run_task(&runtime(), async move {
+        let locks = locks_at(node.port());
+        // No renewal comes to end the loan.
+        let guard = locks.mutex("m").lease(100 * LONG).acquire().await.unwrap();
+        let value = get(&node, "m").unwrap();
+        let [_, id, _, _, owner] = value.splitn(5, ':').collect::<Vec<_>>()[..] else { panic!("{value}") };
+        borrow_connection(&locks).await;
+        node.cli(&["PUBLISH", &format!("pilotman:push:{owner}"), &format!("lost pm:{id}")]).unwrap();
+        let start = Instant::now();
+        while guard.state() != HoldState::Lost {
+            assert!(start.elapsed() < LONG, "nobody reads the connection");
+            thread::sleep(ms(5));
+        }
+    });
+}
+
+#[test]
+fn release_never_overtakes_the_acquire_that_it_undoes() {
+    let node = Node::start(&[]).unwrap();
+    run_task(&runtime(), async move {
+        let locks = locks_at(node.port());
+        for yields in 0..6 {
+            borrow_connection(&locks).await;
+            let mutex = locks.mutex(format!("cancelled:{yields}"));
+            let mut acquire = pin!(mutex.acquire());
+            drop(acquire.as_mut().now_or_never());
+            for _ in 0..yields {
+                tokio::task::yield_now().await;
+            }
+        }
+        locks.check().await.unwrap();
+        nothing_left(&node, SHORTLY).await;
+    });
+}
+
+#[test]
+fn borrowed_connection_is_replaced_after_a_cut_and_ends_with_close() {
+    let node = Node::start(&[]).unwrap();
+    let proxy = Proxy::before(node.port()).unwrap();
+    run_task(&runtime(), async move {
+        let locks = locks_at(proxy.port());
+        borrow_connection(&locks).await;
+        proxy.cut(Cut::Reset);
+        borrow_connection(&locks).await;
+        locks.close().await;
+        eventually("the connection ends", LONG, || proxy.open_connections() == 0).await;
+    });
+}
+
+#[test]
+fn callers_of_all_kinds_share_a_connection() {
+    const PAIRS: usize = 100;
+    let node = Node::start(&[]).unwrap();
+    let locks = locks_at(node.port());
+    let without_io = Builder::new_multi_thread().worker_threads(1).build().unwrap();
+    let runtimes = [without_io, Builder::new_current_thread().build().unwrap(), runtime(), runtime()];
+    let pairs_on = |runtime: &Runtime| {
+        let mutex = locks.mutex(runtime.handle().id().to_string());
+        run_task(runtime, async move {
+            for _ in 0..PAIRS {
+                let guard = mutex.try_acquire().await.unwrap().unwrap();
+                assert_eq!(guard.release().await.unwrap(), Release::Released);
+            }
+        });
+    };
+    // Alone, each one is busy enough to borrow.
+    runtimes.iter().for_each(pairs_on);
+    thread::scope(|scope| {
+        for runtime in &runtimes {
+            scope.spawn(move || pairs_on(runtime));
+        }
+        let mutex = blocking::Locks::from(locks.clone()).mutex("without tokio");
+        for _ in 0..PAIRS {
+            assert_eq!(mutex.acquire().unwrap().release().unwrap(), Release::Released);
+        }
+    });
+}
