@@ -50,10 +50,12 @@ impl Builder {
     pub fn use_url(mut self, url: &str) -> Self {
         let opened = registry::find(url).and_then(|format| format.open(url));
         let backend = opened.map(|(backend, options)| {
-            let LockOptions { lease, retry, hold_at_most, .. } = options;
+            let LockOptions { lease, retry, hold_at_most, token, without_token, .. } = options;
             self.options.lease = self.options.lease.or(lease);
             self.options.retry = self.options.retry.or(retry);
             self.options.hold_at_most = self.options.hold_at_most.or(hold_at_most);
+            self.options.token |= token;
+            self.options.without_token |= without_token;
             backend
         });
         self.backends.push(backend);

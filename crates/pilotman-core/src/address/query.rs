@@ -17,6 +17,8 @@ crate::url_options! {
     RETRY = "retry" | "max-poll-interval", default "the backend's";
     /// How long a holder may keep a lock.
     HOLD_AT_MOST = "hold-at-most", default "no limit";
+    /// `true` gives every hold a fencing token. `false` gives one only to fenced locks, which is faster on Redis.
+    TOKENS = "tokens", default "where they need no extra request";
 }
 
 /// The options of one URL. A backend takes those that it supports, and [`finish`](Self::finish) refuses the rest.
@@ -141,6 +143,9 @@ impl Query {
         let mut options = LockOptions::default();
         (options.lease, options.retry, options.hold_at_most) =
             (self.take_duration(LEASE)?, self.take_duration(RETRY)?, self.take_duration(HOLD_AT_MOST)?);
+        if let Some(tokens) = self.take_bool(TOKENS)? {
+            (options.token, options.without_token) = (tokens, !tokens);
+        }
         Ok(options)
     }
 

@@ -18,6 +18,15 @@ async fn url_selects_the_backend() {
     assert!(guard.remaining().unwrap() <= Duration::from_millis(1500));
 }
 
+#[tokio::test]
+async fn url_turns_tokens_off_and_on() {
+    let mutex = Locks::open("memory://?tokens=false").unwrap().mutex("a");
+    assert_eq!(mutex.acquire().await.unwrap().token(), None);
+    assert!(mutex.fenced().unwrap().acquire().await.unwrap().token() > 0);
+    assert!(Locks::open("memory://?tokens=true").unwrap().default_options().token);
+    assert_eq!(Locks::open("memory://?tokens=few").unwrap_err().kind(), ErrorKind::Misconfigured);
+}
+
 #[cfg(feature = "file")]
 #[tokio::test]
 async fn file_url_opens_file_locks() {
