@@ -76,7 +76,7 @@ impl Model {
     /// Gives a hold back: to the next waiter of this process, or to the backend.
     fn give_back(&self) {
         loop {
-            let next = self.queue.lock().unwrap().hand_on();
+            let next = self.queue.lock().unwrap().hand_off();
             let Some((_, slip)) = next else {
                 self.free();
                 let task = self.queue.lock().unwrap().returned();
@@ -135,7 +135,7 @@ impl Model {
     /// started by it.
     fn give_back_granted(&self) {
         loop {
-            let next = self.queue.lock().unwrap().hand_on();
+            let next = self.queue.lock().unwrap().hand_off();
             match next {
                 Some((_, slip)) if self.give(&slip) => return,
                 Some(_) => {}

@@ -11,12 +11,12 @@ use tracing::Instrument;
 
 use super::attempt::{AttemptGuard, no_answer};
 use super::hold::catch_panic;
+use super::lock_queue::Waiter;
 use super::queue::TaskAction;
 use super::request::Answer;
 use super::select::within;
-use super::slot::Waiter;
 use super::time_limit::{GRACE, TimeLimit};
-use super::{Hold, Ownership, Slot, acquire_task, closed_meanwhile};
+use super::{Hold, LockQueue, Ownership, acquire_task, closed_meanwhile};
 use crate::backend::{LocalBackend, Outcome, operation_limit};
 use crate::clock::Time;
 use crate::metrics::Stopwatch;
@@ -56,7 +56,7 @@ enum First {
 
 type Receiver = oneshot::Receiver<Result<Option<Ownership>>>;
 
-impl Slot {
+impl LockQueue {
     /// Acquires the lock. `None`: others had it until the wait was over.
     pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait) -> Result<Option<Ownership>> {
         let mut call = self.labels.call();
@@ -231,9 +231,9 @@ impl Slot {
             return Ok(None);
         } else {
             // Others of this process ask the backend at this moment. They may get the lock, or no answer.
-            let slot = self.clone();
+            let lock_queue = self.clone();
             self.engine.spawn(async move {
-                let answer = acquire_task::attempt_behind(&slot).await;
+                let answer = acquire_task::attempt_behind(&lock_queue).await;
                 waiter.send(answer);
             })?;
         }
@@ -271,7 +271,7 @@ fn gone() -> Error {
 
 /// A wait in the queue. Completes with `None` when it is over and others had the lock.
 struct Queued {
-    slot: Arc<Slot>,
+    lock_queue: Arc<LockQueue>,
     /// `None` once the wait is over.
     ticket: Option<u64>,
     receiver: Receiver,
@@ -280,41 +280,47 @@ struct Queued {
 }
 
 impl Queued {
-    fn new(slot: &Arc<Slot>, wait: Wait, came: Time, place: Option<u64>, is_contended: bool) -> Result<Self> {
-        let engine = &slot.engine;
-        engine.check_system().map_err(|error| slot.about(error))?;
-        let limit = TimeLimit::new(slot, wait, came, is_contended);
+    fn new(
+        lock_queue: &Arc<LockQueue>,
+        wait: Wait,
+        came: Time,
+        place: Option<u64>,
+        is_contended: bool,
+    ) -> Result<Self> {
+        let engine = &lock_queue.engine;
+        engine.check_system().map_err(|error| lock_queue.about(error))?;
+        let limit = TimeLimit::new(lock_queue, wait, came, is_contended);
         let since = Stopwatch::start(&*engine.clock);
         let (answer, receiver) = oneshot::channel();
         let waiter = Waiter { answer, since: engine.clock.now() };
         let (ticket, length, task) = {
-            let mut queue = slot.queue();
+            let mut queue = lock_queue.queue();
             let (ticket, task) = match place {
                 Some(place) => (place, queue.put_back((place, waiter))),
                 None => queue.push(waiter),
             };
             (ticket, queue.len(), task)
         };
-        slot.labels.queue_length(length);
+        lock_queue.labels.queue_length(length);
         // Whoever is first learns from the backend whether there is anybody to wait for.
-        if length > 1 || slot.has_live_holds() || is_contended {
-            slot.log_waiting();
+        if length > 1 || lock_queue.has_live_holds() || is_contended {
+            lock_queue.log_waiting();
         }
         // Closed between the check before and the push: nobody would ever answer.
         if let Err(closed) = engine.check_open() {
-            slot.refuse(&closed);
+            lock_queue.refuse(&closed);
         }
         if task == TaskAction::Start {
-            acquire_task::start(slot);
+            acquire_task::start(lock_queue);
         }
-        Ok(Self { slot: slot.clone(), ticket: Some(ticket), receiver, limit, since })
+        Ok(Self { lock_queue: lock_queue.clone(), ticket: Some(ticket), receiver, limit, since })
     }
 
     /// Leaves the queue, if the wait isn't over yet.
     fn leave(&mut self) {
         if let Some(ticket) = self.ticket.take() {
-            self.slot.labels.waited(self.since, &*self.slot.engine.clock);
-            self.slot.cancel(ticket);
+            self.lock_queue.labels.waited(self.since, &*self.lock_queue.engine.clock);
+            self.lock_queue.cancel(ticket);
         }
     }
 }
@@ -326,9 +332,9 @@ impl Future for Queued {
         let this = &mut *self;
         if let Poll::Ready(answer) = Pin::new(&mut this.receiver).poll(cx) {
             this.leave();
-            return Poll::Ready(answer.unwrap_or_else(|_| Err(this.slot.about(gone()))));
+            return Poll::Ready(answer.unwrap_or_else(|_| Err(this.lock_queue.about(gone()))));
         }
-        let contended = std::task::ready!(this.limit.poll(&this.slot, cx));
+        let contended = std::task::ready!(this.limit.poll(&this.lock_queue, cx));
         this.leave();
         // A hold that was on its way at this very moment is as good as one that came before it.
         this.receiver.close();

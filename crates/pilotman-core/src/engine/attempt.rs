@@ -7,14 +7,14 @@ use super::hold::catch_panic;
 use super::releaser::Stray;
 use super::select::within;
 use super::under_way::Pending;
-use super::{Slot, acquire_task};
+use super::{LockQueue, acquire_task};
 use crate::backend::{Attempt, Outcome, operation_limit};
 use crate::clock::Time;
 use crate::{Error, ErrorKind, Result};
 
 /// An attempt whose outcome is open. If it is dropped as such, whatever was granted is released in the background.
 pub(super) struct AttemptGuard {
-    slot: Arc<Slot>,
+    lock_queue: Arc<LockQueue>,
     attempt: Option<Attempt>,
     /// When the last request was sent.
     sent: Time,
@@ -26,29 +26,29 @@ pub(super) struct AttemptGuard {
 }
 
 impl AttemptGuard {
-    pub(super) fn new(slot: &Arc<Slot>, waits: bool) -> Self {
-        Self::of(slot, slot.engine.attempt(slot, waits), None)
+    pub(super) fn new(lock_queue: &Arc<LockQueue>, waits: bool) -> Self {
+        Self::of(lock_queue, lock_queue.engine.attempt(lock_queue, waits), None)
     }
 
     /// An attempt of a caller whom nobody of this process stands before, if that is so.
-    pub(super) fn reserve(slot: &Arc<Slot>) -> Option<Self> {
-        let reserved = slot.queue().reserve()?;
-        Some(Self::of(slot, slot.engine.attempt(slot, false), Some(reserved)))
+    pub(super) fn reserve(lock_queue: &Arc<LockQueue>) -> Option<Self> {
+        let reserved = lock_queue.queue().reserve()?;
+        Some(Self::of(lock_queue, lock_queue.engine.attempt(lock_queue, false), Some(reserved)))
     }
 
-    pub(super) fn of(slot: &Arc<Slot>, attempt: Attempt, reserved: Option<u64>) -> Self {
+    pub(super) fn of(lock_queue: &Arc<LockQueue>, attempt: Attempt, reserved: Option<u64>) -> Self {
         Self {
             attempt: Some(attempt),
-            sent: slot.engine.clock.now(),
+            sent: lock_queue.engine.clock.now(),
             reserved,
-            in_the_way: Some(slot.begin_attempt()),
-            _pending: slot.engine.releaser.begin(),
-            slot: slot.clone(),
+            in_the_way: Some(lock_queue.begin_attempt()),
+            _pending: lock_queue.engine.releaser.begin(),
+            lock_queue: lock_queue.clone(),
         }
     }
 
-    pub(super) fn slot(&self) -> &Arc<Slot> {
-        &self.slot
+    pub(super) fn lock_queue(&self) -> &Arc<LockQueue> {
+        &self.lock_queue
     }
 
     pub(super) fn get(&self) -> &Attempt {
@@ -81,17 +81,17 @@ impl AttemptGuard {
 
     /// The backend has answered: what comes now is a new operation.
     pub(super) fn answered(&mut self) {
-        self.sent = self.slot.engine.clock.now();
+        self.sent = self.lock_queue.engine.clock.now();
     }
 
     /// Asks for the lock within the time that one operation has. Returns the answer, and when the request was sent.
     pub(super) async fn ask(&mut self) -> Result<(Outcome, Time)> {
-        let slot = self.slot.clone();
-        let engine = &slot.engine;
+        let lock_queue = self.lock_queue.clone();
+        let engine = &lock_queue.engine;
         if let Some(ready) = engine.backend.ready() {
-            ready.await.map_err(|error| slot.about(error))?;
+            ready.await.map_err(|error| lock_queue.about(error))?;
         }
-        let limit = operation_limit(slot.spec.lease);
+        let limit = operation_limit(lock_queue.spec.lease);
         self.sent = engine.clock.now();
         let outcome = match engine.backend.local() {
             Some(local) => catch_panic(|| local.try_acquire(self.get())),
@@ -100,9 +100,9 @@ impl AttemptGuard {
                 .unwrap_or_else(|| Err(no_answer(limit))),
         };
         if let Ok(Outcome::Contended { .. }) = outcome {
-            slot.note_contended();
+            lock_queue.note_contended();
         }
-        outcome.map(|outcome| (outcome, self.sent)).map_err(|error| slot.about(error))
+        outcome.map(|outcome| (outcome, self.sent)).map_err(|error| lock_queue.about(error))
     }
 
     /// Releases what a failed attempt may have been granted, before its maker hears of the failure: who then ends the
@@ -113,8 +113,8 @@ impl AttemptGuard {
             self.attempt = None;
             return;
         }
-        let engine = &self.slot.engine;
-        let rest = operation_limit(self.slot.spec.lease).saturating_sub(engine.clock.now().since(self.sent));
+        let engine = &self.lock_queue.engine;
+        let rest = operation_limit(self.lock_queue.spec.lease).saturating_sub(engine.clock.now().since(self.sent));
         if rest > Duration::ZERO {
             let attempts = std::slice::from_ref(self.get());
             let abandoned = within(&engine.clock, rest, engine.backend.abandon(attempts)).await;
@@ -130,7 +130,7 @@ impl AttemptGuard {
             self.settled();
             return;
         }
-        let (engine, error) = (self.slot.engine.clone(), error.clone());
+        let (engine, error) = (self.lock_queue.engine.clone(), error.clone());
         let abandoned = engine.on_io(async move {
             self.abandon(&error).await;
             Ok(())
@@ -143,17 +143,21 @@ impl AttemptGuard {
 
 impl Drop for AttemptGuard {
     fn drop(&mut self) {
-        if self.slot.engine.is_forked() {
+        if self.lock_queue.engine.is_forked() {
             // It is the parent's, and so is whatever stands behind its memory.
-            std::mem::forget((self.slot.clone(), self.attempt.take(), self.in_the_way.take()));
+            std::mem::forget((self.lock_queue.clone(), self.attempt.take(), self.in_the_way.take()));
             return;
         }
         if let (Some(attempt), Some(in_the_way)) = (self.attempt.take(), self.in_the_way.take()) {
-            let releaser = &self.slot.engine.releaser;
-            releaser.abandon(Stray { attempt, _slot: (self.slot.clone(), in_the_way), _pending: releaser.begin() });
+            let releaser = &self.lock_queue.engine.releaser;
+            releaser.abandon(Stray {
+                attempt,
+                _lock_queue: (self.lock_queue.clone(), in_the_way),
+                _pending: releaser.begin(),
+            });
         }
         if self.reserved.is_some() {
-            acquire_task::after_reservation(&self.slot);
+            acquire_task::after_reservation(&self.lock_queue);
         }
     }
 }

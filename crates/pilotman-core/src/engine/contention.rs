@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use super::{Engine, Slot, acquire_task};
+use super::{Engine, LockQueue, acquire_task};
 use crate::backend::AttemptId;
 use crate::clock::Time;
 use crate::sync::lock;
@@ -24,7 +24,7 @@ pub(super) struct Contention {
     failure: Mutex<Option<(Time, Error)>>,
 }
 
-impl Slot {
+impl LockQueue {
     /// Somebody has the lock, now.
     pub(super) fn note_contended(&self) {
         let now = self.engine.clock.now().as_nanos().saturating_add(1);
@@ -94,13 +94,13 @@ impl Slot {
         }
         let question = Question(self.clone());
         let spawned = self.engine.spawn(async move {
-            let slot = &question.0;
-            let asked = slot.engine.clock.now();
-            match acquire_task::attempt_behind(slot).await {
-                Ok(None) if slot.was_contended_since(asked) => slot.log_waiting(),
+            let lock_queue = &question.0;
+            let asked = lock_queue.engine.clock.now();
+            match acquire_task::attempt_behind(lock_queue).await {
+                Ok(None) if lock_queue.was_contended_since(asked) => lock_queue.log_waiting(),
                 // It gives itself back: those who wanted the lock have left.
                 Ok(unwanted) => drop(unwanted),
-                Err(error) => slot.note_failure(error),
+                Err(error) => lock_queue.note_failure(error),
             }
         });
         if let Err(error) = spawned {
@@ -124,14 +124,14 @@ impl Slot {
     }
 }
 
-/// An attempt in the backend's queue, whose reports reach the slot.
+/// An attempt in the backend's queue, whose reports reach the lock queue.
 pub(super) struct Enqueued {
-    slot: Weak<Slot>,
+    lock_queue: Weak<LockQueue>,
     /// Others were reported to have the lock.
     is_contended: bool,
 }
 
-/// Lets the backend's reports about an attempt reach the slot, for as long as it lives.
+/// Lets the backend's reports about an attempt reach the lock queue, for as long as it lives.
 pub(super) struct Reports<'a>(&'a Engine, AttemptId);
 
 impl Drop for Reports<'_> {
@@ -141,8 +141,8 @@ impl Drop for Reports<'_> {
 }
 
 impl Engine {
-    pub(super) fn report_contention_to(&self, slot: &Arc<Slot>, id: AttemptId) -> Reports<'_> {
-        lock(&self.enqueued).insert(id, Enqueued { slot: Arc::downgrade(slot), is_contended: false });
+    pub(super) fn report_contention_to(&self, lock_queue: &Arc<LockQueue>, id: AttemptId) -> Reports<'_> {
+        lock(&self.enqueued).insert(id, Enqueued { lock_queue: Arc::downgrade(lock_queue), is_contended: false });
         Reports(self, id)
     }
 
@@ -150,18 +150,18 @@ impl Engine {
     pub(super) fn contention_reported(&self, id: AttemptId) {
         let reported = lock(&self.enqueued)
             .get_mut(&id)
-            .map(|enqueued| (enqueued.slot.upgrade(), std::mem::replace(&mut enqueued.is_contended, true)));
-        if let Some((Some(slot), was_contended)) = reported {
-            slot.note_contended();
+            .map(|enqueued| (enqueued.lock_queue.upgrade(), std::mem::replace(&mut enqueued.is_contended, true)));
+        if let Some((Some(lock_queue), was_contended)) = reported {
+            lock_queue.note_contended();
             if !was_contended {
-                slot.log_waiting();
+                lock_queue.log_waiting();
             }
         }
     }
 }
 
 /// A question that is under way.
-struct Question(Arc<Slot>);
+struct Question(Arc<LockQueue>);
 
 impl Drop for Question {
     fn drop(&mut self) {
@@ -172,16 +172,17 @@ impl Drop for Question {
 impl Engine {
     /// Whether live holds of this process, with whatever options, keep this target from being acquired.
     fn has_obstacle(&self, target: &Target) -> bool {
-        // The last reference to a slot must not be dropped under the mutex, which it takes itself.
-        let slots: Vec<_> = lock(&self.slots)
+        // The last reference to a lock queue must not be dropped under the mutex, which it takes itself.
+        let lock_queues: Vec<_> = lock(&self.lock_queues)
             .iter()
             .filter(|(key, _)| {
                 let held = &key.0.target;
                 held.name == target.name && excludes(held.primitive, target.primitive)
             })
-            .filter_map(|(_, slot)| slot.upgrade())
+            .filter_map(|(_, lock_queue)| lock_queue.upgrade())
             .collect();
-        let holds: u32 = slots.iter().map(|slot| slot.contention.live_holds.load(Ordering::Acquire)).sum();
+        let holds: u32 =
+            lock_queues.iter().map(|lock_queue| lock_queue.contention.live_holds.load(Ordering::Acquire)).sum();
         match target.primitive {
             Primitive::Permit(permits) => holds >= permits.get(),
             _ => holds > 0,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::deadlines::Timed;
 use super::queue::TaskAction;
 use super::release::{Ended, Unreleased};
-use super::{Engine, Ownership, Slot, acquire_task};
+use super::{Engine, LockQueue, Ownership, acquire_task};
 use crate::backend::{Attempt, AttemptId, Grant, Holding, Released, drift};
 use crate::clock::{Alarm, Time};
 use crate::metrics::Stopwatch;
@@ -18,7 +18,7 @@ use crate::{Error, ErrorKind, Fencing, LossReason, Result, Waiting};
 
 /// A hold of this process. It may have several tenants one after the other: each local hand-off begins a new ownership.
 pub(crate) struct Hold {
-    slot: Arc<Slot>,
+    lock_queue: Arc<LockQueue>,
     pub(super) holding: Arc<Holding>,
     /// The number of the ownership that is current; a tenant with another number holds nothing any longer.
     pub(super) epoch: AtomicU32,
@@ -58,14 +58,14 @@ pub(super) fn catch_panic<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
 }
 
 impl Hold {
-    /// Makes a hold of what the backend granted to an attempt that was sent at `sent`. The slot's queue must have
+    /// Makes a hold of what the backend granted to an attempt that was sent at `sent`. The lock queue's queue must have
     /// counted it already.
-    pub(super) fn take(slot: &Arc<Slot>, attempt: Attempt, grant: Grant, sent: Time) -> Result<Ownership> {
-        let engine = &slot.engine;
-        let (token, options) = (grant.token, &slot.spec.options);
+    pub(super) fn take(lock_queue: &Arc<LockQueue>, attempt: Attempt, grant: Grant, sent: Time) -> Result<Ownership> {
+        let engine = &lock_queue.engine;
+        let (token, options) = (grant.token, &lock_queue.spec.options);
         let is_omitted = token.is_none() && options.declines_token();
         let needs_token = options.token || (engine.capabilities.fencing == Fencing::Free && !is_omitted);
-        let deadline = match slot.spec.lease {
+        let deadline = match lock_queue.spec.lease {
             Some(lease) => {
                 let first = grant.lease.unwrap_or(lease).min(lease);
                 grant.valid_from.unwrap_or(sent).after(first).before(drift(first))
@@ -73,7 +73,7 @@ impl Hold {
             None => Time::NEVER,
         };
         let hold = Arc::new(Self {
-            slot: slot.clone(),
+            lock_queue: lock_queue.clone(),
             holding: Arc::new(Holding { attempt, state: grant.state }),
             epoch: AtomicU32::new(0),
             deadline: AtomicU64::new(deadline.as_nanos()),
@@ -86,19 +86,21 @@ impl Hold {
             counted: AtomicBool::new(false),
             status: Mutex::default(),
         });
-        slot.hold_began();
+        lock_queue.hold_began();
         if engine.reports() {
             engine.report_to(&hold);
         }
         let since = Stopwatch::start(&*engine.clock);
         let ownership = Ownership::first(hold.clone(), token, since);
         if token.is_none() && needs_token {
-            return Err(slot.about(Error::new(ErrorKind::Internal, "the backend granted a hold without its token")));
+            return Err(
+                lock_queue.about(Error::new(ErrorKind::Internal, "the backend granted a hold without its token"))
+            );
         }
-        if let Some(lease) = slot.spec.lease {
+        if let Some(lease) = lock_queue.spec.lease {
             let from = grant.valid_from.unwrap_or(sent);
             if engine.clock.now() >= deadline {
-                return Err(slot.about(
+                return Err(lock_queue.about(
                     Error::unavailable("the backend took longer to grant the lock than the lease lasts")
                         .with_advice("ask for a longer lease"),
                 ));
@@ -115,12 +117,12 @@ impl Hold {
         self.holding.attempt.id
     }
 
-    pub(crate) fn slot(&self) -> &Arc<Slot> {
-        &self.slot
+    pub(crate) fn lock_queue(&self) -> &Arc<LockQueue> {
+        &self.lock_queue
     }
 
     pub(crate) fn engine(&self) -> &Arc<Engine> {
-        &self.slot.engine
+        &self.lock_queue.engine
     }
 
     pub(crate) fn holding(&self) -> &Arc<Holding> {
@@ -142,15 +144,15 @@ impl Hold {
             let remaining = self.remaining();
             if at_risk {
                 tracing::warn!(
-                    lock.name = self.slot.spec.target.name.as_str(),
-                    lock.backend = self.slot.engine.kind,
+                    lock.name = self.lock_queue.spec.target.name.as_str(),
+                    lock.backend = self.lock_queue.engine.kind,
                     lock.remaining_ms = remaining.map(|remaining| remaining.as_millis() as u64),
                     "at risk: a renewal failed"
                 );
             } else {
                 tracing::info!(
-                    lock.name = self.slot.spec.target.name.as_str(),
-                    lock.backend = self.slot.engine.kind,
+                    lock.name = self.lock_queue.spec.target.name.as_str(),
+                    lock.backend = self.lock_queue.engine.kind,
                     "held safely again"
                 );
             }
@@ -159,8 +161,8 @@ impl Hold {
 
     /// The lease was renewed; it counts from `valid_from`.
     pub(super) fn extend(&self, valid_from: Time) {
-        let Some(lease) = self.slot.spec.lease else { return };
-        let now = self.slot.engine.clock.now();
+        let Some(lease) = self.lock_queue.spec.lease else { return };
+        let now = self.lock_queue.engine.clock.now();
         let old = self.deadline();
         // What has ended stays ended, however late a good answer comes.
         if now >= old {
@@ -182,7 +184,7 @@ impl Hold {
     pub(crate) fn remaining(&self) -> Option<Duration> {
         let limit = self.status().limit.map_or(Time::NEVER, |alarm| alarm.at);
         let deadline = self.deadline().min(limit);
-        (deadline != Time::NEVER).then(|| deadline.since(self.slot.engine.clock.now()))
+        (deadline != Time::NEVER).then(|| deadline.since(self.lock_queue.engine.clock.now()))
     }
 
     /// The state as the tenant of number `epoch` sees it.
@@ -198,7 +200,7 @@ impl Hold {
                 return (HoldState::Lost, Some(reason.clone()));
             }
         }
-        if let Some(reason) = self.slot.engine.backend.verify(&self.holding) {
+        if let Some(reason) = self.lock_queue.engine.backend.verify(&self.holding) {
             self.lose(reason.clone(), None);
             return (HoldState::Lost, Some(reason));
         }
@@ -211,7 +213,7 @@ impl Hold {
     /// Marks the hold lost if its deadline has passed. Timers do this too; who asks need not wait for them.
     pub(super) fn expire_if_due(self: &Arc<Self>) {
         let deadline = self.deadline();
-        if deadline != Time::NEVER && self.slot.engine.clock.now() >= deadline {
+        if deadline != Time::NEVER && self.lock_queue.engine.clock.now() >= deadline {
             self.lose(LossReason::Expired, None);
         }
     }
@@ -227,13 +229,13 @@ impl Hold {
             status.loss = Some(reason.clone());
             status.wakers.take()
         };
-        self.slot.hold_ended();
+        self.lock_queue.hold_ended();
         self.no_longer_counted();
-        self.slot.labels.lost(reason.as_str());
+        self.lock_queue.labels.lost(reason.as_str());
         tracing::warn!(
-            lock.name = self.slot.spec.target.name.as_str(),
-            lock.backend = self.slot.engine.kind,
-            lock.primitive = self.slot.spec.target.primitive.as_str(),
+            lock.name = self.lock_queue.spec.target.name.as_str(),
+            lock.backend = self.lock_queue.engine.kind,
+            lock.primitive = self.lock_queue.spec.target.primitive.as_str(),
             lock.loss = reason.as_str(),
             "lost"
         );
@@ -247,10 +249,10 @@ impl Hold {
             // The tenant may not know yet, but others of this process may stand in line for the successor, and what is
             // left of the hold must not be in their way.
             _ => {
-                if let Some(local) = self.slot.engine.backend.local()
+                if let Some(local) = self.lock_queue.engine.backend.local()
                     && let Err(error) = catch_panic(|| local.release(&self.holding))
                 {
-                    tracing::debug!(error = %self.slot.about(error), "a lost hold could not be cleaned up");
+                    tracing::debug!(error = %self.lock_queue.about(error), "a lost hold could not be cleaned up");
                 }
                 self.returned(false);
             }
@@ -266,10 +268,10 @@ impl Hold {
     ) -> Poll<LossReason> {
         let current = |hold: &Self| hold.epoch.load(Ordering::Acquire) == epoch;
         if current(self) && self.is_live() && !self.observed.swap(true, Ordering::AcqRel) {
-            self.slot.engine.report_to(self);
-            self.slot.engine.backend.observe(&self.holding);
+            self.lock_queue.engine.report_to(self);
+            self.lock_queue.engine.backend.observe(&self.holding);
             if !self.is_live() {
-                self.slot.engine.forget_report(self);
+                self.lock_queue.engine.forget_report(self);
             }
         }
         self.expire_if_due();
@@ -299,44 +301,44 @@ impl Hold {
 
     pub(super) fn no_longer_counted(&self) {
         if self.counted.swap(false, Ordering::AcqRel) {
-            self.slot.labels.holds(-1.0);
+            self.lock_queue.labels.holds(-1.0);
         }
     }
 
     pub(super) fn unregister(&self) {
-        if self.slot.spec.lease.is_some() {
-            self.slot.engine.deadlines.forget(self.id());
-            self.slot.engine.renewer.forget(self);
+        if self.lock_queue.spec.lease.is_some() {
+            self.lock_queue.engine.deadlines.forget(self.id());
+            self.lock_queue.engine.renewer.forget(self);
         }
-        if self.slot.engine.reports() || self.observed.load(Ordering::Acquire) {
-            self.slot.engine.forget_report(self);
+        if self.lock_queue.engine.reports() || self.observed.load(Ordering::Acquire) {
+            self.lock_queue.engine.forget_report(self);
         }
     }
 
     /// The hold is no longer this process's.
     pub(super) fn returned(&self, others_wait: bool) {
         self.yield_if(others_wait);
-        let task = self.slot.queue().returned();
-        self.slot.engine.hold_ended();
+        let task = self.lock_queue.queue().returned();
+        self.lock_queue.engine.hold_ended();
         if task == TaskAction::Start {
-            acquire_task::start(&self.slot);
+            acquire_task::start(&self.lock_queue);
         }
     }
 
     /// Lets others go first if they were seen waiting. Those who poll may take half a second to come, so for them only
     /// when they are due a turn.
     fn yield_if(&self, others_wait: bool) {
-        let polled = self.slot.engine.capabilities.waiting == Waiting::Poll;
+        let polled = self.lock_queue.engine.capabilities.waiting == Waiting::Poll;
         if others_wait && (!polled || self.exhausted.load(Ordering::Relaxed)) {
-            self.slot.let_others_go_first(&*self.slot.engine.clock);
+            self.lock_queue.let_others_go_first(&*self.lock_queue.engine.clock);
         }
     }
 
     /// Releases at the backend, at once if that is a local call.
     pub(super) fn give_to_backend(self: &Arc<Self>, accounted: bool) -> Ended {
-        match self.slot.engine.backend.local() {
+        match self.lock_queue.engine.backend.local() {
             Some(local) => Ended::Now(self.finish(catch_panic(|| local.release(&self.holding)), accounted)),
-            None => Ended::Owed(Unreleased::new(self.clone())),
+            None => Ended::Pending(Unreleased::new(self.clone())),
         }
     }
 
@@ -347,8 +349,8 @@ impl Hold {
             Ok(Released::Free { .. }) => Ok(Release::Released),
             Ok(Released::Gone(reason)) => Ok(Release::AlreadyLost(reason)),
             Err(error) => {
-                let error = self.slot.about(error);
-                self.slot.labels.background_error("release");
+                let error = self.lock_queue.about(error);
+                self.lock_queue.labels.background_error("release");
                 tracing::warn!(%error, "a release failed; the backend frees the lock itself");
                 Err(error)
             }
@@ -358,7 +360,7 @@ impl Hold {
             return answer;
         }
         self.yield_if(others_wait);
-        self.slot.engine.hold_ended();
+        self.lock_queue.engine.hold_ended();
         answer
     }
 }

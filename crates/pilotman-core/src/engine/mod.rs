@@ -1,6 +1,6 @@
 //! The engine: everything about holding a lock that does not depend on the backend.
 //!
-//! **An acquire** is [`Slot::acquire`]. If nobody of this process is before the caller ([`queue::Queue::reserve`]), it makes one
+//! **An acquire** is [`LockQueue::acquire`]. If nobody of this process is before the caller ([`queue::Queue::reserve`]), it makes one
 //! attempt: by a system call (`attempt_locally`), in the caller's own future (`attempt_directly`, [`Engine::request`]), or on
 //! the I/O thread (`attempt_on_io`), whichever the backend allows. What it was granted becomes a [`Hold`] (`Hold::take`), and
 //! the caller's right to it a [`Ownership`].
@@ -9,7 +9,7 @@
 //! each lock, the [acquire_task], waits at the backend for whoever is first. `TimeLimit` ends the wait, and finds out whether it was for
 //! others or for the server.
 //!
-//! **A release** is `Ownership::end`, or a drop. A waiter of this process gets the hold (**a hand-off**: `ownership::hand_on`), with
+//! **A release** is `Ownership::end`, or a drop. A waiter of this process gets the hold (**a hand-off**: `ownership::hand_off`), with
 //! a token of its own. Otherwise the backend gets it ([`Hold::give_to_backend`]): by a system call, in the caller's own future
 //! (`release::Unreleased`), or in the background ([releaser]).
 //!
@@ -31,7 +31,7 @@
 //! | `releaser` | gives back in the background |
 //! | `deadlines` | ends leases and requests in time |
 //! | `renewer` | renews leases, many at once |
-//! | `slot` | one lock of this process: its queue and what the backend prepared for it |
+//! | `lock_queue` | one lock of this process: its queue and what the backend prepared for it |
 //! | `spec_key` | what tells locks apart |
 //! | `recent` | what was prepared for locks that were in use a moment ago |
 //! | `io` | the thread for what has no caller |
@@ -58,6 +58,7 @@ mod contention;
 mod deadlines;
 mod hold;
 mod io;
+mod lock_queue;
 mod ownership;
 pub(crate) mod queue;
 mod recent;
@@ -66,16 +67,15 @@ mod releaser;
 mod renewer;
 mod request;
 pub(crate) mod select;
-mod slot;
 mod spec_key;
 mod time_limit;
 mod under_way;
 
 pub(crate) use acquire::Wait;
 pub(crate) use hold::Hold;
+pub(crate) use lock_queue::LockQueue;
 pub(crate) use ownership::Ownership;
-pub(crate) use slot::Slot;
-use spec_key::{SpecKey, Wanted};
+use spec_key::{LockKey, SpecKey};
 
 /// `close` waits this long for background releases, and as long again for the backend.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
@@ -90,7 +90,7 @@ pub(crate) struct Engine {
     runtime: Option<Handle>,
     /// What this program says of itself.
     pub(crate) labels: Labels,
-    slots: Mutex<HashMap<SpecKey, Weak<Slot>>>,
+    lock_queues: Mutex<HashMap<SpecKey, Weak<LockQueue>>>,
     recent: Arc<recent::Recent>,
     /// Holds about which the backend may report, by id.
     reported: Mutex<HashMap<AttemptId, Weak<Hold>>>,
@@ -133,7 +133,7 @@ impl Engine {
             random,
             runtime,
             labels,
-            slots: Mutex::default(),
+            lock_queues: Mutex::default(),
             reported: Mutex::default(),
             enqueued: Mutex::default(),
             closed: AtomicBool::new(false),
@@ -151,8 +151,8 @@ impl Engine {
         engine
     }
 
-    /// The slot of a target with these options, new or shared.
-    pub(crate) fn slot(self: &Arc<Self>, target: Target, options: LockOptions) -> Result<Arc<Slot>> {
+    /// The lock queue of a target with these options, new or shared.
+    pub(crate) fn lock_queue(self: &Arc<Self>, target: Target, options: LockOptions) -> Result<Arc<LockQueue>> {
         let name = target.name.shared();
         let about = |error: Error| error.with_lock(&name).with_backend(self.kind);
         if !self.capabilities.supports(target.primitive)
@@ -162,10 +162,10 @@ impl Engine {
         }
         self.capabilities.check(&target, &options).map_err(about)?;
         let wanted = (target, options);
-        if let Some(slot) = lock(&self.slots).get(&wanted as &dyn Wanted).and_then(Weak::upgrade) {
-            return Ok(slot);
+        if let Some(lock_queue) = lock(&self.lock_queues).get(&wanted as &dyn LockKey).and_then(Weak::upgrade) {
+            return Ok(lock_queue);
         }
-        // Foreign code, so not under the mutex; whoever is faster makes the slot.
+        // Foreign code, so not under the mutex; whoever is faster makes the lock queue.
         let spec = match self.recent.take(&wanted) {
             Some(spec) => spec,
             None => {
@@ -176,27 +176,27 @@ impl Engine {
             }
         };
         let key = SpecKey(spec.clone());
-        let slot = Arc::new(Slot::new(spec, self));
-        let mut slots = lock(&self.slots);
-        if let Some(faster) = slots.get(&key).and_then(Weak::upgrade) {
-            // The one that is not needed looks at the slots when it is dropped.
-            drop(slots);
+        let lock_queue = Arc::new(LockQueue::new(spec, self));
+        let mut lock_queues = lock(&self.lock_queues);
+        if let Some(faster) = lock_queues.get(&key).and_then(Weak::upgrade) {
+            // The one that is not needed looks at the lock queues when it is dropped.
+            drop(lock_queues);
             return Ok(faster);
         }
         // The key of one that is about to be forgotten is another spec.
-        slots.remove(&key);
-        slots.insert(key, Arc::downgrade(&slot));
-        Ok(slot)
+        lock_queues.remove(&key);
+        lock_queues.insert(key, Arc::downgrade(&lock_queue));
+        Ok(lock_queue)
     }
 
-    fn forget_slot(&self, spec: &Arc<Spec>) {
+    fn forget_lock_queue(&self, spec: &Arc<Spec>) {
         let key = SpecKey(spec.clone());
         {
-            let mut slots = lock(&self.slots);
-            if slots.get(&key).is_none_or(|slot| slot.strong_count() > 0) {
+            let mut lock_queues = lock(&self.lock_queues);
+            if lock_queues.get(&key).is_none_or(|lock_queue| lock_queue.strong_count() > 0) {
                 return;
             }
-            slots.remove(&key);
+            lock_queues.remove(&key);
         }
         if !self.is_closed() && !self.is_forked() {
             self.recent.keep(key);
@@ -236,11 +236,11 @@ impl Engine {
         self.generation != crate::fork::generation()
     }
 
-    fn attempt(&self, slot: &Slot, waits: bool) -> Attempt {
+    fn attempt(&self, lock_queue: &LockQueue, waits: bool) -> Attempt {
         let prefix = *self.id_prefix.get_or_init(|| self.random.next());
         let count = self.next_id.fetch_add(1, Ordering::Relaxed);
         let id = AttemptId(u128::from(prefix) << 64 | u128::from(count));
-        Attempt { id, spec: slot.spec.clone(), waits }
+        Attempt { id, spec: lock_queue.spec.clone(), waits }
     }
 
     /// Runs a task on the I/O thread, or on the runtime that was handed in.
@@ -302,9 +302,9 @@ impl Engine {
             return;
         }
         if !self.closed.swap(true, Ordering::AcqRel) {
-            let slots: Vec<_> = lock(&self.slots).values().filter_map(Weak::upgrade).collect();
-            for slot in slots {
-                slot.refuse(&closed_meanwhile());
+            let lock_queues: Vec<_> = lock(&self.lock_queues).values().filter_map(Weak::upgrade).collect();
+            for lock_queue in lock_queues {
+                lock_queue.refuse(&closed_meanwhile());
             }
             self.requests.end_all();
         }
@@ -338,8 +338,8 @@ impl Engine {
 
     /// Whether any hold of this process is out.
     fn has_holds(&self) -> bool {
-        let slots: Vec<_> = lock(&self.slots).values().filter_map(Weak::upgrade).collect();
-        slots.iter().any(|slot| slot.queue().out() > 0)
+        let lock_queues: Vec<_> = lock(&self.lock_queues).values().filter_map(Weak::upgrade).collect();
+        lock_queues.iter().any(|lock_queue| lock_queue.queue().out() > 0)
     }
 
     /// The backend of closed locks is closed with the last hold.

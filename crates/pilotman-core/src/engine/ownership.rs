@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use std::task::{Wake, Waker};
 
 use super::hold::catch_panic;
+use super::lock_queue::Waiter;
 use super::queue::{ReleaseStep, TaskAction, Ticketed};
 use super::release::Ended;
 use super::select::within;
-use super::slot::Waiter;
 use super::{Hold, acquire_task};
 use crate::backend::operation_limit;
 use crate::metrics::Stopwatch;
@@ -45,7 +45,7 @@ impl Ownership {
 
     pub(crate) fn token(&self) -> Option<u64> {
         // Some backends create one anyway. A program must not come to rely on that.
-        self.token.filter(|_| !self.hold().slot().spec.options.declines_token())
+        self.token.filter(|_| !self.hold().lock_queue().spec.options.declines_token())
     }
 
     pub(super) fn set_token(&mut self, token: u64) {
@@ -55,10 +55,10 @@ impl Ownership {
     /// Starts what is counted per tenant.
     pub(super) fn begin(&self) {
         let hold = self.hold();
-        let spec = &hold.slot().spec;
+        let spec = &hold.lock_queue().spec;
         if let Some(limit) = spec.options.hold_at_most {
             let waker = Waker::from(Arc::new(Limit { hold: Arc::downgrade(hold), epoch: self.epoch }));
-            let alarm = hold.slot().engine.clock.arm(hold.slot().engine.clock.now().after(limit), waker);
+            let alarm = hold.lock_queue().engine.clock.arm(hold.lock_queue().engine.clock.now().after(limit), waker);
             hold.status().limit = Some(alarm);
         }
     }
@@ -68,18 +68,18 @@ impl Ownership {
         self.is_received = true;
         let hold = self.hold();
         if !hold.counted.swap(true, Ordering::AcqRel) {
-            hold.slot().labels.holds(1.0);
+            hold.lock_queue().labels.holds(1.0);
         }
         if !hold.is_live() {
             hold.no_longer_counted();
         }
         if self.is_handed_off {
-            hold.slot().labels.handed_off(self.since, &*hold.slot().engine.clock);
+            hold.lock_queue().labels.handed_off(self.since, &*hold.lock_queue().engine.clock);
         }
-        let spec = &hold.slot().spec;
+        let spec = &hold.lock_queue().spec;
         tracing::debug!(
             lock.name = spec.target.name.as_str(),
-            lock.backend = hold.slot().engine.kind,
+            lock.backend = hold.lock_queue().engine.kind,
             lock.primitive = spec.target.primitive.as_str(),
             lock.token = self.token,
             "acquired"
@@ -93,15 +93,15 @@ impl Ownership {
 
     fn give_back(&mut self) -> Ended {
         let Some(hold) = self.hold.take() else { return Ended::Now(Ok(Release::Released)) };
-        let slot = &**hold.slot();
-        let engine = &*slot.engine;
+        let lock_queue = &**hold.lock_queue();
+        let engine = &*lock_queue.engine;
         if engine.is_forked() {
             // The hold is the parent's. Not even its memory may be freed: that could close what the parent shares.
             std::mem::forget(hold);
             return Ended::Now(Err(Error::new(ErrorKind::Closed, "the hold belongs to the parent process")));
         }
         if self.is_received {
-            slot.labels.held(self.since, &*engine.clock);
+            lock_queue.labels.held(self.since, &*engine.clock);
             hold.no_longer_counted();
         }
         hold.expire_if_due();
@@ -118,7 +118,7 @@ impl Ownership {
                 if let Some(alarm) = limit {
                     engine.clock.disarm(alarm);
                 }
-                tracing::debug!(lock.name = slot.spec.target.name.as_str(), "released after its loss");
+                tracing::debug!(lock.name = lock_queue.spec.target.name.as_str(), "released after its loss");
                 if !released && reason != LossReason::HoldLimit {
                     // Harmless if nothing is there any longer, and it frees what is: a release removes only its own
                     // hold.
@@ -126,7 +126,7 @@ impl Ownership {
                 }
                 return Ended::Now(Ok(Release::AlreadyLost(reason)));
             }
-            let queue = slot.queue();
+            let queue = lock_queue.queue();
             if begun.is_some() || queue.len() == 0 {
                 break (status, queue);
             }
@@ -136,7 +136,7 @@ impl Ownership {
             if let Some(reason) = engine.backend.verify(&hold.holding) {
                 hold.lose(reason, None);
             }
-            healthy = healthy && !engine.backend.is_left_free(&slot.spec);
+            healthy = healthy && !engine.backend.is_left_free(&lock_queue.spec);
         };
         let epoch = self.epoch.wrapping_add(1);
         if queue.is_exhausted() {
@@ -145,10 +145,10 @@ impl Ownership {
         let back = match (healthy, engine.backend.local()) {
             (false, _) => ReleaseStep::Backend,
             (true, Some(_)) => queue.hand_on_or_return(),
-            (true, None) => queue.hand_on().map_or(ReleaseStep::Backend, ReleaseStep::Next),
+            (true, None) => queue.hand_off().map_or(ReleaseStep::Backend, ReleaseStep::Next),
         };
         if matches!(back, ReleaseStep::Next(_)) && !queue.wanted() {
-            slot.changed.notify_one();
+            lock_queue.changed.notify_one();
         }
         drop(queue);
         let (limit, wakers) = (status.limit.take(), status.wakers.take());
@@ -156,7 +156,7 @@ impl Ownership {
         status.released = !matches!(back, ReleaseStep::Next(_));
         drop(status);
         if !matches!(back, ReleaseStep::Next(_)) {
-            slot.hold_ended();
+            lock_queue.hold_ended();
         }
         // Wakers are foreign code, and so is whoever listens to events: no mutex is held.
         drop(wakers);
@@ -164,7 +164,7 @@ impl Ownership {
             engine.clock.disarm(alarm);
         }
         tracing::debug!(
-            lock.name = slot.spec.target.name.as_str(),
+            lock.name = lock_queue.spec.target.name.as_str(),
             lock.backend = engine.kind,
             lock.local_hand_off = matches!(back, ReleaseStep::Next(_)),
             "released"
@@ -181,7 +181,7 @@ impl Ownership {
         let ownership =
             Ownership { hold: Some(hold), epoch, token: None, since, is_handed_off: true, is_received: false };
         ownership.begin();
-        hand_on(ownership, waiter);
+        hand_off(ownership, waiter);
         Ended::Now(Ok(Release::Released))
     }
 }
@@ -208,7 +208,7 @@ impl Wake for Limit {
 
 /// Gives a hold that comes back to the next waiter of this process, with a token of its own where there are tokens. If none can be
 /// made, the hold is released, and the waiter goes on waiting: its next attempt gets lock and token, or the error.
-fn hand_on(ownership: Ownership, next: Ticketed<Waiter>) {
+fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
     let hold = ownership.hold().clone();
     let engine = hold.engine().clone();
     if !hold.needs_token {
@@ -220,7 +220,7 @@ fn hand_on(ownership: Ownership, next: Ticketed<Waiter>) {
     }
     let for_task = engine.clone();
     let spawned = engine.spawn(async move {
-        let limit = operation_limit(hold.slot().spec.lease);
+        let limit = operation_limit(hold.lock_queue().spec.lease);
         let token = within(&for_task.clock, limit, for_task.backend.mint(hold.holding()))
             .await
             .unwrap_or_else(|| Err(Error::unavailable(format!("the backend did not create a token within {limit:?}"))));
@@ -240,15 +240,15 @@ fn deliver(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>)
         Err(error) => error,
     };
     let hold = ownership.hold().clone();
-    let slot = hold.slot();
-    tracing::debug!(error = %slot.about(error.clone()), "a hand-off failed for lack of a token");
+    let lock_queue = hold.lock_queue();
+    tracing::debug!(error = %lock_queue.about(error.clone()), "a hand-off failed for lack of a token");
     match error.loss() {
         Some(reason) => hold.lose(reason.clone(), None),
         None => hold.set_unfit(),
     }
     // First, since whoever is first in the queue when the hold has come back asks next.
-    if !next.1.answer.is_closed() && slot.queue().put_back(next) == TaskAction::Start {
-        acquire_task::start(slot);
+    if !next.1.answer.is_closed() && lock_queue.queue().put_back(next) == TaskAction::Start {
+        acquire_task::start(lock_queue);
     }
     drop(ownership);
 }

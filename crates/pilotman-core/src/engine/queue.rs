@@ -150,7 +150,7 @@ impl<W> Queue<W> {
     }
 
     /// A hold comes back in good order: who gets it without the backend being asked?
-    pub(crate) fn hand_on(&mut self) -> Option<Ticketed<W>> {
+    pub(crate) fn hand_off(&mut self) -> Option<Ticketed<W>> {
         if self.hand_offs >= self.turn {
             return None;
         }
@@ -172,7 +172,7 @@ impl<W> Queue<W> {
         self.next_action()
     }
 
-    /// As [`Self::hand_on`]; if nobody waits at all, the hold counts as no longer this process's at once, and
+    /// As [`Self::hand_off`]; if nobody waits at all, the hold counts as no longer this process's at once, and
     /// [`Self::returned`] must not be called for it. For backends where giving back is a matter of microseconds, during
     /// which an attempt of this process may find the lock taken.
     pub(crate) fn hand_on_or_return(&mut self) -> ReleaseStep<W> {
@@ -180,7 +180,7 @@ impl<W> Queue<W> {
             self.out -= 1;
             return ReleaseStep::BackendCounted;
         }
-        self.hand_on().map_or(ReleaseStep::Backend, ReleaseStep::Next)
+        self.hand_off().map_or(ReleaseStep::Backend, ReleaseStep::Next)
     }
 
     /// A hold is no longer this process's.
@@ -233,17 +233,17 @@ mod tests {
             assert_eq!(queue.push(waiter).1, TaskAction::None, "a hold is out, so nobody may ask the backend");
         }
         for waiter in 0..MAX_HAND_OFFS {
-            assert_eq!(queue.hand_on(), Some((u64::from(waiter) + 2, waiter)));
+            assert_eq!(queue.hand_off(), Some((u64::from(waiter) + 2, waiter)));
         }
-        assert_eq!(queue.hand_on(), None);
+        assert_eq!(queue.hand_off(), None);
         assert_eq!(queue.returned(), TaskAction::Start);
         assert!(queue.needs_task());
         assert_eq!(queue.grant(), Some(16));
         assert!(!queue.needs_task());
-        let next = queue.hand_on().unwrap();
+        let next = queue.hand_off().unwrap();
         assert_eq!(next, (19, 17));
         assert_eq!(queue.put_back(next), TaskAction::None);
-        assert_eq!(queue.hand_on(), Some((19, 17)));
+        assert_eq!(queue.hand_off(), Some((19, 17)));
     }
 
     #[test]
@@ -255,13 +255,13 @@ mod tests {
         assert_eq!(queue.grant(), Some(0));
         assert!(!queue.needs_task());
         let _ = queue.push(3);
-        assert_eq!((queue.hand_on(), queue.hand_on()), (Some((2, 1)), Some((3, 2))));
-        assert_eq!(queue.hand_on(), None, "others may wait longer");
+        assert_eq!((queue.hand_off(), queue.hand_off()), (Some((2, 1)), Some((3, 2))));
+        assert_eq!(queue.hand_off(), None, "others may wait longer");
         assert!(queue.is_exhausted());
         assert_eq!(queue.returned(), TaskAction::Start);
         assert_eq!(queue.grant(), Some(3));
         let _ = (queue.push(4), queue.push(5));
-        assert_eq!((queue.hand_on(), queue.hand_on()), (Some((5, 4)), None), "one at least");
+        assert_eq!((queue.hand_off(), queue.hand_off()), (Some((5, 4)), None), "one at least");
     }
 
     #[test]
@@ -287,7 +287,7 @@ mod tests {
         assert_eq!(queue.push("waits").1, TaskAction::Start);
         queue.grant_past();
         assert!(!queue.needs_task());
-        assert_eq!(queue.hand_on(), None);
+        assert_eq!(queue.hand_off(), None);
         assert!(queue.is_exhausted());
         assert_eq!(queue.returned(), TaskAction::Start);
         assert_eq!(queue.grant(), Some("waits"));

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
-use super::spec_key::{SpecKey, Wanted};
+use super::spec_key::{LockKey, SpecKey};
 use crate::backend::Spec;
 use crate::clock::{Clock, Time};
 use crate::sync::lock;
@@ -34,7 +34,7 @@ impl Recent {
         Arc::new(Self { clock, kept: Mutex::default() })
     }
 
-    pub(super) fn take(&self, wanted: &dyn Wanted) -> Option<Arc<Spec>> {
+    pub(super) fn take(&self, wanted: &dyn LockKey) -> Option<Arc<Spec>> {
         lock(&self.kept).specs.remove_entry(wanted).map(|(key, _)| key.0)
     }
 

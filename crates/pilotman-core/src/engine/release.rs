@@ -17,7 +17,7 @@ pub(crate) enum Ended {
     /// It is known already.
     Now(Result<Release>),
     /// The backend is still to be told; dropping this does it in the background.
-    Owed(Unreleased),
+    Pending(Unreleased),
 }
 
 impl Ended {
@@ -25,7 +25,7 @@ impl Ended {
     pub(crate) async fn answer(self) -> Result<Release> {
         match self {
             Self::Now(answer) => answer,
-            Self::Owed(unreleased) => Box::pin(unreleased.release()).await,
+            Self::Pending(unreleased) => Box::pin(unreleased.release()).await,
         }
     }
 }
@@ -53,16 +53,18 @@ impl Unreleased {
         match engine.backend.direct() {
             None => drop(self),
             Some(direct) => {
-                let limit = operation_limit(hold.slot().spec.lease);
+                let limit = operation_limit(hold.lock_queue().spec.lease);
                 let until = engine.clock.now().after(limit);
                 match engine.request(hold.id(), until, self, direct.release(hold.holding())).await {
                     // The caller is told now; giving back goes on behind it.
-                    Answer::Received(_, Err(error)) if error.is_retryable() => return Err(hold.slot().about(error)),
+                    Answer::Received(_, Err(error)) if error.is_retryable() => {
+                        return Err(hold.lock_queue().about(error));
+                    }
                     Answer::Received(mut unreleased, released) => {
                         unreleased.hold = None;
                         return hold.finish(released, false);
                     }
-                    Answer::None if !engine.is_closed() => return Err(hold.slot().about(no_answer(limit))),
+                    Answer::None if !engine.is_closed() => return Err(hold.lock_queue().about(no_answer(limit))),
                     // It is made once more, in the background.
                     Answer::None | Answer::Missed => is_repeated = true,
                 }

@@ -12,7 +12,7 @@ use tracing::Instrument;
 use super::hold::catch_panic;
 use super::select::within;
 use super::under_way::{Pending, UnderWay};
-use super::{Engine, Hold, Slot};
+use super::{Engine, Hold, LockQueue};
 use crate::backend::{Attempt, Holding, Released, operation_limit};
 use crate::clock::{Sleep, Time};
 use crate::primitives::Release;
@@ -54,7 +54,7 @@ impl Jobs {
 pub(super) struct Stray {
     pub(super) attempt: Attempt,
     /// The lock knows that this may be in its way.
-    pub(super) _slot: (Arc<Slot>, Pending),
+    pub(super) _lock_queue: (Arc<LockQueue>, Pending),
     pub(super) _pending: Pending,
 }
 
@@ -76,7 +76,7 @@ impl PendingRelease {
     }
 
     fn lease(&self) -> Option<Duration> {
-        self.hold.as_ref().and_then(|hold| hold.slot().spec.lease)
+        self.hold.as_ref().and_then(|hold| hold.lock_queue().spec.lease)
     }
 }
 
@@ -209,7 +209,7 @@ async fn release_all(engine: Arc<Engine>, lease: Option<Duration>, mut jobs: Vec
                 Err(error) if error.is_retryable() && !budget.is_over(&engine) => {
                     // Who waits for the release is told now; giving back goes on behind it.
                     if let (Some(reply), Some(hold)) = (job.reply.take(), &job.hold) {
-                        let _ = reply.send(Err(hold.slot().about(error)));
+                        let _ = reply.send(Err(hold.lock_queue().about(error)));
                     }
                     again.push(job);
                 }

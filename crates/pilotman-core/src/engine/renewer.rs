@@ -129,7 +129,7 @@ impl Renewer {
                     taken.push((at, id));
                     continue;
                 };
-                let Some(lease) = hold.slot().spec.lease else { continue };
+                let Some(lease) = hold.lock_queue().spec.lease else { continue };
                 if at > now.after(lease / 30) || taken.len() >= AT_ONCE {
                     break;
                 }
@@ -186,7 +186,7 @@ fn apply(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: Time, an
     if !hold.is_live() {
         return;
     }
-    let labels = hold.slot().labels;
+    let labels = hold.lock_queue().labels;
     match answer {
         Ok(Renewal::Renewed { valid_from }) => {
             labels.renewal("renewed", hold.remaining());
@@ -200,7 +200,7 @@ fn apply(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: Time, an
         }
         Err(error) => {
             labels.renewal("failed", None);
-            tracing::warn!(error = %hold.slot().about(error), "a renewal failed and will be repeated");
+            tracing::warn!(error = %hold.lock_queue().about(error), "a renewal failed and will be repeated");
             hold.set_at_risk(true);
             // Up to half as much again, so that many holds don't come back at the same moment.
             let pause = (lease / 12).min(LONGEST_RETRY);

@@ -12,45 +12,45 @@ use crate::{LockOptions, Target};
 pub(super) struct SpecKey(pub(super) Arc<Spec>);
 
 /// What a lock is asked for by, before there is a spec.
-pub(super) trait Wanted {
-    fn wanted(&self) -> (&Target, &LockOptions);
+pub(super) trait LockKey {
+    fn key(&self) -> (&Target, &LockOptions);
 }
 
-impl Wanted for Spec {
-    fn wanted(&self) -> (&Target, &LockOptions) {
+impl LockKey for Spec {
+    fn key(&self) -> (&Target, &LockOptions) {
         (&self.target, &self.options)
     }
 }
 
-impl Wanted for (Target, LockOptions) {
-    fn wanted(&self) -> (&Target, &LockOptions) {
+impl LockKey for (Target, LockOptions) {
+    fn key(&self) -> (&Target, &LockOptions) {
         (&self.0, &self.1)
     }
 }
 
-impl<'a> Borrow<dyn Wanted + 'a> for SpecKey {
-    fn borrow(&self) -> &(dyn Wanted + 'a) {
+impl<'a> Borrow<dyn LockKey + 'a> for SpecKey {
+    fn borrow(&self) -> &(dyn LockKey + 'a) {
         &*self.0
     }
 }
 
-impl PartialEq for dyn Wanted + '_ {
+impl PartialEq for dyn LockKey + '_ {
     fn eq(&self, other: &Self) -> bool {
-        self.wanted() == other.wanted()
+        self.key() == other.key()
     }
 }
 
-impl Eq for dyn Wanted + '_ {}
+impl Eq for dyn LockKey + '_ {}
 
-impl Hash for dyn Wanted + '_ {
+impl Hash for dyn LockKey + '_ {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.wanted().hash(state);
+        self.key().hash(state);
     }
 }
 
 impl PartialEq for SpecKey {
     fn eq(&self, other: &Self) -> bool {
-        self.0.wanted() == other.0.wanted()
+        self.0.key() == other.0.key()
     }
 }
 
@@ -58,6 +58,6 @@ impl Eq for SpecKey {}
 
 impl Hash for SpecKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.0.wanted().hash(state);
+        self.0.key().hash(state);
     }
 }

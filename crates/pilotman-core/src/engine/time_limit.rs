@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use super::{Slot, Wait};
+use super::{LockQueue, Wait};
 use crate::Result;
 use crate::clock::{Sleep, Time};
 
@@ -31,8 +31,8 @@ pub(super) struct TimeLimit {
 impl TimeLimit {
     /// Of a wait whose limit counts from `came`. Also one without an end asks: it outlasts an outage only if others had the
     /// lock.
-    pub(super) fn new(slot: &Slot, wait: Wait, came: Time, is_contended: bool) -> Self {
-        let clock = slot.engine.clock.clone();
+    pub(super) fn new(lock_queue: &LockQueue, wait: Wait, came: Time, is_contended: bool) -> Self {
+        let clock = lock_queue.engine.clock.clone();
         let (limit, since) = match wait {
             Wait::For(limit) => (limit, came),
             Wait::No | Wait::Forever => (Duration::MAX, clock.now()),
@@ -43,19 +43,19 @@ impl TimeLimit {
     }
 
     /// Completes when the time is over: successfully if others had the lock.
-    pub(super) fn poll(&mut self, slot: &Arc<Slot>, cx: &mut Context<'_>) -> Poll<Result<()>> {
-        let clock = &slot.engine.clock;
+    pub(super) fn poll(&mut self, lock_queue: &Arc<LockQueue>, cx: &mut Context<'_>) -> Poll<Result<()>> {
+        let clock = &lock_queue.engine.clock;
         loop {
             std::task::ready!(Pin::new(&mut self.timer).poll(cx));
             let (now, last) = (clock.now(), self.ends.after(GRACE));
-            self.is_contended = self.is_contended || slot.is_contended_since(self.since);
+            self.is_contended = self.is_contended || lock_queue.is_contended_since(self.since);
             let next = match self.is_contended {
                 true if now >= self.ends => return Poll::Ready(Ok(())),
                 true => self.ends,
-                false if now >= last => return Poll::Ready(Err(slot.no_answer(self.since, self.limit))),
+                false if now >= last => return Poll::Ready(Err(lock_queue.no_answer(self.since, self.limit))),
                 false if now >= self.ends => last,
                 false => {
-                    slot.ask_in_background();
+                    lock_queue.ask_in_background();
                     self.pause *= 2;
                     now.after(self.pause).min(self.ends)
                 }

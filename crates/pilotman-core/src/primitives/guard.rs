@@ -72,7 +72,7 @@ pub struct Guard(pub(crate) Ownership);
 impl Guard {
     /// The name of the lock.
     pub fn name(&self) -> &str {
-        self.hold().slot().spec.target.name.as_str()
+        self.hold().lock_queue().spec.target.name.as_str()
     }
 
     fn hold(&self) -> &Arc<Hold> {
@@ -235,7 +235,7 @@ pub struct Held {
 impl Held {
     /// The name of the lock.
     pub fn name(&self) -> &str {
-        self.hold.slot().spec.target.name.as_str()
+        self.hold.lock_queue().spec.target.name.as_str()
     }
 
     /// The fencing token, if one came with the hold.
@@ -249,7 +249,7 @@ impl Held {
     }
 
     pub(super) fn fence_of(&self, token: u64) -> Fence {
-        let target = &self.hold.slot().spec.target;
+        let target = &self.hold.lock_queue().spec.target;
         Fence::of_hold(&target.name, self.hold.engine().kind, target.primitive, token)
     }
 
@@ -296,7 +296,7 @@ impl Held {
     }
 
     pub(crate) fn lease(&self) -> Option<Duration> {
-        self.hold.slot().spec.lease
+        self.hold.lock_queue().spec.lease
     }
 
     pub(crate) fn clock(&self) -> Arc<dyn crate::clock::Clock> {
@@ -307,7 +307,7 @@ impl Held {
 impl fmt::Debug for Held {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Guard")
-            .field("name", &self.hold.slot().spec.target.name)
+            .field("name", &self.hold.lock_queue().spec.target.name)
             .field("backend", &self.hold.engine().kind)
             .field("state", &self.state())
             .field("token", &self.token)
@@ -349,6 +349,6 @@ impl Drop for Lost {
 
 impl fmt::Debug for Lost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lost").field("name", &self.hold.slot().spec.target.name).finish_non_exhaustive()
+        f.debug_struct("Lost").field("name", &self.hold.lock_queue().spec.target.name).finish_non_exhaustive()
     }
 }

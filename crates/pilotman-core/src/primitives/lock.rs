@@ -12,7 +12,7 @@ use super::guard::{Guard, Held};
 use super::job::Job;
 use super::run;
 use crate::clock::Time;
-use crate::engine::{Engine, Ownership, Slot, Wait};
+use crate::engine::{Engine, LockQueue, Ownership, Wait};
 use crate::{Error, ErrorKind, Fencing, LockOptions, Name, Primitive, Result, Target};
 
 /// A lock with a name, of any primitive. Clones are cheap and are the same lock.
@@ -40,7 +40,7 @@ pub struct Lock {
     /// A bad name is reported by each acquire.
     target: Result<Target>,
     options: LockOptions,
-    slot: OnceLock<Result<Arc<Slot>>>,
+    lock_queue: OnceLock<Result<Arc<LockQueue>>>,
 }
 
 impl Lock {
@@ -54,7 +54,7 @@ impl Lock {
             Ok(primitive) => Ok(Target { name, primitive }),
             Err(error) => Err(error.with_lock(name.as_str()).with_backend(engine.kind)),
         });
-        Self { engine: engine.clone(), target, options: options.clone(), slot: OnceLock::new() }
+        Self { engine: engine.clone(), target, options: options.clone(), lock_queue: OnceLock::new() }
     }
 
     /// The name.
@@ -69,7 +69,7 @@ impl Lock {
     pub(crate) fn with_options(&self, change: impl FnOnce(&mut LockOptions)) -> Self {
         let mut options = self.options.clone();
         change(&mut options);
-        Self { engine: self.engine.clone(), target: self.target.clone(), options, slot: OnceLock::new() }
+        Self { engine: self.engine.clone(), target: self.target.clone(), options, lock_queue: OnceLock::new() }
     }
 
     /// Sets how long a hold lasts unless it is renewed. The guard renews it for as long as it lives. With a shorter
@@ -123,8 +123,8 @@ impl Lock {
 
     /// Fails for the guard of another lock.
     pub(super) fn check_guard(&self, guard: &Guard) -> Result<()> {
-        let slot = guard.0.hold().slot();
-        match Arc::ptr_eq(guard.0.hold().engine(), &self.engine) && slot.spec.target == *self.target()? {
+        let lock_queue = guard.0.hold().lock_queue();
+        match Arc::ptr_eq(guard.0.hold().engine(), &self.engine) && lock_queue.spec.target == *self.target()? {
             true => Ok(()),
             false => Err(Error::misconfigured(format!(
                 "the guard is of another lock, '{}'",
@@ -135,17 +135,17 @@ impl Lock {
         }
     }
 
-    fn slot(&self) -> Result<&Arc<Slot>> {
-        let made = self.slot.get_or_init(|| {
+    fn lock_queue(&self) -> Result<&Arc<LockQueue>> {
+        let made = self.lock_queue.get_or_init(|| {
             let target = self.target.clone()?;
-            self.engine.slot(target, self.options.clone())
+            self.engine.lock_queue(target, self.options.clone())
         });
         made.as_ref().map_err(Error::clone)
     }
 
     /// Checks the name and the options. Sends nothing.
     pub(crate) fn prepare(&self) -> Result<()> {
-        self.slot().map(drop)
+        self.lock_queue().map(drop)
     }
 
     /// Returns the physical name.
@@ -156,12 +156,12 @@ impl Lock {
 
     /// Returns whether others were known to hold the lock at any time since then.
     pub(crate) fn was_contended_since(&self, since: Time) -> bool {
-        self.slot().is_ok_and(|slot| slot.was_contended_since(since))
+        self.lock_queue().is_ok_and(|lock_queue| lock_queue.was_contended_since(since))
     }
 
     /// Acquires the lock. Every kind of acquire ends here. `None`: others hold it.
     pub(crate) async fn ownership(&self, wait: Wait) -> Result<Option<Ownership>> {
-        self.slot()?.acquire(wait).await
+        self.lock_queue()?.acquire(wait).await
     }
 
     pub(crate) fn timed_out(&self, limit: Option<Duration>) -> Error {
@@ -170,7 +170,7 @@ impl Lock {
             None => "not acquired".into(),
         };
         let error = Error::new(ErrorKind::TimedOut, message).with_lock(self.name()).with_backend(self.engine.kind);
-        match self.slot().ok().and_then(|slot| self.engine.backend.refusal(&slot.spec)) {
+        match self.lock_queue().ok().and_then(|lock_queue| self.engine.backend.refusal(&lock_queue.spec)) {
             Some(votes) => error.with_votes(votes),
             None => error,
         }

@@ -319,7 +319,7 @@ impl UpgradeableGuard {
 async fn attempt_upgrade(hold: &Hold, limit: Option<Duration>) -> Result<bool> {
     let engine = hold.engine();
     let (clock, backend, holding) = (engine.clock.clone(), engine.backend.clone(), hold.holding().clone());
-    let most = operation_limit(hold.slot().spec.lease);
+    let most = operation_limit(hold.lock_queue().spec.lease);
     let limit = limit.map_or(most, |limit| limit.min(most));
     let attempt = async move {
         within(&clock, limit, backend.try_upgrade(&holding))
@@ -331,7 +331,7 @@ async fn attempt_upgrade(hold: &Hold, limit: Option<Duration>) -> Result<bool> {
 
 fn hold_error(hold: &Hold, error: Error) -> Error {
     debug_assert_ne!(error.kind(), ErrorKind::TimedOut, "waiting too long is an answer");
-    error.with_lock(hold.slot().spec.target.name.as_str()).with_backend(hold.engine().kind)
+    error.with_lock(hold.lock_queue().spec.target.name.as_str()).with_backend(hold.engine().kind)
 }
 
 /// Ends a task on the I/O thread when the future that waits for it is dropped.

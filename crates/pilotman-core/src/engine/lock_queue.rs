@@ -37,7 +37,7 @@ const YIELD: Duration = Duration::from_millis(1);
 const POLL_LONGEST: Duration = Duration::from_millis(500);
 
 /// See the [module](self). Shared by all handles of one name with equal options; forgotten with the last of them.
-pub(crate) struct Slot {
+pub(crate) struct LockQueue {
     pub(crate) spec: Arc<Spec>,
     pub(crate) labels: Labels,
     queue: Mutex<Queue<Waiter>>,
@@ -51,7 +51,7 @@ pub(crate) struct Slot {
     pub(super) engine: Arc<Engine>,
 }
 
-impl Slot {
+impl LockQueue {
     pub(super) fn new(spec: Arc<Spec>, engine: &Arc<Engine>) -> Self {
         Self {
             labels: Labels::new(engine.kind, &spec),
@@ -145,8 +145,8 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for LockQueue {
     fn drop(&mut self) {
-        self.engine.forget_slot(&self.spec);
+        self.engine.forget_lock_queue(&self.spec);
     }
 }
