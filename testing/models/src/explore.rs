@@ -1,38 +1,38 @@
-//! Visits every state that a model can reach, nearest first, so that the counter-example it finds is a shortest one.
+//! Visits every reachable state breadth first, so a counter-example is as short as possible.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
 use std::time::{Duration, Instant};
 
-/// What can happen, and what must hold.
+/// A state machine and its invariants.
 pub trait Model {
-    /// All that matters for what can happen next.
+    /// Everything that determines the next steps.
     type State: Clone + Hash;
     /// One thing that can happen.
     type Action: Copy;
 
-    /// Where it begins.
+    /// Returns the initial state.
     fn start(&self) -> Self::State;
 
-    /// Adds to `actions` what can happen in a state.
+    /// Adds the possible actions of a state to `actions`.
     fn actions(&self, state: &Self::State, actions: &mut Vec<Self::Action>);
 
-    /// What comes of it.
+    /// Returns the state after an action.
     ///
     /// # Errors
     ///
-    /// What was violated, if this step must not be.
+    /// Returns the invariant that the step violates.
     fn step(&self, state: &Self::State, action: Self::Action) -> Result<Self::State, String>;
 
-    /// Looks at a state.
+    /// Checks the invariants of a state.
     ///
     /// # Errors
     ///
-    /// What it violates.
+    /// Returns the violated invariant.
     fn check(&self, state: &Self::State) -> Result<(), String>;
 
-    /// A step in one line, for people: what happens in a state, and what comes of it.
+    /// Describes a step and its result.
     fn show(&self, before: &Self::State, action: Self::Action, after: Option<&Self::State>) -> String;
 }
 
@@ -74,7 +74,7 @@ impl fmt::Display for Explored {
     }
 }
 
-/// Hashes without regard for adversaries. The last step of [`fingerprint`] mixes.
+/// A fast, weak hasher. [`fingerprint`] mixes its result.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Quick(u64);
 
@@ -111,14 +111,14 @@ impl Hasher for Quick {
     }
 }
 
-/// Stands for a state in the set of those that were seen. Of a million states two have the same with odds of 3 in 10^8.
+/// Returns the hash that identifies a visited state. Among a million states, the odds of a collision are 3 in 10^8.
 pub fn fingerprint(state: &impl Hash) -> u64 {
     let mut hasher = Quick::default();
     state.hash(&mut hasher);
     hasher.finish()
 }
 
-/// What is already a fingerprint needs no further hashing.
+/// The hasher for keys that are already fingerprints.
 pub type Plain = BuildHasherDefault<Quick>;
 
 /// Explores a model to its end, or to its first violation.
@@ -131,7 +131,7 @@ pub fn explore<M: Model>(model: &M, limit: usize) -> Explored {
     let start = model.start();
     let mut seen: HashSet<u64, Plain> = HashSet::default();
     seen.insert(fingerprint(&start));
-    // How each state was reached: from which other, by what.
+    // The predecessor of each state, and the action that led from it.
     let mut origins: Vec<(u32, Option<M::Action>)> = vec![(0, None)];
     let mut explored = Explored { states: 1, steps: 0, depth: 0, took: Duration::ZERO, violation: None };
     let mut broken = model.check(&start).err().map(|what| (what, 0, None));

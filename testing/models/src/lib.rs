@@ -1,4 +1,4 @@
-//! Models of what is hard to get right, explored exhaustively at small size by the tests of this crate.
+//! Models of the difficult protocols. The tests explore them exhaustively at small sizes.
 //!
 //! | test | what is explored |
 //! |---|---|
@@ -6,7 +6,7 @@
 //! | `redis_hand_off` | the hand-off of a mutex on one Redis: queue, pushes, leases, faults |
 //! | `redlock_quorum` | the same over three nodes of which two are a quorum: votes, yielding, renewals, faults |
 //! | `redlock_tokens` | one token of such a quorum, larger than all before, also when a node loses its counter |
-//! | `redlock_quarantine` | how nodes are entered into a quorum, and when one that lost its data has a say again |
+//! | `redlock_quarantine` | how nodes are entered into a quorum, and when one that lost its data votes again |
 #![forbid(unsafe_code)]
 
 pub mod explore;

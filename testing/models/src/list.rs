@@ -16,33 +16,33 @@ impl<T: Copy, const N: usize> Default for List<T, N> {
 }
 
 impl<T: Copy, const N: usize> List<T, N> {
-    /// How many there are.
+    /// Returns the number of elements.
     pub fn len(&self) -> usize {
         usize::from(self.len)
     }
 
-    /// Whether there are none.
+    /// Returns whether the list is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The elements, in order.
+    /// Iterates over the elements.
     pub fn iter(&self) -> impl Iterator<Item = T> + '_ {
         self.items[..self.len()].iter().flatten().copied()
     }
 
-    /// The elements, to be changed.
+    /// Iterates mutably over the elements.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
         let len = self.len();
         self.items[..len].iter_mut().flatten()
     }
 
-    /// The element at a place.
+    /// Returns the element at an index.
     pub fn get(&self, at: usize) -> Option<T> {
         self.items.get(at).copied().flatten()
     }
 
-    /// The element at a place, to be changed.
+    /// Returns the element at an index mutably.
     pub fn get_mut(&mut self, at: usize) -> Option<&mut T> {
         self.items.get_mut(at)?.as_mut()
     }
@@ -51,14 +51,14 @@ impl<T: Copy, const N: usize> List<T, N> {
     ///
     /// # Panics
     ///
-    /// If the list is full: a model that cut off silently would leave states out.
+    /// Panics if the list is full, because dropping an element would hide states.
     pub fn push(&mut self, item: T) {
         assert!(self.len() < N, "a list of this model is too short");
         self.items[self.len()] = Some(item);
         self.len += 1;
     }
 
-    /// Takes the element at a place out.
+    /// Removes the element at an index.
     pub fn remove(&mut self, at: usize) -> Option<T> {
         let item = self.get(at)?;
         self.items.copy_within(at + 1.., at);
@@ -67,7 +67,7 @@ impl<T: Copy, const N: usize> List<T, N> {
         Some(item)
     }
 
-    /// Keeps those for which `keep` says so.
+    /// Keeps the elements for which `keep` returns `true`.
     pub fn retain(&mut self, mut keep: impl FnMut(T) -> bool) {
         let kept = *self;
         *self = Self::default();

@@ -1,7 +1,7 @@
 //! The local queue under every interleaving of holders, waiters that give up, and its task.
 //!
-//! The queue itself is the engine's own source. The model plays the parts around it as the engine does: a backend with
-//! one lock, an acquire task that runs while the queue wants it, waiters that may cancel, holders that hand on or give back.
+//! The queue is the engine's own source. The model supplies the rest: a backend with one lock, an acquire task, waiters
+//! that may cancel, and holders that hand off or release.
 
 // The model uses a part of what the engine uses.
 #[allow(dead_code, unreachable_pub)]
@@ -14,7 +14,7 @@ use loom::thread;
 
 use queue::{Queue, TaskAction};
 
-/// What a waiter looks at: whether it was given the hold.
+/// Signals a waiter that it has the hold.
 type Slip = Arc<(Mutex<State>, Condvar)>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,14 +66,14 @@ impl Model {
         self.freed.notify_all();
     }
 
-    /// What a holder does with its hold.
+    /// Runs the protected section.
     fn work(&self) {
         assert_eq!(self.inside.fetch_add(1, Ordering::SeqCst), 0, "two holders at once");
         self.served.fetch_add(1, Ordering::SeqCst);
         self.inside.fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Gives a hold back: to the next waiter of this process, or to the backend.
+    /// Releases a hold to the next local waiter, or to the backend.
     fn give_back(&self) {
         loop {
             let next = self.queue.lock().unwrap().hand_off();
@@ -109,7 +109,7 @@ impl Model {
     fn needs_task(&self) {
         assert_eq!(self.drivers.fetch_add(1, Ordering::SeqCst), 0, "two drivers at once");
         loop {
-            // It counts as ended as soon as the queue says so: another one may start before this line is left.
+            // The task ends when the queue says so. Another one may start before this block is left.
             let wanted = {
                 let mut queue = self.queue.lock().unwrap();
                 let wanted = queue.needs_task();
@@ -131,8 +131,7 @@ impl Model {
         }
     }
 
-    /// A grant that nobody wants goes the way of every hold; the acquire task that calls this is still running, so none is
-    /// started by it.
+    /// Releases an unwanted grant. The calling acquire task still runs, so this starts no other.
     fn give_back_granted(&self) {
         loop {
             let next = self.queue.lock().unwrap().hand_off();
@@ -149,7 +148,7 @@ impl Model {
         }
     }
 
-    /// One caller that tries once and otherwise waits, until it is served or, if it has no patience, gives up.
+    /// Tries once and then waits. An impatient caller cancels its wait.
     fn acquire(&self, patient: bool) {
         let reserved = self.queue.lock().unwrap().reserve();
         if reserved.is_some() {
@@ -209,7 +208,7 @@ fn explore(patience: &'static [bool], served: usize, preemptions: usize) {
                 thread::spawn(move || model.acquire(patient))
             })
             .collect();
-        // The other process gives the lock back at some point.
+        // The other process releases at some point.
         model.free();
         for thread in threads {
             thread.join().unwrap();

@@ -1,4 +1,4 @@
-//! The hand-off on one Redis: nothing it can do is wrong, and what would be wrong is found.
+//! The hand-off on one Redis is safe, and the search catches each mutant.
 
 use pilotman_models::explore::explore;
 use pilotman_models::hand_off::{Act, Action, Faults, HandOff, Mutant, Setup};
@@ -7,7 +7,7 @@ const LIMIT: usize = 2_000_000;
 const EACH: Faults =
     Faults { break_off: 1, lose_push: 1, lose_reply: 1, give_up: 1, crash: 1, cancel: 1, step_back: 1 };
 
-/// Two clients, one attempt each, no fault, and everything as slow as it likes.
+/// Two clients with one attempt each, no fault, and unbounded delays.
 const CALM: Setup = Setup {
     clients: 2,
     attempts: [1; 3],
@@ -34,7 +34,7 @@ fn is_caught(mutant: Mutant, what: &str, setup: Setup) {
     assert!(violation.what.contains(what), "caught for another reason: {}", violation.what);
 }
 
-const TWO_HOLDERS: &str = "2 clients take the lock";
+const TWO_HOLDERS: &str = "2 clients hold the lock";
 const TOKENS: &str = "a token is not larger";
 const STARVED: &str = "a waiter has not had the lock";
 const LEFT_BEHIND: &str = "something is left on the server";
@@ -74,7 +74,7 @@ fn a_push_for_an_earlier_place_is_not_taken() {
 }
 
 #[test]
-fn a_pushed_hold_counts_from_the_last_not_yours() {
+fn pushed_hold_counts_from_the_last_refusal() {
     is_caught(Mutant::FromArrival, TWO_HOLDERS, Setup { attempts: [2; 3], ..CALM });
 }
 
@@ -83,7 +83,7 @@ fn a_pushed_hold_lasts_for_the_first_lease() {
     is_caught(Mutant::WholeLease, TWO_HOLDERS, Setup { attempts: [2; 3], ..CALM });
 }
 
-/// Of clients that do everything in time.
+/// Clients that act on time.
 const PROMPT: Setup = Setup { clients: 3, faults: EACH, together: 1, prompt: true, ..CALM };
 
 #[test]
@@ -97,12 +97,12 @@ fn a_renewal_creates_nothing() {
 }
 
 #[test]
-fn a_timer_stands_behind_every_push() {
+fn timer_covers_a_lost_push() {
     is_caught(Mutant::NoTimer, STARVED, PROMPT);
 }
 
 #[test]
-fn an_abandoned_attempt_gives_back_what_it_was_handed() {
+fn abandoned_attempt_releases_its_grant() {
     is_caught(Mutant::LeavesQueueOnly, LEFT_BEHIND, PROMPT);
 }
 
@@ -111,7 +111,7 @@ fn tokens_need_a_counter() {
     is_caught(Mutant::TokenByClock, TOKENS, PROMPT);
 }
 
-/// A held; C stood in the queue and died; the server's clock was set back; B came after C and was handed the lock.
+/// A held the lock. C queued and died. The server's clock was set back. B queued after C and was handed the lock.
 const A_DEAD_ONE_AHEAD: [Action; 12] = [
     Action { client: 0, act: Act::Begin },
     Action { client: 0, act: Act::Serve },
@@ -128,7 +128,7 @@ const A_DEAD_ONE_AHEAD: [Action; 12] = [
 ];
 
 #[test]
-fn a_place_in_the_queue_has_a_number_of_its_own() {
+fn tickets_are_unique() {
     let setup = Setup { clients: 3, attempts: [2, 1, 1], faults: EACH, together: 2, before: &A_DEAD_ONE_AHEAD, ..CALM };
     holds("a number of its own for each place", setup);
     is_caught(Mutant::TicketByClock, TWO_HOLDERS, setup);

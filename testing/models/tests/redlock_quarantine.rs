@@ -1,16 +1,16 @@
-//! Entering nodes into a quorum, and ending their quarantine: no lock is forgotten, and what would forget one is found.
+//! Joining nodes and lifting their quarantine is safe, and the search catches each mutant.
 
 use pilotman_models::explore::explore;
 use pilotman_models::quarantine::{Mutant, Quarantine, Setup};
 
 const LIMIT: usize = 1_500_000;
-/// Nodes that have never been used, one of which may lose what it has.
+/// Unused nodes, one of which may lose its data.
 const NEW: Setup =
     Setup { used: false, entering: 1, lease: 2, losses: 1, restarts: 0, one_by_one: false, mutant: None };
 /// Two clients enter nodes at once.
 const RACE: Setup = Setup { entering: 2, lease: 1, ..NEW };
 const USED: Setup = Setup { used: true, ..NEW };
-const TWO_HOLDERS: &str = "2 clients take the lock";
+const TWO_HOLDERS: &str = "2 clients hold the lock";
 
 #[track_caller]
 fn holds(name: &str, setup: Setup) {
@@ -63,7 +63,7 @@ fn nodes_are_claimed_before_they_are_lifted() {
 }
 
 #[test]
-fn a_claim_takes_the_place_of_the_nonce_that_was_seen() {
+fn claim_replaces_only_the_expected_nonce() {
     is_caught(Mutant::ClaimsAnyNonce, RACE);
 }
 
@@ -82,15 +82,15 @@ fn a_nonce_ends_with_its_quarantine() {
     is_caught(Mutant::NonceOutlivesQuarantine, NEW);
 }
 
-/// So that months may lie between the losses.
+/// Otherwise, losses months apart could add up.
 #[test]
-fn a_nonce_of_an_earlier_loss_is_worth_nothing() {
+fn nonce_of_an_earlier_loss_is_void() {
     is_caught(Mutant::NonceOutlivesQuarantine, Setup { losses: 3, one_by_one: true, ..USED });
 }
 
-/// What is not prevented.
+/// A known limit.
 #[test]
-fn nodes_that_have_all_lost_what_they_had_look_new() {
+fn emptied_nodes_look_unused() {
     let explored = explore(&Quarantine::new(Setup { losses: 3, ..USED }), LIMIT);
     println!("used nodes, 3 losses at any time: {explored}");
     assert!(explored.violation.is_some_and(|violation| violation.what.contains(TWO_HOLDERS)));
@@ -102,6 +102,6 @@ fn a_vote_counts_only_when_a_quorum_is_known_to_be_open() {
 }
 
 #[test]
-fn a_restart_with_old_notes_begins_a_quarantine() {
+fn restart_with_an_old_record_starts_a_quarantine() {
     is_caught(Mutant::TrustsRestart, Setup { losses: 0, restarts: 1, ..USED });
 }

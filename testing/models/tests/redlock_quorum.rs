@@ -1,4 +1,4 @@
-//! The hand-off over three nodes: what holds for it, and that each of its rules is needed.
+//! The hand-off over three nodes is safe, and needs each of its rules.
 
 use pilotman_models::explore::explore;
 use pilotman_models::quorum::{Faults, Mutant, Plan, Quorum, Setup};
@@ -18,9 +18,9 @@ const NONE: Faults = Faults {
     vanish: 0,
     skew: 0,
 };
-/// Of the network.
+/// Faults of the network.
 const MESSAGES: Faults = Faults { slow: 2, slow_push: 1, lose_push: 1, break_off: 1, ..NONE };
-/// Of the clients and the nodes.
+/// Faults of clients and nodes.
 const MEMBERS: Faults = Faults { crash: 1, cancel: 1, down: 1, restart: 1, step: 1, skew: 1, ..NONE };
 const ALL: Faults = Faults { crash: 1, cancel: 1, down: 1, restart: 1, step: 1, skew: 1, ..MESSAGES };
 const CALM: Setup = Setup {
@@ -35,12 +35,12 @@ const CALM: Setup = Setup {
 const PROMPT: Setup = Setup { prompt: true, ..CALM };
 const THREE: &[Plan] = &[Plan::Wait; 3];
 
-/// So many of these faults.
+/// Allows `together` of these faults.
 const fn with(together: u8, faults: Faults, setup: Setup) -> Setup {
     Setup { faults, together, ..setup }
 }
 
-/// From every state all are served, and nothing is left, within `bound` ticks: the most that was measured, and one more.
+/// Asserts that all waiters are served and the nodes are empty within `bound` ticks: the measured maximum plus one.
 #[track_caller]
 fn holds(name: &str, bound: u8, setup: Setup) {
     let model = Quorum::new(Setup { bound, ..setup });
@@ -63,7 +63,7 @@ fn is_caught(mutant: Mutant, what: &str, setup: Setup) {
     is_found(&format!("{mutant:?}"), what, Setup { mutant: Some(mutant), ..setup });
 }
 
-const TWO_HOLDERS: &str = "2 clients take the lock";
+const TWO_HOLDERS: &str = "2 clients hold the lock";
 const STARVED: &str = "a waiter has not had the lock";
 const RENEWED: &str = "is renewed although another had the lock";
 const OVERTAKEN: &str = "a waiter was overtaken";
@@ -74,7 +74,7 @@ fn two_waiters_and_any_fault() {
 }
 
 #[test]
-fn two_waiters_and_a_question_that_comes_after_its_connection_has_ended() {
+fn two_waiters_and_a_request_that_comes_after_its_connection_has_ended() {
     holds("2 waiters, 1 slow and 1 lost connection", 4, with(2, Faults { slow: 1, break_off: 1, ..NONE }, CALM));
 }
 
@@ -104,14 +104,14 @@ fn three_waiters() {
     holds("3 waiters", 2, Setup { plans: THREE, ..CALM });
 }
 
-/// None of them is overtaken either by one that begins when it has its place on a quorum of nodes.
+/// Also checks that no later waiter overtakes one that is queued on a quorum.
 #[test]
 fn three_prompt_waiters_and_a_fault_of_the_network() {
     let three = Setup { plans: THREE, ordered: true, ..PROMPT };
     holds("3 waiters, prompt, 1 of the network", 3, with(1, MESSAGES, three));
 }
 
-/// Neither then.
+/// Also checks the order.
 #[test]
 fn three_prompt_waiters_and_a_fault_of_a_client_or_a_node() {
     let three = Setup { plans: THREE, ordered: true, ..PROMPT };
@@ -128,7 +128,7 @@ fn two_waiters_and_one_that_tries() {
     holds("2 wait, 1 tries", 2, Setup { plans: &[Plan::Wait, Plan::Wait, Plan::Try], ..CALM });
 }
 
-/// What is not promised.
+/// A known limit.
 #[test]
 fn a_waiter_is_overtaken_by_one_that_measures_an_earlier_time() {
     let three = Setup { plans: THREE, ordered: true, ..PROMPT };
@@ -142,28 +142,28 @@ const DOWN: Setup = with(1, Faults { down: 1, ..NONE }, CALM);
 const VANISH: Setup = with(1, Faults { vanish: 1, ..NONE }, CALM);
 
 #[test]
-fn a_question_with_yield_suspends_the_vote() {
+fn offer_to_yield_suspends_the_vote() {
     is_caught(Mutant::VotesWhileYielding, TWO_HOLDERS, SLOW);
 }
 
 #[test]
-fn a_question_with_yield_is_obeyed_for_a_while_only() {
+fn offer_to_yield_expires() {
     is_caught(Mutant::YieldsLate, TWO_HOLDERS, STRAY);
 }
 
 #[test]
 fn a_node_does_not_count_while_it_may_yet_yield() {
-    is_caught(Mutant::IgnoresTaint, TWO_HOLDERS, STRAY);
+    is_caught(Mutant::IgnoresOffer, TWO_HOLDERS, STRAY);
 }
 
 #[test]
 fn a_holder_knows_where_it_may_yet_yield() {
     let faults = Faults { slow: 1, break_off: 1, down: 1, ..NONE };
-    is_caught(Mutant::ForgetsTaint, TWO_HOLDERS, with(3, faults, PROMPT));
+    is_caught(Mutant::ForgetsOffer, TWO_HOLDERS, with(3, faults, PROMPT));
 }
 
 #[test]
-fn a_late_question_does_not_shorten_the_lease() {
+fn a_late_request_does_not_shorten_the_lease() {
     is_caught(Mutant::Shortens, TWO_HOLDERS, STRAY);
 }
 
@@ -173,12 +173,12 @@ fn a_push_is_for_the_place_it_names() {
 }
 
 #[test]
-fn a_pushed_vote_counts_from_the_last_question() {
+fn a_pushed_vote_counts_from_the_last_request() {
     is_caught(Mutant::FromArrival, TWO_HOLDERS, SLOW_PUSH);
 }
 
 #[test]
-fn a_vote_counts_for_what_the_key_lasts() {
+fn vote_lasts_as_long_as_its_key() {
     is_caught(Mutant::WholeLease, TWO_HOLDERS, CALM);
 }
 
@@ -194,7 +194,7 @@ fn a_push_says_whether_the_node_is_in_quarantine() {
 }
 
 #[test]
-fn waiters_yield_to_who_came_before() {
+fn waiters_yield_to_earlier_ones() {
     is_caught(Mutant::NoYield, STARVED, DOWN);
 }
 
@@ -213,12 +213,12 @@ fn a_node_that_was_just_filled_counts_later() {
     is_caught(Mutant::CountsFilled, RENEWED, VANISH);
 }
 
-/// And one that all nodes have renewed survives it.
+/// A hold that all nodes have renewed survives the deletion.
 #[test]
-fn a_hold_of_which_a_key_was_deleted_is_not_renewed_after_another() {
+fn hold_with_a_deleted_key_is_not_renewed_after_another_holder() {
     holds("2 waiters, a key is deleted", 2, VANISH);
 }
-/// What is not prevented, because nobody can notice in time: a rival has no earlier reading of that node's clock.
+/// A known limit: the rival has no earlier reading of that node's clock.
 #[test]
 fn a_step_that_nobody_noticed_hurts_a_bare_majority() {
     is_found("a step unnoticed", TWO_HOLDERS, with(1, Faults { step_unnoticed: 1, ..NONE }, CALM));

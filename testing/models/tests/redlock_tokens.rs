@@ -1,4 +1,4 @@
-//! Tokens of a quorum: they grow from holder to holder, and what would make them not grow is found.
+//! The tokens of a quorum increase from holder to holder, and the search catches each mutant.
 
 use pilotman_models::explore::explore;
 use pilotman_models::tokens::{Mutant, Setup, Tokens};
@@ -6,9 +6,9 @@ use pilotman_models::tokens::{Mutant, Setup, Tokens};
 const LIMIT: usize = 3_000_000;
 /// No node loses anything.
 const KEPT: Setup =
-    Setup { mints: 5, apart: 1, losses: 0, away: 0, ticks: 0, late: false, own_clock: false, mutant: None };
-/// A node loses what it has, when all clients propose the same.
-const LOST: Setup = Setup { mints: 4, apart: 0, losses: 1, away: 1, ticks: 2, ..KEPT };
+    Setup { tokens: 5, apart: 1, losses: 0, away: 0, ticks: 0, late: false, own_clock: false, mutant: None };
+/// A node loses its data, and all clients make the same proposal.
+const LOST: Setup = Setup { tokens: 4, apart: 0, losses: 1, away: 1, ticks: 2, ..KEPT };
 const FEWER: &str = "a holder has the token";
 
 #[track_caller]
@@ -37,7 +37,7 @@ fn tokens_grow_whatever_is_proposed() {
 }
 
 #[test]
-fn the_largest_is_no_token_before_a_quorum_is_raised_to_it() {
+fn largest_token_needs_a_raised_quorum() {
     is_caught(Mutant::TakesLargest, KEPT);
 }
 
@@ -46,7 +46,7 @@ fn a_node_is_raised_only_while_the_lock_is_ours_there() {
     is_caught(Mutant::RaisesForAnybody, KEPT);
 }
 
-/// One that comes late, over a connection that has ended, may find a later grant.
+/// A late raise from a closed connection may find a later grant.
 #[test]
 fn raising_never_lowers_the_token_of_a_key() {
     is_caught(Mutant::RaiseLowers, KEPT);
@@ -58,13 +58,13 @@ fn proposals_alone_are_no_tokens() {
 }
 
 #[test]
-fn votes_that_ended_while_nodes_were_raised_are_worth_nothing() {
+fn votes_that_end_during_a_raise_are_void() {
     is_caught(Mutant::EntersLate, KEPT);
 }
 
 #[test]
-fn the_token_of_a_hold_that_goes_on_is_agreed_upon_too() {
-    is_caught(Mutant::HandsOnLargest, Setup { mints: 6, apart: 2, ..KEPT });
+fn local_hand_off_also_agrees_on_its_token() {
+    is_caught(Mutant::HandsOffLargest, Setup { tokens: 6, apart: 2, ..KEPT });
 }
 
 #[test]
@@ -77,13 +77,13 @@ fn a_loss_that_takes_longer_than_proposals_are_apart_does_no_harm() {
     holds("a loss, proposals apart, longer away", Setup { apart: 1, away: 2, ticks: 3, ..LOST });
 }
 
-/// What is not prevented.
+/// A known limit.
 #[test]
 fn after_a_loss_proposals_that_are_apart_may_give_a_smaller_token() {
     is_found("a loss, proposals apart", Setup { apart: 1, away: 1, ..LOST });
 }
 
-/// What is not prevented.
+/// A known limit.
 #[test]
 fn after_a_loss_proposals_that_come_late_may_give_a_smaller_token() {
     is_found("a loss, late proposals", Setup { late: true, ..LOST });

@@ -1,6 +1,5 @@
-//! Clients are alike, so states that differ only in who is who are one.
-//! Of tokens only their order matters, of tickets their order and which one follows another directly. So both are
-//! replaced by ranks, and states that differ in nothing else are one.
+//! Merges equivalent states. Clients are interchangeable. Only the order of tokens matters, and the order and adjacency
+//! of tickets, so ranks replace both.
 
 use std::hash::{Hash, Hasher};
 
@@ -43,20 +42,20 @@ impl State {
         }
     }
 
-    /// The highest ticket that anybody knows of.
+    /// Returns the highest ticket in the state.
     pub(super) fn highest_ticket(&self) -> u8 {
         let mut highest = 0;
         self.clone().each(|_| {}, |ticket| highest = highest.max(*ticket));
         highest
     }
 
-    /// Makes one of all states that differ in nothing that matters.
+    /// Gives all equivalent states the same form.
     pub(super) fn make_canonical(&mut self) {
         self.rank();
         self.sort();
     }
 
-    /// Puts the clients in an order that depends on nothing but what they are like.
+    /// Sorts the clients by their state.
     fn sort(&mut self) {
         let mut sorted: List<(u64, u8), 3> = List::default();
         for (number, client) in self.clients.iter().enumerate() {
@@ -96,7 +95,7 @@ impl State {
     fn rank(&mut self) {
         let (mut tokens, mut tickets) = (0_u64, 0_u64);
         self.each(|token| tokens |= 1 << *token, |ticket| tickets |= 1 << *ticket);
-        // A gap stays one, of one number whatever it was.
+        // A gap of any size becomes a gap of one.
         let mut ranks = [0_u8; 64];
         let (mut rank, mut before) = (0, None);
         for ticket in (0..64).filter(|ticket| tickets >> ticket & 1 == 1) {

@@ -13,7 +13,7 @@ impl Client {
         matches!(self.phase, Phase::Asking { .. } | Phase::Listening { .. })
     }
 
-    /// An answer that the client wants is under way, or can be.
+    /// Returns whether an awaited reply may be in flight.
     fn is_owed(&self) -> bool {
         self.out.iter().any(|request| request.awaited) || self.inbox.iter().any(|message| !message.is_push())
     }
@@ -30,16 +30,16 @@ impl Client {
         }
     }
 
-    /// No answer is awaited any longer.
-    fn forget_question(&mut self) {
+    /// Stops waiting for replies.
+    fn forget_request(&mut self) {
         self.out.iter_mut().for_each(|request| request.awaited = false);
         self.inbox.retain(Message::is_push);
     }
 
-    /// The attempt has ended, and goes back.
+    /// Ends the attempt and releases it.
     fn end(&mut self, what: What) {
         self.phase = Phase::Idle;
-        self.forget_question();
+        self.forget_request();
         self.inbox = List::default();
         let back = Request { what, attempt: self.attempt, awaited: false };
         if self.connected {
@@ -50,7 +50,7 @@ impl Client {
     }
 
     fn cut_off(&mut self) {
-        self.forget_question();
+        self.forget_request();
         for request in self.out.iter() {
             self.stray.push(request);
         }
@@ -61,7 +61,7 @@ impl Client {
     }
 
     fn break_off(&mut self) {
-        // Whether it came through is not known, so it is sent once more.
+        // The request may be lost, so the client sends it again.
         for request in self.out.iter().filter(|request| matches!(request.what, What::Release | What::Abandon)) {
             self.back.push(request);
         }
@@ -93,7 +93,7 @@ impl Client {
 }
 
 impl HandOff {
-    /// What can happen to one client.
+    /// Lists the possible actions of a client.
     pub(super) fn acts(&self, state: &State, number: usize, act: &mut dyn FnMut(Act)) {
         let Some(client) = state.clients.get(number) else { return };
         let mut when = |may: bool, what: Act| {
@@ -131,7 +131,7 @@ impl HandOff {
         when(busy && state.can(left.crash), Act::Crash);
     }
 
-    /// Something happens.
+    /// Applies an action.
     pub(super) fn act(&self, state: &mut State, Action { client: number, act }: Action) -> Result<(), String> {
         let number = usize::from(number);
         self.count_fault(state, number, act);
@@ -173,7 +173,7 @@ impl HandOff {
                 }
             }
             Act::GiveUp => {
-                client.forget_question();
+                client.forget_request();
                 match &mut client.phase {
                     Phase::Asking { sent, .. } => *sent = None,
                     Phase::Holding { renewing, .. } => *renewing = None,
@@ -225,13 +225,13 @@ impl HandOff {
         state.together -= 1;
     }
 
-    /// A client is told something.
+    /// Delivers a message to a client.
     fn hear(&self, state: &mut State, number: usize, message: Message) -> Result<(), String> {
         let client = state.client(number);
         let mut begun = None;
         match (message, &mut client.phase) {
             (Message::Ours { token }, Phase::Asking { sent: Some(sent), .. }) => match LEASE - *sent {
-                // It took longer than a hold lasts.
+                // The reply took longer than the lease.
                 0 => client.end(What::Release),
                 left => begun = Some((left, token)),
             },
@@ -265,7 +265,7 @@ impl HandOff {
         client.inbox = List::default();
         let holders = state.clients.iter().filter(Client::holds).count();
         if holders > 1 {
-            return Err(format!("{holders} clients take the lock for theirs at the same time"));
+            return Err(format!("{holders} clients hold the lock at the same time"));
         }
         if token <= state.highest {
             return Err("a token is not larger than that of the holder before".to_owned());
@@ -274,7 +274,7 @@ impl HandOff {
         Ok(())
     }
 
-    /// A waiter reads its mail: how long it has the lock and by which token, if it does.
+    /// Reads a waiter's pushes. Returns the lease and the token of a valid grant.
     fn read(&self, client: &mut Client, sent: u8, ticket: u8, mail: Mail) -> Option<(u8, u8)> {
         let granted = mail.granted.iter().find(|(of, _)| *of == ticket || self.is(Mutant::AnyTicket));
         let lasts = if self.is(Mutant::WholeLease) { LEASE } else { FIRST };
@@ -284,7 +284,7 @@ impl HandOff {
         };
         match granted {
             Some((_, token)) if left > 0 => return Some((left, token)),
-            // It came late, or there is more to ask for.
+            // The push is late, or the waiter must send another request.
             Some(_) => {}
             None if mail.free => {}
             None => return None,

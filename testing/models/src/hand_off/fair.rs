@@ -1,16 +1,16 @@
-//! What becomes of a state if from now on everything is delivered, nothing fails, waiters ask when it is time and holders
-//! release at once.
+//! Checks liveness: from a given state, all messages arrive, nothing fails, waiters refresh on time and holders release
+//! at once.
 
 use super::state::{Act, Action, Phase, State};
 use super::{HandOff, LEASE, Mutant};
 use crate::explore::fingerprint;
 
-/// After so many ticks nothing more is to be expected.
-const GIVEN_UP: u8 = 60;
-/// More cannot happen within a tick.
-const WITHIN_A_TICK: usize = 300;
+/// The most ticks that a run may take.
+const MAX_TICKS: u8 = 60;
+/// The most steps in one tick.
+const MAX_STEPS_PER_TICK: usize = 300;
 
-/// In how many ticks all who waited have had the lock, and in how many nothing is left.
+/// The ticks until all waiters were served, and until the server is empty.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct End {
     pub(super) served: u8,
@@ -18,8 +18,8 @@ pub(super) struct End {
 }
 
 impl HandOff {
-    /// Follows a state to its end. Where something is due at once it is enough to look at the state after that, which
-    /// is reached as well: attempts are finite, so it does not go on for ever.
+    /// Runs a state to its end. If an action is due, it suffices to check the successor, which the search also reaches.
+    /// That terminates because attempts are finite.
     pub(super) fn check_end(&self, state: &State) -> Result<(), String> {
         if (0..self.setup.clients).any(|client| self.due(state, client).is_some()) {
             return Ok(());
@@ -36,15 +36,15 @@ impl HandOff {
             if let Some(end) = ends.get(&print) {
                 break *end;
             }
-            if way.len() > usize::from(GIVEN_UP) {
-                break End { served: if waits { GIVEN_UP } else { 0 }, quiet: GIVEN_UP };
+            if way.len() > usize::from(MAX_TICKS) {
+                break End { served: if waits { MAX_TICKS } else { 0 }, quiet: MAX_TICKS };
             }
             way.push((print, waits));
             self.pass_tick(&mut state)?;
         };
         while let Some((print, waits)) = way.pop() {
-            end.quiet = (end.quiet + 1).min(GIVEN_UP);
-            end.served = if waits { (end.served + 1).min(GIVEN_UP) } else { 0 };
+            end.quiet = (end.quiet + 1).min(MAX_TICKS);
+            end.served = if waits { (end.served + 1).min(MAX_TICKS) } else { 0 };
             ends.insert(print, end);
         }
         let mut slowest = self.slowest.borrow_mut();
@@ -67,7 +67,7 @@ impl HandOff {
                 while let Some(act) = self.due(state, client) {
                     self.act(state, Action { client: client as u8, act })?;
                     happened += 1;
-                    if happened > WITHIN_A_TICK {
+                    if happened > MAX_STEPS_PER_TICK {
                         return Err("without end something happens at once".to_owned());
                     }
                 }
@@ -81,13 +81,13 @@ impl HandOff {
         Ok(())
     }
 
-    /// Whether time may pass where everything is prompt.
+    /// Returns whether time may pass in a prompt setup.
     pub(super) fn may_pass(&self, state: &State) -> bool {
         (0..self.setup.clients)
             .all(|client| matches!(self.due(state, client), None | Some(Act::ServeStray | Act::Release)))
     }
 
-    /// What happens next to a client to which nothing bad happens.
+    /// Returns the next action of a client without faults.
     fn due(&self, state: &State, client: usize) -> Option<Act> {
         let client = state.clients.get(client)?;
         if !client.out.is_empty() {
@@ -101,7 +101,7 @@ impl HandOff {
         }
         match client.phase {
             Phase::Asking { sent: None, .. } => return Some(Act::Ask),
-            // Nothing is under way.
+            // Nothing is in flight.
             Phase::Asking { sent: Some(_), .. } => return Some(Act::GiveUp),
             Phase::Listening { sent, .. } if sent > 0 && !self.is(Mutant::NoTimer) => return Some(Act::Ask),
             _ if !client.stray.is_empty() => return Some(Act::ServeStray),

@@ -1,8 +1,7 @@
 //! The hand-off of a mutex on one Redis, as the scripts and the waiting of `pilotman-redis` do it.
 //!
-//! Time passes in ticks, for all alike. Nothing is urgent: a message may be under way and a client may pause for as long
-//! as the rest of the world likes, so slow networks and stopped processes need no fault of their own. What else can go
-//! wrong is a fault, of which there are only so many.
+//! Time passes in global ticks. Messages and clients may be delayed without limit, so slow networks and stopped
+//! processes need no fault of their own. The number of other faults is bounded.
 
 mod canonical;
 mod client;
@@ -17,41 +16,41 @@ use crate::explore::{Model, Plain};
 pub use state::{Act, Action, Faults, State};
 use state::{Client, Phase};
 
-/// How a lease lasts, in ticks.
+/// The lease, in ticks.
 pub const LEASE: u8 = 4;
-/// How long a lock that is handed to a waiter is its own at first, and how long a waiter counts as alive after it asked.
+/// The first lease after a hand-off, and how long a waiter counts as alive after a request.
 pub const FIRST: u8 = 3;
-/// A hold is renewed when so much is left of it: when a third has passed.
+/// A holder renews when this many ticks are left.
 pub const RENEW: u8 = 2;
 /// How far the server's clock can step back.
 pub const STEP: u8 = 4;
-/// After so many hand-offs in a row the lock is left free.
+/// After this many hand-offs in a row, the lock is left free.
 pub const HAND_OFFS: u8 = 2;
 
-/// The protocol with one thing wrong.
+/// A deliberate defect in the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
-    /// A waiter takes any push for its own, also one of an earlier place in the queue.
+    /// A waiter accepts a push for an earlier queue entry.
     AnyTicket,
     /// A pushed hold counts from when the push came.
     FromArrival,
     /// A pushed hold counts for the whole lease; the server gives the first lease only.
     WholeLease,
-    /// A release doesn't look whose lock it takes away.
+    /// A release doesn't compare the owner.
     AnyOwner,
-    /// A renewal makes a lock anew that is gone.
+    /// A renewal recreates a missing lock.
     RenewalCreates,
-    /// Waiters rely on pushes: they don't ask again, and nobody takes them for dead.
+    /// Waiters rely on pushes: they never refresh and never expire.
     NoTimer,
-    /// An attempt that is given up leaves its place in the queue, but not the lock that it was handed meanwhile.
+    /// An abandoned attempt leaves the queue, but keeps a lock that it was handed.
     LeavesQueueOnly,
     /// Tokens are the server's time, without a counter.
     TokenByClock,
-    /// Numbers of places in the queue are the server's time, or one more than the last in the queue.
+    /// A ticket is the server's time, or the last ticket in the queue plus one.
     TicketByClock,
 }
 
-/// What is explored.
+/// The parameters of a search.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
     /// How many clients there are: three at most.
@@ -60,18 +59,17 @@ pub struct Setup {
     pub attempts: [u8; 3],
     /// How many faults of each kind there can be.
     pub faults: Faults,
-    /// How many of all kinds together.
+    /// The total number of faults.
     pub together: u8,
-    /// Whether everything that is under way comes within a tick, and clients do what is due within one, but for strays
-    /// and for how long a hold lasts.
+    /// Messages arrive and due actions happen within a tick. Stray requests and the length of a hold are exempt.
     pub prompt: bool,
-    /// What has happened already.
+    /// The actions before the search starts.
     pub before: &'static [Action],
-    /// What is wrong with the protocol.
+    /// The defect, if any.
     pub mutant: Option<Mutant>,
 }
 
-/// The model. In [`Setup::bound`] ticks everybody who waits must have had the lock.
+/// The model. Every waiter must get the lock within [`Setup::bound`] ticks.
 #[derive(Debug)]
 pub struct HandOff {
     setup: Setup,
@@ -80,8 +78,8 @@ pub struct HandOff {
 }
 
 impl Setup {
-    /// In so many ticks without a fault everybody who waits has had the lock: a lease in which nobody can have it, and for
-    /// each attempt a first lease in which it is a dead one's.
+    /// Returns the ticks in which all waiters must be served without faults: one lease, plus a first lease for each
+    /// attempt.
     pub fn bound(&self) -> u8 {
         let back = if self.faults.step_back > 0 { STEP } else { 0 };
         LEASE + back + FIRST * self.attempts[..self.clients].iter().sum::<u8>()
@@ -89,7 +87,7 @@ impl Setup {
 }
 
 impl HandOff {
-    /// A model of this.
+    /// Creates the model.
     pub fn new(setup: Setup) -> Self {
         Self { setup, ends: RefCell::default(), slowest: RefCell::default() }
     }
@@ -98,8 +96,7 @@ impl HandOff {
         self.setup.mutant == Some(mutant)
     }
 
-    /// The longest time, in ticks, that it took from any state until all who waited had had the lock, and until nothing
-    /// was left, with everything delivered and nothing failing any more.
+    /// Returns the most fault-free ticks from any state until all waiters were served, and until the server was empty.
     pub fn slowest(&self) -> (u8, u8) {
         let slowest = self.slowest.borrow();
         (slowest.served, slowest.quiet)

@@ -46,7 +46,7 @@ impl HandOff {
     }
 
     fn take(&self, state: &mut State, id: Id) -> Message {
-        let token = self.mint(state);
+        let token = self.next_token(state);
         state.lock = Some(Lock { owner: id, token, left: LEASE, count: 0 });
         Message::Ours { token }
     }
@@ -84,7 +84,7 @@ impl HandOff {
         Message::Renewed
     }
 
-    fn mint(&self, state: &mut State) -> u8 {
+    fn next_token(&self, state: &mut State) -> u8 {
         if self.is(Mutant::TokenByClock) && state.behind {
             return 0;
         }
@@ -100,7 +100,7 @@ impl HandOff {
         let ticket = if self.is(Mutant::TicketByClock) && state.behind {
             state.queue.iter().last().map_or(0, |last| last.ticket + 1)
         } else {
-            // Not the next number: that one is left to those who count on from the last in the queue.
+            // Skip one number, which is reserved for counting on from the last ticket in the queue.
             state.highest_ticket() + 2
         };
         state.queue.push(Entry { id, ticket, left: FIRST });
@@ -120,7 +120,7 @@ impl HandOff {
     fn advance(&self, state: &mut State, count: u8) {
         let mut at = 0;
         while let Some(Entry { id, ticket, .. }) = self.living(state, at) {
-            let token = self.mint(state);
+            let token = self.next_token(state);
             if publish(state, id, Message::Granted { attempt: id.attempt, ticket, token }) {
                 leave(state, id);
                 state.lock = Some(Lock { owner: id, token, left: FIRST, count });
@@ -149,11 +149,11 @@ fn leave(state: &mut State, id: Id) -> bool {
     place_of(state, id).and_then(|at| state.queue.remove(at)).is_some()
 }
 
-/// Whether anybody was there to hear it, as far as the server knows.
+/// Returns whether the server sees a subscriber.
 fn publish(state: &mut State, id: Id, message: Message) -> bool {
     let client = state.client(usize::from(id.client));
     if client.connected {
-        // Who has left the attempt has no ear for it.
+        // A client ignores pushes for an attempt that has ended.
         if client.attempt == id.attempt && client.waits() {
             client.inbox.push(message);
         }
@@ -175,7 +175,7 @@ pub(super) fn tick(state: &mut State) {
     }
 }
 
-/// The server's clock is set back: what ends by it ends later, and who was dead may count as alive again.
+/// Sets the server's clock back. Keys expire later, and expired waiters may count as alive again.
 pub(super) fn step_back(state: &mut State) {
     state.behind = true;
     if let Some(lock) = &mut state.lock {

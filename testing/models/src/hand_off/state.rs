@@ -1,5 +1,4 @@
-//! What the server, the network and the clients look like at one moment. All times are relative to it: how old, or how
-//! long still.
+//! The state of the server, the network and the clients. All times are ages or remaining times.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -7,7 +6,7 @@ use std::hash::{Hash, Hasher};
 use super::Setup;
 use crate::list::List;
 
-/// One attempt of one client: what the id of an attempt stands for.
+/// The id of an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Id {
     pub(super) client: u8,
@@ -52,7 +51,7 @@ pub(super) enum What {
     Abandon,
 }
 
-/// What a client is sent. Answers are always those to its present attempt's last question.
+/// A message to a client. A reply always belongs to the last request of its current attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Message {
     Ours {
@@ -92,17 +91,17 @@ pub(super) struct Mail {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
     Idle,
-    /// Asks, or is about to. `sent`: how long ago it did.
+    /// The client sends a request. `sent` is its age.
     Asking {
         sent: Option<u8>,
         mail: Mail,
     },
-    /// Has a place in the queue, by the answer to what it sent so long ago.
+    /// The client is queued, according to the reply to a request of this age.
     Listening {
         sent: u8,
         ticket: u8,
     },
-    /// Takes the lock for its own, for so long still. `renewing`: how long ago the renewal under way was sent.
+    /// The client believes that it holds the lock. `renewing` is the age of the renewal in flight.
     Holding {
         left: u8,
         renewing: Option<u8>,
@@ -118,7 +117,7 @@ pub(super) struct Client {
     pub(super) attempts_left: u8,
     /// It has a connection.
     pub(super) connected: bool,
-    /// The server takes a connection for open that is not.
+    /// The server has not noticed that the connection closed.
     pub(super) ghost: bool,
     /// On their way to the server, in order.
     pub(super) out: List<Request, 6>,
@@ -126,18 +125,18 @@ pub(super) struct Client {
     pub(super) stray: List<Request, 8>,
     /// On their way from the server, in order.
     pub(super) inbox: List<Message, 6>,
-    /// To be given back as soon as there is a connection.
+    /// Releases that wait for a connection.
     pub(super) back: List<Request, 4>,
 }
 
 impl Client {
-    /// Nothing of it is under way.
+    /// Returns whether the client has no message in flight.
     pub(super) fn is_silent(&self) -> bool {
         self.out.is_empty() && self.stray.is_empty() && self.inbox.is_empty() && self.back.is_empty()
     }
 }
 
-/// How many faults of each kind there can be, or can be still.
+/// The number of faults of each kind that may still happen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Faults {
     /// A connection ends. What was on its way to the client is lost; what was on its way to the server may still come,
@@ -147,17 +146,17 @@ pub struct Faults {
     pub lose_push: u8,
     /// An answer is lost.
     pub lose_reply: u8,
-    /// A client asks again although its question is only slow.
+    /// A client asks again although its request is only slow.
     pub give_up: u8,
-    /// A client ends without a word.
+    /// A client crashes.
     pub crash: u8,
-    /// A waiter is told to wait no longer.
+    /// A waiter is cancelled.
     pub cancel: u8,
     /// The server's clock is set back.
     pub step_back: u8,
 }
 
-/// What the clients are called, which makes no difference.
+/// The names of the clients. Comparisons ignore them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Names(pub(super) [char; 3]);
 
@@ -175,16 +174,16 @@ pub struct State {
     /// The server's clock is behind numbers that it has given out.
     pub(super) behind: bool,
     pub(super) clients: List<Client, 3>,
-    /// The token of the last client that took the lock for its own.
+    /// The token of the last holder.
     pub(super) highest: u8,
-    /// An acquire came over a connection that its client had given up: then what it takes stays until the lease ends.
+    /// An acquire arrived over an abandoned connection, so its grant stays until the lease ends.
     pub(super) strayed: bool,
     pub(super) left: Faults,
     pub(super) together: u8,
     pub(super) names: Names,
 }
 
-/// What can happen.
+/// A kind of action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Act {
     /// Time passes.
@@ -193,13 +192,13 @@ pub enum Act {
     Begin,
     /// A waiter asks for the lock or its place.
     Ask,
-    /// The server runs the client's first script under way.
+    /// The server runs the client's first script in flight.
     Serve,
-    /// The same, over a connection that the client has given up.
+    /// The server runs a script from an abandoned connection.
     ServeStray,
-    /// The client reads what was sent to it first.
+    /// The client reads its next message.
     Hear,
-    /// The client waits no longer for an answer.
+    /// The client stops waiting for a reply.
     GiveUp,
     /// The waiter gives up.
     Cancel,
@@ -207,15 +206,15 @@ pub enum Act {
     Renew,
     /// The holder releases.
     Release,
-    /// What was to be given back when there is a connection is.
+    /// The client sends the releases that waited for a connection.
     Return,
     /// The connection ends.
     Break,
     /// The server finds that a connection has ended.
     Notice,
-    /// The first push under way is lost.
+    /// The first push in flight is lost.
     LosePush,
-    /// The first answer under way is lost.
+    /// The first answer in flight is lost.
     LoseReply,
     /// The client ends.
     Crash,
@@ -223,12 +222,12 @@ pub enum Act {
     StepBack,
 }
 
-/// What can happen, and to which client.
+/// An action of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Action {
     /// Its number.
     pub client: u8,
-    /// What it is.
+    /// The kind of action.
     pub act: Act,
 }
 
@@ -263,7 +262,7 @@ impl State {
         }
     }
 
-    /// Whether a fault can happen of which there are so many left.
+    /// Returns whether a fault with this remaining count can happen.
     pub(super) fn can(&self, left: u8) -> bool {
         left > 0 && self.together > 0
     }
@@ -283,7 +282,7 @@ impl State {
         self.names.0.get(client.into()).copied().unwrap_or('?')
     }
 
-    /// What is about to happen, with the name of the client.
+    /// Describes an action.
     pub(super) fn show(&self, Action { client, act }: Action) -> String {
         match act {
             Act::Tick | Act::StepBack => format!("{act:?}"),
@@ -303,7 +302,7 @@ impl fmt::Debug for Request {
 }
 
 /// `server | clients`: the key as `owner#token left`, the queue as `id@ticket left`, each client with its phase and what
-/// is under way (`>` to the server, `~` over a lost connection, `<` from it). Numbers of tokens and tickets are ranks.
+/// is in flight (`>` to the server, `~` over a lost connection, `<` from it). Numbers of tokens and tickets are ranks.
 impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.lock {

@@ -1,25 +1,25 @@
 //! Entering nodes, and ending the quarantine of nodes that have never been used.
 
-use super::state::{Entering, Nonce, Notes, Seen, State};
+use super::state::{Entering, Nonce, Record, Seen, State};
 use super::{Mutant, Quarantine};
 
 impl Quarantine {
-    /// A node that belongs to no set is entered; what was there already stays.
+    /// Creates the record of a node that has none.
     fn enter(&self, state: &mut State, client: usize, at: usize) {
         let node = &mut state.nodes[at];
         node.look(self.setup.lease);
-        if node.notes.is_some() {
+        if node.record.is_some() {
             return;
         }
         let quarantined = !self.is(Mutant::NoQuarantine);
-        node.notes = Some(Notes {
+        node.record = Some(Record {
             nonce: quarantined.then_some(Nonce::By(client as u8)),
             left: if quarantined { self.setup.lease } else { 0 },
             stale: false,
         });
     }
 
-    /// It does at this node what it is about.
+    /// Performs the client's current step on this node.
     pub(super) fn go_on(&self, state: &mut State, client: usize, at: usize) {
         let own = Some(Nonce::By(client as u8));
         let due = |state: &State| state.nodes.iter().any(|node| node.seen[client] == Seen::Due);
@@ -29,7 +29,7 @@ impl Quarantine {
                 self.enter(state, client, at);
                 let node = &mut state.nodes[at];
                 node.seen[client] = Seen::Same;
-                if node.notes.is_some_and(|notes| notes.nonce.is_none()) {
+                if node.record.is_some_and(|record| record.nonce.is_none()) {
                     return state.stop(client);
                 }
                 if !due(state) {
@@ -44,7 +44,7 @@ impl Quarantine {
                 node.look(self.setup.lease);
                 let is_same = node.seen[client] == Seen::Same || self.is(Mutant::ClaimsAnyNonce);
                 node.seen[client] = Seen::Nothing;
-                if is_same && node.notes.is_some_and(|notes| notes.nonce.is_some()) {
+                if is_same && node.record.is_some_and(|record| record.nonce.is_some()) {
                     node.set_nonce(own);
                 } else if !self.is(Mutant::LiftsWithSomeClaims) {
                     return state.turn(client, Entering::Asking);
@@ -58,10 +58,10 @@ impl Quarantine {
                 let node = &mut state.nodes[at];
                 node.look(self.setup.lease);
                 node.seen[client] = Seen::Nothing;
-                let lifts = |notes: Notes| notes.nonce == own || any && notes.nonce.is_some();
-                if node.notes.is_some_and(lifts) {
+                let lifts = |record: Record| record.nonce == own || any && record.nonce.is_some();
+                if node.record.is_some_and(lifts) {
                     node.set_nonce(None);
-                    node.notes.iter_mut().for_each(|notes| notes.left = 0);
+                    node.record.iter_mut().for_each(|record| record.left = 0);
                 }
                 if !due(state) {
                     state.stop(client);

@@ -1,18 +1,16 @@
-//! How nodes are entered into a quorum, and who may end a node's quarantine: three nodes of which two are a quorum, of which
-//! none has been used yet or all have been.
+//! How nodes join a quorum, and when a client may lift their quarantine. The model has three nodes, either all unused
+//! or all used.
 //!
-//! *Entering* clients look after nodes that answer that they belong to no set: they enter them in quarantine, each with a
-//! nonce, and if no node has ever had a say, they claim all and then lift the quarantine of all. *Locking* clients take the
-//! lock on nodes in any order, renew and release. Both act at any time or never, so slow clients and slow requests need no
-//! fault of their own. What a client sends is run when it likes and answered at once: a late answer is as good as a client
-//! that goes on late.
+//! *Entering* clients add nodes without a record to the set, in quarantine and with a nonce. If no node has ever voted,
+//! they claim all nodes and then lift all quarantines. *Locking* clients acquire on the nodes in any order, renew and
+//! release. Both act at any time or never, so delays need no fault of their own. Replies are immediate, because a late
+//! reply equals a slow client.
 //!
-//! What is not prevented: when all nodes have lost what they had, and none of them has had a say since, they look as if they
-//! had never been used.
+//! A known limit: if all nodes lose their data before any of them votes again, they look unused.
 //!
-//! Time passes in ticks, for all alike. A hold rests on as few nodes as can be: there is no filling up here. Left out are
-//! queues (see `quorum`), tokens, and what clients know of a node's quarantine by their own clocks, which makes them only more
-//! careful. A nonce that was replaced never returns, so it is enough to know whether what was seen is still there.
+//! Time passes in global ticks. Holds have a bare majority, because the model has no filling. It also omits queues (see
+//! `quorum`), tokens, and the clients' own quarantine timers, which only add caution. A replaced nonce never returns,
+//! so the model only tracks whether a nonce has changed.
 
 mod entering;
 mod state;
@@ -28,14 +26,14 @@ pub const Q: usize = 2;
 /// How many clients there are at most of each sort.
 pub const CLIENTS: usize = 2;
 
-/// The protocol with one thing wrong.
+/// A deliberate defect in the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
     /// Nodes are entered without a quarantine.
     NoQuarantine,
     /// A client that has seen that no node was ever used opens all of them.
     LiftsWithoutClaims,
-    /// A claim takes the place of any nonce.
+    /// A claim replaces any nonce.
     ClaimsAnyNonce,
     /// The quarantine of a node is lifted whatever nonce is there.
     LiftsAnyNonce,
@@ -43,13 +41,13 @@ pub enum Mutant {
     LiftsWithSomeClaims,
     /// A nonce stays when the quarantine has ended by itself, after which the node can be used.
     NonceOutlivesQuarantine,
-    /// Votes count that were asked for before a quorum of the nodes was known to be open.
+    /// Votes count even if they were requested before a quorum was known to be open.
     VotesBeforeOpened,
-    /// A node that was started anew with what it had saved goes on as before.
+    /// A node that restarts from saved data is not quarantined.
     TrustsRestart,
 }
 
-/// What is explored.
+/// The parameters of a search.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
     /// Whether the nodes are in use already.
@@ -58,43 +56,43 @@ pub struct Setup {
     pub entering: usize,
     /// How long a lease and a quarantine last, in ticks.
     pub lease: u8,
-    /// How often a node can lose all it has.
+    /// How often a node can lose its data.
     pub losses: u8,
-    /// How often a node can be started anew with its notes, but without the lock.
+    /// How often a node can restart with its record but without the lock.
     pub restarts: u8,
-    /// Whether these happen only while all nodes have a say.
+    /// Whether these faults only happen while no node is quarantined.
     pub one_by_one: bool,
-    /// What is wrong with the protocol.
+    /// The defect, if any.
     pub mutant: Option<Mutant>,
 }
 
-/// What can happen.
+/// A kind of action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Act {
     /// Time passes.
     Tick,
-    /// A node loses all it has.
+    /// A node loses its data.
     Lose,
-    /// A node is started anew with its notes, but without the lock.
+    /// A node restarts with its record but without the lock.
     Restart,
     /// An entering client has found a node that belonged to no set, and begins.
     Enter,
-    /// It goes on with this node, in what it is about.
+    /// The client performs its current step on this node.
     GoOn,
-    /// It gives up, or has done all.
+    /// The client gives up or has finished.
     Stop,
     /// A locking client asks this node for the lock.
     Ask,
 }
 
-/// What can happen, to whom, and where.
+/// An action of a client on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Action {
     /// The number of the client.
     pub client: u8,
     /// The number of the node.
     pub node: u8,
-    /// What it is.
+    /// The kind of action.
     pub act: Act,
 }
 
@@ -105,7 +103,7 @@ pub struct Quarantine {
 }
 
 impl Quarantine {
-    /// A model of this.
+    /// Creates the model.
     pub fn new(setup: Setup) -> Self {
         Self { setup }
     }
@@ -114,7 +112,7 @@ impl Quarantine {
         self.setup.mutant == Some(mutant)
     }
 
-    /// What comes of it, with each node in its place.
+    /// Applies an action without reordering the nodes.
     fn act(&self, state: &mut State, Action { client, node, act }: Action) {
         let (client, at) = (usize::from(client), usize::from(node));
         match act {
@@ -122,14 +120,14 @@ impl Quarantine {
             Act::Lose => {
                 state.losses -= 1;
                 let node = &mut state.nodes[at];
-                (node.notes, node.lock) = (None, None);
+                (node.record, node.lock) = (None, None);
                 node.changed();
             }
             Act::Restart => {
                 state.restarts -= 1;
                 let node = &mut state.nodes[at];
                 node.lock = None;
-                node.notes.iter_mut().for_each(|notes| notes.stale = !self.is(Mutant::TrustsRestart));
+                node.record.iter_mut().for_each(|record| record.stale = !self.is(Mutant::TrustsRestart));
             }
             Act::Enter => state.turn(client, Entering::Asking),
             Act::GoOn => self.go_on(state, client, at),
@@ -161,19 +159,19 @@ impl Model for Quarantine {
             }
         };
         add(true, 0, 0, Act::Tick);
-        let open = |node: &state::Node| node.notes.is_some_and(|notes| notes.left == 0 && !notes.stale);
+        let open = |node: &state::Node| node.record.is_some_and(|record| record.left == 0 && !record.stale);
         let may_fail = !self.setup.one_by_one || state.nodes.iter().all(open);
         for (at, node) in state.nodes.iter().enumerate() {
-            add(may_fail && state.losses > 0 && node.notes.is_some(), 0, at, Act::Lose);
-            add(may_fail && state.restarts > 0 && node.notes.is_some(), 0, at, Act::Restart);
+            add(may_fail && state.losses > 0 && node.record.is_some(), 0, at, Act::Lose);
+            add(may_fail && state.restarts > 0 && node.record.is_some(), 0, at, Act::Restart);
             for client in 0..CLIENTS {
                 let entering = state.entering[client];
                 add(entering.is_due(node.seen[client]), client, at, Act::GoOn);
-                let says = node.notes.is_some_and(|notes| !notes.stale && notes.left == 0);
+                let says = node.record.is_some_and(|record| !record.stale && record.left == 0);
                 add(says && node.lock.is_none_or(|lock| usize::from(lock.owner) == client), client, at, Act::Ask);
             }
         }
-        let unused = |node: &state::Node| node.notes.is_none_or(|notes| notes.stale || notes.nonce.is_some());
+        let unused = |node: &state::Node| node.record.is_none_or(|record| record.stale || record.nonce.is_some());
         let any = state.nodes.iter().any(unused);
         for client in 0..CLIENTS {
             let may = any && client < self.setup.entering;
@@ -192,7 +190,7 @@ impl Model for Quarantine {
     fn check(&self, state: &State) -> Result<(), String> {
         match (0..CLIENTS).filter(|client| state.holds(*client)).count() {
             0 | 1 => Ok(()),
-            holders => Err(format!("{holders} clients take the lock for theirs at the same time")),
+            holders => Err(format!("{holders} clients hold the lock at the same time")),
         }
     }
 

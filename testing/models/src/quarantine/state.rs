@@ -1,4 +1,4 @@
-//! What the nodes have and what the clients know at one moment. All times are how long still.
+//! The state of the nodes and the clients. All times are remaining times.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -12,40 +12,40 @@ pub(super) struct Lock {
     pub(super) left: u8,
 }
 
-/// What stands in the place of the nonce while a node has never had a say.
+/// The nonce of a node that has never voted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Nonce {
-    /// The present one of this entering client.
+    /// The current nonce of this entering client.
     By(u8),
-    /// An earlier one, which nobody will put there again.
+    /// An earlier nonce, which no client uses again.
     Other,
 }
 
-/// What a node knows about the set that it belongs to.
+/// The membership record of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Notes {
+pub(super) struct Record {
     pub(super) nonce: Option<Nonce>,
     /// How long the quarantine lasts.
     pub(super) left: u8,
-    /// They are of the time before the node was started anew, and nobody has looked since.
+    /// The record predates a restart, and no client has checked it since.
     pub(super) stale: bool,
 }
 
-/// What an entering client knows of one node, or is to do there.
+/// The progress of an entering client on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Seen {
-    /// It is done with it for now.
+    /// The current step is done.
     Nothing,
-    /// It is this node's turn.
+    /// The current step is pending.
     Due,
-    /// The nonce that was seen there is there still.
+    /// The nonce is unchanged.
     Same,
-    /// It is not there any more.
+    /// The nonce has changed.
     Changed,
 }
 
 impl Entering {
-    /// Whether there is something to do at a node of which this is known.
+    /// Returns whether a node in this state needs the step.
     pub(super) fn is_due(self, seen: Seen) -> bool {
         match self {
             Self::Idle => false,
@@ -58,7 +58,7 @@ impl Entering {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Entering {
     Idle,
-    /// Enters all that belong to no set, and sees which nonce each node has.
+    /// Creates the missing records, and reads all nonces.
     Asking,
     Claiming,
     Lifting,
@@ -66,25 +66,25 @@ pub(super) enum Entering {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Node {
-    pub(super) notes: Option<Notes>,
+    pub(super) record: Option<Record>,
     pub(super) lock: Option<Lock>,
-    /// How long the locking clients take the lock for theirs here.
+    /// The remaining time of each locking client's vote.
     pub(super) votes: [u8; CLIENTS],
     pub(super) seen: [Seen; CLIENTS],
-    /// The locking clients have found it open once; of those that don't know a quorum of such nodes yet.
+    /// Whether each locking client has seen this node open. Only tracked until it has seen a quorum open.
     pub(super) found_open: [bool; CLIENTS],
-    /// What it is called, which makes no difference.
+    /// The name in traces. Comparisons ignore it.
     pub(super) name: char,
 }
 
 impl Hash for Node {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        (self.notes, self.lock, self.votes, self.seen, self.found_open).hash(state);
+        (self.record, self.lock, self.votes, self.seen, self.found_open).hash(state);
     }
 }
 
 impl Node {
-    /// The nonce is another one, or is gone.
+    /// Records that the nonce was replaced or removed.
     pub(super) fn changed(&mut self) {
         for seen in self.seen.iter_mut().filter(|seen| **seen == Seen::Same) {
             *seen = Seen::Changed;
@@ -92,20 +92,20 @@ impl Node {
     }
 
     pub(super) fn set_nonce(&mut self, nonce: Option<Nonce>) {
-        if let Some(notes) = &mut self.notes
-            && (notes.nonce != nonce || nonce == Some(Nonce::Other))
+        if let Some(record) = &mut self.record
+            && (record.nonce != nonce || nonce == Some(Nonce::Other))
         {
-            notes.nonce = nonce;
+            record.nonce = nonce;
             self.changed();
         }
     }
 
-    /// Whoever looks finds that the node was started anew.
+    /// Checks the record, which reveals a restart.
     pub(super) fn look(&mut self, lease: u8) {
-        if let Some(notes) = &mut self.notes
-            && notes.stale
+        if let Some(record) = &mut self.record
+            && record.stale
         {
-            *notes = Notes { nonce: None, left: lease, stale: false };
+            *record = Record { nonce: None, left: lease, stale: false };
             self.changed();
         }
     }
@@ -125,9 +125,9 @@ pub struct State {
 
 impl State {
     pub(super) fn new(setup: &Setup) -> Self {
-        let notes = setup.used.then_some(Notes { nonce: None, left: 0, stale: false });
+        let record = setup.used.then_some(Record { nonce: None, left: 0, stale: false });
         let node = |name| Node {
-            notes,
+            record,
             lock: None,
             votes: [0; CLIENTS],
             seen: [Seen::Nothing; CLIENTS],
@@ -148,7 +148,7 @@ impl State {
         self.nodes.iter().filter(|node| node.votes[client] > 0).count() >= Q
     }
 
-    /// What a locking client has found out.
+    /// Updates whether a locking client has seen a quorum open.
     pub(super) fn learn(&mut self, client: usize) {
         self.opened[client] |= self.nodes.iter().filter(|node| node.found_open[client]).count() >= Q;
         if self.opened[client] {
@@ -156,7 +156,7 @@ impl State {
         }
     }
 
-    /// An entering client goes to its next step, with all nodes.
+    /// Starts the next step of an entering client on all nodes.
     pub(super) fn turn(&mut self, client: usize, entering: Entering) {
         self.entering[client] = entering;
         self.nodes.iter_mut().for_each(|node| node.seen[client] = Seen::Due);
@@ -167,8 +167,8 @@ impl State {
         self.entering[client] = Entering::Idle;
         for node in &mut self.nodes {
             node.seen[client] = Seen::Nothing;
-            let notes = node.notes.as_mut().filter(|notes| notes.nonce == Some(Nonce::By(client as u8)));
-            notes.into_iter().for_each(|notes| notes.nonce = Some(Nonce::Other));
+            let record = node.record.as_mut().filter(|record| record.nonce == Some(Nonce::By(client as u8)));
+            record.into_iter().for_each(|record| record.nonce = Some(Nonce::Other));
         }
     }
 
@@ -176,17 +176,17 @@ impl State {
         for node in &mut self.nodes {
             node.lock = node.lock.filter(|lock| lock.left > 1).map(|lock| Lock { left: lock.left - 1, ..lock });
             node.votes.iter_mut().for_each(|left| *left = left.saturating_sub(1));
-            if let Some(notes) = node.notes.as_mut().filter(|notes| notes.left > 0) {
-                notes.left -= 1;
+            if let Some(record) = node.record.as_mut().filter(|record| record.left > 0) {
+                record.left -= 1;
                 // From now on the node can be used.
-                if notes.left == 0 && !nonces_stay {
+                if record.left == 0 && !nonces_stay {
                     node.set_nonce(None);
                 }
             }
         }
     }
 
-    /// Nodes are alike, and clients of the same sort, so states that differ only in which is which are one.
+    /// Merges states that differ only by a permutation of nodes, or of clients of one sort.
     pub(super) fn make_canonical(&mut self) {
         let mut best: Option<(u64, Self)> = None;
         // A client that can never enter nodes is not like one that does.
@@ -224,7 +224,7 @@ impl State {
         self.entering.swap(0, 1);
         for node in &mut self.nodes {
             node.seen.swap(0, 1);
-            if let Some(Notes { nonce: Some(Nonce::By(client)), .. }) = &mut node.notes {
+            if let Some(Record { nonce: Some(Nonce::By(client)), .. }) = &mut node.record {
                 *client = 1 - *client;
             }
         }
@@ -237,9 +237,9 @@ impl fmt::Display for State {
         nodes.sort_by_key(|node| node.name);
         for node in nodes {
             write!(f, "{}: ", node.name)?;
-            match node.notes {
+            match node.record {
                 None => write!(f, "unknown")?,
-                Some(Notes { nonce, left, stale }) => {
+                Some(Record { nonce, left, stale }) => {
                     match nonce {
                         None => write!(f, "used")?,
                         Some(Nonce::By(client)) => write!(f, "nonce of {}", (b'X' + client) as char)?,

@@ -1,22 +1,22 @@
 //! The clients, and the network between them and the nodes.
 
-use super::state::{Answer, Client, Known, Phase, Push, Request, Round, State, Told, What};
+use super::state::{Answer, Client, Known, Phase, Push, Reply, Request, Round, State, What};
 use super::{Act, Action, FIRST, LEASE, Mode, Mutant, NODES, OBEYED, Plan, Q, Quorum};
 
-/// A step, being taken.
+/// The context of one step.
 struct World<'a> {
     model: &'a Quorum,
     state: &'a mut State,
-    /// What does not come promptly.
+    /// Which message is delayed.
     mode: Mode,
-    /// At which node.
+    /// The node of the delayed message.
     at: usize,
-    /// Whether there was anything to come late.
+    /// Whether the step had such a message.
     used: bool,
 }
 
 impl Quorum {
-    /// What can happen to one client at one node, or at all nodes.
+    /// Lists the possible actions of a client.
     pub(super) fn acts(&self, state: &State, number: usize, act: &mut dyn FnMut(Action)) {
         let client = state.get(number);
         let left = state.left;
@@ -79,7 +79,7 @@ impl Quorum {
         }
     }
 
-    /// Something happens.
+    /// Applies an action.
     pub(super) fn act(&self, state: &mut State, action: Action) -> Result<(), String> {
         let Action { client, node, act, mode } = action;
         let (number, at) = (usize::from(client), usize::from(node));
@@ -120,8 +120,8 @@ impl World<'_> {
                 link.asked = 0;
                 if yields && !keeps {
                     link.yielding = true;
-                    link.taint = Some(OBEYED);
-                    // What the clock showed before is of no use.
+                    link.may_yield_for = Some(OBEYED);
+                    // Earlier clock readings are void.
                     link.answers.iter_mut().for_each(|answer| answer.safe = false);
                     link.vote = 0;
                 }
@@ -137,7 +137,7 @@ impl World<'_> {
                     self.state.link(node, number).round = None;
                 }
                 for node in 0..NODES {
-                    // Where it was lost by then, it would be given back next.
+                    // A hold that is already lost is released next.
                     if self.state.get(number).holds() {
                         self.send(node, number, What::Renew, 0)?;
                     }
@@ -166,20 +166,20 @@ impl World<'_> {
                 }
             }
             Act::Break => {
-                let ignores = self.is(Mutant::IgnoresTaint);
+                let ignores = self.is(Mutant::IgnoresOffer);
                 let link = self.state.link(at, number);
                 link.out.iter().for_each(|request| link.stray.push(request));
                 link.out.retain(|_| false);
                 link.answers.retain(|_| false);
                 link.pushes.retain(|_| false);
-                // Whether a question with yield is obeyed is not known.
+                // The client doesn't know whether the node yielded.
                 link.yielding = false;
                 if ignores {
-                    link.taint = None;
+                    link.may_yield_for = None;
                 }
                 (link.vote, link.known) = (0, None);
                 link.asked = 1;
-                // Whether it came through is not known, so it is sent once more.
+                // The request may be lost, so the client sends it again.
                 if link.stray.iter().any(|request| request.what == What::Release) {
                     return self.send(at, number, What::Release, 0);
                 }
@@ -222,7 +222,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// What is served late has its answer promptly.
+    /// A delayed request gets a prompt reply.
     fn mode_of_served(&mut self) {
         if matches!(self.mode, Mode::SlowRequest | Mode::SlowAnswer) {
             self.mode = Mode::Prompt;
@@ -243,7 +243,7 @@ impl World<'_> {
             Act::Vanish => &mut left.vanish,
             _ => return,
         };
-        // The rest of a state's way to its end has no faults of these kinds.
+        // The liveness run has no faults of these kinds.
         *left -= 1;
         self.state.together -= 1;
     }
@@ -278,7 +278,7 @@ impl World<'_> {
             }
         }
         self.state.begun += 1;
-        // 0 is for those who hold.
+        // Ticket 0 is reserved for holders.
         let ticket = if skewed { 2 * self.state.begun - 3 } else { 2 * self.state.begun };
         let client = self.state.client(number);
         client.after = before;
@@ -286,7 +286,7 @@ impl World<'_> {
         client.phase = Phase::Wanting;
     }
 
-    /// The attempt is over. What it had is given back.
+    /// Ends the attempt and releases its grants.
     fn end(&mut self, number: usize) -> Result<(), String> {
         let client = self.state.client(number);
         client.phase = Phase::Done;
@@ -358,39 +358,39 @@ impl World<'_> {
         let Client { phase, plan, .. } = self.state.get(number);
         let waits = plan == Plan::Wait;
         let given = if waits && !self.is(Mutant::WholeLease) { FIRST } else { LEASE };
-        match (answer.told, phase) {
-            (Told::Ours, Phase::Holding { .. }) => {
-                // It came after there was a quorum without it.
+        match (answer.reply, phase) {
+            (Reply::Ours, Phase::Holding { .. }) => {
+                // The reply arrived after the quorum was complete.
                 let link = self.state.link(node, number);
-                link.counted |= !answer.quarantine && (link.taint.is_none() || answer.safe);
+                link.counted |= !answer.quarantine && (link.may_yield_for.is_none() || answer.safe);
                 Ok(())
             }
-            (Told::Renewed { mine }, Phase::Holding { left, round: Some(round) }) if round.age == answer.age => {
+            (Reply::Renewed { mine }, Phase::Holding { left, round: Some(round) }) if round.age == answer.age => {
                 let link = self.state.link(node, number);
                 if answer.safe {
-                    link.taint = None;
+                    link.may_yield_for = None;
                 }
-                // It may be undone, so it counts for nothing.
-                if mine && link.is_tainted() {
+                // The node may still yield, so the grant doesn't count.
+                if mine && link.may_yield() {
                     return Ok(());
                 }
                 self.renewed(node, number, left, round, mine)
             }
-            (Told::Ours | Told::Others { .. }, Phase::Wanting) => {
+            (Reply::Ours | Reply::Others { .. }, Phase::Wanting) => {
                 let link = self.state.link(node, number);
                 if answer.yields || answer.safe && !link.yielding {
-                    (link.yielding, link.taint) = (false, None);
+                    (link.yielding, link.may_yield_for) = (false, None);
                 }
                 link.known = None;
                 link.vote = 0;
-                match answer.told {
-                    Told::Others { place } => {
+                match answer.reply {
+                    Reply::Others { place } => {
                         let left = FIRST.saturating_sub(answer.age);
                         if waits && left > 0 {
                             link.known = Some(Known { place, left, quarantine: answer.quarantine });
                         }
                     }
-                    _ if answer.quarantine || link.is_tainted() => {}
+                    _ if answer.quarantine || link.may_yield() => {}
                     _ => link.vote = given.saturating_sub(answer.age),
                 }
                 self.take(number)
@@ -408,18 +408,18 @@ impl World<'_> {
             return Ok(());
         }
         link.known = None;
-        if !push.quarantine && !known.quarantine && !link.is_tainted() {
+        if !push.quarantine && !known.quarantine && !link.may_yield() {
             link.vote = if arrival { FIRST } else { known.left };
         }
         self.take(number)
     }
 
-    /// With enough votes the lock is its own.
+    /// Makes the client a holder if it has a quorum.
     fn take(&mut self, number: usize) -> Result<(), String> {
         if self.state.votes(number) < Q {
             return Ok(());
         }
-        let forgets = self.is(Mutant::IgnoresTaint) || self.is(Mutant::ForgetsTaint);
+        let forgets = self.is(Mutant::IgnoresOffer) || self.is(Mutant::ForgetsOffer);
         let mut lefts = [0; NODES];
         for (node, left) in lefts.iter_mut().enumerate() {
             let link = self.state.link(node, number);
@@ -429,7 +429,7 @@ impl World<'_> {
             (link.counted, link.vote, link.known, link.yielding, link.asked) = (votes, 0, None, false, 1);
             link.pushes.retain(|_| false);
             if forgets {
-                link.taint = None;
+                link.may_yield_for = None;
             }
         }
         lefts.sort_unstable();
@@ -447,17 +447,17 @@ impl World<'_> {
             if holders > 1 && self.state.clients.iter().any(|client| client.was_full && client.holds()) {
                 return Err("one key of three was deleted, and another takes the lock".to_owned());
             }
-            // This cannot be prevented, but must not go on.
+            // This overlap can't be prevented, but it must not survive a renewal.
             for client in self.state.clients.iter_mut().filter(|client| holders > 1 && client.holds()) {
                 client.rivalled |= client.robbed;
             }
             return Ok(());
         }
-        if holders > 1 { Err(format!("{holders} clients take the lock for theirs at the same time")) } else { Ok(()) }
+        if holders > 1 { Err(format!("{holders} clients hold the lock at the same time")) } else { Ok(()) }
     }
 
-    /// The time is over in which the nodes had to answer a renewal. If those on which the hold rested are silent, but none has
-    /// said that it is gone, nobody else can have had a quorum: what was taken since is as good as a vote.
+    /// Ends a renewal in which some counted nodes stayed silent. If none has reported the hold gone, no other client
+    /// can have had a quorum. So the filled nodes count.
     fn close_round(&mut self, number: usize) -> Result<(), String> {
         let mut client = self.state.get(number);
         let Phase::Holding { left, round: Some(round) } = client.phase else { return Ok(()) };
@@ -477,7 +477,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// A node has said whether the lock is still the holder's.
+    /// Counts a node's reply to a renewal.
     fn renewed(&mut self, node: usize, number: usize, left: u8, round: Round, mine: bool) -> Result<(), String> {
         let doubted = self.state.get(number).doubted;
         let link = self.state.link(node, number);

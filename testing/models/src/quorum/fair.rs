@@ -1,16 +1,16 @@
-//! What becomes of a state if from now on everything is delivered, nothing fails, waiters ask in every tick, and again
-//! with yield while they have some votes but not enough, and holders release at once.
+//! Checks liveness: from a given state, all messages arrive, nothing fails, and holders release at once. Waiters
+//! refresh in every tick, and offer to yield while they have too few votes.
 
 use super::state::{Phase, State};
 use super::{Act, Action, Mode, Mutant, NODES, Plan, Q, Quorum};
 use crate::explore::fingerprint;
 
-/// After so many ticks nothing more is to be expected.
-const GIVEN_UP: u8 = 60;
-/// More cannot happen within a tick.
-const WITHIN_A_TICK: usize = 300;
+/// The most ticks that a run may take.
+const MAX_TICKS: u8 = 60;
+/// The most steps in one tick.
+const MAX_STEPS_PER_TICK: usize = 300;
 
-/// In how many ticks all who waited have had the lock, and in how many nothing is left.
+/// The ticks until all waiters were served, and until the nodes are empty.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct End {
     pub(super) served: u8,
@@ -34,15 +34,15 @@ impl Quorum {
             if let Some(end) = ends.get(&print) {
                 break *end;
             }
-            if way.len() > usize::from(GIVEN_UP) {
-                break End { served: if waits { GIVEN_UP } else { 0 }, quiet: GIVEN_UP };
+            if way.len() > usize::from(MAX_TICKS) {
+                break End { served: if waits { MAX_TICKS } else { 0 }, quiet: MAX_TICKS };
             }
             way.push((print, waits));
             self.pass_tick(&mut state)?;
         };
         while let Some((print, waits)) = way.pop() {
-            end.quiet = (end.quiet + 1).min(GIVEN_UP);
-            end.served = if waits { (end.served + 1).min(GIVEN_UP) } else { 0 };
+            end.quiet = (end.quiet + 1).min(MAX_TICKS);
+            end.served = if waits { (end.served + 1).min(MAX_TICKS) } else { 0 };
             ends.insert(print, end);
         }
         let mut slowest = self.slowest.borrow_mut();
@@ -67,7 +67,7 @@ impl Quorum {
                 while let Some((act, node)) = self.due(state, client, yielded) {
                     self.act(state, Action { client: client as u8, node: node as u8, act, mode: Mode::Prompt })?;
                     happened += 1;
-                    if happened > WITHIN_A_TICK {
+                    if happened > MAX_STEPS_PER_TICK {
                         return Err("without end something happens at once".to_owned());
                     }
                 }
@@ -81,7 +81,7 @@ impl Quorum {
         Ok(())
     }
 
-    /// What happens next to a client to which nothing bad happens, and at which node.
+    /// Returns the next action of a client without faults, and its node.
     fn due(&self, state: &State, number: usize, yielded: &mut [bool; NODES]) -> Option<(Act, usize)> {
         let client = state.get(number);
         let nodes = || state.nodes.iter().enumerate().map(|(at, node)| (at, node, &node.links[number]));

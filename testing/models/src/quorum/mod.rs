@@ -1,35 +1,31 @@
 //! The hand-off of a mutex over three nodes of which two are a quorum.
 //!
-//! Time passes in ticks, for all alike. A client may do what it does at any time, and need not: so pauses need no fault
-//! of their own. What is sent is run, answered and read at once, unless it is slow, which is a fault: then it takes as long
-//! as it likes, and what is sent after it over the same connection waits behind it. Answers come in order; pushes may be
-//! overtaken by answers. What was sent over a connection that has ended may be run at any time, also after what is sent over
-//! the next one.
+//! Time passes in global ticks. A client may act at any time or never, so pauses need no fault of their own. Requests
+//! complete at once, unless a fault delays them without limit. Later requests on that connection then wait. Replies
+//! arrive in order, and may overtake pushes. A request on a closed connection may run at any time, even after requests
+//! on the next one.
 //!
-//! A question with yield is obeyed for [`OBEYED`] ticks by the clock of the node. If it has no answer, the node is *tainted*:
-//! what it says is no vote, and nothing that a hold rests on, until it has answered at a time when it obeys no more. The time
-//! by its clock is known exactly here. A client may have two questions under way at a node where it really has one.
+//! A node obeys an offer to yield for [`OBEYED`] ticks of its clock. While an offer has no reply, the node's grants
+//! don't count. They count again after a reply from beyond that time. In the model, clients know the node's time
+//! exactly, and may have two requests in flight per node instead of one.
 //!
-//! # What is promised
+//! # Guarantees
 //!
-//! With the faults that a test names: never do two clients take the lock for theirs at once; from every state, if all is
-//! delivered and nothing fails any more, whoever waits has had the lock, and nothing is left, within the bound that the test
-//! names.
+//! Under the faults of each test, two clients never hold the lock at once. Once faults stop, all waiters are served and
+//! the nodes are empty within the test's bound.
 //!
-//! A waiter that has its place on a quorum of the nodes is not overtaken by one that begins after that: with any one fault, as
-//! long as waiters ask in every tick. It may be if the other one has an earlier ticket because it measures the time
-//! differently, or if it asks so rarely that it loses its places. Then there is no other bound than that everybody is served:
-//! tickets grow with time, so whoever waits is first at last.
+//! A waiter that is queued on a quorum is not overtaken by a later one. This holds under any single fault, if waiters
+//! refresh in every tick. It fails if the later waiter measures an earlier time, or if the first lets its entries
+//! expire. Even then, tickets grow with time, so every waiter is served.
 //!
-//! Two things are not prevented, because nobody can notice them in time: when the clock of a node steps, or the key is deleted
-//! there, while a hold has a bare majority. A hold that all nodes have renewed survives it.
+//! A hold with a bare majority is not safe from a clock step or a deleted key, because nobody notices them in time. A
+//! hold that all nodes have renewed survives both.
 //!
-//! Left out are tokens (see `tokens`), how a client finds that a node is in quarantine (see `quarantine`), and
-//! that clocks run at different speeds, for which the drift is taken off in the real protocol. A renewal or a release
-//! reaches all nodes within one step, unless it is slow at one of them.
+//! The model omits tokens (see `tokens`), the detection of a quarantine (see `quarantine`), and clock drift, which the
+//! real protocol subtracts. A renewal or a release reaches all nodes in one step, unless a fault delays it on one.
 //!
-//! Clients of the same plan are alike, so they begin in order. Nodes are alike, so states that differ only in which
-//! is which are one.
+//! Clients with the same plan are interchangeable, so they begin in order. States that differ only by a permutation of
+//! nodes are merged.
 
 mod client;
 mod fair;
@@ -51,13 +47,13 @@ pub const Q: usize = 2;
 pub const CLIENTS: usize = 3;
 /// How long a lease lasts, in ticks.
 pub const LEASE: u8 = 3;
-/// How long what is handed to a waiter is its own at first, and how long a waiter counts as alive after it asked.
+/// The first lease after a hand-off, and how long a waiter counts as alive after a request.
 pub const FIRST: u8 = 2;
 
-/// By a question with yield a node yields from when it was sent for so long, by its own clock.
+/// How long after its sending a node obeys an offer to yield, by the node's clock.
 pub const OBEYED: u8 = 2;
 
-/// How a client goes about it.
+/// How a client acquires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Plan {
     /// Waits until it has the lock.
@@ -66,18 +62,18 @@ pub enum Plan {
     Try,
 }
 
-/// The protocol with one thing wrong.
+/// A deliberate defect in the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
-    /// A renewal makes a lock anew that is gone, and counts it.
+    /// A renewal recreates a missing lock, and counts it.
     RenewalCreates,
     /// A node that a holder has just filled counts in the same round.
     CountsFilled,
     /// A node that lost its data votes at once.
     NoQuarantine,
-    /// A vote is kept while a question with yield is under way.
+    /// A vote is kept while an offer to yield is in flight.
     VotesWhileYielding,
-    /// A waiter takes any push for its own, also one by an earlier place in the queue.
+    /// A waiter accepts a push for an earlier queue entry.
     AnyPlace,
     /// A pushed vote counts from when the push came.
     FromArrival,
@@ -87,53 +83,53 @@ pub enum Mutant {
     OwnTickets,
     /// The answer to a waiter counts for a whole lease, although the key is for the first lease only.
     WholeLease,
-    /// A question with yield is obeyed however late it comes.
+    /// An offer to yield is obeyed however late it comes.
     YieldsLate,
-    /// What a node says counts also while it may yet yield by a question that had no answer.
-    IgnoresTaint,
-    /// A holder doesn't know of such questions that it asked before it held.
-    ForgetsTaint,
-    /// A question of a waiter shortens what a renewal made longer.
+    /// A node's grant counts while an unanswered offer may still yield it.
+    IgnoresOffer,
+    /// A holder forgets the offers that it made as a waiter.
+    ForgetsOffer,
+    /// A waiter's late request shortens a renewed lease.
     Shortens,
     /// Pushes don't say whether the node is in quarantine.
     PushHidesQuarantine,
 }
 
-/// What is explored.
+/// The parameters of a search.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
-    /// What each client is about.
+    /// The plan of each client.
     pub plans: &'static [Plan],
     /// How many faults of each kind there can be.
     pub faults: Faults,
-    /// How many of all kinds together.
+    /// The total number of faults.
     pub together: u8,
     /// Whether waiters ask every node in every tick.
     pub prompt: bool,
-    /// Whether a waiter that stood on a quorum of nodes before another began must not be overtaken by it.
+    /// Whether to check that no later waiter overtakes one that is queued on a quorum.
     pub ordered: bool,
-    /// In so many ticks without a fault all who wait have had the lock.
+    /// The fault-free ticks in which all waiters must be served.
     pub bound: u8,
-    /// What is wrong with the protocol.
+    /// The defect, if any.
     pub mutant: Option<Mutant>,
 }
 
-/// What can happen.
+/// A kind of action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Act {
     /// Time passes.
     Tick,
-    /// A client begins; `skewed`: with an earlier ticket than the one that began before it.
+    /// A client begins an attempt.
     Begin {
-        /// See above.
+        /// Its ticket is earlier than that of the previous client.
         skewed: bool,
     },
     /// A client asks a node.
     Ask {
-        /// It gives the lock to one who comes before it.
+        /// The request offers the grant to an earlier waiter.
         yields: bool,
     },
-    /// A client that tried has failed.
+    /// A single attempt fails.
     GiveUp,
     /// A waiter gives up.
     Cancel,
@@ -141,9 +137,9 @@ pub enum Act {
     Renew,
     /// A holder releases.
     Release,
-    /// A node runs the first script that is under way.
+    /// A node runs the first script that is in flight.
     Serve,
-    /// The same, over a connection that has ended.
+    /// A node runs a script from a closed connection.
     ServeStray,
     /// A client reads a late answer.
     HearAnswer,
@@ -153,12 +149,12 @@ pub enum Act {
     Break,
     /// A client ends.
     Crash {
-        /// The nodes find that at once.
+        /// The nodes notice it at once.
         noticed: bool,
     },
     /// A node cannot be reached.
     Down,
-    /// It can be again.
+    /// A node is reachable again.
     Up,
     /// A node restarts without its data.
     Restart,
@@ -166,19 +162,19 @@ pub enum Act {
     Step {
         /// How far.
         by: u8,
-        /// Somebody notices before anybody asks.
+        /// A client notices the step before the next request.
         noticed: bool,
     },
     /// The key of the mutex is deleted on a node.
     Vanish,
 }
 
-/// What of it comes late.
+/// Which message of a step is delayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// Nothing.
     Prompt,
-    /// What is sent.
+    /// The request.
     SlowRequest,
     /// The answer.
     SlowAnswer,
@@ -188,16 +184,16 @@ pub enum Mode {
     LosePush,
 }
 
-/// What can happen, to whom, and where.
+/// An action of a client on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Action {
     /// The number of the client.
     pub client: u8,
     /// The number of the node.
     pub node: u8,
-    /// What it is.
+    /// The kind of action.
     pub act: Act,
-    /// How it comes.
+    /// Which message is delayed.
     pub mode: Mode,
 }
 
@@ -210,7 +206,7 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// A model of this.
+    /// Creates the model.
     pub fn new(setup: Setup) -> Self {
         Self { setup, ends: RefCell::default(), slowest: RefCell::default() }
     }
@@ -219,8 +215,7 @@ impl Quorum {
         self.setup.mutant == Some(mutant)
     }
 
-    /// The longest time, in ticks, that it took from any state until all who waited had had the lock, and until nothing
-    /// was left, with everything delivered and nothing failing any more.
+    /// Returns the most fault-free ticks from any state until all waiters were served, and until the nodes were empty.
     pub fn slowest(&self) -> (u8, u8) {
         let slowest = self.slowest.borrow();
         (slowest.served, slowest.quiet)

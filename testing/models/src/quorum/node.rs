@@ -1,10 +1,10 @@
 //! The scripts that a node runs. Each is atomic.
 
-use super::state::{Answer, Entry, Lock, Push, Request, State, Told, What};
+use super::state::{Answer, Entry, Lock, Push, Reply, Request, State, What};
 use super::{CLIENTS, FIRST, LEASE, Mutant, Plan, Quorum};
 use crate::list::List;
 
-/// Who is pushed what.
+/// Pushes and their recipients.
 pub(super) type Pushes = List<(u8, Push), 3>;
 
 /// One script on one node.
@@ -16,7 +16,7 @@ struct Script<'a> {
 }
 
 impl Quorum {
-    /// Runs a script: what is answered, and what is pushed.
+    /// Runs a script. Returns its reply and its pushes.
     pub(super) fn run(
         &self,
         state: &mut State,
@@ -25,9 +25,9 @@ impl Quorum {
         request: Request,
     ) -> (Option<Answer>, Pushes) {
         let mut script = Script { model: self, state, node, pushes: List::default() };
-        let told = match request.what {
+        let reply = match request.what {
             What::Ask { yields } => Some(script.ask(client, request.seq, yields.then_some(request.rest))),
-            What::Renew => Some(Told::Renewed { mine: script.renew(client) }),
+            What::Renew => Some(Reply::Renewed { mine: script.renew(client) }),
             What::Fill => {
                 script.fill(client, request.seq);
                 None
@@ -38,11 +38,11 @@ impl Quorum {
             }
         };
         let pushes = script.pushes;
-        let answer = told.map(|told| Answer {
-            told,
+        let answer = reply.map(|reply| Answer {
+            reply,
             age: request.age,
             yields: request.what == What::Ask { yields: true },
-            safe: state.nodes[node].links[client].taint == Some(0),
+            safe: state.nodes[node].links[client].may_yield_for == Some(0),
             quarantine: self.is_quarantined(state, node),
         });
         (answer, pushes)
@@ -70,7 +70,7 @@ impl Script<'_> {
         &mut self.state.link(self.node, client).entry
     }
 
-    /// The first in the queue whose process listens.
+    /// Returns the first waiter whose process listens.
     fn first(&self) -> Option<(usize, Entry)> {
         (0..self.state.clients.len())
             .filter(|client| self.state.get(*client).hears())
@@ -78,7 +78,7 @@ impl Script<'_> {
             .min_by_key(|(client, entry)| (entry.ticket, *client))
     }
 
-    /// The ticket with which a client stands in the queue.
+    /// Returns the ticket of a client.
     fn ticket(&mut self, client: usize) -> u8 {
         if !self.is(Mutant::OwnTickets) {
             return self.state.get(client).ticket;
@@ -92,7 +92,7 @@ impl Script<'_> {
         *self.entry(client) = Some(Entry { ticket, place, left: FIRST });
     }
 
-    /// The lock goes to the first in the queue.
+    /// Hands the lock to the first waiter.
     fn advance(&mut self) {
         if self.lock().is_some() {
             return;
@@ -105,7 +105,7 @@ impl Script<'_> {
         *self.lock() = Some(Lock { owner: client as u8, left: FIRST, ticket });
     }
 
-    fn ask(&mut self, client: usize, seq: u8, yields: Option<u8>) -> Told {
+    fn ask(&mut self, client: usize, seq: u8, yields: Option<u8>) -> Reply {
         let waits = self.state.get(client).plan == Plan::Wait;
         let given = if waits { FIRST } else { LEASE };
         if let Some(lock) = self.mine(client).copied() {
@@ -117,7 +117,7 @@ impl Script<'_> {
                 let lock = Lock { left: if shortens { given } else { lock.left.max(given) }, ..lock };
                 *self.lock() = Some(lock);
                 *self.entry(client) = None;
-                return Told::Ours;
+                return Reply::Ours;
             }
             *self.lock() = None;
             let ticket = self.ticket(client);
@@ -130,14 +130,14 @@ impl Script<'_> {
             self.advance();
         }
         if self.mine(client).is_some() {
-            return Told::Ours;
+            return Reply::Ours;
         }
         if self.lock().is_none() && self.first().is_none() {
             *self.lock() = Some(Lock { owner: client as u8, left: given, ticket: 0 });
             *self.entry(client) = None;
-            return Told::Ours;
+            return Reply::Ours;
         }
-        Told::Others { place: self.entry(client).map_or(0, |entry| entry.place) }
+        Reply::Others { place: self.entry(client).map_or(0, |entry| entry.place) }
     }
 
     fn renew(&mut self, client: usize) -> bool {

@@ -1,5 +1,4 @@
-//! What the nodes, the connections and the clients look like at one moment. All times are relative to it: how old, or how
-//! long still.
+//! The state of the nodes, the connections and the clients. All times are ages or remaining times.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -39,16 +38,16 @@ pub(super) enum What {
 pub(super) struct Request {
     pub(super) what: What,
     pub(super) seq: u8,
-    /// How long a node will yield by it still, by the node's clock.
+    /// The remaining time of the offer to yield, by the node's clock.
     pub(super) rest: u8,
     /// How long ago it was sent.
     pub(super) age: u8,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Told {
+pub(super) enum Reply {
     Ours,
-    /// With the place in the queue of one who waits.
+    /// A refusal, with the place of a waiter.
     Others {
         place: u8,
     },
@@ -59,12 +58,12 @@ pub(super) enum Told {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Answer {
-    pub(super) told: Told,
-    /// How long ago the question was sent.
+    pub(super) reply: Reply,
+    /// How long ago the request was sent.
     pub(super) age: u8,
-    /// The question was one with yield.
+    /// The request offered to yield.
     pub(super) yields: bool,
-    /// By the node's clock no question of the client's that had no answer makes it yield any more.
+    /// All unanswered offers of the client have expired by the node's clock.
     pub(super) safe: bool,
     pub(super) quarantine: bool,
 }
@@ -80,27 +79,27 @@ pub(super) struct Push {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Known {
     pub(super) place: u8,
-    /// For how long a push would make the lock its own.
+    /// The remaining lease that a push would give.
     pub(super) left: u8,
     pub(super) quarantine: bool,
 }
 
-/// What there is between a client and a node, and what each of both keeps about the other.
+/// The connection between a client and a node, and their state about each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Link {
-    /// The node's: the client's place in its queue.
+    /// The client's entry in the node's queue.
     pub(super) entry: Option<Entry>,
-    /// The client has asked within this tick: 0, or not: 1.
+    /// 0 if the client has sent a request in this tick, otherwise 1.
     pub(super) asked: u8,
-    /// How long the node's vote for the client is valid still.
+    /// The remaining time of the node's vote.
     pub(super) vote: u8,
-    /// A question with yield is under way.
+    /// An offer to yield is in flight.
     pub(super) yielding: bool,
-    /// How long the node may yield still, by its own clock, by a question that is under way or that had no answer. Also when
-    /// that time has passed, until an answer has said so.
-    pub(super) taint: Option<u8>,
+    /// How long an unanswered offer may still make the node yield. It stays set until a reply shows that the time has
+    /// passed.
+    pub(super) may_yield_for: Option<u8>,
     pub(super) known: Option<Known>,
-    /// The hold rests on this node, among others.
+    /// The node counts for the hold.
     pub(super) counted: bool,
     /// What this node said in the present round of renewals.
     pub(super) round: Option<bool>,
@@ -119,7 +118,7 @@ impl Link {
             asked: 1,
             vote: 0,
             yielding: false,
-            taint: None,
+            may_yield_for: None,
             known: None,
             counted: false,
             round: None,
@@ -130,7 +129,7 @@ impl Link {
         }
     }
 
-    /// What the client keeps and what is on its way to it is gone.
+    /// Drops the client's state and its incoming messages.
     pub(super) fn forget(&mut self) {
         *self = Self { entry: self.entry, out: self.out, stray: self.stray, ..Self::new() };
     }
@@ -139,12 +138,12 @@ impl Link {
         self.vote > 0 && !self.yielding
     }
 
-    /// A question with yield had no answer, so that what the node says may be undone.
-    pub(super) fn is_tainted(&self) -> bool {
-        self.taint.is_some() && !self.yielding
+    /// Returns whether an unanswered offer may still undo a grant.
+    pub(super) fn may_yield(&self) -> bool {
+        self.may_yield_for.is_some() && !self.yielding
     }
 
-    /// A client has at most two questions under way at a node.
+    /// A client has at most two requests in flight at a node.
     pub(super) fn has_room(&self) -> bool {
         self.out.len() + self.answers.len() < 2
     }
@@ -153,7 +152,7 @@ impl Link {
         self.out.is_empty() && self.stray.is_empty() && self.answers.is_empty() && self.pushes.is_empty()
     }
 
-    /// Numbers of questions and places, to be changed.
+    /// Visits all request numbers and places.
     fn each_number(&mut self, mut number: impl FnMut(&mut u8)) {
         for entry in self.entry.iter_mut() {
             number(&mut entry.place);
@@ -162,7 +161,7 @@ impl Link {
         self.out.iter_mut().chain(self.stray.iter_mut()).for_each(|request| number(&mut request.seq));
         self.pushes.iter_mut().for_each(|push| number(&mut push.place));
         for answer in self.answers.iter_mut() {
-            if let Told::Others { place } = &mut answer.told {
+            if let Reply::Others { place } = &mut answer.reply {
                 number(place);
             }
         }
@@ -172,11 +171,11 @@ impl Link {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Node {
     pub(super) lock: Option<Lock>,
-    /// How long its answers are no votes for new holds.
+    /// The remaining quarantine.
     pub(super) quarantine: u8,
     pub(super) down: bool,
     pub(super) links: [Link; CLIENTS],
-    /// What it is called, which makes no difference.
+    /// The name in traces. Comparisons ignore it.
     pub(super) name: char,
 }
 
@@ -187,7 +186,7 @@ impl Hash for Node {
 }
 
 impl Node {
-    /// Of numbers of questions and places only the order matters.
+    /// Replaces request numbers and places by ranks, because only their order matters.
     fn rank(&mut self) {
         for link in &mut self.links {
             let mut used = 0_u64;
@@ -196,7 +195,7 @@ impl Node {
         }
     }
 
-    /// A number larger than all that this client has used here and that are still known.
+    /// Returns a number above all of the client's numbers on this node.
     pub(super) fn next_number(&self, client: usize) -> u8 {
         let mut highest = 0;
         self.links[client].clone().each_number(|number| highest = highest.max(*number + 1));
@@ -207,7 +206,7 @@ impl Node {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Round {
     pub(super) age: u8,
-    /// Enough nodes have said that the lock is still its own.
+    /// A quorum has confirmed the hold.
     pub(super) done: bool,
 }
 
@@ -216,7 +215,7 @@ pub(super) enum Phase {
     Idle,
     /// Wants the lock, now or, by its plan, later.
     Wanting,
-    /// Takes the lock for its own, for so long still.
+    /// Believes that it holds the lock for the remaining time.
     Holding {
         left: u8,
         round: Option<Round>,
@@ -234,15 +233,15 @@ pub(super) struct Client {
     pub(super) phase: Phase,
     pub(super) plan: Plan,
     pub(super) ticket: u8,
-    /// Those before it: they stood on a quorum of nodes before it began.
+    /// The clients that were queued on a quorum before this one began.
     pub(super) after: u8,
-    /// Its key was deleted on a node, and then another held while it did.
+    /// Its key was deleted on a node, and another hold then overlapped.
     pub(super) rivalled: bool,
     /// Its key was deleted on a node.
     pub(super) robbed: bool,
-    /// All nodes had renewed it in the same round then.
+    /// At the deletion, all nodes had renewed the hold in one round.
     pub(super) was_full: bool,
-    /// A node on which its hold rested has said that it is gone, and no round of renewals has succeeded since.
+    /// A counted node has lost the hold, and no renewal has succeeded since.
     pub(super) doubted: bool,
 }
 
@@ -261,29 +260,29 @@ impl Client {
     }
 }
 
-/// How many faults of each kind there can be, or can be still.
+/// The number of faults of each kind that may still happen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Faults {
-    /// A question, a renewal or a release takes its time, or its answer does.
+    /// A request or its reply is delayed.
     pub slow: u8,
-    /// The pushes that come of one script take their time.
+    /// The pushes of one script are delayed.
     pub slow_push: u8,
-    /// The pushes that come of one script are lost.
+    /// The pushes of one script are lost.
     pub lose_push: u8,
     /// A connection ends. What was on its way to the client is lost; what was on its way to the node may still come, after
     /// what is sent over the next connection.
     pub break_off: u8,
-    /// A client ends without a word.
+    /// A client crashes.
     pub crash: u8,
-    /// A waiter is told to wait no longer.
+    /// A waiter is cancelled.
     pub cancel: u8,
-    /// A node cannot be reached for as long as it likes.
+    /// A node is unreachable for any length of time.
     pub down: u8,
     /// A node restarts without its data.
     pub restart: u8,
     /// A node's clock steps ahead, and this is noticed before anybody asks it.
     pub step: u8,
-    /// The same, and nobody notices.
+    /// A node's clock steps ahead unnoticed.
     pub step_unnoticed: u8,
     /// Somebody deletes the key of the mutex on a node. Nobody can notice.
     pub vanish: u8,
@@ -297,7 +296,7 @@ pub struct State {
     pub(super) nodes: [Node; NODES],
     pub(super) clients: List<Client, CLIENTS>,
     pub(super) begun: u8,
-    /// Something was lost or came late, so that something may be left until its lease ends.
+    /// A message was lost or late, so keys may stay until their lease ends.
     pub(super) untidy: bool,
     pub(super) left: Faults,
     pub(super) together: u8,
@@ -329,7 +328,7 @@ impl State {
         }
     }
 
-    /// Whether a fault can happen of which there are so many left.
+    /// Returns whether a fault with this remaining count can happen.
     pub(super) fn can(&self, left: u8) -> bool {
         left > 0 && self.together > 0
     }
@@ -359,13 +358,13 @@ impl State {
         self.nodes.iter().all(|node| node.lock.is_none() && node.links.iter().all(|link| link.entry.is_none()))
     }
 
-    /// Nodes are alike, so states that differ only in which is which are one.
+    /// Merges states that differ only by a permutation of nodes.
     pub(super) fn make_canonical(&mut self) {
         self.nodes.iter_mut().for_each(Node::rank);
         self.nodes.sort_by_cached_key(fingerprint);
     }
 
-    /// Time passes, for all alike.
+    /// Advances all clocks by one tick.
     pub(super) fn tick(&mut self) {
         for node in &mut self.nodes {
             node.pass(1);
@@ -389,13 +388,13 @@ impl State {
 }
 
 impl Node {
-    /// Its clock goes ahead.
+    /// Advances the node's clock.
     pub(super) fn pass(&mut self, time: u8) {
         self.lock = self.lock.filter(|lock| lock.left > time).map(|lock| Lock { left: lock.left - time, ..lock });
         for link in &mut self.links {
             link.entry =
                 link.entry.filter(|entry| entry.left > time).map(|entry| Entry { left: entry.left - time, ..entry });
-            link.taint = link.taint.map(|taint| taint.saturating_sub(time));
+            link.may_yield_for = link.may_yield_for.map(|may_yield_for| may_yield_for.saturating_sub(time));
             let requests = link.out.iter_mut().chain(link.stray.iter_mut());
             requests.for_each(|request| request.rest = request.rest.saturating_sub(time));
         }
@@ -416,7 +415,7 @@ impl fmt::Debug for Request {
 
 impl fmt::Debug for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} {}{}", self.told, self.age, if self.quarantine { " quarantined" } else { "" })
+        write!(f, "{:?} {}{}", self.reply, self.age, if self.quarantine { " quarantined" } else { "" })
     }
 }
 
@@ -426,7 +425,7 @@ impl fmt::Debug for Push {
     }
 }
 
-/// `node: owner left, queue as client@place left; vote left, what is under way | ... || clients`.
+/// `node: owner left, queue as client@place left; vote left, what is in flight | ... || clients`.
 impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = |client: usize| (b'A' + client as u8) as char;
@@ -456,8 +455,8 @@ impl fmt::Display for State {
                 } else if link.yielding {
                     write!(f, "; {who} yielding")?;
                 }
-                if let Some(taint) = link.taint.filter(|_| !link.yielding) {
-                    write!(f, "; {who} tainted {taint}")?;
+                if let Some(may_yield_for) = link.may_yield_for.filter(|_| !link.yielding) {
+                    write!(f, "; {who} may yield {may_yield_for}")?;
                 }
                 if link.counted {
                     write!(f, "; counted by {who}")?;

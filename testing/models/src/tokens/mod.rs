@@ -1,20 +1,18 @@
 //! One fencing token for three nodes of which two are a quorum, whatever is proposed and whichever nodes are missed.
 //!
-//! A node gives each grant a token larger than all that it gave before, and not less than what is proposed. With the tokens
-//! of its votes a client takes the largest; where fewer than a quorum gave that one, it first raises nodes to it, which they
-//! do only while the lock is the client's there. A hold that goes on under another holder of its process gets a new token in
-//! the same way, of the nodes that the lock is its own on.
+//! A node gives each grant a token above its earlier ones, and at least the proposal. A client takes the largest token
+//! of its votes. If fewer than a quorum gave it, the client first raises other nodes, which comply only while they have
+//! its hold. A local hand-off gets its token in the same way.
 //!
-//! Anything that is sent comes at any time or never; where a client stops waiting for it, the answer is not heard. Keys end at
-//! any time, by a release or because a lease ends. That a client takes a key for its own until the key ends, and no longer, is
-//! what `quorum` is about; so is the queue: a push is here no different from an answer, but what is proposed with it may be
-//! old. Clients begin again when they have ended, as somebody else.
+//! A request arrives at any time or never, and a client may stop waiting for its reply. Keys end at any time. The
+//! `quorum` model covers deadlines and the queue. Here a push is like a reply, except that its proposal may be old. A
+//! client that has finished starts again as a new client.
 //!
-//! Without lost data there is no time: any proposal can be made at any moment. Where a node may lose what it has, time passes
-//! in ticks, a node gives at most one token in each (in reality: one in a microsecond), and proposals are those of the tick or
-//! of so many to come. A node that has lost its counter has nothing but the proposal to begin with.
+//! Without data loss, the model has no time and allows any proposal. With data loss, time passes in ticks. A node then
+//! gives at most one token per tick (in reality, per microsecond), and a proposal is the current tick or a few more. A
+//! node without a counter starts from the proposal.
 //!
-//! Nodes are alike, so states that differ only in which is which are one. The number of tokens that are given is limited.
+//! States that differ only by a permutation of nodes are merged. The number of tokens is bounded.
 
 mod state;
 
@@ -32,33 +30,33 @@ pub const CLIENTS: usize = 2;
 /// The time at the beginning. 0 is no token.
 const FIRST: u8 = 1;
 
-/// The protocol with one thing wrong.
+/// A deliberate defect in the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
-    /// The largest token of the votes is the token, and no node is told.
+    /// The client takes the largest token without raising any node.
     TakesLargest,
-    /// A node is raised also while the lock is somebody else's there.
+    /// A node is raised even if another client has the lock there.
     RaisesForAnybody,
     /// Nodes keep no counter: the token is what is proposed.
     KeepsNoCounter,
-    /// A client whose votes have ended while nodes were being raised goes on.
+    /// A client becomes a holder although its votes ended during the raise.
     EntersLate,
-    /// Raising sets the token of the key also where that is larger.
+    /// A raise overwrites a larger token.
     RaiseLowers,
-    /// What the nodes give to a hold that goes on is not agreed upon.
-    HandsOnLargest,
+    /// A local hand-off takes the largest token without raising any node.
+    HandsOffLargest,
 }
 
-/// What is explored.
+/// The parameters of a search.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
-    /// How many tokens can be given by nodes, in all.
-    pub mints: u8,
-    /// Proposals are apart by so much.
+    /// The total number of tokens that the nodes may give.
+    pub tokens: u8,
+    /// The largest difference between proposals.
     pub apart: u8,
-    /// How often a node can lose all it has.
+    /// How often a node can lose its data.
     pub losses: u8,
-    /// How many ticks it takes at least until a node that has lost what it had gives a token.
+    /// The fewest ticks from a node's data loss to its next token.
     pub away: u8,
     /// How many ticks can pass.
     pub ticks: u8,
@@ -66,51 +64,51 @@ pub struct Setup {
     pub late: bool,
     /// Whether a node that has no counter gives no token smaller than the time by its own clock.
     pub own_clock: bool,
-    /// What is wrong with the protocol.
+    /// The defect, if any.
     pub mutant: Option<Mutant>,
 }
 
-/// What can happen.
+/// A kind of action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Act {
     /// Time passes.
     Tick,
     /// A key is gone: released or expired.
     Free,
-    /// A node loses all it has. It is in quarantine from then on.
+    /// A node loses its data. It is in quarantine from then on.
     Lose,
-    /// What was granted before the loss has ended by all clocks.
+    /// All grants from before the loss have expired.
     EndQuarantine,
-    /// A client is granted the lock on a node; with what is proposed.
+    /// A node grants the lock, with this proposal.
     Grant(u8),
-    /// It asks where it has the lock already.
+    /// The client repeats a request on a node that has granted.
     AskAgain,
-    /// With a quorum of tokens it tries to make the largest the token.
+    /// The client has a quorum, and picks the largest token.
     Agree,
     /// A node is raised.
     Raise,
-    /// The token is that of enough nodes.
+    /// A quorum has the token, and the client becomes a holder.
     Enter,
     /// It stops raising and asks again.
     Retry,
     /// A holder passes the lock on within its process.
-    HandOn,
-    /// A node gives a hold a new token; with what is proposed.
-    Mint(u8),
+    HandOff,
+    /// A node gives a hold a new token, with this proposal.
+    NextToken(u8),
     /// A holder takes the lock on one more node.
     Fill,
     /// A client is done, or has given up. Its keys stay until they end.
     End,
 }
 
-/// What can happen, to whom, and where.
+/// An action of a client on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Action {
     /// The number of the client.
     pub client: u8,
     /// The number of the node.
     pub node: u8,
-    /// What it is.
+    /// The kind of action.
     pub act: Act,
 }
 
@@ -121,7 +119,7 @@ pub struct Tokens {
 }
 
 impl Tokens {
-    /// A model of this.
+    /// Creates the model.
     pub fn new(setup: Setup) -> Self {
         Self { setup }
     }
@@ -139,15 +137,15 @@ impl Tokens {
         late.into_iter().chain(state.now..=state.now + self.setup.apart)
     }
 
-    fn can_mint(&self, state: &State, node: &Node) -> bool {
-        state.mints > 0 && !(self.is_timed() && node.minted)
+    fn can_issue(&self, state: &State, node: &Node) -> bool {
+        state.tokens > 0 && !(self.is_timed() && node.has_issued)
     }
 
-    fn mint(&self, state: &mut State, at: usize, proposal: u8) -> u8 {
-        state.mints -= 1;
+    fn next_token(&self, state: &mut State, at: usize, proposal: u8) -> u8 {
+        state.tokens -= 1;
         let now = state.now;
         let node = &mut state.nodes[at];
-        node.minted = self.is_timed();
+        node.has_issued = self.is_timed();
         let floor = match node.counter {
             _ if self.is(Mutant::KeepsNoCounter) => 0,
             Some(last) => last + 1,
@@ -159,12 +157,12 @@ impl Tokens {
         token
     }
 
-    /// With these tokens it tries to make the largest the token.
+    /// Picks the largest of these tokens, and starts to raise the other nodes.
     fn agree(&self, state: &mut State, client: usize) {
         let holds = state.clients[client].holds();
         let given = |node: &Node| node.links[client].given;
         let Some(token) = state.nodes.iter().filter_map(given).max() else { return };
-        let plain = self.is(Mutant::TakesLargest) || holds && self.is(Mutant::HandsOnLargest);
+        let plain = self.is(Mutant::TakesLargest) || holds && self.is(Mutant::HandsOffLargest);
         for node in &mut state.nodes {
             let link = &mut node.links[client];
             link.raised = link.given.is_some_and(|given| given == token || plain);
@@ -190,7 +188,7 @@ impl Tokens {
             }
             Act::EndQuarantine => state.nodes[at].end_quarantine(),
             Act::Grant(proposal) => {
-                let token = self.mint(state, at, proposal);
+                let token = self.next_token(state, at, proposal);
                 let node = &mut state.nodes[at];
                 node.lock = Some(Lock { owner, token });
                 if !node.quarantine {
@@ -234,22 +232,22 @@ impl Tokens {
                     link.valid = false;
                 }
             }
-            Act::HandOn => {
-                state.clients[client] = Phase::Minting;
+            Act::HandOff => {
+                state.clients[client] = Phase::NextToken;
                 state.nodes.iter_mut().map(|node| &mut node.links[client]).for_each(|link| {
                     if link.open == Open::Nothing {
-                        link.open = Open::Mint;
+                        link.open = Open::NextToken;
                     }
                 });
             }
-            Act::Mint(proposal) => {
+            Act::NextToken(proposal) => {
                 state.nodes[at].links[client].open = Open::Nothing;
                 if state.nodes[at].is_of(client) {
-                    let token = self.mint(state, at, proposal);
+                    let token = self.next_token(state, at, proposal);
                     let node = &mut state.nodes[at];
                     node.lock = Some(Lock { owner, token });
-                    // Once it has enough it listens no more.
-                    node.links[client].given = (state.clients[client] == Phase::Minting).then_some(token);
+                    // A client with a quorum ignores further replies.
+                    node.links[client].given = (state.clients[client] == Phase::NextToken).then_some(token);
                 }
             }
             Act::Fill => {
@@ -298,24 +296,24 @@ impl Model for Tokens {
                 let link = &node.links[client];
                 let up = node.away == 0;
                 let free = up && node.lock.is_none();
-                let can_mint = up && self.can_mint(state, node);
+                let can_issue = up && self.can_issue(state, node);
                 for proposal in self.proposals(state) {
-                    add(phase == Phase::Wanting && free && can_mint, client, at, Act::Grant(proposal));
-                    let mints = link.open == Open::Mint && (can_mint || !node.is_of(client));
-                    add(mints && up, client, at, Act::Mint(proposal));
+                    add(phase == Phase::Wanting && free && can_issue, client, at, Act::Grant(proposal));
+                    let tokens = link.open == Open::NextToken && (can_issue || !node.is_of(client));
+                    add(tokens && up, client, at, Act::NextToken(proposal));
                 }
                 let again = node.is_of(client) && !node.quarantine && !link.valid && up;
                 add(phase == Phase::Wanting && again, client, at, Act::AskAgain);
                 add(matches!(link.open, Open::Raise { .. }) && up, client, at, Act::Raise);
                 add(matches!(phase, Phase::Holding { .. }) && valid && free, client, at, Act::Fill);
             }
-            let wants = phase == Phase::Wanting && valid || phase == Phase::Minting;
+            let wants = phase == Phase::Wanting && valid || phase == Phase::NextToken;
             add(wants && given, client, 0, Act::Agree);
             add(agrees && raised && (valid || self.is(Mutant::EntersLate)), client, 0, Act::Enter);
             let retries = matches!(phase, Phase::Agreeing { holds: false, .. });
             add(retries && !self.is_timed(), client, 0, Act::Retry);
-            let hands_on = matches!(phase, Phase::Holding { .. }) && valid && state.mints > 0;
-            add(hands_on && !self.is_timed(), client, 0, Act::HandOn);
+            let hands_on = matches!(phase, Phase::Holding { .. }) && valid && state.tokens > 0;
+            add(hands_on && !self.is_timed(), client, 0, Act::HandOff);
             add(phase != Phase::Wanting || state.nodes.iter().any(|node| node.is_of(client)), client, 0, Act::End);
         }
     }

@@ -6,7 +6,7 @@ use std::hash::{Hash, Hasher};
 use super::{CLIENTS, FIRST, NODES, Setup};
 use crate::explore::fingerprint;
 
-/// Who has ended and left a key behind.
+/// The owner of a key whose client has finished.
 const NOBODY: u8 = CLIENTS as u8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -15,7 +15,7 @@ pub(super) struct Lock {
     pub(super) token: u8,
 }
 
-/// What a client has sent to a node that has not been run yet.
+/// A request in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Open {
     Nothing,
@@ -24,7 +24,7 @@ pub(super) enum Open {
         /// The client waits for the answer.
         heard: bool,
     },
-    Mint,
+    NextToken,
 }
 
 impl Open {
@@ -40,11 +40,11 @@ impl Open {
 /// What a client knows of a node, and what is on its way there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Link {
-    /// The client takes the key for its own.
+    /// The client believes that it has the key.
     pub(super) valid: bool,
     /// The token that the node gave.
     pub(super) given: Option<u8>,
-    /// The node gives no smaller token than the one that is being agreed upon.
+    /// The node's counter has reached the chosen token.
     pub(super) raised: bool,
     pub(super) open: Open,
 }
@@ -52,7 +52,7 @@ pub(super) struct Link {
 impl Link {
     const NEW: Self = Self { valid: false, given: None, raised: false, open: Open::Nothing };
 
-    /// A token has been agreed upon, or not.
+    /// Ends the agreement on a token.
     pub(super) fn settle(&mut self) {
         (self.given, self.raised, self.open) = (None, false, self.open.unheard());
     }
@@ -63,18 +63,18 @@ pub(super) enum Phase {
     Wanting,
     Agreeing {
         token: u8,
-        /// It is a hold that goes on.
+        /// The token is for a local hand-off.
         holds: bool,
     },
     Holding {
         token: u8,
     },
-    Minting,
+    NextToken,
 }
 
 impl Phase {
     pub(super) fn holds(self) -> bool {
-        matches!(self, Self::Agreeing { holds: true, .. } | Self::Holding { .. } | Self::Minting)
+        matches!(self, Self::Agreeing { holds: true, .. } | Self::Holding { .. } | Self::NextToken)
     }
 }
 
@@ -84,18 +84,18 @@ pub(super) struct Node {
     /// The last token that was given here.
     pub(super) counter: Option<u8>,
     /// A token was given in this tick.
-    pub(super) minted: bool,
+    pub(super) has_issued: bool,
     pub(super) quarantine: bool,
-    /// How long it does nothing.
+    /// The remaining downtime.
     pub(super) away: u8,
     pub(super) links: [Link; CLIENTS],
-    /// What it is called, which makes no difference.
+    /// The name in traces. Comparisons ignore it.
     pub(super) name: char,
 }
 
 impl Hash for Node {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        (self.lock, self.counter, self.minted, self.quarantine, self.away, self.links).hash(state);
+        (self.lock, self.counter, self.has_issued, self.quarantine, self.away, self.links).hash(state);
     }
 }
 
@@ -104,7 +104,7 @@ impl Node {
         self.lock.is_some_and(|lock| usize::from(lock.owner) == client)
     }
 
-    /// A client's votes with a key end with it at the latest, its own clock being as good as the node's.
+    /// Removes the key and its votes. A vote never outlasts its key, because the clocks run alike.
     pub(super) fn free(&mut self) {
         if let Some(lock) = self.lock.take()
             && let Some(link) = self.links.get_mut(usize::from(lock.owner))
@@ -132,7 +132,7 @@ pub struct State {
     /// The token of the last holder.
     pub(super) last: u8,
     pub(super) now: u8,
-    pub(super) mints: u8,
+    pub(super) tokens: u8,
     pub(super) losses: u8,
     pub(super) ticks: u8,
 }
@@ -142,7 +142,7 @@ impl State {
         let node = |name| Node {
             lock: None,
             counter: None,
-            minted: false,
+            has_issued: false,
             quarantine: false,
             away: 0,
             links: [Link::NEW; CLIENTS],
@@ -153,7 +153,7 @@ impl State {
             clients: [Phase::Wanting; CLIENTS],
             last: 0,
             now: FIRST,
-            mints: setup.mints,
+            tokens: setup.tokens,
             losses: setup.losses,
             ticks: setup.ticks,
         }
@@ -163,7 +163,7 @@ impl State {
         self.ticks -= 1;
         self.now += 1;
         for node in &mut self.nodes {
-            (node.minted, node.away) = (false, node.away.saturating_sub(1));
+            (node.has_issued, node.away) = (false, node.away.saturating_sub(1));
         }
     }
 
@@ -175,7 +175,7 @@ impl State {
         }
     }
 
-    /// Nodes are alike, so states that differ only in which is which are one.
+    /// Merges states that differ only by a permutation of nodes.
     pub(super) fn make_canonical(&mut self) {
         self.nodes.sort_by_cached_key(fingerprint);
     }
