@@ -1,6 +1,6 @@
-//! Looks whether a Redis is set up safely for locks, and changes nothing there.
+//! Checks that a Redis is configured safely for locks, and changes nothing.
 //!
-//! What a user may not ask, or a server doesn't tell, is a note: clouds forbid `CONFIG`, and some of them `INFO`.
+//! A check that the server refuses gives a note, because managed services forbid `CONFIG` and sometimes `INFO`.
 
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ mod access;
 mod clock;
 mod cluster;
 mod cross_node;
+mod identity;
 mod keys;
 mod memory;
 mod persistence;
@@ -27,31 +28,34 @@ mod takeover;
 mod version;
 
 use cross_node::{Facts, Server, cross_node};
+use identity::Identities;
+pub(crate) use identity::first_subscribed;
 
-/// What the locks of a node depend on.
+/// How the locks use a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Part {
-    /// On this node alone.
-    Alone,
-    /// It has one vote among several, and its votes are set aside after it restarted.
-    OfQuorum,
+enum Role {
+    /// The locks depend on this node alone.
+    Single,
+    /// The node has one vote, and is quarantined after a restart.
+    QuorumMember,
 }
 
-/// What was found at one node.
+/// The result for one node.
 struct Examination {
     findings: Vec<Finding>,
-    /// What is to be compared with other nodes.
+    /// The facts to compare with other nodes.
     facts: Facts,
+    primaries: Vec<Primary>,
 }
 
-/// What all parts of a look go by.
+/// The configuration that the checks depend on.
 #[derive(Clone, Copy)]
-struct Look<'a> {
+struct Setup<'a> {
     spec: &'a RedisNode,
-    part: Part,
+    part: Role,
 }
 
-impl Look<'_> {
+impl Setup<'_> {
     /// Whether another server takes over when the primary fails.
     fn fails_over(&self) -> bool {
         match &self.spec.topology {
@@ -71,15 +75,16 @@ impl Look<'_> {
     }
 }
 
-/// Looks at a node that stands alone.
+/// Checks a single Redis.
 pub(crate) async fn diagnose(node: &Arc<Node>) -> Result<Vec<Finding>> {
-    Ok(examine(node, Part::Alone).await?.findings)
+    let mut findings = examine(node, Role::Single).await?.findings;
+    findings.extend(crate::dotnet::limits(&node.spec, false));
+    Ok(findings)
 }
 
-/// Looks at the nodes of a quorum, each with the name that people know it by, and at all of them together. An error:
-/// none can be looked at.
+/// Checks the labelled nodes of a quorum, and compares them. Fails if no node can be reached.
 pub(crate) async fn diagnose_quorum(nodes: &[(String, Arc<Node>)]) -> Result<Vec<Finding>> {
-    let examined = join_all(nodes.iter().map(|(_, node)| examine(node, Part::OfQuorum))).await;
+    let examined = join_all(nodes.iter().map(|(_, node)| examine(node, Role::QuorumMember))).await;
     if let Some(Err(error)) = examined.first()
         && examined.iter().all(|examined| examined.is_err())
     {
@@ -87,111 +92,125 @@ pub(crate) async fn diagnose_quorum(nodes: &[(String, Arc<Node>)]) -> Result<Vec
     }
     let reached = examined.iter().filter(|examined| examined.is_ok()).count();
     let (mut findings, mut facts) = (Vec::new(), Vec::new());
-    for ((name, _), examined) in nodes.iter().zip(examined) {
+    let mut identities = Identities::default();
+    for ((name, node), examined) in nodes.iter().zip(examined) {
         match examined {
-            Ok(examined) => {
+            Ok(mut examined) => {
+                if let (false, Some(primary), Some(server)) =
+                    (node.spec.is_clustered(), examined.primaries.pop(), examined.facts.servers.first_mut())
+                    && let Err(error) = asked(node, identities.assign(node, primary.line, &mut server.run_id)).await
+                {
+                    let message = format!("can't check whether this server is listed twice: {error}");
+                    findings.push(Finding::note("same-server", message).at(name));
+                }
                 let named = |finding: Finding| if finding.node.is_some() { finding } else { finding.at(name) };
                 findings.extend(examined.findings.into_iter().map(named));
                 facts.push((name.clone(), examined.facts));
             }
             Err(error) => {
-                let what = format!("this node could not be asked: {error}");
+                let what = format!("can't query this node: {error}");
                 findings.push(Finding::problem("answer", what).advice("it has no vote until it is back").at(name));
             }
         }
     }
     findings.extend(cross_node(&facts));
+    findings.extend(nodes.first().and_then(|(_, node)| crate::dotnet::limits(&node.spec, true)));
     findings.push(majority(nodes.len(), reached));
     Ok(findings)
 }
 
-/// Whether enough nodes answer, and how many more may be lost.
+/// Reports whether a majority answers, and how many more nodes may fail.
 fn majority(nodes: usize, reached: usize) -> Finding {
     let needed = nodes / 2 + 1;
     let what = format!("{reached} of {} answer, and {needed} are needed", count(nodes, "node"));
     match nodes {
-        _ if reached < needed => Finding::problem("quorum", format!("{what}: no lock is to be had"))
+        _ if reached < needed => Finding::problem("quorum", format!("{what}: no lock can be acquired"))
             .advice("start the nodes that are missing"),
-        1 => Finding::warning("quorum", "one node is no quorum: when it is away, so are the locks")
+        1 => Finding::warning("quorum", "a quorum of one node tolerates no failure")
             .advice("use three or five independent nodes"),
-        _ if reached == needed => Finding::warning("quorum", format!("{what}: one more that is lost is one too many"))
+        _ if reached == needed => Finding::warning("quorum", format!("{what}: one more failure stops all locks"))
             .advice(if reached < nodes { "start the nodes that are missing" } else { "use three or five nodes" }),
         _ if nodes.is_multiple_of(2) => {
-            Finding::note("quorum", format!("{what}: as many may be lost as with {} nodes", nodes - 1))
-                .advice("an odd number of nodes")
+            Finding::note("quorum", format!("{what}: as many may fail as with {} nodes", nodes - 1))
+                .advice("use an odd number of nodes")
         }
         _ => Finding::fine("quorum", what),
     }
 }
 
-/// Looks at a node. An error: it can't be looked at, at all.
-async fn examine(node: &Arc<Node>, part: Part) -> Result<Examination> {
-    let look = Look { spec: &node.spec, part };
+/// Checks one node. Fails if it can't be reached.
+async fn examine(node: &Arc<Node>, part: Role) -> Result<Examination> {
+    let setup = Setup { spec: &node.spec, part };
     let primaries = node.primaries().await?;
     let of_set = async {
         let mut findings = listed(node).await;
-        findings.extend(sentinels::look(node).await);
-        findings.extend(cluster::look(node, &primaries).await);
-        findings.extend(takeover::look(node, &primaries).await);
-        findings.extend(crate::dotnet::limits(&node.spec));
+        findings.extend(sentinels::check(node).await);
+        findings.extend(cluster::check(node, &primaries).await);
+        findings.extend(takeover::check(node, &primaries).await);
         findings
     };
     let each = join_all(primaries.iter().map(|primary| async move {
-        let looked = asked(node, look_at(look, primary)).await;
-        (primary.line.server.as_str(), looked)
+        let result = asked(node, check_primary(setup, primary)).await;
+        (primary.line.server.as_str(), result)
     }));
     let (mut findings, each) = tokio::join!(of_set, each);
     let mut facts = Facts::default();
-    for (server, looked) in each {
-        match looked {
+    for (server, result) in each {
+        match result {
             Ok((found, seen)) => {
                 findings.extend(found.into_iter().map(|finding| finding.at(server)));
                 facts.servers.push(seen);
             }
-            // The others of a cluster have been looked at.
+            // The other primaries still have findings.
             Err(error) if node.spec.is_clustered() => {
-                let found = Finding::problem("answer", format!("this primary could not be asked: {error}"));
-                findings.push(found.at(server).advice("look whether it runs; its slots can't be locked in"));
+                let found = Finding::problem("answer", format!("can't query this primary: {error}"));
+                findings.push(found.at(server).advice("check that it runs; locks in its slots are unavailable"));
             }
             Err(error) => return Err(error),
         }
     }
-    Ok(Examination { findings, facts })
+    Ok(Examination { findings, facts, primaries })
 }
 
-async fn look_at(look: Look<'_>, primary: &Primary) -> Result<(Vec<Finding>, Server)> {
+async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Finding>, Server)> {
     let line = &primary.line;
-    let (told, clock, rights, default_user, ips) = tokio::join!(
+    let (server_info, clock, rights, default_user, ips) = tokio::join!(
         server_info::ask(line),
         clock::measure(line),
-        rights::look(look.spec, primary),
+        rights::check(setup.spec, primary),
         access::default_user(line),
         cross_node::addresses(&line.server),
     );
-    let (told, clock, default_user) = (told?, clock?, default_user?);
-    let mut findings = told.untold(look.part);
-    findings.extend(version::look(look, &told));
+    let (server_info, clock, default_user) = (server_info?, clock?, default_user?);
+    let mut findings = server_info.refused_checks(setup.part);
+    findings.extend(version::check(setup, &server_info));
     findings.extend(rights?);
-    findings.extend(memory::look(&told));
-    findings.extend(keys::look(look, &told));
-    findings.extend(persistence::look(look, &told));
-    findings.extend(replication::look(look, &told));
+    findings.extend(memory::check(&server_info));
+    findings.extend(keys::check(setup, &server_info));
+    findings.extend(persistence::check(setup, &server_info));
+    findings.extend(replication::check(setup, &server_info));
     findings.extend(clock.map(clock::against_ours));
-    findings.extend(access::look(primary.tls, primary.login.as_ref(), &told, default_user, &ips));
-    let seen = Server { ips, run_id: told.info("run_id").map(str::to_owned), version: version::shown(&told), clock };
+    findings.extend(access::check(primary.tls, primary.login.as_ref(), &server_info, default_user, &ips));
+    let seen = Server {
+        ips,
+        run_id: server_info.info("run_id").map(str::to_owned),
+        version: version::shown(&server_info),
+        clock,
+    };
     Ok((findings, seen))
 }
 
-/// The servers of a list, of which one is the primary.
+/// Checks the listed servers other than the primary.
 async fn listed(node: &Arc<Node>) -> Vec<Finding> {
-    let told = node.listed().await;
-    told.into_iter()
-        .filter_map(|(server, told)| match told {
-            // It is looked at more closely.
+    let roles = node.listed().await;
+    roles
+        .into_iter()
+        .filter_map(|(server, is_primary)| match is_primary {
+            // The primary has its own checks.
             Ok(true) => None,
-            Ok(false) => Some(Finding::fine("role", "a replica, which is used when it was promoted").at(server)),
+            Ok(false) => Some(Finding::fine("role", "a replica, which is used after its promotion").at(server)),
             Err(error) => Some(
-                Finding::warning("answer", format!("this server of the list could not be asked: {error}"))
+                Finding::warning("answer", format!("can't query this listed server: {error}"))
                     .advice("start it, or take it off the list if it is gone for good")
                     .at(server),
             ),
@@ -214,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quorum_should_bear_the_loss_of_a_node() {
+    fn quorum_should_tolerate_a_failed_node() {
         for (nodes, reached, severity) in [
             (1, 1, Warning),
             (2, 2, Warning),

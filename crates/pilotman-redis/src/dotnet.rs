@@ -1,4 +1,4 @@
-//! Reader-writer locks and semaphores where the .NET library DistributedLock has them.
+//! Reader-writer locks and semaphores in the layout of the .NET library DistributedLock.
 //!
 //! For the key `NAME` that a mutex would have:
 //!
@@ -17,7 +17,8 @@ use crate::scripts::{COMMON, RELEASED, Script};
 use crate::slots;
 
 const KEYS: &str = "local READERS, WRITER, WAITERS, COUNTER, DETAILS, DONE = unpack(KEYS)\n";
-const RW: &str = include_str!("scripts/dotnet/rw.lua");
+/// The functions that read this layout. The scripts of a quorum use them too.
+pub(crate) const RW: &str = include_str!("scripts/dotnet/rw.lua");
 const READERS: &str = ".readers";
 const WRITER: &str = ".writer";
 
@@ -31,7 +32,7 @@ macro_rules! scripts {
             });
         )*
 
-        /// All of them, to be loaded when a connection is made.
+        /// Returns the scripts that a new connection loads.
         pub(crate) fn all() -> Vec<&'static Script> {
             vec![$(&$name,)* &RENEW]
         }
@@ -50,12 +51,12 @@ scripts! {
 pub(crate) static RENEW: LazyLock<Script> =
     LazyLock::new(|| Script::new("dotnet_renew", &[include_str!("scripts/dotnet/renew.lua")]));
 
-/// Whether this is the reader-writer lock of .NET.
+/// Returns whether the primitive uses the reader-writer layout of .NET.
 pub(crate) fn is_rw(node: &RedisNode, primitive: Primitive) -> bool {
     node.dotnet_rw && matches!(primitive, Primitive::Read | Primitive::Write | Primitive::UpgradeableRead)
 }
 
-/// The keys of a target in the layout that the options ask for.
+/// Returns the keys of a target in the configured layout.
 pub(crate) fn keys(node: &RedisNode, target: &Target) -> Result<Keys> {
     let (is_rw, is_semaphore) =
         (is_rw(node, target.primitive), node.dotnet_semaphore && matches!(target.primitive, Primitive::Permit(_)));
@@ -73,7 +74,7 @@ pub(crate) fn keys(node: &RedisNode, target: &Target) -> Result<Keys> {
         _ => target.name.clone(),
     };
     let mutex = of(&Target { name, primitive: Primitive::Mutex })?;
-    // What we keep beside it is not that of a lock in our own layout.
+    // These keys must differ from those of a lock in our own layout.
     let (own, kind) = (node.key_format.own(), if is_rw { "rw" } else { "semaphore" });
     let tagged = mutex.queue.strip_prefix(&format!("{own}queue:mutex:")).unwrap_or(&mutex.queue);
     let beside = |what: &str| format!("{own}dotnet:{kind}:{what}:{tagged}");
@@ -93,15 +94,28 @@ pub(crate) fn keys(node: &RedisNode, target: &Target) -> Result<Keys> {
     Ok(keys)
 }
 
-/// What the layouts can't do, for `doctor`.
-pub(crate) fn limits(node: &RedisNode) -> Option<Finding> {
-    let which = match (node.dotnet_rw, node.dotnet_semaphore) {
-        (true, _) => {
-            "reader-writer locks have the layout of .NET: waiters poll, have no order, and a reader that died keeps writers out \
-                      until all readers have left"
-        }
-        (false, true) => "semaphores have the layout of .NET: a permit that .NET releases is noticed within a second",
-        (false, false) => return None,
+/// Returns the keys of a reader-writer lock on a node of a quorum, and the key of its writer.
+pub(crate) fn quorum_keys(node: &RedisNode, target: &Target) -> Result<(Keys, String)> {
+    let (single, own) = (keys(node, target)?, node.key_format.own());
+    let tagged = slots::tagged(single.lock.strip_suffix(READERS).unwrap_or(&single.lock));
+    let [queue, waiters, counter, details] = ["queue:dotnet", "waiters:dotnet", "token:rw", "details:dotnet"]
+        .map(|what| format!("{own}quorum:{what}:{tagged}"));
+    Ok((Keys { queue, waiters, counter, details, ..single }, single.queue))
+}
+
+/// Returns the limits of the chosen layouts, for `doctor`.
+pub(crate) fn limits(node: &RedisNode, is_quorum: bool) -> Option<Finding> {
+    let waiting = match is_quorum {
+        true => "waiters poll while .NET holds the lock, a waiting .NET writer overtakes them",
+        false => "waiters poll and have no order",
     };
-    Some(Finding::note("dotnet", which))
+    let rw = node.dotnet_rw.then(|| {
+        format!(
+            "reader-writer locks use the layout of .NET: {waiting}, and a dead reader keeps writers out until all \
+             readers have left"
+        )
+    });
+    let semaphore = "semaphores use the layout of .NET: waiters notice a release by .NET within a second";
+    let limits: Vec<_> = rw.as_deref().into_iter().chain(node.dotnet_semaphore.then_some(semaphore)).collect();
+    (!limits.is_empty()).then(|| Finding::note("dotnet", limits.join("; ")))
 }

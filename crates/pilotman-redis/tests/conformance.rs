@@ -14,7 +14,8 @@ use pilotman_testkit::certificates::Certificates;
 use pilotman_testkit::servers::redis::{LOCKER, LOCKER_PASSWORD, SERVICE};
 
 fn main() -> std::process::ExitCode {
-    let quorum = |name, nodes, down, sentinel| quorum::of(quorum::Setting { name, nodes, down, sentinel });
+    let quorum =
+        |name, nodes, down, sentinel| quorum::of(quorum::Setting { name, nodes, down, sentinel, dotnet_rw: false });
     let main = [suite::one("redis"), quorum("redlock-3", 3, 0, false)];
     let further = [
         suite::one("redis-oldest"),
@@ -30,6 +31,7 @@ fn main() -> std::process::ExitCode {
         quorum("redlock-5-down-1", 5, 1, false),
         quorum("redlock-5-down-2", 5, 2, false),
         quorum("redlock-sentinel", 3, 0, true),
+        quorum::of(quorum::Setting { name: "redlock-dotnet", nodes: 3, down: 0, sentinel: false, dotnet_rw: true }),
     ];
     let further = further.into_iter().flatten().map(|under_test| under_test.async_only().in_full_only());
     pilotman_conformance::main_all(main.into_iter().flatten().chain(further).collect::<Vec<UnderTest>>())

@@ -1,4 +1,4 @@
-//! Who else can get at the locks: over the network, and as the default user.
+//! Checks whether others can reach the locks, over the network or as the default user.
 
 use std::net::IpAddr;
 
@@ -9,14 +9,14 @@ use redis::Value;
 use super::server_info::{ServerInfo, answer, text};
 use crate::node::{Login, ServerConnection};
 
-/// Whether whoever connects may do something at once; `None`: that is not told.
+/// Returns whether a client can run commands without a login; `None` if the server refuses the query.
 pub(super) async fn default_user(line: &ServerConnection) -> Result<Option<bool>> {
     let mut cmd = redis::cmd("ACL");
     cmd.arg("GETUSER").arg("default");
     Ok(answer(line.ask(&cmd).await)?.and_then(|user| is_open(&user)))
 }
 
-/// Reads the answer of `ACL GETUSER`. It has hashes of passwords, too, which are left alone.
+/// Parses the reply to `ACL GETUSER`, and ignores its password hashes.
 fn is_open(user: &Value) -> Option<bool> {
     let field = |name: &str| {
         let is = |key: &Value| text(key).as_deref() == Some(name);
@@ -35,10 +35,10 @@ fn is_open(user: &Value) -> Option<bool> {
     Some(has("on") && has("nopass") && !nothing)
 }
 
-pub(super) fn look(
+pub(super) fn check(
     tls: Option<bool>,
     login: Option<&Login>,
-    told: &ServerInfo,
+    server_info: &ServerInfo,
     default_open: Option<bool>,
     ips: &[IpAddr],
 ) -> Vec<Finding> {
@@ -46,29 +46,34 @@ pub(super) fn look(
     let mut findings = Vec::new();
     if !local && tls == Some(false) {
         findings.push(
-            Finding::note("tls", "the connection is not encrypted: who sees it sees passwords and can alter locks")
-                .advice("use rediss://, unless the network is trusted"),
+            Finding::note(
+                "tls",
+                "the connection is not encrypted: others on the network can read passwords and alter locks",
+            )
+            .advice("use rediss://, unless the network is trusted"),
         );
     }
-    // Who came in without a password knows that others can.
+    // If this client needed no password, others need none either.
     let anonymous = login.map(|login| !login.password && login.user.as_deref().is_none_or(|user| user == "default"));
     let open = default_open.or(anonymous.filter(|anonymous| *anonymous));
-    if open == Some(true) && (!local || is_reachable(told)) {
+    if open == Some(true) && (!local || is_reachable(server_info)) {
         findings.push(
             Finding::warning(
                 "default-user",
-                "whoever can connect can take and break locks: the user 'default' needs no password",
+                "any client can take and break locks: the user 'default' needs no password",
             )
-            .advice("give it one (requirepass), or switch it off and use users of their own"),
+            .advice("set a password (requirepass), or disable it and create named users"),
         );
     }
     findings
 }
 
 /// Whether a server that we reach locally takes connections from elsewhere.
-fn is_reachable(told: &ServerInfo) -> bool {
+fn is_reachable(server_info: &ServerInfo) -> bool {
     // Protected mode keeps others out as long as there is no password.
-    let (Some(bind), Some("no")) = (told.setting("bind"), told.setting("protected-mode")) else { return false };
+    let (Some(bind), Some("no")) = (server_info.setting("bind"), server_info.setting("protected-mode")) else {
+        return false;
+    };
     let local = |address: &str| address.trim_start_matches('-').parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     !bind.split_whitespace().all(local) || bind.trim().is_empty()
 }
@@ -109,31 +114,31 @@ mod tests {
             ("", "no", true),
             ("127.0.0.1 10.0.0.1", "no", true),
         ] {
-            let told = ServerInfo::of("", &[("bind", bind), ("protected-mode", protected)]);
-            assert_eq!(is_reachable(&told), reachable, "{bind} {protected}");
+            let server_info = ServerInfo::of("", &[("bind", bind), ("protected-mode", protected)]);
+            assert_eq!(is_reachable(&server_info), reachable, "{bind} {protected}");
         }
         assert!(!is_reachable(&ServerInfo::default()));
     }
 
     #[test]
-    fn what_others_can_see_and_do_is_told() {
+    fn plain_text_and_open_access_are_reported() {
         let (here, there) = (["127.0.0.1".parse().unwrap()], ["10.0.0.1".parse().unwrap()]);
         let login = |user: Option<&str>, password| Login { user: user.map(str::to_owned), password };
         let found = |tls: bool, login: &Login, open, ips: &[IpAddr]| -> Vec<&'static str> {
-            look(Some(tls), Some(login), &ServerInfo::default(), open, ips).iter().map(|found| found.about).collect()
+            check(Some(tls), Some(login), &ServerInfo::default(), open, ips).iter().map(|found| found.about).collect()
         };
         let nobody = login(None, false);
         assert_eq!(found(false, &nobody, Some(true), &here), [""; 0]);
         assert_eq!(found(false, &nobody, Some(true), &there), ["tls", "default-user"]);
-        // Where the name leads is not known.
+        // The address of the host is unknown.
         assert_eq!(found(false, &nobody, Some(true), &[]), ["tls", "default-user"]);
         assert_eq!(found(true, &nobody, None, &there), ["default-user"], "we came in like that");
         assert_eq!(found(true, &login(None, true), None, &there), [""; 0]);
         assert_eq!(found(true, &login(Some("job"), true), Some(true), &there), ["default-user"]);
         assert_eq!(found(true, &login(Some("job"), false), None, &there), [""; 0]);
-        let nothing = look(None, None, &ServerInfo::default(), None, &there);
+        let nothing = check(None, None, &ServerInfo::default(), None, &there);
         assert_eq!(nothing, []);
         let open = ServerInfo::of("", &[("bind", "*"), ("protected-mode", "no")]);
-        assert_eq!(look(Some(false), Some(&nobody), &open, Some(true), &here)[0].about, "default-user");
+        assert_eq!(check(Some(false), Some(&nobody), &open, Some(true), &here)[0].about, "default-user");
     }
 }

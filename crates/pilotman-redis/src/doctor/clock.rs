@@ -9,25 +9,25 @@ use redis::Value;
 use super::server_info::{answer, text};
 use crate::node::ServerConnection;
 
-/// The question that is answered fastest counts.
-const QUESTIONS: usize = 5;
-/// From here on two clocks differ.
+/// The number of `TIME` requests. The fastest one counts.
+const SAMPLES: usize = 5;
+/// The offset in microseconds from which two clocks count as different.
 pub(super) const DIFFERENT: i64 = 100_000;
-/// From here on it can't be the network or a sleepy process.
+/// The offset in microseconds that no network or scheduling delay explains.
 pub(super) const FAR_APART: i64 = 1_000_000;
 
-/// By how much a server's clock is ahead of ours, in microseconds, and how far off that may be.
+/// How far a server's clock is ahead of the local one, with the margin of error, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Offset {
     pub(super) ahead: i64,
     pub(super) margin: i64,
 }
 
-/// Measures it; `None` where `TIME` is not allowed.
+/// Measures the offset. Returns `None` if `TIME` is not allowed.
 pub(super) async fn measure(line: &ServerConnection) -> Result<Option<Offset>> {
     let cmd = redis::cmd("TIME");
     let mut best: Option<Offset> = None;
-    for _ in 0..QUESTIONS {
+    for _ in 0..SAMPLES {
         let (ours, sent) = (SystemTime::now(), Instant::now());
         let Some(answered) = answer(line.ask(&cmd).await)? else { return Ok(None) };
         let margin = micros(sent.elapsed()) / 2;
@@ -51,7 +51,7 @@ fn read(answered: &Value) -> Option<i64> {
     number(0)?.checked_mul(1_000_000)?.checked_add(number(1)?)
 }
 
-/// A span of time, for people.
+/// Formats a duration.
 pub(super) fn shown(micros: i64) -> String {
     let micros = micros.unsigned_abs();
     match micros {
@@ -61,13 +61,12 @@ pub(super) fn shown(micros: i64) -> String {
     }
 }
 
-/// A lease is a span of the server's clock, so ours doesn't matter to it. But two clocks that differ are not both kept
-/// in step, and one that is not will be stepped some day.
+/// Reports the offset. Leases don't depend on it, but it shows an unsynchronised clock, which may be stepped later.
 pub(super) fn against_ours(offset: Offset) -> Finding {
     let sure = (offset.ahead.saturating_abs() - offset.margin).max(0);
     let which = if offset.ahead < 0 { "behind" } else { "ahead of" };
     let what = format!("its clock is {} {which} ours, give or take {}", shown(offset.ahead), shown(offset.margin));
-    let advice = "have both clocks kept in step (NTP), by slewing: a step forward ends leases early";
+    let advice = "synchronise both clocks with NTP, by slewing: a step forward ends leases early";
     match sure {
         FAR_APART.. => Finding::warning("clock", what).advice(advice),
         DIFFERENT.. => Finding::note("clock", what).advice(advice),
@@ -82,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_network_does_not_explain_is_told() {
+    fn only_offsets_beyond_the_margin_are_reported() {
         for (ahead, margin, severity) in [
             (0, 10, Fine),
             (90_000, 10, Fine),
@@ -97,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_answers_are_no_time() {
+    fn malformed_time_is_ignored() {
         let bulk = |text: &str| Value::BulkString(text.into());
         assert_eq!(read(&Value::Array(vec![bulk("7"), bulk("8")])), Some(7_000_008));
         for bad in [Value::Nil, Value::Array(vec![]), Value::Array(vec![bulk("7")]), Value::Array(vec![bulk("x"); 2])] {

@@ -1,4 +1,4 @@
-//! Whether a cluster serves all of its slots, and goes on when one of its servers fails.
+//! Checks that a cluster serves all slots and survives a failed server.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use crate::node::{Node, Primary};
 use crate::slots::SLOTS;
 use crate::waiting::asked;
 
-/// Fewer can't outvote one that is lost.
-const ENOUGH: usize = 3;
+/// Fewer primaries have no majority after one fails.
+const MIN_PRIMARIES: usize = 3;
 
-/// Looks at the cluster as a whole, where there is one.
-pub(super) async fn look(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Finding> {
+/// Checks the cluster as a whole. Other topologies have no findings here.
+pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Finding> {
     if !node.spec.is_clustered() {
         return Vec::new();
     }
@@ -28,32 +28,32 @@ pub(super) async fn look(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Finding
                 return report(&text(&info).map(|text| lines(&text)).unwrap_or_default(), primaries.len());
             }
             Ok(None) => {
-                let what = "CLUSTER INFO is not allowed, so the cluster's state could not be looked at";
+                let what = "CLUSTER INFO is not allowed, so the cluster's state was not checked";
                 return vec![Finding::note("cluster", what).advice("allow this user +cluster|info")];
             }
             // The next one may answer.
-            Err(error) => tracing::debug!(%error, server = primary.line.server, "no word of the cluster's state"),
+            Err(error) => tracing::debug!(%error, server = primary.line.server, "can't query the cluster's state"),
         }
     }
     vec![
-        Finding::problem("cluster", "no primary of the cluster could be asked for its state")
-            .advice("look whether the cluster's servers run"),
+        Finding::problem("cluster", "no primary of the cluster reported its state")
+            .advice("check that the cluster's servers run"),
     ]
 }
 
 fn report(info: &HashMap<String, String>, primaries: usize) -> Vec<Finding> {
     let number = |name: &str| info.get(name).and_then(|digits| digits.parse::<usize>().ok());
-    let state = info.get("cluster_state").map_or("not told", String::as_str);
+    let state = info.get("cluster_state").map_or("unknown", String::as_str);
     let assigned = number("cluster_slots_assigned").unwrap_or(0);
     let failing = number("cluster_slots_pfail").unwrap_or(0) + number("cluster_slots_fail").unwrap_or(0);
     let mut findings = Vec::new();
     if assigned < SLOTS {
-        let what = format!("{assigned} of {SLOTS} slots have a server: the names of the others can't be locked");
-        findings.push(Finding::problem("cluster-slots", what).advice("give them to one: redis-cli --cluster fix"));
+        let what = format!("{assigned} of {SLOTS} slots have a server: locks in the other slots are unavailable");
+        findings.push(Finding::problem("cluster-slots", what).advice("assign them: redis-cli --cluster fix"));
     }
     if failing > 0 {
         let what = format!("{failing} slots are on servers that don't answer the others");
-        findings.push(Finding::problem("cluster-slots", what).advice("look at CLUSTER NODES"));
+        findings.push(Finding::problem("cluster-slots", what).advice("see CLUSTER NODES"));
     }
     if state != "ok" {
         let what = format!("the cluster's state is {state}: locks are refused (CLUSTERDOWN)");
@@ -63,9 +63,9 @@ fn report(info: &HashMap<String, String>, primaries: usize) -> Vec<Finding> {
         let what = format!("the cluster serves all slots, on {}", count(primaries, "server"));
         findings.push(Finding::fine("cluster", what));
     }
-    if primaries < ENOUGH {
+    if primaries < MIN_PRIMARIES {
         let what = "with fewer than three primaries there is no majority for a failover when one is lost";
-        findings.push(Finding::warning("cluster", what).advice("run three primaries at least"));
+        findings.push(Finding::warning("cluster", what).advice("run at least three primaries"));
     }
     findings
 }

@@ -1,4 +1,4 @@
-//! What concerns several nodes of a quorum together: they fail together when they are one machine, or one server.
+//! Compares the nodes of a quorum. Nodes on one machine or one server fail together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,20 +8,20 @@ use pilotman_core::backend::Finding;
 
 use super::clock::{self, DIFFERENT, FAR_APART, Offset};
 
-/// Finding the address of a host may take this long.
-const LOOKUP: Duration = Duration::from_secs(2);
+/// The time limit for resolving a host.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What is to be compared of a node.
+/// The facts about one node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {
     /// Its primary; the primaries of a cluster.
     pub(super) servers: Vec<Server>,
 }
 
-/// What is to be compared of a server.
+/// The facts about one server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Server {
-    /// The machine. Empty if that is not known.
+    /// The addresses of its machine; empty if unknown.
     pub(super) ips: Vec<IpAddr>,
     pub(super) run_id: Option<String>,
     pub(super) version: Option<String>,
@@ -33,20 +33,20 @@ pub(super) fn host(server: &str) -> Option<&str> {
     if server.starts_with('/') { None } else { server.rsplit_once(':').map(|(host, _)| host) }
 }
 
-/// Where a server is.
+/// Returns the IP addresses of a server.
 pub(super) async fn addresses(server: &str) -> Vec<IpAddr> {
     let Some(host) = host(server) else { return vec![IpAddr::from([127, 0, 0, 1])] };
     if let Ok(ip) = host.parse() {
         return vec![ip];
     }
-    match tokio::time::timeout(LOOKUP, tokio::net::lookup_host((host, 0))).await {
+    match tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host, 0))).await {
         Ok(Ok(found)) => found.map(|address| address.ip()).collect(),
-        // Then it is not known to be the machine of another.
+        // An unknown machine matches no other.
         _ => Vec::new(),
     }
 }
 
-/// Compares the nodes of a quorum, each with the name that people know it by.
+/// Compares the labelled nodes of a quorum.
 pub(super) fn cross_node(nodes: &[(String, Facts)]) -> Vec<Finding> {
     let mut findings = same_servers(nodes);
     findings.extend(same_machines(nodes));
@@ -55,7 +55,7 @@ pub(super) fn cross_node(nodes: &[(String, Facts)]) -> Vec<Finding> {
     findings
 }
 
-/// The nodes by something that their servers have. Only what several nodes have is told.
+/// Groups the nodes by a property of their servers, and returns the groups of two or more.
 fn shared<K: Ord>(nodes: &[(String, Facts)], of: impl Fn(&Server) -> Vec<K>) -> Vec<(K, Vec<&str>)> {
     let mut by: BTreeMap<K, BTreeSet<usize>> = BTreeMap::new();
     for (nth, (_, facts)) in nodes.iter().enumerate() {
@@ -72,7 +72,7 @@ fn same_servers(nodes: &[(String, Facts)]) -> Vec<Finding> {
     let found = several.into_iter().map(|(_, which)| {
         Finding::problem(
             "same-server",
-            format!("{} are one and the same server, which votes twice", which.join(" and ")),
+            format!("{} are the same server, which would have two votes", which.join(" and ")),
         )
         .advice("name each server once")
     });
@@ -85,11 +85,11 @@ fn same_machines(nodes: &[(String, Facts)]) -> Vec<Finding> {
         ip => ip,
     };
     let several = shared(nodes, |server| server.ips.iter().map(machine).collect());
-    // A machine with two addresses is told once.
-    let mut told = BTreeSet::new();
-    let found = several.into_iter().filter(|(_, which)| told.insert(which.clone())).map(|(ip, which)| {
+    // Report a machine with two addresses only once.
+    let mut reported = BTreeSet::new();
+    let found = several.into_iter().filter(|(_, which)| reported.insert(which.clone())).map(|(ip, which)| {
         let machine = if ip.is_loopback() { "this machine".to_owned() } else { format!("one machine ({ip})") };
-        Finding::warning("same-machine", format!("{} are on {machine}, and fail with it together", which.join(", ")))
+        Finding::warning("same-machine", format!("{} are on {machine}, so they fail together", which.join(", ")))
             .advice("run each node on a machine of its own")
     });
     found.collect()
@@ -113,8 +113,8 @@ fn clocks(nodes: &[(String, Facts)]) -> Option<Finding> {
     }
     let (apart, ahead, behind) = most?;
     let what = format!("the clock of {ahead} is {} or more ahead of that of {behind}", clock::shown(apart));
-    let advice = "have all clocks kept in step (NTP), by slewing: a step forward ends leases early, and tokens are \
-                  made of the time";
+    let advice = "synchronise all clocks with NTP, by slewing: a step forward ends leases early, and tokens are \
+                  based on the time";
     Some(match apart {
         apart if apart > FAR_APART => Finding::problem("clock-difference", what).advice(advice),
         apart if apart > DIFFERENT => Finding::warning("clock-difference", what).advice(advice),
@@ -165,13 +165,13 @@ mod tests {
         assert_eq!(found(&nodes), [("clock-difference", Fine)]);
         assert_eq!(found(&nodes[..1]), []);
         assert_eq!(found(&[]), []);
-        // Nothing is known of this one.
+        // The second node has no facts.
         let unknown = [nodes[0].clone(), ("b".to_owned(), Facts::default())];
         assert_eq!(found(&unknown), []);
     }
 
     #[test]
-    fn one_server_or_machine_under_two_names_is_told() {
+    fn one_server_or_machine_under_two_names_is_reported() {
         let twice = [node("a", "10.0.0.1", "1", "7", 0), node("b", "10.0.0.2", "1", "7", 0)];
         assert_eq!(found(&twice), [("same-server", Problem), ("clock-difference", Fine)]);
         let here = [
@@ -186,7 +186,7 @@ mod tests {
             facts.servers[0].ips.push("fd00::1".parse().unwrap());
         }
         assert_eq!(found(&both), [("same-machine", Warning), ("clock-difference", Fine)]);
-        // The primaries of one cluster may share a machine; that is no matter of the quorum.
+        // The primaries of one cluster have one vote, so they may share a machine.
         let mut cluster = node("a", "10.0.0.1", "1", "7", 0);
         cluster.1.servers.extend(node("", "10.0.0.1", "2", "7", 0).1.servers);
         assert_eq!(found(&[cluster]), []);
@@ -206,9 +206,9 @@ mod tests {
             node("c", "10.0.0.3", "3", "Valkey 8.1.1", 0),
         ];
         assert_eq!(found(&nodes), [("clock-difference", Problem), ("versions", Note)]);
-        let told = cross_node(&nodes);
-        assert!(told[0].what.contains("a is 4 s or more ahead of that of b"), "{told:?}");
-        assert!(told[1].what.ends_with("Redis 7.0.15 at a, b; Valkey 8.1.1 at c"), "{told:?}");
+        let findings = cross_node(&nodes);
+        assert!(findings[0].what.contains("a is 4 s or more ahead of that of b"), "{findings:?}");
+        assert!(findings[1].what.ends_with("Redis 7.0.15 at a, b; Valkey 8.1.1 at c"), "{findings:?}");
     }
 
     #[tokio::test]

@@ -1,20 +1,20 @@
-//! Whether locks can be evicted, or refused for want of memory.
+//! Checks whether a full server evicts or refuses locks.
 
 use pilotman_core::backend::Finding;
 
 use super::server_info::ServerInfo;
 
-/// From this part of the memory on it is worth a warning.
+/// The percentage of used memory that causes a warning.
 const NEARLY_FULL: u64 = 90;
 
-pub(super) fn look(told: &ServerInfo) -> Vec<Finding> {
-    let (Some(limit), Some(policy)) = (told.number("maxmemory"), told.info("maxmemory_policy")) else {
+pub(super) fn check(server_info: &ServerInfo) -> Vec<Finding> {
+    let (Some(limit), Some(policy)) = (server_info.number("maxmemory"), server_info.info("maxmemory_policy")) else {
         return Vec::new();
     };
     let mut findings = vec![eviction(limit, policy)];
-    let uncounted = told.number("mem_not_counted_for_evict").unwrap_or(0);
+    let uncounted = server_info.number("mem_not_counted_for_evict").unwrap_or(0);
     if limit > 0
-        && let Some(used) = told.number("used_memory")
+        && let Some(used) = server_info.number("used_memory")
     {
         findings.extend(room(limit, used.saturating_sub(uncounted), policy == "noeviction"));
     }
@@ -37,7 +37,7 @@ fn eviction(limit: u64, policy: &str) -> Finding {
                 "eviction",
                 format!(
                     "maxmemory-policy is {policy}: when {} are used, locks are evicted{which}, and others \
-                     can have them, too",
+                     can acquire them",
                     size(limit)
                 ),
             )
@@ -46,7 +46,7 @@ fn eviction(limit: u64, policy: &str) -> Finding {
     }
 }
 
-/// `refuses`: a full server evicts nothing.
+/// Reports the used memory. `refuses` means that a full server refuses writes instead of evicting keys.
 fn room(limit: u64, used: u64, refuses: bool) -> Option<Finding> {
     let percent = u128::from(used) * 100 / u128::from(limit);
     let what = format!("{} of the {} of maxmemory are used", size(used), size(limit));
@@ -61,7 +61,7 @@ fn room(limit: u64, used: u64, refuses: bool) -> Option<Finding> {
     }
 }
 
-/// A number of bytes, for people.
+/// Formats a number of bytes.
 pub(super) fn size(bytes: u64) -> String {
     let units = ["bytes", "KiB", "MiB", "GiB", "TiB"];
     let (mut value, mut unit) = (bytes, 0);
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     fn severities(info: &str) -> Vec<(&'static str, Severity)> {
-        look(&ServerInfo::of(info, &[])).iter().map(|found| (found.about, found.severity)).collect()
+        check(&ServerInfo::of(info, &[])).iter().map(|found| (found.about, found.severity)).collect()
     }
 
     #[test]
@@ -94,12 +94,12 @@ mod tests {
     }
 
     #[test]
-    fn a_full_memory_is_told_before_it_is_full() {
+    fn nearly_full_memory_is_reported() {
         for (used, severity) in [(899, Fine), (900, Warning), (999, Warning), (1000, Problem), (5000, Problem)] {
             let info = format!("maxmemory:1000 maxmemory_policy:noeviction used_memory:{used}");
             assert_eq!(severities(&info), [("eviction", Fine), ("memory", severity)], "{used}");
         }
-        // What replicas are still to be sent doesn't count.
+        // Replication buffers don't count.
         let info = "maxmemory:1000 maxmemory_policy:noeviction used_memory:1500 mem_not_counted_for_evict:700";
         assert_eq!(severities(info), [("eviction", Fine), ("memory", Fine)]);
     }

@@ -1,32 +1,32 @@
-//! What a restart loses, against what the locks count on.
+//! Checks which locks a restart loses.
 
 use pilotman_core::backend::{Finding, Severity};
 
 use super::server_info::ServerInfo;
-use super::{Look, Part, version};
+use super::{Role, Setup, version};
 
 /// What a restart loses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Loses {
     Nothing,
-    /// What a crash of the machine leaves unwritten: the process alone may crash.
+    /// Only a crash of the machine loses data, not a crash of the process.
     LastSecond,
     Unflushed,
     SinceSnapshot,
     Everything,
-    /// The save points were not told.
+    /// The save points are unknown.
     SnapshotOrEverything,
 }
 
-pub(super) fn look(look: Look<'_>, told: &ServerInfo) -> Vec<Finding> {
-    let Some(aof) = told.info("aof_enabled").map(|enabled| enabled != "0") else { return Vec::new() };
-    let mut findings = vec![restart(look, told, aof)];
-    findings.extend(failing(told, aof));
+pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Vec<Finding> {
+    let Some(aof) = server_info.info("aof_enabled").map(|enabled| enabled != "0") else { return Vec::new() };
+    let mut findings = vec![restart(setup, server_info, aof)];
+    findings.extend(failing(server_info, aof));
     findings
 }
 
-fn loses(told: &ServerInfo, aof: bool) -> Loses {
-    match (aof, told.setting("appendfsync"), told.setting("save")) {
+fn loses(server_info: &ServerInfo, aof: bool) -> Loses {
+    match (aof, server_info.setting("appendfsync"), server_info.setting("save")) {
         (true, Some("always"), _) => Loses::Nothing,
         (true, Some("no"), _) => Loses::Unflushed,
         (true, ..) => Loses::LastSecond,
@@ -36,10 +36,10 @@ fn loses(told: &ServerInfo, aof: bool) -> Loses {
     }
 }
 
-fn restart(look: Look<'_>, told: &ServerInfo, aof: bool) -> Finding {
-    if look.on_disk() {
+fn restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Finding {
+    if setup.on_disk() {
         return match aof {
-            true if told.setting("appendfsync") == Some("no") => {
+            true if server_info.setting("appendfsync") == Some("no") => {
                 Finding::problem("persistence", "wait_on_disk has nothing to wait for, as appendfsync is no")
                     .advice("set appendfsync everysec or always")
             }
@@ -48,13 +48,13 @@ fn restart(look: Look<'_>, told: &ServerInfo, aof: bool) -> Finding {
                 .advice("set appendonly yes (CONFIG SET and redis.conf, or the parameters of a managed service)"),
         };
     }
-    let what = match loses(told, aof) {
+    let what = match loses(server_info, aof) {
         Loses::Nothing => {
             return Finding::fine("persistence", "a restart loses nothing: appendfsync is always");
         }
         Loses::LastSecond => "a crash of its machine loses the locks of the last second or two (appendfsync everysec)",
         Loses::Unflushed => {
-            "a crash of its machine loses the locks that the system had not written yet, of half a minute perhaps \
+            "a crash of its machine loses the locks that the system had not written yet, up to about half a minute \
              (appendfsync no)"
         }
         Loses::SinceSnapshot => "a restart loses the locks since the last snapshot (there is no append-only file)",
@@ -63,12 +63,12 @@ fn restart(look: Look<'_>, told: &ServerInfo, aof: bool) -> Finding {
             "a restart loses all locks, or those since the last snapshot (there is no append-only file)"
         }
     };
-    match look.part {
-        // Its votes are set aside for as long as a lock lasts that it may have forgotten.
-        Part::OfQuorum => Finding::note("persistence", format!("{what}; the quorum keeps them all the same")),
-        Part::Alone => {
-            let advice = match version::number(told) {
-                _ if look.spec.is_clustered() => {
+    match setup.part {
+        // The quarantine lasts as long as any lock that the node may have lost.
+        Role::QuorumMember => Finding::note("persistence", format!("{what}; the quorum still keeps them")),
+        Role::Single => {
+            let advice = match version::number(server_info) {
+                _ if setup.spec.is_clustered() => {
                     "set appendonly yes and appendfsync always, or use a quorum of independent servers (redlock://)"
                 }
                 Some(version) if version >= version::ON_DISK => {
@@ -79,22 +79,22 @@ fn restart(look: Look<'_>, told: &ServerInfo, aof: bool) -> Finding {
                      of independent servers (redlock://)"
                 }
             };
-            Finding::warning("persistence", format!("{what}, and others can have them")).advice(advice)
+            Finding::warning("persistence", format!("{what}, and others can acquire them")).advice(advice)
         }
     }
 }
 
 /// Whether the last write to disk failed, after which writes are refused.
-fn failing(told: &ServerInfo, aof: bool) -> Option<Finding> {
-    let failed = |field: &str| told.info(field).is_some_and(|status| status != "ok");
+fn failing(server_info: &ServerInfo, aof: bool) -> Option<Finding> {
+    let failed = |field: &str| server_info.info(field).is_some_and(|status| status != "ok");
     let snapshots_matter =
-        told.setting("save") != Some("") && told.setting("stop-writes-on-bgsave-error") != Some("no");
+        server_info.setting("save") != Some("") && server_info.setting("stop-writes-on-bgsave-error") != Some("no");
     let (severity, what) = match () {
         () if aof && failed("aof_last_write_status") => {
             (Severity::Problem, "the append-only file could not be written, so writes are refused (MISCONF)")
         }
-        // Without save points the last snapshot was somebody's request, or a replica's.
-        () if failed("rdb_last_bgsave_status") && snapshots_matter => match told.setting("save") {
+        // Without save points, a user or a replica requested the last snapshot.
+        () if failed("rdb_last_bgsave_status") && snapshots_matter => match server_info.setting("save") {
             Some(_) => (Severity::Problem, "the last snapshot failed, so writes are refused (MISCONF)"),
             None => (
                 Severity::Warning,
@@ -103,11 +103,11 @@ fn failing(told: &ServerInfo, aof: bool) -> Option<Finding> {
             ),
         },
         () if aof && failed("aof_last_bgrewrite_status") => {
-            (Severity::Warning, "the append-only file could not be made shorter, and grows until the disk is full")
+            (Severity::Warning, "the append-only file could not be rewritten, and grows until the disk is full")
         }
         () => return None,
     };
-    Some(Finding::new(severity, "saving", what).advice("look at the server's log and its disk"))
+    Some(Finding::new(severity, "saving", what).advice("check the server's log and its disk"))
 }
 
 #[cfg(test)]
@@ -122,12 +122,12 @@ mod tests {
     const OFF: &str = "redis_version:7.2.4 aof_enabled:0";
     const ON: &str = "redis_version:7.2.4 aof_enabled:1";
 
-    fn found(spec: &RedisNode, part: Part, info: &str, settings: &[(&str, &str)]) -> Vec<Finding> {
-        look(Look { spec, part }, &ServerInfo::of(info, settings))
+    fn found(spec: &RedisNode, part: Role, info: &str, settings: &[(&str, &str)]) -> Vec<Finding> {
+        check(Setup { spec, part }, &ServerInfo::of(info, settings))
     }
 
     #[test]
-    fn what_a_restart_loses_is_told_and_weighed() {
+    fn restart_loss_is_reported_with_its_severity() {
         let plain = RedisNode::endpoint("h").unwrap();
         for (info, settings, words) in [
             (OFF, &[("save", "")][..], "loses all locks (nothing"),
@@ -137,26 +137,26 @@ mod tests {
             (ON, &[("appendfsync", "no")], "not written yet"),
             (ON, &[], "last second"),
         ] {
-            for (part, severity) in [(Part::Alone, Warning), (Part::OfQuorum, Note)] {
+            for (part, severity) in [(Role::Single, Warning), (Role::QuorumMember, Note)] {
                 let all = found(&plain, part, info, settings);
                 assert_eq!((all.len(), all[0].about, all[0].severity), (1, "persistence", severity), "{all:?}");
                 assert!(all[0].what.contains(words), "{all:?}");
                 let advised = all[0].advice.as_ref().is_some_and(|advice| advice.contains("wait_on_disk"));
-                assert_eq!(advised, part == Part::Alone, "{all:?}");
+                assert_eq!(advised, part == Role::Single, "{all:?}");
             }
         }
-        for part in [Part::Alone, Part::OfQuorum] {
+        for part in [Role::Single, Role::QuorumMember] {
             assert_eq!(found(&plain, part, ON, &[("appendfsync", "always")])[0].severity, Fine);
         }
-        assert_eq!(found(&plain, Part::Alone, "redis_version:7.2.4", &[]), []);
+        assert_eq!(found(&plain, Role::Single, "redis_version:7.2.4", &[]), []);
     }
 
     #[test]
     fn waiting_for_the_disk_needs_a_file() {
         let on_disk = RedisNode::endpoint("h").unwrap().wait_on_disk(0, Duration::from_secs(1));
-        assert_eq!(found(&on_disk, Part::Alone, ON, &[("appendfsync", "everysec")])[0].severity, Fine);
+        assert_eq!(found(&on_disk, Role::Single, ON, &[("appendfsync", "everysec")])[0].severity, Fine);
         for (info, setting) in [(OFF, ("save", "")), (ON, ("appendfsync", "no"))] {
-            let all = found(&on_disk, Part::OfQuorum, info, &[setting]);
+            let all = found(&on_disk, Role::QuorumMember, info, &[setting]);
             assert_eq!(all[0].severity, Problem, "{all:?}");
         }
     }
@@ -173,10 +173,10 @@ mod tests {
             (snapshot.clone(), &[save, ("stop-writes-on-bgsave-error", "no")], None),
             (snapshot, &[("save", "")], None),
             (format!("{ON} aof_last_bgrewrite_status:err"), &[], Some(Warning)),
-            // The file is off, so its last status is history.
+            // The append-only file is off, so its last status doesn't matter.
             (format!("{OFF} aof_last_write_status:err rdb_last_bgsave_status:ok"), &[], None),
         ] {
-            let all = found(&plain, Part::Alone, &info, settings);
+            let all = found(&plain, Role::Single, &info, settings);
             let saving = all.iter().find(|found| found.about == "saving").map(|found| found.severity);
             assert_eq!(saving, severity, "{info}");
         }

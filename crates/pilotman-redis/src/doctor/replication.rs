@@ -3,9 +3,9 @@
 use pilotman_core::backend::Finding;
 
 use super::server_info::ServerInfo;
-use super::{Look, Part, count, memory};
+use super::{Role, Setup, count, memory};
 
-/// A replica says where it is every second.
+/// A healthy replica reports its offset every second.
 const SILENT_SECONDS: u64 = 5;
 const FAR_BEHIND: u64 = 1024 * 1024;
 
@@ -14,25 +14,25 @@ const FAR_BEHIND: u64 = 1024 * 1024;
 struct Replica {
     server: String,
     online: bool,
-    /// Seconds since it was last heard.
+    /// Seconds since its last report.
     silent: u64,
     /// Bytes that it does not have yet, as far as is known.
     behind: u64,
 }
 
-pub(super) fn look(look: Look<'_>, told: &ServerInfo) -> Vec<Finding> {
-    if told.info("role").is_none() {
+pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Vec<Finding> {
+    if server_info.info("role").is_none() {
         return Vec::new();
     }
-    let replicas = replicas(told);
+    let replicas = replicas(server_info);
     let online = replicas.iter().filter(|replica| replica.online).count();
-    let mut findings = vec![enough(look, online)];
+    let mut findings = vec![enough(setup, online)];
     findings.extend(replicas.iter().filter_map(lagging));
-    findings.extend(demanded(look, told, online));
+    findings.extend(demanded(setup, server_info, online));
     findings
 }
 
-/// Host and port of each replica, as its primary tells them in these fields of `INFO`.
+/// Returns host and port of each replica from the primary's `INFO`.
 pub(super) fn addresses<'a>(info: impl Fn(&str) -> Option<&'a str>) -> Vec<(String, u16)> {
     let address = |text: &str| {
         let field = |name: &str| text.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
@@ -41,8 +41,8 @@ pub(super) fn addresses<'a>(info: impl Fn(&str) -> Option<&'a str>) -> Vec<(Stri
     (0..).map_while(|nth| info(&format!("slave{nth}"))).filter_map(address).collect()
 }
 
-fn replicas(told: &ServerInfo) -> Vec<Replica> {
-    let written = told.number("master_repl_offset").unwrap_or(0);
+fn replicas(server_info: &ServerInfo) -> Vec<Replica> {
+    let written = server_info.number("master_repl_offset").unwrap_or(0);
     let parse = |text: &str| {
         let field = |name: &str| text.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
         let number = |name: &str| field(name).and_then(|digits| digits.parse::<u64>().ok());
@@ -53,18 +53,18 @@ fn replicas(told: &ServerInfo) -> Vec<Replica> {
             behind: number("offset").map_or(0, |offset| written.saturating_sub(offset)),
         })
     };
-    (0..).map_while(|nth| told.info(&format!("slave{nth}"))).filter_map(parse).collect()
+    (0..).map_while(|nth| server_info.info(&format!("slave{nth}"))).filter_map(parse).collect()
 }
 
-/// Whether there are as many as are waited for, and what a failover loses.
-fn enough(look: Look<'_>, online: usize) -> Finding {
-    let wanted = usize::try_from(look.replicas()).unwrap_or(usize::MAX);
+/// Reports whether `wait_replicas` can be met, and what a failover loses.
+fn enough(setup: Setup<'_>, online: usize) -> Finding {
+    let wanted = usize::try_from(setup.replicas()).unwrap_or(usize::MAX);
     let there = count(online, "replica");
     if online < wanted {
         return Finding::problem(
             "replicas",
             format!(
-                "each lock waits for {}, and {} connected: no lock is to be had",
+                "each lock waits for {}, and {} connected: no lock can be acquired",
                 count(wanted, "replica"),
                 are(online)
             ),
@@ -75,9 +75,9 @@ fn enough(look: Look<'_>, online: usize) -> Finding {
         return match online - wanted {
             0 => Finding::note(
                 "replicas",
-                format!("each lock waits for all {there}: when one of them is away, no lock is to be had"),
+                format!("each lock waits for all {there}: if one fails, no lock can be acquired"),
             )
-            .advice("one more replica than wait_replicas asks for lets one be away"),
+            .advice("run one more replica than wait_replicas requires"),
             others => Finding::note(
                 "replicas",
                 format!(
@@ -85,24 +85,24 @@ fn enough(look: Look<'_>, online: usize) -> Finding {
                     if others == 1 { "the other one".to_owned() } else { format!("one of the {others} others") }
                 ),
             )
-            .advice("where a lock must not be given twice on any account, compare fencing tokens"),
+            .advice("if a lock must never have two holders, compare fencing tokens"),
         };
     }
     if online > 0 {
-        let advice = match look.spec.is_clustered() {
+        let advice = match setup.spec.is_clustered() {
             true => "a cluster can't wait for replicas: compare fencing tokens, or use a quorum of independent servers",
             false => "use wait_replicas, or a quorum of independent servers (redlock://)",
         };
         let what = format!("{} connected, and no lock waits for them: a failover can lose the last locks", are(online));
-        return match look.part {
-            Part::Alone => Finding::note("replicas", what).advice(advice),
-            Part::OfQuorum => Finding::note("replicas", format!("{what} of this node's vote")),
+        return match setup.part {
+            Role::Single => Finding::note("replicas", what).advice(advice),
+            Role::QuorumMember => Finding::note("replicas", format!("{what} of this node's vote")),
         };
     }
-    match look.fails_over() {
+    match setup.fails_over() {
         true => Finding::warning(
             "replicas",
-            "no replica is connected and in step: when this server fails, nothing takes over",
+            "no replica is connected and in sync: when this server fails, nothing takes over",
         )
         .advice("start a replica"),
         false => Finding::fine("replicas", "there are no replicas, and no failover that could lose locks"),
@@ -120,44 +120,44 @@ fn are(number: usize) -> String {
 fn lagging(replica: &Replica) -> Option<Finding> {
     let Replica { server, online, silent, behind } = replica;
     let what = match () {
-        () if !online => format!("the replica {server} is connected, but not in step yet"),
-        () if *silent >= SILENT_SECONDS => format!("the replica {server} was not heard for {silent} s"),
+        () if !online => format!("the replica {server} is connected, but not in sync yet"),
+        () if *silent >= SILENT_SECONDS => format!("the replica {server} has been silent for {silent} s"),
         () if *behind >= FAR_BEHIND => format!("the replica {server} is {} behind", memory::size(*behind)),
         () => return None,
     };
-    Some(Finding::warning("replica-lag", what).advice("a failover to it loses locks; look at its log and the network"))
+    Some(Finding::warning("replica-lag", what).advice("a failover to it loses locks; check its log and the network"))
 }
 
-/// `min-replicas-to-write`: a primary that is cut off from its replicas stops giving locks.
-fn demanded(look: Look<'_>, told: &ServerInfo, online: usize) -> Option<Finding> {
-    // The count of those that are in step is told only where some are demanded.
-    let good = told.number("min_slaves_good_slaves");
-    let max_lag = told.setting("min-replicas-max-lag").unwrap_or("10");
-    // Either setting switches both off by being 0.
+/// Checks `min-replicas-to-write`, which stops an isolated primary from granting locks.
+fn demanded(setup: Setup<'_>, server_info: &ServerInfo, online: usize) -> Option<Finding> {
+    // The server only reports this number if it requires replicas.
+    let good = server_info.number("min_slaves_good_slaves");
+    let max_lag = server_info.setting("min-replicas-max-lag").unwrap_or("10");
+    // A 0 in either setting disables both.
     let set = match max_lag {
         "0" => Some(0),
-        _ => told.setting("min-replicas-to-write").and_then(|number| number.parse::<u64>().ok()),
+        _ => server_info.setting("min-replicas-to-write").and_then(|number| number.parse::<u64>().ok()),
     };
     match (set, good) {
         (Some(set @ 1..), Some(good)) if good < set => Some(
             Finding::problem(
                 "min-replicas",
-                format!("min-replicas-to-write is {set} and {good} in step, so locks are refused (NOREPLICAS)"),
+                format!("min-replicas-to-write is {set} and {good} in sync, so locks are refused (NOREPLICAS)"),
             )
             .advice("start the missing replicas"),
         ),
         (Some(set @ 1..), _) => Some(Finding::fine(
             "min-replicas",
             format!(
-                "once cut off from its replicas, it gives no locks after {max_lag} s (min-replicas-to-write {set})"
+                "once cut off from its replicas, it grants no locks after {max_lag} s (min-replicas-to-write {set})"
             ),
         )),
-        (None, Some(_)) => Some(Finding::fine("min-replicas", "once cut off from its replicas, it gives no locks")),
-        (Some(0), _) if look.fails_over() && online > 0 => Some(
+        (None, Some(_)) => Some(Finding::fine("min-replicas", "once cut off from its replicas, it grants no locks")),
+        (Some(0), _) if setup.fails_over() && online > 0 => Some(
             Finding::note(
                 "min-replicas",
                 "min-replicas-to-write or min-replicas-max-lag is 0: while another server takes over, this one, if cut off \
-                 from it, goes on to give the same locks to those on its side",
+                 from it, keeps granting the same locks to the clients that reach it",
             )
             .advice("set min-replicas-to-write 1 and a short min-replicas-max-lag"),
         ),
@@ -177,12 +177,15 @@ mod tests {
     const ONE: &str = "role:master master_repl_offset:1000 slave0:ip=10.0.0.2,port=6379,state=online,offset=990,lag=1";
 
     fn found(spec: &RedisNode, info: &str, settings: &[(&str, &str)]) -> Vec<(&'static str, Severity)> {
-        let told = ServerInfo::of(info, settings);
-        look(Look { spec, part: Part::Alone }, &told).iter().map(|found| (found.about, found.severity)).collect()
+        let server_info = ServerInfo::of(info, settings);
+        check(Setup { spec, part: Role::Single }, &server_info)
+            .iter()
+            .map(|found| (found.about, found.severity))
+            .collect()
     }
 
     #[test]
-    fn replicas_must_be_as_many_as_are_waited_for() {
+    fn wait_replicas_needs_enough_replicas() {
         let alone = RedisNode::endpoint("h").unwrap();
         let list = RedisNode::endpoints(["h", "i"]).unwrap();
         let waits = |replicas| alone.clone().wait_replicas(replicas, Duration::from_secs(1));

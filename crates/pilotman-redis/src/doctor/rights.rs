@@ -1,7 +1,6 @@
 //! Which rights this user lacks.
 //!
-//! Redis 7 tells it itself, by a function that scripts have. Where that is not to be had, each command is tried in a
-//! form that changes nothing, on a key that does not exist.
+//! Scripts on Redis 7 can query the rights. Elsewhere, each command is tried in a harmless form on a missing key.
 
 use pilotman_core::Result;
 use pilotman_core::backend::Finding;
@@ -11,11 +10,11 @@ use crate::failure::{code, failed};
 use crate::node::Primary;
 use crate::options::RedisNode;
 
-/// Stand for a key and a channel of our own.
+/// Placeholders for a key and a channel with our prefix.
 const KEY: &str = "\0key";
 const CHANNEL: &str = "\0channel";
 
-/// For each command, given as the number of its words and these: whether it is allowed (1), not (0), or not there (2).
+/// Takes each command as its word count and its words. Returns 1 (allowed), 0 (forbidden) or 2 (unknown) for each.
 const CHECK: &str = "
 if not redis.acl_check_cmd then return {} end
 local answers, at = {}, 1
@@ -31,9 +30,9 @@ return answers";
 #[derive(Debug, Clone, Copy)]
 struct Need {
     words: &'static [&'static str],
-    /// What does not work without it; `None`: locks.
+    /// The optional feature that needs it; `None` if locks do.
     only_for: Option<&'static str>,
-    /// As it stands here it changes nothing, so that it can be tried out.
+    /// This form changes nothing, so it can be tried.
     harmless: bool,
 }
 
@@ -45,25 +44,25 @@ const fn only_for(what: &'static str, words: &'static [&'static str]) -> Need {
     Need { words, only_for: Some(what), harmless: true }
 }
 
-const fn not_to_be_tried(need: Need) -> Need {
+const fn with_side_effect(need: Need) -> Need {
     Need { harmless: false, ..need }
 }
 
-/// What every lock takes, most of it within scripts.
+/// The commands that locks use, mostly in scripts.
 const LOCK: &[Need] = &[
     lock(&["EVAL", "return 1", "1", KEY]),
     lock(&["EVALSHA", "0000000000000000000000000000000000000000", "1", KEY]),
     lock(&["TIME"]),
     lock(&["GET", KEY]),
-    // There is nothing that could be replaced.
+    // The key doesn't exist, so XX writes nothing.
     lock(&["SET", KEY, "1", "XX", "PX", "1"]),
-    not_to_be_tried(lock(&["GETSET", KEY, "1"])),
+    with_side_effect(lock(&["GETSET", KEY, "1"])),
     lock(&["DEL", KEY]),
     lock(&["EXISTS", KEY]),
     lock(&["PTTL", KEY]),
     lock(&["PEXPIRE", KEY, "1"]),
     lock(&["HGET", KEY, "f"]),
-    // A field without a value, which is found out only after the rights were looked at.
+    // The last value is missing, and the server checks the rights first.
     lock(&["HSET", KEY, "f", "v", "f"]),
     lock(&["HDEL", KEY, "f"]),
     lock(&["HVALS", KEY]),
@@ -74,9 +73,10 @@ const LOCK: &[Need] = &[
     lock(&["ZRANK", KEY, "m"]),
     lock(&["ZREM", KEY, "m"]),
     lock(&["ZSCORE", KEY, "m"]),
-    only_for("asking whether it can be used", &["PING"]),
+    only_for("health checks", &["PING"]),
+    only_for("the fast acquire on a quorum", &["MGET", KEY]),
     // It would stay in the server's cache.
-    not_to_be_tried(only_for("loading scripts beforehand", &["SCRIPT", "LOAD", "return 1"])),
+    with_side_effect(only_for("loading scripts beforehand", &["SCRIPT", "LOAD", "return 1"])),
 ];
 
 const ON_ONE: &[Need] = &[
@@ -91,23 +91,23 @@ const ON_ONE: &[Need] = &[
 
 const IN_CLUSTER: &[Need] = &[
     lock(&["CLUSTER", "SLOTS"]),
-    // The connection is that of the locks.
-    not_to_be_tried(lock(&["SSUBSCRIBE", CHANNEL])),
+    // It would affect the connection of the locks.
+    with_side_effect(lock(&["SSUBSCRIBE", CHANNEL])),
     lock(&["SPUBLISH", CHANNEL, ""]),
     lock(&["PUBSUB", "SHARDNUMSUB", CHANNEL]),
 ];
 
-/// What reader-writer locks and semaphores in the layout of the .NET library need beside the rest.
+/// The additional commands of the .NET layouts.
 const DOTNET: &[Need] = &[
     lock(&["SISMEMBER", KEY, "m"]),
     lock(&["SREM", KEY, "m"]),
     lock(&["SCARD", KEY]),
     lock(&["SMEMBERS", KEY]),
     // It would make the key.
-    not_to_be_tried(lock(&["SADD", KEY, "m"])),
+    with_side_effect(lock(&["SADD", KEY, "m"])),
 ];
 
-/// Commands whose first word stands for several.
+/// Commands with subcommands.
 const FAMILIES: [&str; 4] = ["CLIENT", "CLUSTER", "PUBSUB", "SCRIPT"];
 
 fn needs(spec: &RedisNode) -> Vec<Need> {
@@ -130,29 +130,29 @@ impl Need {
         self.words[..own].join(" ")
     }
 
-    /// How an access-control list allows it.
+    /// Returns the ACL rule that allows it.
     fn rule(self) -> String {
         format!("+{}", self.name().to_lowercase().replace(' ', "|"))
     }
 }
 
-/// What is known of a need.
+/// Whether the user may run a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum May {
+enum Permission {
     Yes,
     /// The command is not allowed.
     NotRun,
-    /// The command is, the key isn't.
+    /// The command is allowed, but the key isn't.
     NotKey,
     NotChannel,
-    /// The server doesn't know it, or not by this name.
+    /// The command is unknown or renamed.
     NotThere,
-    /// There is no way to find out that changes nothing.
+    /// No harmless check exists.
     Unknown,
 }
 
-/// Looks at all of them.
-pub(super) async fn look(spec: &RedisNode, primary: &Primary) -> Result<Vec<Finding>> {
+/// Checks all needed commands.
+pub(super) async fn check(spec: &RedisNode, primary: &Primary) -> Result<Vec<Finding>> {
     let needs = needs(spec);
     let (key, channel) = own(spec);
     let words = |need: Need| -> Vec<&str> {
@@ -168,7 +168,7 @@ pub(super) async fn look(spec: &RedisNode, primary: &Primary) -> Result<Vec<Find
     for need in &needs {
         check.arg(need.words.len()).arg(words(*need));
     }
-    let told: Vec<Option<i64>> = match primary.line.ask(&check).await {
+    let allowed: Vec<Option<i64>> = match primary.line.ask(&check).await {
         Ok(Value::Array(answers)) if answers.len() == needs.len() => {
             answers.iter().map(|answer| if let Value::Int(answer) = answer { Some(*answer) } else { None }).collect()
         }
@@ -177,14 +177,14 @@ pub(super) async fn look(spec: &RedisNode, primary: &Primary) -> Result<Vec<Find
         Err(error) => return Err(failed(error)),
     };
     let mut found = Vec::new();
-    for (need, told) in needs.iter().zip(told) {
-        let may = match told {
-            Some(1) => May::Yes,
-            Some(2) => May::NotThere,
-            // What is refused for certain can be tried, to hear why.
+    for (need, allowed) in needs.iter().zip(allowed) {
+        let may = match allowed {
+            Some(1) => Permission::Yes,
+            Some(2) => Permission::NotThere,
+            // A forbidden command is safe to try, and its error gives the reason.
             Some(0) => try_out(primary, &words(*need)).await?,
             _ if need.harmless => try_out(primary, &words(*need)).await?,
-            _ => May::Unknown,
+            _ => Permission::Unknown,
         };
         found.push((*need, may));
     }
@@ -192,37 +192,37 @@ pub(super) async fn look(spec: &RedisNode, primary: &Primary) -> Result<Vec<Find
     Ok(report(&found, spec.key_format.own().trim_end_matches("pilotman:"), user))
 }
 
-/// A key and a channel that nobody has.
+/// Returns an unused key and channel.
 fn own(spec: &RedisNode) -> (String, String) {
     let own = spec.key_format.own();
     (format!("{own}doctor"), format!("{own}push:doctor"))
 }
 
-async fn try_out(primary: &Primary, words: &[&str]) -> Result<May> {
+async fn try_out(primary: &Primary, words: &[&str]) -> Result<Permission> {
     let mut cmd = Cmd::new();
     cmd.arg(words);
     match primary.line.ask(&cmd).await {
-        Ok(_) => Ok(May::Yes),
+        Ok(_) => Ok(Permission::Yes),
         Err(error) => refusal(error),
     }
 }
 
-/// Why a command was refused; other errors than of rights are none of those.
-fn refusal(error: RedisError) -> Result<May> {
+/// Classifies a refusal. An error unrelated to rights means that the command is allowed.
+fn refusal(error: RedisError) -> Result<Permission> {
     let Some(code) = code(&error) else { return Err(failed(error)) };
     let detail = error.detail().unwrap_or_default();
     Ok(match code {
-        "NOPERM" if detail.contains("to run") => May::NotRun,
-        "NOPERM" if detail.contains("channel") => May::NotChannel,
-        "NOPERM" if detail.contains("key") => May::NotKey,
-        "NOPERM" => May::NotRun,
-        _ if detail.contains("unknown command") || detail.contains("unknown subcommand") => May::NotThere,
-        _ => May::Yes,
+        "NOPERM" if detail.contains("to run") => Permission::NotRun,
+        "NOPERM" if detail.contains("channel") => Permission::NotChannel,
+        "NOPERM" if detail.contains("key") => Permission::NotKey,
+        "NOPERM" => Permission::NotRun,
+        _ if detail.contains("unknown command") || detail.contains("unknown subcommand") => Permission::NotThere,
+        _ => Permission::Yes,
     })
 }
 
-fn report(found: &[(Need, May)], prefix: &str, user: &str) -> Vec<Finding> {
-    let of = |wanted: May, needed: bool| {
+fn report(found: &[(Need, Permission)], prefix: &str, user: &str) -> Vec<Finding> {
+    let of = |wanted: Permission, needed: bool| {
         found
             .iter()
             .filter(move |(need, may)| *may == wanted && need.only_for.is_none() == needed)
@@ -231,18 +231,18 @@ fn report(found: &[(Need, May)], prefix: &str, user: &str) -> Vec<Finding> {
     let names = |needs: &[Need]| needs.iter().map(|need| need.name()).collect::<Vec<_>>().join(", ");
     let mut findings = Vec::new();
 
-    let forbidden: Vec<Need> = of(May::NotRun, true).collect();
+    let forbidden: Vec<Need> = of(Permission::NotRun, true).collect();
     let (mut lacks, mut rules): (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
     if !forbidden.is_empty() {
         lacks.push(format!("run {}", names(&forbidden)));
         rules.extend(forbidden.iter().map(|need| need.rule()));
     }
     let shown = if prefix.is_empty() { "all keys".to_owned() } else { format!("keys that begin with '{prefix}'") };
-    if found.iter().any(|(_, may)| *may == May::NotKey) {
+    if found.iter().any(|(_, may)| *may == Permission::NotKey) {
         lacks.push(format!("read and write {shown}"));
         rules.push(format!("~{prefix}*"));
     }
-    if found.iter().any(|(_, may)| *may == May::NotChannel) {
+    if found.iter().any(|(_, may)| *may == Permission::NotChannel) {
         lacks.push(format!("use channels that begin with '{prefix}pilotman:'"));
         rules.push(format!("&{prefix}pilotman:*"));
     }
@@ -252,13 +252,15 @@ fn report(found: &[(Need, May)], prefix: &str, user: &str) -> Vec<Finding> {
                 .advice(format!("ACL SETUSER {user} {}", rules.join(" "))),
         );
     }
-    let missing: Vec<Need> = of(May::NotThere, true).collect();
+    let missing: Vec<Need> = of(Permission::NotThere, true).collect();
     if !missing.is_empty() {
         let what = format!("the server has no {}, or has renamed it", names(&missing));
         findings.push(Finding::problem("commands", what).advice("don't rename them, or use a newer server"));
     }
-    let optional: Vec<Need> =
-        of(May::NotRun, false).chain(of(May::NotThere, false)).chain(of(May::NotKey, false)).collect();
+    let optional: Vec<Need> = of(Permission::NotRun, false)
+        .chain(of(Permission::NotThere, false))
+        .chain(of(Permission::NotKey, false))
+        .collect();
     if !optional.is_empty() {
         let mut uses: Vec<&str> = optional.iter().filter_map(|need| need.only_for).collect();
         uses.dedup();
@@ -269,13 +271,14 @@ fn report(found: &[(Need, May)], prefix: &str, user: &str) -> Vec<Finding> {
                 .advice(format!("locks don't need it; else ACL SETUSER {user} {}", rules.join(" "))),
         );
     }
-    let unknown: Vec<Need> = found.iter().filter(|(_, may)| *may == May::Unknown).map(|(need, _)| *need).collect();
+    let unknown: Vec<Need> =
+        found.iter().filter(|(_, may)| *may == Permission::Unknown).map(|(need, _)| *need).collect();
     if !unknown.is_empty() {
         let what = format!("whether {} is allowed can't be found out without changing something", names(&unknown));
         findings.push(Finding::note("rights", what));
     }
     if findings.is_empty() {
-        findings.push(Finding::fine("rights", format!("the user '{user}' may do all that locks take")));
+        findings.push(Finding::fine("rights", format!("the user '{user}' has all rights that locks need")));
     }
     findings
 }
@@ -289,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_command_of_the_scripts_is_looked_at() {
+    fn every_command_of_the_scripts_is_checked() {
         let known: Vec<&str> = LOCK.iter().chain(ON_ONE).chain(DOTNET).map(|need| need.words[0]).collect();
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/scripts");
         let mut folders = vec![sources];
@@ -312,21 +315,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named_once_with_its_rule() {
-        let found = |words: &[&str], may: May| {
+    fn missing_right_is_named_once_with_its_rule() {
+        let found = |words: &[&str], may: Permission| {
             let need = LOCK.iter().chain(ON_ONE).find(|need| need.name() == words.join(" ")).unwrap();
             (*need, may)
         };
         let all = [
-            found(&["GET"], May::Yes),
-            found(&["EVALSHA"], May::NotRun),
-            found(&["PUBSUB", "NUMSUB"], May::NotRun),
-            found(&["DEL"], May::NotKey),
-            found(&["EXISTS"], May::NotKey),
-            found(&["PUBLISH"], May::NotChannel),
-            found(&["ZADD"], May::NotThere),
-            found(&["SCAN"], May::NotRun),
-            found(&["GETSET"], May::Unknown),
+            found(&["GET"], Permission::Yes),
+            found(&["EVALSHA"], Permission::NotRun),
+            found(&["PUBSUB", "NUMSUB"], Permission::NotRun),
+            found(&["DEL"], Permission::NotKey),
+            found(&["EXISTS"], Permission::NotKey),
+            found(&["PUBLISH"], Permission::NotChannel),
+            found(&["ZADD"], Permission::NotThere),
+            found(&["SCAN"], Permission::NotRun),
+            found(&["GETSET"], Permission::Unknown),
         ];
         let findings = report(&all, "app:", "job");
         let shown: Vec<String> = findings.iter().map(ToString::to_string).collect();
@@ -343,7 +346,7 @@ mod tests {
                 "note: rights: whether GETSET is allowed can't be found out without changing something",
             ]
         );
-        let fine = report(&[found(&["GET"], May::Yes)], "", "default");
+        let fine = report(&[found(&["GET"], Permission::Yes)], "", "default");
         assert_eq!((fine.len(), fine[0].severity), (1, Severity::Fine));
     }
 }

@@ -1,4 +1,4 @@
-//! Whether the Sentinels can bring about a failover.
+//! Checks that the Sentinels can perform a failover.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,52 +15,52 @@ use crate::node::{Node, ServerConnection};
 use crate::options::Topology;
 use crate::waiting::asked;
 
-/// Fewer can't outvote one that is lost.
-const ENOUGH: usize = 3;
+/// Fewer Sentinels have no majority after one fails.
+const MIN_SENTINELS: usize = 3;
 
-/// What one Sentinel says.
+/// One Sentinel's view of the service.
 #[derive(Debug, Default)]
-struct Said {
-    /// Why there is no quorum, if there is none; outer `None`: it may not be asked.
+struct SentinelView {
+    /// The result of `CKQUORUM`; `None` if the command is not allowed.
     quorum: Option<Result<(), String>>,
     primary: Option<String>,
-    /// Sentinels in all, itself included.
+    /// The number of Sentinels, including this one.
     known: Option<usize>,
-    /// So many must find that the primary is down.
+    /// The number of Sentinels that must find the primary down.
     agree: Option<usize>,
-    /// It takes the primary for down.
+    /// This Sentinel considers the primary down.
     down: bool,
 }
 
-/// Looks at the Sentinels, where there are any.
-pub(super) async fn look(node: &Arc<Node>) -> Vec<Finding> {
+/// Checks the Sentinels. Other topologies have no findings here.
+pub(super) async fn check(node: &Arc<Node>) -> Vec<Finding> {
     let Topology::Sentinel { service, .. } = &node.spec.topology else { return Vec::new() };
     let asking = node.sentinels().await.into_iter().map(|(server, line)| async move {
-        let said = match line {
+        let view = match line {
             Ok(line) => asked(node, ask(&line, service)).await,
             Err(error) => Err(error),
         };
-        (server, said)
+        (server, view)
     });
     report(&join_all(asking).await)
 }
 
-async fn ask(line: &ServerConnection, service: &str) -> Result<Said> {
-    let question = |what: &str| {
+async fn ask(line: &ServerConnection, service: &str) -> Result<SentinelView> {
+    let command = |what: &str| {
         let mut cmd = redis::cmd("SENTINEL");
         cmd.arg(what).arg(service);
         cmd
     };
-    let (check, primary) = (question("CKQUORUM"), question("MASTER"));
+    let (check, primary) = (command("CKQUORUM"), command("MASTER"));
     let (check, primary) = tokio::join!(line.ask(&check), line.ask(&primary));
-    let mut said = Said { quorum: quorum(check.map(drop))?, ..Said::default() };
+    let mut view = SentinelView { quorum: quorum(check.map(drop))?, ..SentinelView::default() };
     let fields = answer(primary)?.as_ref().map(pairs).unwrap_or_default();
     let number = |name: &str| fields.get(name).and_then(|digits| digits.parse::<usize>().ok());
-    said.known = number("num-other-sentinels").map(|others| others + 1);
-    said.agree = number("quorum");
-    said.primary = fields.get("ip").zip(fields.get("port")).map(|(ip, port)| format!("{ip}:{port}"));
-    said.down = fields.get("flags").is_some_and(|flags| flags.contains("down"));
-    Ok(said)
+    view.known = number("num-other-sentinels").map(|others| others + 1);
+    view.agree = number("quorum");
+    view.primary = fields.get("ip").zip(fields.get("port")).map(|(ip, port)| format!("{ip}:{port}"));
+    view.down = fields.get("flags").is_some_and(|flags| flags.contains("down"));
+    Ok(view)
 }
 
 fn quorum(checked: Result<(), RedisError>) -> Result<Option<Result<(), String>>> {
@@ -74,62 +74,62 @@ fn quorum(checked: Result<(), RedisError>) -> Result<Option<Result<(), String>>>
     }
 }
 
-fn report(all: &[(String, Result<Said, Error>)]) -> Vec<Finding> {
+fn report(all: &[(String, Result<SentinelView, Error>)]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut primaries = BTreeSet::new();
     let (mut known, mut agree, mut reached) = (0, None, 0);
-    for (server, said) in all {
-        let said = match said {
-            Ok(said) => said,
+    for (server, view) in all {
+        let view = match view {
+            Ok(view) => view,
             Err(error) => {
-                let what = format!("this Sentinel could not be asked: {error}");
+                let what = format!("can't query this Sentinel: {error}");
                 findings.push(Finding::warning("sentinel", what).advice("start it, or correct its address").at(server));
                 continue;
             }
         };
         reached += 1;
-        match &said.quorum {
+        match &view.quorum {
             Some(Ok(())) => {}
             Some(Err(why)) => findings.push(
                 Finding::problem("sentinel-quorum", format!("there would be no failover: {}", why.trim()))
-                    .advice("start those that are missing, or take off those that are gone for good (SENTINEL RESET)")
+                    .advice("start the missing Sentinels, or remove retired ones (SENTINEL RESET)")
                     .at(server),
             ),
-            None => findings.push(
-                Finding::note("sentinel-quorum", "this Sentinel may not be asked whether there is a quorum").at(server),
-            ),
+            None => {
+                findings.push(Finding::note("sentinel-quorum", "this Sentinel refuses the quorum check").at(server))
+            }
         }
-        if said.down {
-            let what = "this Sentinel takes the primary for down, which answers us";
-            findings.push(Finding::warning("sentinel", what).advice("look at the network between them").at(server));
+        if view.down {
+            let what = "this Sentinel considers the primary down, although it answers";
+            findings.push(Finding::warning("sentinel", what).advice("check the network between them").at(server));
         }
-        primaries.extend(said.primary.clone());
-        known = known.max(said.known.unwrap_or(0));
-        agree = agree.or(said.agree);
+        primaries.extend(view.primary.clone());
+        known = known.max(view.known.unwrap_or(0));
+        agree = agree.or(view.agree);
     }
     if primaries.len() > 1 {
         let names: Vec<_> = primaries.into_iter().collect();
         findings.push(
             Finding::warning("sentinel", format!("the Sentinels name different primaries: {}", names.join(", ")))
-                .advice("look again in half a minute; if it stays so, look at the Sentinels' logs"),
+                .advice("try again in half a minute; if it persists, check the Sentinels' logs"),
         );
     }
     if known > 0 {
         let agreeing = agree.map_or_else(String::new, |agree| format!(", of which {agree} must find the primary down"));
         let what = format!("{}{agreeing}", count(known, "Sentinel"));
-        findings.push(match known < ENOUGH {
-            true => Finding::warning("sentinels", format!("{what}: when one is lost, there is no failover any more"))
+        findings.push(match known < MIN_SENTINELS {
+            true => Finding::warning("sentinels", format!("{what}: if one fails, no failover is possible"))
                 .advice("run three, on different machines"),
             false => Finding::fine("sentinels", what),
         });
         if all.len() < known {
             let what =
-                format!("{} of {known} Sentinels are named: when they are away, the primary is not found", all.len());
+                format!("{} of {known} Sentinels are named: if they fail, the primary can't be found", all.len());
             findings.push(Finding::note("sentinels", what).advice("name all of them"));
         }
     }
     if reached == 0 {
-        findings.push(Finding::problem("sentinel", "no Sentinel could be asked").advice("look whether they run"));
+        findings.push(Finding::problem("sentinel", "no Sentinel answered").advice("check that they run"));
     }
     findings
 }
@@ -140,8 +140,8 @@ mod tests {
 
     use super::*;
 
-    fn said(known: usize) -> Said {
-        Said {
+    fn view(known: usize) -> SentinelView {
+        SentinelView {
             quorum: Some(Ok(())),
             primary: Some("10.0.0.1:6379".into()),
             known: Some(known),
@@ -150,26 +150,26 @@ mod tests {
         }
     }
 
-    fn found(all: Vec<Result<Said>>) -> Vec<(&'static str, Severity)> {
-        let all: Vec<_> = all.into_iter().enumerate().map(|(nth, said)| (format!("s{nth}"), said)).collect();
+    fn found(all: Vec<Result<SentinelView>>) -> Vec<(&'static str, Severity)> {
+        let all: Vec<_> = all.into_iter().enumerate().map(|(nth, view)| (format!("s{nth}"), view)).collect();
         report(&all).iter().map(|found| (found.about, found.severity)).collect()
     }
 
     #[test]
     fn three_that_agree_are_fine() {
-        assert_eq!(found(vec![Ok(said(3)), Ok(said(3)), Ok(said(3))]), [("sentinels", Fine)]);
-        assert_eq!(found(vec![Ok(said(3))]), [("sentinels", Fine), ("sentinels", Note)]);
-        assert_eq!(found(vec![Ok(said(1))]), [("sentinels", Warning)]);
+        assert_eq!(found(vec![Ok(view(3)), Ok(view(3)), Ok(view(3))]), [("sentinels", Fine)]);
+        assert_eq!(found(vec![Ok(view(3))]), [("sentinels", Fine), ("sentinels", Note)]);
+        assert_eq!(found(vec![Ok(view(1))]), [("sentinels", Warning)]);
     }
 
     #[test]
-    fn what_keeps_a_failover_from_happening_is_told() {
+    fn obstacles_to_a_failover_are_reported() {
         let away = || Err(Error::unavailable("away"));
-        assert_eq!(found(vec![Ok(said(3)), away(), Ok(said(3))]), [("sentinel", Warning), ("sentinels", Fine)]);
+        assert_eq!(found(vec![Ok(view(3)), away(), Ok(view(3))]), [("sentinel", Warning), ("sentinels", Fine)]);
         assert_eq!(found(vec![away()]), [("sentinel", Warning), ("sentinel", Problem)]);
-        let no_quorum = Said { quorum: Some(Err("1 usable Sentinels".into())), ..said(3) };
-        let unasked = Said { quorum: None, ..said(3) };
-        let other = Said { primary: Some("10.0.0.2:6379".into()), down: true, ..said(3) };
+        let no_quorum = SentinelView { quorum: Some(Err("1 usable Sentinels".into())), ..view(3) };
+        let unasked = SentinelView { quorum: None, ..view(3) };
+        let other = SentinelView { primary: Some("10.0.0.2:6379".into()), down: true, ..view(3) };
         assert_eq!(
             found(vec![Ok(no_quorum), Ok(unasked), Ok(other)]),
             [

@@ -1,4 +1,4 @@
-//! What a server says about itself: `INFO`, and the settings that `CONFIG GET` tells.
+//! Reads `INFO` and `CONFIG GET`.
 
 use std::collections::HashMap;
 
@@ -7,11 +7,11 @@ use pilotman_core::Result;
 use pilotman_core::backend::Finding;
 use redis::{RedisResult, Value};
 
-use super::Part;
+use super::Role;
 use crate::failure::{code, failed};
 use crate::node::ServerConnection;
 
-/// The settings that are asked for. None of them is a secret.
+/// The settings to read. None of them is a secret.
 const SETTINGS: [&str; 7] = [
     "save",
     "stop-writes-on-bgsave-error",
@@ -22,19 +22,19 @@ const SETTINGS: [&str; 7] = [
     "protected-mode",
 ];
 
-/// See the [module](self).
+/// The `INFO` fields and the settings of a server.
 #[derive(Debug, Default)]
 pub(super) struct ServerInfo {
     info: HashMap<String, String>,
     settings: HashMap<String, String>,
 }
 
-/// The answer; `None` where this user may not ask, or the server doesn't know the question.
+/// Returns the reply, or `None` if the command is forbidden or unknown.
 pub(super) fn answer(answered: RedisResult<Value>) -> Result<Option<Value>> {
     match answered {
         Ok(value) => Ok(Some(value)),
         Err(error) if code(&error).is_some() => {
-            tracing::debug!(%error, "a question of the doctor was refused");
+            tracing::debug!(%error, "the server refused a diagnostic command");
             Ok(None)
         }
         Err(error) => Err(failed(error)),
@@ -51,13 +51,13 @@ pub(super) fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// `key:value` lines.
+/// Parses `key:value` lines.
 pub(super) fn lines(text: &str) -> HashMap<String, String> {
     let pairs = text.lines().filter_map(|line| line.split_once(':'));
     pairs.map(|(key, value)| (key.to_owned(), value.trim().to_owned())).collect()
 }
 
-/// A map, or a flat list of keys and values; those whose values are no texts are left out.
+/// Parses a map, or a flat list of keys and values. Skips values that are not text.
 pub(super) fn pairs(value: &Value) -> HashMap<String, String> {
     let pair = |key: &Value, value: &Value| Some((text(key)?, text(value)?));
     match value {
@@ -67,7 +67,7 @@ pub(super) fn pairs(value: &Value) -> HashMap<String, String> {
     }
 }
 
-/// Asks for all of it.
+/// Reads the fields and the settings.
 pub(super) async fn ask(line: &ServerConnection) -> Result<ServerInfo> {
     let info = redis::cmd("INFO");
     let settings = join_all(SETTINGS.map(|name| async move {
@@ -77,11 +77,11 @@ pub(super) async fn ask(line: &ServerConnection) -> Result<ServerInfo> {
     }));
     let (info, settings) = tokio::join!(line.ask(&info), settings);
     let info = answer(info)?.as_ref().and_then(text).map(|text| lines(&text)).unwrap_or_default();
-    let mut told = ServerInfo { info, settings: HashMap::new() };
+    let mut server_info = ServerInfo { info, settings: HashMap::new() };
     for setting in settings {
-        told.settings.extend(answer(setting)?.as_ref().map(pairs).unwrap_or_default());
+        server_info.settings.extend(answer(setting)?.as_ref().map(pairs).unwrap_or_default());
     }
-    Ok(told)
+    Ok(server_info)
 }
 
 impl ServerInfo {
@@ -97,27 +97,26 @@ impl ServerInfo {
         self.settings.get(name).map(String::as_str)
     }
 
-    /// What could not be looked at.
-    pub(super) fn untold(&self, part: Part) -> Vec<Finding> {
+    /// Reports the checks that the server refused.
+    pub(super) fn refused_checks(&self, part: Role) -> Vec<Finding> {
         let mut findings = Vec::new();
         if self.info.is_empty() {
-            let what = "INFO is not allowed or not there: restarts and promotions go unnoticed, and version, eviction, \
-                        persistence and replicas could not be looked at";
+            let what = "INFO is forbidden or missing: restarts and promotions go unnoticed, and version, eviction, \
+                        persistence and replicas were not checked";
             let finding = match part {
                 // A node that has lost locks would go on voting.
-                Part::OfQuorum => Finding::problem("info", what),
-                Part::Alone => Finding::note("info", what),
+                Role::QuorumMember => Finding::problem("info", what),
+                Role::Single => Finding::note("info", what),
             };
-            findings.push(finding.advice("allow this user +info, or look at them yourself"));
+            findings.push(finding.advice("allow this user +info, or check them yourself"));
         }
         if self.settings.is_empty() {
-            let what = "CONFIG GET is not allowed or not there: when the server writes to disk, how many replicas it \
-                        demands and who may connect could not be looked at";
-            findings.push(
-                Finding::note("config", what).advice(
-                    "only this diagnosis needs it; run it as an administrator, or look at the settings yourself",
-                ),
-            );
+            let what = "CONFIG GET is forbidden or missing: the settings for persistence, required replicas \
+                        and network access were not checked";
+            findings
+                .push(Finding::note("config", what).advice(
+                    "only this diagnosis needs it; run it as an administrator, or check the settings yourself",
+                ));
         }
         findings
     }
@@ -147,9 +146,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_forbidden_is_a_note() {
-        let about = |told: ServerInfo| {
-            told.untold(Part::Alone).iter().map(|found| (found.about, found.severity)).collect::<Vec<_>>()
+    fn forbidden_commands_are_notes() {
+        let about = |server_info: ServerInfo| {
+            server_info
+                .refused_checks(Role::Single)
+                .iter()
+                .map(|found| (found.about, found.severity))
+                .collect::<Vec<_>>()
         };
         let note = pilotman_core::backend::Severity::Note;
         assert_eq!(about(ServerInfo::default()), [("info", note), ("config", note)]);

@@ -13,14 +13,14 @@ use crate::node::{Node, Primary, ServerConnection};
 use crate::waiting::asked;
 
 /// Compares the clocks of all replicas that can be reached.
-pub(super) async fn look(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Finding> {
+pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Finding> {
     join_all(primaries.iter().map(|primary| of_one(node, &primary.line))).await.concat()
 }
 
 async fn of_one(node: &Arc<Node>, primary: &ServerConnection) -> Vec<Finding> {
     let mut info = redis::cmd("INFO");
     info.arg("replication");
-    // What can't be asked is told elsewhere.
+    // Other checks report a refused command.
     let Ok(Some(info)) = asked(node, async { answer(primary.ask(&info).await) }).await else { return Vec::new() };
     let info = text(&info).map(|text| lines(&text)).unwrap_or_default();
     let replicas = replication::addresses(|field| info.get(field).map(String::as_str));
@@ -30,8 +30,8 @@ async fn of_one(node: &Arc<Node>, primary: &ServerConnection) -> Vec<Finding> {
         let measured = async { clock::measure(&node.line_to(host, port).await?).await };
         match asked(node, measured).await {
             Ok(Some(offset)) => against_primary(ours, offset).at(&server),
-            Ok(None) => unknown("may not be asked").at(&server),
-            Err(error) => unknown(&format!("could not be asked: {error}")).at(&server),
+            Ok(None) => unknown("can't be read by this user").at(&server),
+            Err(error) => unknown(&format!("can't be read: {error}")).at(&server),
         }
     });
     join_all(asked).await
@@ -39,18 +39,18 @@ async fn of_one(node: &Arc<Node>, primary: &ServerConnection) -> Vec<Finding> {
 
 fn unknown(why: &str) -> Finding {
     Finding::note("replica-clock", format!("the clock of this replica {why}"))
-        .advice("after a failover leases end by it: have it kept in step with that of the primary")
+        .advice("synchronise it with the primary's clock, because it ends leases after a failover")
 }
 
 fn against_primary(primary: Offset, replica: Offset) -> Finding {
     let apart = replica.ahead.saturating_sub(primary.ahead);
     let sure = apart.saturating_abs().saturating_sub(primary.margin.saturating_add(replica.margin)).max(0);
     let (which, harm) = match apart {
-        0.. => ("ahead of", "leases end that much too early, and others can have the locks of those who work on"),
+        0.. => ("ahead of", "leases end that much too early, so others can acquire locks that are still in use"),
         _ => ("behind", "the locks of dead holders are free that much later"),
     };
     let what = format!("its clock is {} {which} that of its primary: after a failover {harm}", clock::shown(sure));
-    let advice = "have the clocks of all servers kept in step (NTP)";
+    let advice = "synchronise the clocks of all servers with NTP";
     match sure {
         FAR_APART.. if apart > 0 => Finding::problem("replica-clock", what).advice(advice),
         DIFFERENT.. => Finding::warning("replica-clock", what).advice(advice),

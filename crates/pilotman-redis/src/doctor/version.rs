@@ -1,37 +1,37 @@
-//! What the server's version can do, against what is used of it.
+//! Checks that the server's version supports the configured features.
 
 use pilotman_core::backend::Finding;
 
-use super::Look;
+use super::Setup;
 use super::server_info::ServerInfo;
 
-/// The oldest that has all commands that a lock takes.
+/// The oldest version with all commands that locks need.
 const OLDEST: (u32, u32) = (6, 0);
-/// Sharded channels, by which waiters in a cluster are told.
+/// The first version with sharded channels.
 const CLUSTER: (u32, u32) = (7, 0);
 /// `WAITAOF`.
 pub(super) const ON_DISK: (u32, u32) = (7, 2);
 
-/// Product and version, for people.
-pub(super) fn shown(told: &ServerInfo) -> Option<String> {
-    match told.info("valkey_version") {
+/// Returns the product and its version.
+pub(super) fn shown(server_info: &ServerInfo) -> Option<String> {
+    match server_info.info("valkey_version") {
         Some(version) => Some(format!("Valkey {version}")),
-        None => told.info("redis_version").map(|version| format!("Redis {version}")),
+        None => server_info.info("redis_version").map(|version| format!("Redis {version}")),
     }
 }
 
-/// The version of Redis, or the one that another product is like.
-pub(super) fn number(told: &ServerInfo) -> Option<(u32, u32)> {
-    let mut parts = told.info("redis_version")?.split('.');
+/// Returns the Redis version, or the version that another product is compatible with.
+pub(super) fn number(server_info: &ServerInfo) -> Option<(u32, u32)> {
+    let mut parts = server_info.info("redis_version")?.split('.');
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
-pub(super) fn look(look: Look<'_>, told: &ServerInfo) -> Option<Finding> {
-    let (number, shown) = (number(told)?, shown(told)?);
+pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Option<Finding> {
+    let (number, shown) = (number(server_info)?, shown(server_info)?);
     let needs = [
         (true, OLDEST, "locks"),
-        (look.spec.is_clustered(), CLUSTER, "sharded channels, by which waiters in a cluster are told"),
-        (look.on_disk(), ON_DISK, "WAITAOF, by which wait_on_disk waits"),
+        (setup.spec.is_clustered(), CLUSTER, "sharded channels, which notify waiters in a cluster"),
+        (setup.on_disk(), ON_DISK, "WAITAOF, which wait_on_disk uses"),
     ];
     let missing: Vec<String> = needs
         .iter()
@@ -39,9 +39,9 @@ pub(super) fn look(look: Look<'_>, told: &ServerInfo) -> Option<Finding> {
         .map(|(_, (major, minor), what)| format!("{major}.{minor} for {what}"))
         .collect();
     Some(match missing.is_empty() {
-        true => Finding::fine("version", format!("{shown} has everything that is used of it")),
-        false => Finding::problem("version", format!("{shown} is too old: it takes {}", missing.join(", and ")))
-            .advice("install a newer one, or don't use what it lacks"),
+        true => Finding::fine("version", format!("{shown} supports all configured features")),
+        false => Finding::problem("version", format!("{shown} is too old: you need {}", missing.join(", and ")))
+            .advice("upgrade the server, or turn these features off"),
     })
 }
 
@@ -52,11 +52,11 @@ mod tests {
     use pilotman_core::backend::Severity;
 
     use super::*;
-    use crate::doctor::Part;
+    use crate::doctor::Role;
     use crate::options::RedisNode;
 
     #[test]
-    fn a_version_must_have_what_is_used() {
+    fn version_must_support_the_configured_features() {
         let plain = RedisNode::endpoint("h").unwrap();
         let on_disk = plain.clone().wait_on_disk(0, Duration::from_secs(1));
         let cluster = RedisNode::cluster(["h"]).unwrap();
@@ -69,8 +69,8 @@ mod tests {
             (&cluster, "6.2.7", true),
             (&cluster, "7.0.0", false),
         ] {
-            let told = ServerInfo::of(&format!("redis_version:{version}"), &[]);
-            let finding = look(Look { spec, part: Part::Alone }, &told).unwrap();
+            let server_info = ServerInfo::of(&format!("redis_version:{version}"), &[]);
+            let finding = check(Setup { spec, part: Role::Single }, &server_info).unwrap();
             let expected = if too_old { Severity::Problem } else { Severity::Fine };
             assert_eq!(finding.severity, expected, "{finding}");
             assert!(finding.what.contains(version), "{finding}");

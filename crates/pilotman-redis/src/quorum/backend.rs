@@ -1,4 +1,4 @@
-//! The quorum as the engine sees it.
+//! Implements the engine's backend interface for a quorum.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,29 +13,27 @@ use pilotman_core::{
     Capabilities, Error, Fencing, LeaseBounds, LockOptions, Primitive, Result, Target, Votes, Waiting,
 };
 
-use super::hold::{Lost, Nodes, QuorumHold};
-use super::lock::{QuorumLock, lease, needed};
+use super::hold::QuorumHold;
+use super::lock::{NodeSet, QuorumLock, needed, request_limit};
+use super::nodes::Quorum;
 use super::options::Redlock;
-use super::set::Quorum;
 use super::status::QuorumStatus;
-use super::{contest, inspect, release, renew, tokens};
+use super::{acquire, inspect, release, renew, tokens};
 use crate::backend::RedisBackend;
 use crate::free_turns::LockTurns;
 use crate::lock::Kind;
-use crate::waiting::OPERATION;
 
 /// Locks on a quorum of independent Redis nodes.
 pub struct RedlockBackend {
     pub(super) quorum: Arc<Quorum>,
-    registry: Lost,
 }
 
-/// Tells which nodes of a quorum are up; see [`RedlockBackend::watch`].
+/// Reports which nodes of a quorum are up; see [`RedlockBackend::watch`].
 #[derive(Clone)]
 pub struct QuorumWatch(Arc<Quorum>);
 
 impl QuorumWatch {
-    /// The state of the nodes, as far as this process knows. Nothing is asked for it.
+    /// Returns the last known state of the nodes, without a request.
     pub fn status(&self) -> QuorumStatus {
         self.0.status()
     }
@@ -48,16 +46,16 @@ impl fmt::Debug for QuorumWatch {
 }
 
 impl RedlockBackend {
-    /// Locks on these nodes. Nothing is connected before the first lock, or [`Locks::check`](pilotman_core::Locks::check).
+    /// Creates the backend. It connects at the first acquire or [`Locks::check`](pilotman_core::Locks::check).
     ///
     /// # Errors
     ///
-    /// `Misconfigured` or `Unsupported` without nodes, with one twice, or with options that contradict each other.
+    /// `Misconfigured` or `Unsupported` if the list is empty, a node is listed twice, or options conflict.
     pub fn new(redlock: Redlock) -> Result<Self> {
         redlock.check().map_err(|error| error.with_backend("redlock"))?;
         let count = redlock.nodes.len();
         if count == 1 {
-            tracing::warn!(lock.backend = "redlock", "one node is no quorum: locks end with it");
+            tracing::warn!(lock.backend = "redlock", "a quorum of one node tolerates no failure");
         } else if count.is_multiple_of(2) {
             tracing::info!(
                 lock.backend = "redlock",
@@ -65,23 +63,18 @@ impl RedlockBackend {
                 count - 1
             );
         }
-        Ok(Self { quorum: Quorum::new(redlock), registry: Lost::new() })
+        Ok(Self { quorum: Quorum::new(redlock) })
     }
 
-    /// Tells which nodes are up, while the locks are in use.
+    /// Returns a handle that reports which nodes are up.
     pub fn watch(&self) -> QuorumWatch {
         QuorumWatch(self.quorum.clone())
     }
 
-    fn limit(lease: Duration) -> Duration {
-        OPERATION.min(lease / 6) * 3 / 4
-    }
-
     async fn release_one(&self, holding: &Holding) -> Result<Released> {
-        let touched = hold_of(holding).map_or(Nodes::MAX, |hold| hold.touched());
-        let stands = hold_of(holding).map_or(Nodes::MAX, |hold| hold.end());
-        let limit = Self::limit(lease(&holding.attempt));
-        release::everywhere(&self.quorum, &holding.attempt, (touched, stands), limit).await
+        let touched = hold_of(holding).map_or(NodeSet::MAX, |hold| hold.touched());
+        let queued = hold_of(holding).map_or(NodeSet::MAX, |hold| hold.end());
+        release::everywhere(&self.quorum, &holding.attempt, touched, queued).await
     }
 
     fn lock(&self, target: &Target) -> Result<QuorumLock> {
@@ -95,11 +88,11 @@ impl RedlockBackend {
         QuorumLock::new(&self.quorum.members, target)
     }
 
-    /// The lock as attempts and holds use it.
+    /// Returns the lock with its free turns.
     fn prepared(&self, target: &Target) -> Result<QuorumLock> {
         let mut lock = self.lock(target)?;
         if lock.kind == Kind::Mutex {
-            // The same, in whatever order the nodes were given.
+            // The minimum doesn't depend on the order of the nodes.
             let slot = lock.keys.iter().map(|keys| keys.slot).min().unwrap_or(0);
             lock.turns = LockTurns::new(FreeTurns::with_share(self.quorum.options.leave_free)?, slot);
         }
@@ -129,7 +122,8 @@ impl Backend for RedlockBackend {
         capabilities.rw_lock = true;
         capabilities.semaphore = self.quorum.options.semaphores;
         capabilities.writer_preference = true;
-        capabilities.fifo = true;
+        // A waiting .NET writer overtakes our queue.
+        capabilities.fifo = !self.quorum.options.nodes[0].dotnet_rw;
         capabilities.fencing = Fencing::Free;
         capabilities.fencing_scope = "Restarts, failovers and any rotation of the quorum. After a loss of data on a \
                                       majority of the nodes as long as the nodes' clocks agree, in their middle, to \
@@ -151,12 +145,10 @@ impl Backend for RedlockBackend {
     }
 
     fn start(&self, environment: Environment) {
-        self.registry.report_to(environment.events.clone());
-        self.quorum.start(environment, self.registry.clone());
+        self.quorum.start(environment);
     }
 
-    fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
-        let _ = options;
+    fn prepare(&self, target: &Target, _: &LockOptions) -> Result<Prepared> {
         Ok(Arc::new(self.prepared(target)?))
     }
 
@@ -166,12 +158,12 @@ impl Backend for RedlockBackend {
         let quorum = needed(nodes, primitive);
         Some(
             Error::unsupported(format!(
-                "a semaphore of {permits} permits needs {quorum} of {nodes} nodes, so that it would bear {} of them failing \
-                 where a mutex bears {}",
+                "a semaphore of {permits} permits needs {quorum} of {nodes} nodes, so it tolerates {} failed nodes \
+                 where a mutex tolerates {}",
                 nodes - quorum,
                 nodes - self.quorum.majority()
             ))
-            .with_advice("allow it all the same with Redlock::semaphores or semaphores=true, or use a single Redis"),
+            .with_advice("allow it with Redlock::semaphores or semaphores=true, or use a single Redis"),
         )
     }
 
@@ -201,17 +193,16 @@ impl Backend for RedlockBackend {
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
-        Box::pin(contest::attempt(&self.quorum, &self.registry, attempt))
+        Box::pin(acquire::attempt(&self.quorum, attempt))
     }
 
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
-        Box::pin(contest::wait(&self.quorum, &self.registry, attempt))
+        Box::pin(acquire::wait(&self.quorum, attempt))
     }
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
         Box::pin(join_all(attempts.iter().map(|attempt| async move {
-            let limit = Self::limit(lease(attempt));
-            release::everywhere(&self.quorum, attempt, (Nodes::MAX, Nodes::MAX), limit).await.map(drop)
+            release::everywhere(&self.quorum, attempt, NodeSet::MAX, NodeSet::MAX).await.map(drop)
         })))
     }
 
@@ -227,7 +218,7 @@ impl Backend for RedlockBackend {
     }
 
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(tokens::next(&self.quorum, &hold.attempt, Self::limit(lease(&hold.attempt))))
+        Box::pin(tokens::next(&self.quorum, &hold.attempt, request_limit(&hold.attempt)))
     }
 
     fn votes(&self, hold: &Holding) -> Option<Votes> {
@@ -265,11 +256,11 @@ impl Backend for RedlockBackend {
 
 impl DirectBackend for RedlockBackend {
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>> {
-        Box::pin(contest::ask(&self.quorum, &self.registry, attempt, true))
+        Box::pin(acquire::once(&self.quorum, attempt, true))
     }
 
     fn begin_wait<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>> {
-        Box::pin(contest::ask(&self.quorum, &self.registry, attempt, false))
+        Box::pin(acquire::once(&self.quorum, attempt, false))
     }
 
     fn release<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {

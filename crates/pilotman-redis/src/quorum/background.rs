@@ -1,24 +1,22 @@
-//! Work that goes on after the answer was given: giving back, filling up, settling. It runs on the thread that drives the
-//! connections, whoever asks for it.
+//! Work that continues after the caller has its result, such as releases and fills. It runs on the I/O thread.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::task::{Context, Waker};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::FutureExt;
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
-/// As much may go on at once of what can be left to the leases.
-const MOST: usize = 4096;
-/// What was begun is looked at again after this time, all at once.
-pub(super) const SOON: Duration = Duration::from_millis(10);
+/// The number of running jobs beyond which deferred work is dropped.
+const MAX_JOBS: usize = 4096;
+/// How long deferred work waits, so that one wake-up serves a batch.
+pub(super) const BATCH_DELAY: Duration = Duration::from_millis(10);
 
-/// See the [module](self).
+/// The background jobs of a quorum.
 #[derive(Default)]
 pub(super) struct Background {
     state: Arc<State>,
@@ -29,13 +27,13 @@ pub(super) struct Background {
 struct State {
     count: AtomicUsize,
     idle: Notify,
-    begun: Mutex<Vec<BoxFuture<'static, ()>>>,
+    deferred: Mutex<Vec<BoxFuture<'static, ()>>>,
 }
 
-/// One that goes on, until this is dropped.
-struct One(Arc<State>);
+/// Counts a job until it is dropped.
+struct JobGuard(Arc<State>);
 
-impl Drop for One {
+impl Drop for JobGuard {
     fn drop(&mut self) {
         if self.0.count.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.0.idle.notify_waiters();
@@ -43,27 +41,31 @@ impl Drop for One {
     }
 }
 
+impl State {
+    /// Counts `work` as a job until it ends or is dropped.
+    fn counted<F: Future<Output = ()>>(self: &Arc<Self>, work: F) -> impl Future<Output = ()> + use<F> {
+        self.count.fetch_add(1, Ordering::AcqRel);
+        let guard = JobGuard(self.clone());
+        work.map(|()| drop(guard))
+    }
+}
+
 impl Background {
-    /// Runs this to its end.
+    /// Spawns a job.
     pub(super) fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.state.count.fetch_add(1, Ordering::AcqRel);
-        let one = One(self.state.clone());
-        // The first call comes from the thread that drives the connections: callers ask only what is settled already.
+        // The first call comes from the I/O thread, because callers only send requests after nodes were admitted.
         let Some(runtime) = self.runtime.get().cloned().or_else(|| Handle::try_current().ok()) else { return };
-        self.runtime.get_or_init(|| runtime).spawn(async move {
-            let _one = one;
-            work.await;
-        });
+        self.runtime.get_or_init(|| runtime).spawn(self.state.counted(work));
     }
 
-    /// Runs this to its end, also when nobody waits for it any longer.
+    /// Spawns a job and waits for its result. The job continues if this future is dropped.
     pub(super) async fn finish<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
         let (sender, receiver) = oneshot::channel();
         self.run(async move {
-            // Whoever has left does not want to know.
+            // The caller may have stopped waiting.
             let _ = sender.send(work.await);
         });
         receiver
@@ -71,33 +73,40 @@ impl Background {
             .unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed, "the runtime of the connections has ended")))
     }
 
-    /// Runs what mostly has only to send something and to hear an answer: the first is done at once, here, the second a moment
-    /// later. With too much going on already, that is left out: what this undoes ends with its lease.
-    pub(super) fn begin(&self, work: impl Future<Output = ()> + Send + 'static) {
+    /// Polls `work` once, so that it sends its request from this thread, and defers the rest.
+    pub(super) fn start(&self, work: impl Future<Output = ()> + Send + 'static) {
         let mut work: BoxFuture<'static, ()> = Box::pin(work);
-        if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
+        if tokio::task::unconstrained(&mut work).now_or_never().is_none() {
+            self.defer(work);
+        }
+    }
+
+    /// Runs `work` in a batch after [`BATCH_DELAY`]. Beyond [`MAX_JOBS`] it is dropped, and leases clean up instead.
+    pub(super) fn defer(&self, work: BoxFuture<'static, ()>) {
+        if self.state.count.load(Ordering::Acquire) >= MAX_JOBS {
+            tracing::debug!(lock.backend = "redlock", "too many background jobs; a release is not retried");
             return;
         }
-        let mut begun = self.state.begun.lock().unwrap_or_else(PoisonError::into_inner);
-        if begun.len() + self.state.count.load(Ordering::Acquire) >= MOST {
-            drop(begun);
-            tracing::debug!(lock.backend = "redlock", "too much goes on in the background: leases end by themselves");
-            return;
-        }
-        begun.push(work);
-        let is_first = begun.len() == 1;
-        drop(begun);
+        let mut deferred = self.state.deferred.lock().unwrap_or_else(PoisonError::into_inner);
+        deferred.push(work);
+        let is_first = deferred.len() == 1;
+        drop(deferred);
         if is_first {
             let state = self.state.clone();
             self.run(async move {
-                tokio::time::sleep(SOON).await;
-                let due = std::mem::take(&mut *state.begun.lock().unwrap_or_else(PoisonError::into_inner));
-                join_all(due).await;
+                tokio::time::sleep(BATCH_DELAY).await;
+                let due = std::mem::take(&mut *state.deferred.lock().unwrap_or_else(PoisonError::into_inner));
+                for mut work in due {
+                    // Nearly all jobs have their replies by now, and need no task.
+                    if tokio::task::unconstrained(&mut work).now_or_never().is_none() {
+                        tokio::spawn(state.counted(work));
+                    }
+                }
             });
         }
     }
 
-    /// Completes when nothing goes on.
+    /// Waits until no job runs.
     pub(super) async fn idle(&self) {
         loop {
             let idle = self.state.idle.notified();

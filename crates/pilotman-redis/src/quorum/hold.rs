@@ -1,4 +1,4 @@
-//! A hold on a quorum: which nodes it stands on.
+//! Tracks the nodes that count for a hold.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -6,104 +6,123 @@ use std::task::{Context, Poll, Waker};
 
 use futures_util::StreamExt;
 use pilotman_core::backend::{Attempt, AttemptId, Events};
+use pilotman_core::clock::Time;
 use pilotman_core::{LossReason, Vote, Votes};
 
-use super::contest::{Answer, Asked};
-use super::lock::Reply;
+use super::lock::{NodeReply, NodeSet, PendingReplies, Reply, bit};
 
-/// Nodes as bits of a number.
-pub(super) type Nodes = u64;
-
-pub(super) fn bit(at: usize) -> Nodes {
-    1 << at
+/// A recent hold that some nodes may still lack.
+pub(super) struct NewHold {
+    pub(super) hold: Weak<QuorumHold>,
+    pub(super) since: Time,
+    pub(super) rounds: u8,
 }
 
-/// See the [module](self).
+/// A hold on a quorum.
 pub(super) struct QuorumHold {
     pub(super) attempt: Attempt,
+    /// 0 if the hold has no token.
     pub(super) token: u64,
     needed: usize,
-    /// By each node's clock, in ms: what it said before then may be undone by a question of ours that is still on its way.
-    taints: Vec<u64>,
+    /// The nodes that were sent an acquire request.
+    reached: NodeSet,
+    /// For each node, its time in ms until which a request in flight may still yield the grant.
+    may_yield_until: Vec<u64>,
     state: Mutex<State>,
-    /// The questions of the acquire that had no answer yet when it was granted.
-    late: Mutex<Option<Asked>>,
-    registry: Lost,
+    /// The acquire requests that were in flight at the grant.
+    late: Mutex<Option<PendingReplies>>,
+    registry: HoldRegistry,
 }
 
 struct State {
-    /// The nodes that voted for it, and those that were found ours together with a quorum of these.
-    counted: Nodes,
-    /// A node that counted has said that it is gone, and no round of renewals has succeeded since.
+    /// The nodes that voted for the hold, and those that a renewal confirmed together with a quorum of them.
+    counted: NodeSet,
+    /// A counted node has lost the hold, and no renewal has succeeded since.
     is_doubted: bool,
-    /// Nodes that said that it was broken there.
-    lost: Nodes,
-    /// Nodes that are being filled up.
-    filling: Nodes,
-    /// Nodes in whose queues it may stand.
-    stands: Nodes,
-    /// Given back, or gone.
-    ended: bool,
+    /// The nodes that reported a forced release.
+    lost: NodeSet,
+    /// The nodes with a fill request in flight.
+    filling: NodeSet,
+    /// The nodes that may have a queue entry.
+    queued: NodeSet,
+    /// The hold was released or lost.
+    is_ended: bool,
     votes: Vec<Vote>,
-    /// The number of the last question.
+    /// The number of the last request.
     number: u64,
 }
 
-/// How a hold begins.
-pub(super) struct Begun {
-    /// The nodes that voted for it.
-    pub(super) counted: Nodes,
-    /// Nodes in whose queues it may stand.
-    pub(super) stands: Nodes,
+/// The state of an attempt at its grant.
+pub(super) struct HoldStart {
+    /// The nodes that voted for the hold.
+    pub(super) counted: NodeSet,
+    /// The nodes that may have a queue entry.
+    pub(super) queued: NodeSet,
+    pub(super) reached: NodeSet,
     pub(super) votes: Vec<Vote>,
-    pub(super) taints: Vec<u64>,
-    /// The number of the last question.
+    pub(super) may_yield_until: Vec<u64>,
+    /// The number of the last request.
     pub(super) number: u64,
-    /// The questions that have no answer yet. What was sent is done in any case, and before anything that is sent later.
-    pub(super) late: Option<Asked>,
+    /// The requests in flight. A node runs them before any later request.
+    pub(super) late: Option<PendingReplies>,
 }
 
-/// How a node answered a renewal.
+/// A node's reply to a renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Found {
-    Mine,
+    Held,
     Gone,
 }
 
-/// One round of renewals, as it comes in.
+/// The replies to one renewal so far.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Round {
-    mine: Nodes,
-    gone: Nodes,
-    /// Nodes whose answer may be undone by an earlier question of ours that is still on its way.
-    tainted: Nodes,
+    held: NodeSet,
+    gone: NodeSet,
+    /// The nodes on which a request in flight may still yield the grant.
+    may_yield: NodeSet,
     succeeded: bool,
 }
 
 impl Round {
-    /// The nodes that said that it isn't ours there.
-    pub(super) fn not_ours(&self, nodes: usize) -> impl Iterator<Item = usize> + use<> {
-        let gone = self.gone & !self.mine;
+    /// Returns the nodes that lack the hold.
+    pub(super) fn missing(&self, nodes: usize) -> impl Iterator<Item = usize> + use<> {
+        let gone = self.gone & !self.held;
         (0..nodes).filter(move |at| gone & bit(*at) != 0)
     }
 }
 
-/// What a round has come to so far.
+/// The result of a round so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RoundResult {
-    /// A quorum of the counted nodes is ours.
+    /// A quorum of the counted nodes has the hold.
     Kept,
-    /// No quorum of the counted nodes can be ours any more.
+    /// Too few counted nodes remain.
     Lost,
     Open,
 }
 
 impl QuorumHold {
-    pub(super) fn new(attempt: Attempt, token: u64, needed: usize, begun: Begun, registry: &Lost) -> Arc<Self> {
-        let Begun { counted, stands, votes, taints, number, late } = begun;
-        let state = State { counted, is_doubted: false, lost: 0, filling: 0, stands, ended: false, votes, number };
+    pub(super) fn new(
+        attempt: Attempt,
+        token: u64,
+        needed: usize,
+        start: HoldStart,
+        registry: &HoldRegistry,
+    ) -> Arc<Self> {
+        let HoldStart { counted, queued, reached, votes, may_yield_until, number, late } = start;
+        let state = State { counted, is_doubted: false, lost: 0, filling: 0, queued, is_ended: false, votes, number };
         let (id, state, late) = (attempt.id, Mutex::new(state), Mutex::new(late));
-        let hold = Arc::new(Self { attempt, token, needed, taints, state, late, registry: registry.clone() });
+        let hold = Arc::new(Self {
+            attempt,
+            token,
+            needed,
+            reached,
+            may_yield_until,
+            state,
+            late,
+            registry: registry.clone(),
+        });
         registry.holds().insert(id, Arc::downgrade(&hold));
         hold
     }
@@ -112,30 +131,30 @@ impl QuorumHold {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A node answered in a round.
-    pub(super) fn hear(&self, round: &mut Round, at: usize, found: Found, node_time: u64) -> RoundResult {
+    /// Counts a node's reply to a renewal.
+    pub(super) fn count_reply(&self, round: &mut Round, at: usize, found: Found, node_time: u64) -> RoundResult {
         let mut state = self.state();
         match found {
-            Found::Mine => {
-                round.mine |= bit(at);
-                if node_time <= self.taints[at] {
-                    round.tainted |= bit(at);
+            Found::Held => {
+                round.held |= bit(at);
+                if node_time <= self.may_yield_until[at] {
+                    round.may_yield |= bit(at);
                 }
                 state.votes[at] = Vote::Granted;
             }
             Found::Gone => {
                 round.gone |= bit(at);
-                // It counts again once it has been filled up and found ours.
+                // The node counts again after a fill and a renewal.
                 state.is_doubted |= state.counted & bit(at) != 0;
                 state.counted &= !bit(at);
                 state.votes[at] = Vote::Conflicted;
             }
         }
-        let count = |nodes: Nodes| nodes.count_ones() as usize;
-        if count(state.counted & round.mine) >= self.needed {
-            // What is ours as well, together with a quorum, is as good from now on. What was just taken is not: others may
-            // have come and gone there before.
-            state.counted |= round.mine & !round.tainted;
+        let count = |nodes: NodeSet| nodes.count_ones() as usize;
+        if count(state.counted & round.held) >= self.needed {
+            // A node counts once it has the hold together with a quorum. A fill alone is not enough, because another
+            // holder may have come and gone before it.
+            state.counted |= round.held & !round.may_yield;
             state.is_doubted = false;
             round.succeeded = true;
             return RoundResult::Kept;
@@ -146,11 +165,11 @@ impl QuorumHold {
         RoundResult::Open
     }
 
-    /// The time is over in which the nodes had to answer. If some on which it rested are silent, but none has said that it is gone,
-    /// nobody else can have had a quorum: what was taken since is as good as a vote.
-    pub(super) fn close(&self, round: &mut Round) -> RoundResult {
+    /// Ends a round in which some counted nodes stayed silent. If none has reported the hold gone, no other client can
+    /// have had a quorum. So the filled nodes count.
+    pub(super) fn finish_round(&self, round: &mut Round) -> RoundResult {
         let mut state = self.state();
-        let ours = round.mine & !round.tainted;
+        let ours = round.held & !round.may_yield;
         if state.is_doubted || (ours.count_ones() as usize) < self.needed {
             return RoundResult::Open;
         }
@@ -159,30 +178,30 @@ impl QuorumHold {
         RoundResult::Kept
     }
 
-    /// A node could not be asked.
-    pub(super) fn miss(&self, at: usize, error: &pilotman_core::Error) {
+    /// Records that a request to a node failed.
+    pub(super) fn set_error(&self, at: usize, error: &pilotman_core::Error) {
         self.state().votes[at] = Vote::Failed(error.clone());
     }
 
-    /// Whether this node is to be filled up now, and by which number. Once at a time.
-    pub(super) fn begin_to_fill(&self, round: &Round, at: usize) -> Option<u64> {
+    /// Returns the request number if this node should be filled now. Each node gets one fill at a time.
+    pub(super) fn begin_fill(&self, round: &Round, at: usize) -> Option<u64> {
         let mut state = self.state();
         let may_be_held = round.succeeded || !state.is_doubted;
-        if !may_be_held || round.mine & bit(at) != 0 || state.filling & bit(at) != 0 || state.ended {
+        if !may_be_held || round.held & bit(at) != 0 || state.filling & bit(at) != 0 || state.is_ended {
             return None;
         }
         state.filling |= bit(at);
-        state.stands |= bit(at);
+        state.queued |= bit(at);
         state.number += 1;
         Some(state.number)
     }
 
-    pub(super) fn filled(&self, at: usize) {
+    pub(super) fn end_fill(&self, at: usize) {
         self.state().filling &= !bit(at);
     }
 
-    /// The nodes where something of it may be.
-    pub(super) fn touched(&self) -> Nodes {
+    /// Returns the nodes that may have a grant or a queue entry.
+    pub(super) fn touched(&self) -> NodeSet {
         let state = self.state();
         let nothing = |vote: &Vote| match vote {
             Vote::Conflicted => true,
@@ -190,76 +209,74 @@ impl QuorumHold {
             _ => false,
         };
         let answered = (0..state.votes.len()).filter(|at| !nothing(&state.votes[*at])).fold(0, |all, at| all | bit(at));
-        state.counted | state.stands | answered
+        state.counted | state.queued | (answered & self.reached)
     }
 
-    /// Takes the answers to the questions of the acquire that have come since. One that grants is a vote like those that came in
-    /// time: others could not have had a quorum with it meanwhile.
-    pub(super) fn catch_up(&self) {
+    /// Counts the acquire replies that arrived after the grant. A late grant is a full vote, because no other client
+    /// can have had a quorum in between.
+    pub(super) fn count_late_replies(&self) {
         let late = || self.late.lock().unwrap_or_else(PoisonError::into_inner);
-        // Not polled under the mutex, since that may call observers.
-        let Some(mut asked) = late().take() else { return };
+        // Polling may call observers, so it happens outside the mutex.
+        let Some(mut pending) = late().take() else { return };
         let mut cx = Context::from_waker(Waker::noop());
-        while let Poll::Ready(answer) = asked.poll_next_unpin(&mut cx) {
-            let Some(Answer { at, reply, .. }) = answer else { return };
+        while let Poll::Ready(answer) = pending.poll_next_unpin(&mut cx) {
+            let Some(NodeReply { at, reply, .. }) = answer else { return };
             let (vote, node_time) = match reply {
-                Ok((Reply::Ours { aside: true, .. }, time)) => (Vote::SetAside, time),
-                Ok((Reply::Ours { .. }, time)) => (Vote::Granted, time),
+                Ok((Reply::Granted { is_quarantined: true, .. }, time)) => (Vote::SetAside, time),
+                Ok((Reply::Granted { .. }, time)) => (Vote::Granted, time),
                 Ok((_, time)) => (Vote::Conflicted, time),
                 Err(error) => (Vote::Failed(error), 0),
             };
             let mut state = self.state();
-            if matches!(vote, Vote::Granted) && node_time > self.taints[at] {
+            if matches!(vote, Vote::Granted) && node_time > self.may_yield_until[at] {
                 state.counted |= bit(at);
             }
             state.votes[at] = vote;
         }
-        *late() = Some(asked);
+        *late() = Some(pending);
     }
 
-    /// As [`Lost::tell`].
-    pub(super) fn tell(&self) {
-        self.registry.tell(self.attempt.id);
+    /// Reports to the engine that this hold is lost.
+    pub(super) fn report_loss(&self) {
+        self.registry.report_loss(self.attempt.id);
     }
 
-    /// Whether it stands on all of these nodes, or needs none any more.
-    pub(super) fn is_complete(&self, nodes: Nodes) -> bool {
-        self.catch_up();
+    /// Returns whether all these nodes count, or the hold has ended.
+    pub(super) fn is_complete(&self, nodes: NodeSet) -> bool {
+        self.count_late_replies();
         let state = self.state();
-        state.ended || nodes & !state.counted == 0
+        state.is_ended || nodes & !state.counted == 0
     }
 
-    /// In whose queues it may stand.
-    pub(super) fn end(&self) -> Nodes {
+    /// Ends the hold. Returns the nodes that may have a queue entry.
+    pub(super) fn end(&self) -> NodeSet {
         let mut state = self.state();
-        state.ended = true;
-        state.stands
+        state.is_ended = true;
+        state.queued
     }
 
     pub(super) fn is_ended(&self) -> bool {
-        self.state().ended
+        self.state().is_ended
     }
 
     pub(super) fn votes(&self, labels: impl Iterator<Item = String>) -> Votes {
-        self.catch_up();
+        self.count_late_replies();
         let state = self.state();
         let vote = |(at, vote): (usize, &Vote)| match vote {
-            // It was filled up and found ours, but not together with a quorum so far.
+            // The node has the hold, but no quorum has confirmed it yet.
             Vote::Granted if state.counted & bit(at) == 0 => Vote::SetAside,
             vote => vote.clone(),
         };
         Votes::new(self.needed, labels.zip(state.votes.iter().enumerate().map(vote)))
     }
-}
 
-impl QuorumHold {
-    /// How the nodes voted in a round of renewals.
+    /// Returns the votes of one renewal.
     pub(super) fn votes_in(&self, round: &Round, labels: impl Iterator<Item = String>) -> Votes {
         let state = self.state();
-        let vote = |(at, last): (usize, &Vote)| match (round.mine & bit(at) != 0, state.counted & bit(at) != 0) {
+        let vote = |(at, last): (usize, &Vote)| match (round.held & bit(at) != 0, state.counted & bit(at) != 0) {
             (true, true) => Vote::Granted,
             (true, false) => Vote::SetAside,
-            // It says what came later, or before.
+            // That vote belongs to another round.
             (false, _) if matches!(last, Vote::Granted) => Vote::Open,
             (false, _) => last.clone(),
         };
@@ -273,20 +290,17 @@ impl Drop for QuorumHold {
     }
 }
 
-/// Takes word of broken holds, and tells of those that have lost their quorum.
-#[derive(Clone)]
-pub(super) struct Lost(Arc<Registry>);
+/// Receives notifications of forced releases, and reports holds that have lost their quorum.
+#[derive(Clone, Default)]
+pub(super) struct HoldRegistry(Arc<Registry>);
 
+#[derive(Default)]
 struct Registry {
     holds: Mutex<HashMap<AttemptId, Weak<QuorumHold>>>,
     events: Mutex<Option<Events>>,
 }
 
-impl Lost {
-    pub(super) fn new() -> Self {
-        Self(Arc::new(Registry { holds: Mutex::default(), events: Mutex::new(None) }))
-    }
-
+impl HoldRegistry {
     pub(super) fn report_to(&self, events: Events) {
         *self.0.events.lock().unwrap_or_else(PoisonError::into_inner) = Some(events);
     }
@@ -295,8 +309,8 @@ impl Lost {
         self.0.holds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A node says that a hold was broken there.
-    pub(super) fn reported(&self, at: usize, id: AttemptId) {
+    /// Handles a forced release on one node.
+    pub(super) fn on_broken(&self, at: usize, id: AttemptId) {
         let Some(hold) = self.holds().get(&id).and_then(Weak::upgrade) else { return };
         let is_lost = {
             let mut state = hold.state();
@@ -304,12 +318,12 @@ impl Lost {
             (state.counted & !state.lost).count_ones() < hold.needed as u32
         };
         if is_lost {
-            self.tell(id);
+            self.report_loss(id);
         }
     }
 
-    /// Tells that a hold has lost its quorum.
-    pub(super) fn tell(&self, id: AttemptId) {
+    /// Reports that a hold has lost its quorum.
+    pub(super) fn report_loss(&self, id: AttemptId) {
         let events = self.0.events.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(events) = events {
             events.lost(id, LossReason::Gone);
@@ -326,90 +340,90 @@ mod tests {
 
     fn hold(counted: &[usize], nodes: usize) -> Arc<QuorumHold> {
         let counted = counted.iter().map(|at| bit(*at)).sum();
-        let (votes, taints) = (vec![Vote::Open; nodes], vec![0; nodes]);
-        let begun = Begun { counted, stands: 0, votes, taints, number: 0, late: None };
+        let (votes, may_yield_until) = (vec![Vote::Open; nodes], vec![0; nodes]);
+        let start = HoldStart { counted, queued: 0, reached: counted, votes, may_yield_until, number: 0, late: None };
         let target = Target { name: Name::new("m").unwrap(), primitive: Primitive::Mutex };
         let spec = Spec { target, options: LockOptions::default(), lease: None, prepared: Arc::new(()) };
         let attempt = Attempt { id: AttemptId(1), spec: Arc::new(spec), waits: false };
-        QuorumHold::new(attempt, 1, nodes / 2 + 1, begun, &Lost::new())
+        QuorumHold::new(attempt, 1, nodes / 2 + 1, start, &HoldRegistry::default())
     }
 
     #[test]
-    fn a_round_needs_a_quorum_of_those_that_voted() {
+    fn renewal_needs_a_quorum_of_the_voters() {
         let hold = hold(&[0, 1], 3);
         let mut round = Round::default();
-        assert_eq!(hold.hear(&mut round, 2, Found::Mine, 1), RoundResult::Open);
-        assert_eq!(hold.hear(&mut round, 0, Found::Mine, 1), RoundResult::Open, "2 has not voted for it");
+        assert_eq!(hold.count_reply(&mut round, 2, Found::Held, 1), RoundResult::Open);
+        assert_eq!(hold.count_reply(&mut round, 0, Found::Held, 1), RoundResult::Open, "2 has not voted for it");
         assert_eq!(
-            hold.hear(&mut round, 1, Found::Gone, 1),
+            hold.count_reply(&mut round, 1, Found::Gone, 1),
             RoundResult::Lost,
             "2 may have been taken after others had it"
         );
     }
 
     #[test]
-    fn what_is_ours_with_a_quorum_counts_from_then_on() {
+    fn node_counts_once_renewed_with_a_quorum() {
         let hold = hold(&[0, 1], 3);
         let granted = || hold.votes(["a", "b", "c"].into_iter().map(str::to_owned)).granted();
         let mut round = Round::default();
-        hold.hear(&mut round, 0, Found::Mine, 1);
-        hold.hear(&mut round, 2, Found::Mine, 1);
+        hold.count_reply(&mut round, 0, Found::Held, 1);
+        hold.count_reply(&mut round, 2, Found::Held, 1);
         assert_eq!(granted(), 1, "2 does not count yet");
-        assert_eq!(hold.hear(&mut round, 1, Found::Mine, 1), RoundResult::Kept);
+        assert_eq!(hold.count_reply(&mut round, 1, Found::Held, 1), RoundResult::Kept);
         assert_eq!(granted(), 3);
         let mut round = Round::default();
-        assert_eq!(hold.hear(&mut round, 1, Found::Gone, 1), RoundResult::Open);
-        assert_eq!(hold.hear(&mut round, 0, Found::Mine, 1), RoundResult::Open);
-        assert_eq!(hold.hear(&mut round, 2, Found::Mine, 1), RoundResult::Kept);
+        assert_eq!(hold.count_reply(&mut round, 1, Found::Gone, 1), RoundResult::Open);
+        assert_eq!(hold.count_reply(&mut round, 0, Found::Held, 1), RoundResult::Open);
+        assert_eq!(hold.count_reply(&mut round, 2, Found::Held, 1), RoundResult::Kept);
     }
 
     #[test]
-    fn what_was_taken_since_counts_if_the_others_are_silent_and_not_if_one_says_that_it_is_gone() {
+    fn filled_node_replaces_a_silent_voter_but_not_an_emptied_one() {
         let hold = hold(&[0, 1], 3);
         let mut round = Round::default();
-        assert_eq!(hold.hear(&mut round, 0, Found::Mine, 1), RoundResult::Open);
-        assert_eq!(hold.hear(&mut round, 2, Found::Mine, 1), RoundResult::Open);
+        assert_eq!(hold.count_reply(&mut round, 0, Found::Held, 1), RoundResult::Open);
+        assert_eq!(hold.count_reply(&mut round, 2, Found::Held, 1), RoundResult::Open);
         let mut doubted = round;
-        assert_eq!(hold.close(&mut round), RoundResult::Kept);
-        assert_eq!(hold.hear(&mut doubted, 1, Found::Gone, 1), RoundResult::Kept, "two of three count");
+        assert_eq!(hold.finish_round(&mut round), RoundResult::Kept);
+        assert_eq!(hold.count_reply(&mut doubted, 1, Found::Gone, 1), RoundResult::Kept, "two of three count");
         let hold = self::hold(&[0, 1], 3);
         let mut round = Round::default();
-        hold.hear(&mut round, 2, Found::Mine, 1);
-        hold.hear(&mut round, 0, Found::Mine, 1);
-        hold.hear(&mut round, 1, Found::Gone, 1);
-        assert_eq!(hold.close(&mut round), RoundResult::Open);
+        hold.count_reply(&mut round, 2, Found::Held, 1);
+        hold.count_reply(&mut round, 0, Found::Held, 1);
+        hold.count_reply(&mut round, 1, Found::Gone, 1);
+        assert_eq!(hold.finish_round(&mut round), RoundResult::Open);
     }
 
     #[test]
-    fn a_node_is_filled_up_once_at_a_time() {
+    fn node_gets_one_fill_at_a_time() {
         let hold = hold(&[0, 1], 3);
         let mut round = Round::default();
-        hold.hear(&mut round, 0, Found::Mine, 1);
-        assert_eq!(hold.hear(&mut round, 1, Found::Mine, 1), RoundResult::Kept);
-        assert_eq!(hold.begin_to_fill(&round, 2), Some(1));
-        assert_eq!(hold.begin_to_fill(&round, 2), None);
+        hold.count_reply(&mut round, 0, Found::Held, 1);
+        assert_eq!(hold.count_reply(&mut round, 1, Found::Held, 1), RoundResult::Kept);
+        assert_eq!(hold.begin_fill(&round, 2), Some(1));
+        assert_eq!(hold.begin_fill(&round, 2), None);
     }
 
     #[test]
-    fn nothing_is_filled_up_in_doubt_or_after_the_end() {
+    fn doubted_or_ended_hold_fills_no_node() {
         let hold = hold(&[0, 1, 3], 4);
         let mut round = Round::default();
-        assert_eq!(hold.begin_to_fill(&round, 2), Some(1), "it may be held");
-        hold.filled(2);
-        hold.hear(&mut round, 0, Found::Gone, 1);
-        assert_eq!(hold.begin_to_fill(&round, 2), None);
+        assert_eq!(hold.begin_fill(&round, 2), Some(1), "it may be held");
+        hold.end_fill(2);
+        hold.count_reply(&mut round, 0, Found::Gone, 1);
+        assert_eq!(hold.begin_fill(&round, 2), None);
         let hold = self::hold(&[0, 1], 3);
         hold.end();
-        assert_eq!(hold.begin_to_fill(&Round::default(), 2), None);
+        assert_eq!(hold.begin_fill(&Round::default(), 2), None);
     }
 
     #[test]
     fn a_majority_of_breaks_is_a_loss() {
         let hold = hold(&[0, 1, 2], 3);
         let registry = hold.registry.clone();
-        registry.reported(0, AttemptId(1));
+        registry.on_broken(0, AttemptId(1));
         assert_eq!(hold.state().lost, 1);
-        registry.reported(1, AttemptId(1));
+        registry.on_broken(1, AttemptId(1));
         assert_eq!(hold.state().lost, 3);
         drop(hold);
         assert!(registry.holds().is_empty());

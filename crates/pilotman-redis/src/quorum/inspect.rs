@@ -1,4 +1,4 @@
-//! Who holds what, as a quorum of the nodes sees it; and breaking locks.
+//! Shows and breaks the holds that a quorum of the nodes has.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,35 +9,35 @@ use pilotman_core::{Result, Target, Vote, Votes};
 use redis::Value;
 
 use super::lock::QuorumLock;
-use super::scripts::Family;
-use super::set::{Quorum, no_quorum};
+use super::nodes::{Quorum, no_quorum};
+use super::scripts::Scripts;
 use crate::failure::{no_lock, unexpected_reply};
 use crate::inspect::{is_data, mutex_holder, shared_holder};
 use crate::lock::{Kind, number};
 use crate::scripts::Script;
 use crate::waiting::asked;
 
-/// What one node told: the holds by what tells them apart, and more.
-struct Seen {
+/// One node's holds, by name, and its number of waiters.
+struct NodeView {
     holds: Vec<(String, Holder)>,
     waiters: Option<usize>,
 }
 
-/// Runs a script on all nodes; what enough of them said, or an error that says how each one failed.
+/// Runs a script on all nodes. Returns their replies, or the votes as an error if no majority replied.
 async fn everywhere(
     quorum: &Arc<Quorum>,
     lock: &QuorumLock,
-    script: impl Fn(&'static Family) -> &'static Script,
+    script: impl Fn(&'static Scripts) -> &'static Script,
     arguments: impl Fn(usize) -> Vec<String>,
 ) -> Result<Vec<Value>> {
-    let script = script(lock.family());
+    let script = script(lock.scripts());
     let answers = (0..quorum.members.len()).map(|at| {
         let arguments = arguments(at);
         async move {
             let node = &quorum.members[at].node;
             let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
             let work = async {
-                let answer = node.run(script, lock.keys[at].slot, &lock.keys(at), &arguments).await?;
+                let answer = node.run(script, lock.keys[at].slot, &lock.script_keys(at), &arguments).await?;
                 node.confirm(&answer.live).await?;
                 Ok(answer.value)
             };
@@ -70,7 +70,7 @@ fn read_hold(kind: Kind, hold: &Value) -> Option<(String, Holder)> {
     let name = String::from_utf8_lossy(name).into_owned();
     let holder = match kind {
         Kind::Mutex => {
-            // As the single node's scripts have it: one text with all of it.
+            // Rebuild the value that a single Redis stores.
             let details = String::from_utf8_lossy(details);
             let value = match details.split_once(':') {
                 Some((token, owner)) => format!("{name}:{token}:0:{owner}"),
@@ -83,25 +83,25 @@ fn read_hold(kind: Kind, hold: &Value) -> Option<(String, Holder)> {
     Some((name, holder))
 }
 
-fn read(kind: Kind, value: &Value) -> Option<Seen> {
+fn read(kind: Kind, value: &Value) -> Option<NodeView> {
     let Value::Array(parts) = value else { return None };
     let [Value::Array(holds), waiters] = &parts[..] else { return None };
-    Some(Seen {
+    Some(NodeView {
         holds: holds.iter().map(|hold| read_hold(kind, hold)).collect::<Option<_>>()?,
         waiters: usize::try_from(number(waiters)?).ok(),
     })
 }
 
-/// Those that enough nodes know, and of each what is known best: the longest time, the largest token.
-fn with_quorum(needed: usize, seen: impl IntoIterator<Item = (String, Holder)>) -> Vec<(String, Holder)> {
+/// Returns the holds that `needed` nodes have, each with its largest token and earliest start.
+fn with_quorum(needed: usize, view: impl IntoIterator<Item = (String, Holder)>) -> Vec<(String, Holder)> {
     let mut holders: BTreeMap<String, Vec<Holder>> = BTreeMap::new();
-    for (name, holder) in seen {
+    for (name, holder) in view {
         holders.entry(name).or_default().push(holder);
     }
     let mut found = Vec::new();
     for (name, mut known) in holders.into_iter().filter(|(_, known)| known.len() >= needed) {
         let mut left: Vec<_> = known.iter().filter_map(|holder| holder.remaining).collect();
-        // Until then it has a quorum.
+        // The hold lasts as long as a quorum of its grants.
         left.sort_unstable_by(|a, b| b.cmp(a));
         let token = known.iter().filter_map(|holder| holder.token).max();
         let since = known.iter().filter_map(|holder| holder.since).min();
@@ -114,14 +114,14 @@ fn with_quorum(needed: usize, seen: impl IntoIterator<Item = (String, Holder)>) 
     found
 }
 
-/// Those who hold a lock, with what the nodes call them, and how many wait for it.
+/// Returns the holders by name, and the number of waiters.
 async fn holders(quorum: &Arc<Quorum>, lock: &QuorumLock) -> Result<(Vec<(String, Holder)>, Option<usize>)> {
-    let values = everywhere(quorum, lock, |family| &family.inspect, |_| vec!["0".to_owned()]).await?;
+    let values = everywhere(quorum, lock, |scripts| &scripts.inspect, |_| vec!["0".to_owned()]).await?;
     let (mut holds, mut waiters) = (Vec::new(), None);
     for value in &values {
-        let seen = read(lock.kind, value).ok_or_else(|| unexpected_reply("an inspection", value))?;
-        waiters = waiters.max(seen.waiters);
-        holds.extend(seen.holds);
+        let view = read(lock.kind, value).ok_or_else(|| unexpected_reply("an inspection", value))?;
+        waiters = waiters.max(view.waiters);
+        holds.extend(view.holds);
     }
     let holders = with_quorum(lock.needed.min(values.len()), holds);
     let accepts_all = quorum.members.iter().any(|member| member.node.spec.foreign_without_expiry);
@@ -131,7 +131,7 @@ async fn holders(quorum: &Arc<Quorum>, lock: &QuorumLock) -> Result<(Vec<(String
     Ok((holders, waiters))
 }
 
-/// Who holds a lock.
+/// Returns the state of a lock.
 pub(super) async fn inspect(quorum: &Arc<Quorum>, lock: &QuorumLock, target: &Target) -> Result<Inspection> {
     let (holders, waiters) = holders(quorum, lock).await?;
     let mut inspection = Inspection::default();
@@ -143,30 +143,30 @@ pub(super) async fn inspect(quorum: &Arc<Quorum>, lock: &QuorumLock, target: &Ta
     Ok(inspection)
 }
 
-/// Breaks the holds of those who were shown, or of all who hold the lock now, on all nodes.
+/// Breaks the `shown` holds on all nodes; with `None`, all current holds.
 pub(super) async fn force_release(
     quorum: &Arc<Quorum>,
     lock: &QuorumLock,
     shown: Option<&[Holder]>,
 ) -> Result<Vec<Holder>> {
     let mut holders = holders(quorum, lock).await?.0;
-    // By its owner alone: the nodes may have given one hold different tokens.
+    // Compare only owners, because the nodes may have different tokens for one hold.
     let was_shown = |owner: &str| shown.is_none_or(|shown| shown.iter().any(|holder| holder.owner == owner));
     holders.retain(|(_, holder)| was_shown(&holder.owner));
     if holders.is_empty() {
         return Ok(Vec::new());
     }
-    let proposed = quorum.estimate().to_string();
+    let proposed = quorum.median_time().to_string();
     let arguments = |at: usize| {
         let publish = quorum.members[at].node.publish().to_owned();
         let names = holders.iter().map(|(name, _)| name.clone());
         [proposed.clone(), publish, lock.keys[at].channels.clone()].into_iter().chain(names).collect()
     };
-    let values = everywhere(quorum, lock, |family| &family.break_all, arguments).await?;
+    let values = everywhere(quorum, lock, |scripts| &scripts.force_release, arguments).await?;
     if let Some(odd) = values.iter().find(|value| !matches!(value, Value::Array(_))) {
         return Err(unexpected_reply("a forced release", odd));
     }
-    // Those that it is taken from are told by the first nodes and may release it on the others themselves: a node that has it
-    // no longer says nothing about who ended it.
+    // The first nodes notify the holder, which may then release on the others. So the replies don't show who ended a
+    // hold.
     Ok(holders.into_iter().map(|(_, holder)| holder).collect())
 }

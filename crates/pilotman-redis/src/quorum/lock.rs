@@ -1,115 +1,193 @@
-//! One lock as the nodes have it: its keys on each, what the scripts are told and what they answer.
+//! One lock on all nodes: its keys, its quorum size, and the replies to its acquires.
 
-use std::sync::{Mutex, PoisonError};
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, AttemptId};
+use futures_util::stream::FuturesUnordered;
+use pilotman_core::backend::{Attempt, AttemptId, BoxFuture, operation_limit};
+use pilotman_core::clock::Time;
 use pilotman_core::{Primitive, Result, Target, Votes};
 use redis::Value;
 
 use super::member::Member;
-use super::scripts::{Family, MUTEX, SHARED};
+use super::scripts::{Layout, Scripts};
+use crate::dotnet;
 use crate::free_turns::LockTurns;
 use crate::keys::Keys;
 use crate::lock::{Kind, Other, number};
 use crate::push::show_quorum_id;
 
-/// One lock, as prepared for the scripts of all nodes.
+/// A set of nodes, with one bit for each.
+pub(super) type NodeSet = u64;
+
+pub(super) fn bit(at: usize) -> NodeSet {
+    1 << at
+}
+
+/// Up to `N` keys or arguments of a script, without an allocation.
+pub(super) struct Parts<'a, const N: usize> {
+    parts: [&'a str; N],
+    len: usize,
+}
+
+impl<'a, const N: usize> Extend<&'a str> for Parts<'a, N> {
+    fn extend<I: IntoIterator<Item = &'a str>>(&mut self, parts: I) {
+        for part in parts {
+            self.parts[self.len] = part;
+            self.len += 1;
+        }
+    }
+}
+
+impl<'a, const N: usize> FromIterator<&'a str> for Parts<'a, N> {
+    fn from_iter<I: IntoIterator<Item = &'a str>>(parts: I) -> Self {
+        let mut all = Self { parts: [""; N], len: 0 };
+        all.extend(parts);
+        all
+    }
+}
+
+impl<'a, const N: usize> Deref for Parts<'a, N> {
+    type Target = [&'a str];
+
+    fn deref(&self) -> &Self::Target {
+        &self.parts[..self.len]
+    }
+}
+
+/// One lock, prepared for the scripts of all nodes.
 #[derive(Debug)]
 pub(super) struct QuorumLock {
     pub(super) kind: Kind,
-    pub(super) keys: Vec<Keys>,
-    /// So many nodes must grant it.
+    pub(super) layout: Layout,
+    /// The keys on each node. Nodes with the same key format share them.
+    pub(super) keys: Vec<Arc<Keys>>,
+    /// The key of the writer on each node, in the layout of .NET; otherwise empty.
+    writers: Vec<String>,
+    /// The number of permits, as a script argument.
+    pub(super) permits: String,
+    /// The number of nodes that must grant the lock.
     pub(super) needed: usize,
-    /// How the nodes stood to it when it was last not to be had.
+    /// The votes of the last failed acquire.
     refusal: Mutex<Option<Votes>>,
     pub(super) turns: LockTurns,
 }
 
-/// How a node answered an acquire.
+/// The acquire requests in flight.
+pub(super) type PendingReplies = FuturesUnordered<BoxFuture<'static, NodeReply>>;
+
+/// The result of one acquire request.
+pub(super) struct NodeReply {
+    pub(super) at: usize,
+    pub(super) number: u64,
+    pub(super) sent: Time,
+    /// The reply, and the node's time in ms.
+    pub(super) reply: Result<(Reply, u64)>,
+}
+
+/// A node's reply to an acquire.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Reply {
-    /// This is not the node that we took it for.
-    Elsewhere,
-    Ours {
+    /// The node's membership record is missing or has changed.
+    NotMember,
+    Granted {
         token: u64,
-        aside: bool,
-        /// How long the lock would have been left free for single attempts, of which this is one.
+        is_quarantined: bool,
+        /// How long the lock is still left free for single attempts.
         free: Duration,
     },
-    Others {
-        aside: bool,
+    Contended {
+        is_quarantined: bool,
         /// How long the holder has left, if its hold ends.
         left: Option<Duration>,
-        /// The number of our place; 0 if we don't wait.
+        /// The number of the request that added our queue entry; 0 without an entry.
         place: u64,
         other: Other,
-        /// What tells the holder from others; empty where there are several.
+        /// A hash of the holder; empty if there are several.
         holder: String,
-        /// How many wait before us.
+        /// The number of waiters ahead.
         position: u64,
     },
 }
 
-/// So many of `nodes` must grant a lock that so many may hold at once: one more holder would need more grants than the nodes
-/// give together.
+/// Returns how many of `nodes` must grant a lock. One holder too many would need more grants than all nodes can give.
 pub(super) fn needed(nodes: usize, primitive: Primitive) -> usize {
     let permits = match primitive {
         Primitive::Permit(permits) => permits.get() as usize,
         _ => 1,
     };
-    // With more permits than nodes it is all of them.
+    // With more permits than nodes, all nodes must grant.
     let permits = permits.min(nodes);
     nodes * permits / (permits + 1) + 1
 }
 
 impl QuorumLock {
-    pub(super) fn new(members: &[std::sync::Arc<Member>], target: &Target) -> Result<Self> {
-        let keys = members.iter().map(|member| {
-            let spec = &member.node.spec;
-            Keys::of_target(&spec.key_format, spec.is_clustered(), true, target)
-        });
+    pub(super) fn new(members: &[Arc<Member>], target: &Target) -> Result<Self> {
+        let (kind, first) = (Kind::of(target.primitive), &members[0].node.spec);
+        let (layout, permits) = match kind {
+            Kind::Mutex => (Layout::Mutex, String::new()),
+            Kind::Shared { .. } if dotnet::is_rw(first, target.primitive) => (Layout::DotnetRw, String::new()),
+            Kind::Shared { permits, .. } => (Layout::Shared, permits.to_string()),
+        };
+        let (mut keys, mut writers) = (Vec::with_capacity(members.len()), Vec::new());
+        for spec in members.iter().map(|member| &member.node.spec) {
+            let is_like_first = spec.key_format == first.key_format && spec.is_clustered() == first.is_clustered();
+            keys.push(match keys.first() {
+                _ if layout == Layout::DotnetRw => {
+                    let (keys, writer) = dotnet::quorum_keys(spec, target)?;
+                    writers.push(writer);
+                    Arc::new(keys)
+                }
+                Some(keys) if is_like_first => Arc::clone(keys),
+                _ => Arc::new(Keys::of_target(&spec.key_format, spec.is_clustered(), true, target)?),
+            });
+        }
+        let needed = needed(members.len(), target.primitive);
         Ok(Self {
-            kind: Kind::of(target.primitive),
-            keys: keys.collect::<Result<_>>()?,
-            needed: needed(members.len(), target.primitive),
+            kind,
+            layout,
+            keys,
+            writers,
+            permits,
+            needed,
             refusal: Mutex::new(None),
             turns: LockTurns::default(),
         })
     }
 
-    pub(super) fn family(&self) -> &'static Family {
-        match self.kind {
-            Kind::Mutex => &MUTEX,
-            Kind::Shared { .. } => &SHARED,
-        }
+    pub(super) fn scripts(&self) -> &'static Scripts {
+        self.layout.scripts()
     }
 
-    /// The keys on a node, as the scripts want them.
-    pub(super) fn keys(&self, at: usize) -> [&str; 6] {
-        let Keys { lock, queue, waiters, counter, meta, details, .. } = &self.keys[at];
+    /// Returns the keys that the scripts take on a node, with room for one more.
+    pub(super) fn script_keys(&self, at: usize) -> Parts<'_, 8> {
+        let Keys { lock, queue, waiters, counter, meta, details, .. } = &*self.keys[at];
         [lock, queue, waiters, counter, meta, details]
+            .into_iter()
+            .chain(self.writers.get(at))
+            .map(String::as_str)
+            .collect()
     }
 
-    /// What a hold is called in the lock.
-    pub(super) fn member(&self, id: AttemptId) -> String {
+    /// Returns the keys that the renewal script takes on a node.
+    pub(super) fn renewal_keys(&self, at: usize) -> impl Iterator<Item = &str> {
+        let details = (self.layout != Layout::Mutex).then_some(&self.keys[at].details);
+        [Some(&self.keys[at].lock), self.writers.get(at), details].into_iter().flatten().map(String::as_str)
+    }
+
+    /// Returns the name of a hold on the nodes.
+    pub(super) fn hold_id(&self, id: AttemptId) -> String {
         match self.kind {
             Kind::Mutex => show_quorum_id(id),
             Kind::Shared { mode, .. } => format!("{mode}:{}", show_quorum_id(id)),
         }
     }
 
-    pub(super) fn permits(&self) -> String {
-        match self.kind {
-            Kind::Mutex => String::new(),
-            Kind::Shared { permits, .. } => permits.to_string(),
-        }
-    }
-
-    /// The entry of an attempt in the queue of a node.
+    /// Returns the entry of an attempt in a node's queue.
     pub(super) fn entry(&self, at: usize, id: AttemptId, process: &str) -> String {
-        let (member, channels) = (self.member(id), &self.keys[at].channels);
-        format!("{member}|{channels}{process}|{process}|{}", self.permits())
+        let (member, channels) = (self.hold_id(id), &self.keys[at].channels);
+        format!("{member}|{channels}{process}|{process}|{}", self.permits)
     }
 
     pub(super) fn set_refusal(&self, votes: Option<Votes>) {
@@ -121,48 +199,58 @@ impl QuorumLock {
     }
 }
 
-/// How long the lease of an attempt is.
+/// Returns the lease of an attempt.
 pub(super) fn lease(attempt: &Attempt) -> Duration {
     attempt.spec.lease.unwrap_or(crate::RedisBackend::DEFAULT_LEASE)
 }
 
-pub(super) fn parse_reply(value: &Value) -> Option<Reply> {
-    let Value::Array(parts) = value else { return None };
-    match &parts[..] {
-        [Value::Int(-1)] => Some(Reply::Elsewhere),
-        [Value::Int(1), _, _, aside, token, free] => Some(Reply::Ours {
+/// Returns how long the nodes may take to reply. It is below the engine's limit, so that an error can include the votes.
+pub(super) fn request_limit(attempt: &Attempt) -> Duration {
+    operation_limit(Some(lease(attempt))) * 3 / 4
+}
+
+/// Returns the reply to an acquire that proposed this token, and the node's time in microseconds.
+pub(super) fn parse_reply(value: &Value, proposal: u64) -> Option<(Reply, u64)> {
+    let parts = match value {
+        // The short reply of `acquire_fast.lua`. Like a token, a time has 16 digits.
+        Value::Int(1_000_000_000_000_000..) => {
+            let reply = Reply::Granted { token: proposal, is_quarantined: false, free: Duration::ZERO };
+            return Some((reply, number(value)?));
+        }
+        Value::Array(parts) => parts,
+        _ => return None,
+    };
+    let reply = match &parts[..] {
+        [Value::Int(-1)] => return Some((Reply::NotMember, 0)),
+        [Value::Int(1), _, _, quarantined, token, free] => Reply::Granted {
             token: number(token)?,
-            aside: *aside != Value::Int(0),
+            is_quarantined: *quarantined != Value::Int(0),
             free: Duration::from_millis(number(free)?),
-        }),
-        [Value::Int(0), _, _, aside, Value::Int(left), place, other, holder, position] => Some(Reply::Others {
-            aside: *aside != Value::Int(0),
-            // Without an end: negative.
+        },
+        [Value::Int(0), _, _, quarantined, Value::Int(left), place, other, holder, position] => Reply::Contended {
+            is_quarantined: *quarantined != Value::Int(0),
+            // Negative if the hold never expires.
             left: u64::try_from(*left).ok().map(Duration::from_millis),
             place: number(place)?,
             other: Other::read(other),
-            holder: match holder {
-                Value::BulkString(text) => String::from_utf8(text.clone()).ok()?,
-                Value::SimpleString(text) => text.clone(),
-                _ => return None,
-            },
-            // Nil if the place went to somebody who was before us, which the next question finds out.
+            holder: text(holder)?.to_owned(),
+            // Nil if the entry has left the queue. The next request adds it again.
             position: number(position).unwrap_or(0),
-        }),
-        _ => None,
-    }
+        },
+        _ => return None,
+    };
+    Some((reply, node_micros(&parts[1], &parts[2])?))
 }
 
-/// What the clock of a node shows, in ms since the epoch.
-pub(super) fn node_millis(seconds: &Value, micros: &Value) -> u64 {
-    let (seconds, micros) = (number(seconds).unwrap_or(0), number(micros).unwrap_or(0));
-    seconds.saturating_mul(1000).saturating_add(micros / 1000)
+/// Converts the two parts of a `TIME` reply to microseconds since the epoch.
+pub(super) fn node_micros(seconds: &Value, micros: &Value) -> Option<u64> {
+    number(seconds)?.checked_mul(1_000_000)?.checked_add(number(micros)?)
 }
 
-/// The server's time in an answer to an acquire.
-pub(super) fn time_in(value: &Value) -> Option<(&Value, &Value)> {
+pub(super) fn text(value: &Value) -> Option<&str> {
     match value {
-        Value::Array(parts) => Some((parts.get(1)?, parts.get(2)?)),
+        Value::BulkString(bytes) => std::str::from_utf8(bytes).ok(),
+        Value::SimpleString(text) => Some(text),
         _ => None,
     }
 }
@@ -178,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn majorities_meet() {
+    fn quorums_overlap() {
         for (nodes, quorum) in [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4), (7, 4)] {
             assert_eq!(needed(nodes, Primitive::Mutex), quorum, "{nodes}");
             assert_eq!(needed(nodes, Primitive::Read), quorum, "{nodes}");
@@ -199,27 +287,26 @@ mod tests {
         }
 
         #[test]
-        fn no_reply_does_harm(numbers in prop::collection::vec(any::<i64>(), 0..10), text in any::<Vec<u8>>()) {
+        fn malformed_replies_do_not_panic(numbers in prop::collection::vec(any::<i64>(), 0..10), text in any::<Vec<u8>>()) {
             let mut parts: Vec<_> = numbers.into_iter().map(Value::Int).collect();
             parts.push(Value::BulkString(text));
-            parse_reply(&Value::Array(parts.clone()));
-            time_in(&Value::Array(parts));
+            parse_reply(&Value::Array(parts), 0);
         }
     }
 
     #[test]
     fn replies_are_read() {
         let now = || [bulk("1763772000"), bulk("123456")];
-        let reply = |parts: Vec<Value>| parse_reply(&Value::Array(parts));
+        let reply = |parts: Vec<Value>| parse_reply(&Value::Array(parts), 0).map(|(reply, _)| reply);
         let [seconds, micros] = now();
         let ours = vec![Value::Int(1), seconds, micros, Value::Int(1), bulk("17"), Value::Int(700)];
         let free = Duration::from_millis(700);
-        assert_eq!(reply(ours), Some(Reply::Ours { token: 17, aside: true, free }));
+        assert_eq!(reply(ours), Some(Reply::Granted { token: 17, is_quarantined: true, free }));
         let [seconds, micros] = now();
         let rest = [Value::Int(0), Value::Int(-1), bulk("4"), Value::Int(1), bulk("abc"), Value::Int(2)];
         let others = [Value::Int(0), seconds, micros].into_iter().chain(rest).collect();
-        let expected = Reply::Others {
-            aside: false,
+        let expected = Reply::Contended {
+            is_quarantined: false,
             left: None,
             place: 4,
             other: Other::Plain,
@@ -227,7 +314,10 @@ mod tests {
             position: 2,
         };
         assert_eq!(reply(others), Some(expected));
-        assert_eq!(reply(vec![Value::Int(-1)]), Some(Reply::Elsewhere));
+        assert_eq!(reply(vec![Value::Int(-1)]), Some(Reply::NotMember));
         assert_eq!(reply(vec![]), None);
+        let granted = Reply::Granted { token: 17, is_quarantined: false, free: Duration::ZERO };
+        assert_eq!(parse_reply(&Value::Int(1_763_772_000_123_456), 17), Some((granted, 1_763_772_000_123_456)));
+        assert_eq!(parse_reply(&Value::Int(1), 17), None);
     }
 }

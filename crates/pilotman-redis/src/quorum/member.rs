@@ -1,4 +1,4 @@
-//! One node as a member of the quorum: what is known of its clock, whether it has a say, what it was last asked in vain.
+//! What this process knows about one node: its clock, its quarantine and its last error.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,102 +8,98 @@ use pilotman_core::clock::Time;
 use redis::Value;
 
 use super::status::NodeStatus;
-use crate::lock::number;
 use crate::node::{Live, Node};
 
-/// A reading of a clock is worth something for so long, and the best one if it came the fastest; and so long a comparison with
-/// what is noted of it. A clock that was set since then would not be noticed.
-const FRESH: Duration = Duration::from_secs(5);
-
-/// A node that could not be connected is left alone for so long; it doubles.
+/// How long a clock reading and a clock check stay valid. Neither shows a later step of the clock.
+const CLOCK_VALIDITY: Duration = Duration::from_secs(5);
+/// The shortest time between two updates of the last use in the membership record.
+const USE_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after a failed connection attempt. It doubles up to [`RETRY_LONGEST`].
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_LONGEST: Duration = Duration::from_secs(1);
 
-/// See the [module](self).
+/// One node of a quorum.
 pub(super) struct Member {
     pub(super) label: String,
     pub(super) node: Arc<Node>,
-    /// One looks at what is noted there, for all who want to know.
-    pub(super) looking: tokio::sync::Mutex<()>,
+    /// Lets one task check the clock for all callers.
+    pub(super) checking: tokio::sync::Mutex<()>,
+    /// Lets one task admit a new connection for all callers.
+    pub(super) admitting: tokio::sync::Mutex<()>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Until when its grants of new locks don't count.
-    aside_until: Time,
-    /// The same, as long as nobody opens it.
-    unused_until: Time,
+    quarantine_end: Time,
+    /// The end of the quarantine of a node that was never used. A client may lift it early.
+    initial_quarantine_end: Time,
     clock: Option<Reading>,
     error: Option<Error>,
-    /// When the node was last told that the set is in use.
-    used: Time,
-    /// Why it could not be connected, until when it is left alone, and for how long next time.
+    /// When this process last recorded a use of the set.
+    last_use: Time,
+    /// Why connecting failed, the end of the pause, and the length of the next pause.
     down: Option<(Error, Time, Duration)>,
-    /// The connection that was looked at last.
-    generation: u64,
+    /// The generation of the last connection that passed the membership check; 0 if none has.
+    admitted: u64,
+    /// The generation of the last connection that passed the duplicate check.
+    distinct: u64,
     run_id: String,
-    /// As it is noted there, for those who may not ask the server.
-    noted_run_id: String,
-    checked: Option<Time>,
-    noted: Option<i128>,
-    looks: u64,
+    record_prefix: Arc<str>,
+    clock_checked: Option<Time>,
+    recorded_deviation: Option<i128>,
+    record_reads: u64,
     refusal: Option<(Error, Time)>,
 }
 
-/// A node's clock at a moment of ours.
+/// The node's time at a moment of the local clock.
 #[derive(Clone, Copy)]
 struct Reading {
-    micros: i128,
+    micros: u64,
     at: Time,
-    /// How long the answer took: the error is half of it at most.
-    took: Duration,
+    /// The error of the reading is at most half of this.
+    round_trip: Duration,
 }
 
 impl Member {
     pub(super) fn new(label: String, node: Arc<Node>) -> Self {
-        Self { label, node, looking: tokio::sync::Mutex::default(), state: Mutex::default() }
+        let (checking, admitting, state) = Default::default();
+        Self { label, node, checking, admitting, state }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Its grants of new locks don't count until then.
-    pub(super) fn set_aside(&self, until: Time) {
+    pub(super) fn quarantine_until(&self, end: Time) {
         let mut state = self.state();
-        state.aside_until = state.aside_until.max(until);
+        state.quarantine_end = state.quarantine_end.max(end);
     }
 
-    /// It has not been used yet, and will have no say until then unless somebody opens it.
-    pub(super) fn set_aside_unused(&self, until: Time) {
-        self.state().unused_until = until;
+    /// Sets the end of the quarantine of a node that was never used. [`Time::ZERO`] lifts it.
+    pub(super) fn set_initial_quarantine(&self, end: Time) {
+        self.state().initial_quarantine_end = end;
     }
 
-    /// Somebody has opened it.
-    pub(super) fn end_aside_unused(&self) {
-        self.state().unused_until = Time::ZERO;
+    pub(super) fn is_quarantined(&self, now: Time) -> bool {
+        let state = self.state();
+        now < state.quarantine_end.max(state.initial_quarantine_end)
     }
 
-    /// The error of an attempt to connect that is not worth repeating yet.
-    pub(super) fn failed_just_now(&self, now: Time) -> Option<Error> {
+    /// Returns the error of the last connection attempt, until the next one is due.
+    pub(super) fn recent_connect_error(&self, now: Time) -> Option<Error> {
         let state = self.state();
         state.down.as_ref().filter(|(_, until, _)| now < *until).map(|(error, ..)| error.clone())
     }
 
-    /// How an attempt to connect went.
-    pub(super) fn connected(&self, now: Time, error: Option<&Error>) {
+    /// Records the result of a connection attempt.
+    pub(super) fn set_connect_error(&self, now: Time, error: Option<&Error>) {
         let mut state = self.state();
         let pause = state.down.as_ref().map_or(RETRY_FIRST, |(.., pause)| *pause);
         state.down = error.map(|error| (error.clone(), now.after(pause), (pause * 2).min(RETRY_LONGEST)));
     }
 
-    pub(super) fn is_aside(&self, now: Time) -> bool {
-        let state = self.state();
-        now < state.aside_until.max(state.unused_until)
-    }
-
-    /// Whether this changes what is known.
+    /// Records the result of a request. Returns whether the node started or stopped failing.
     pub(super) fn set_error(&self, error: Option<Error>) -> bool {
         let mut state = self.state();
         let changed = state.error.is_some() != error.is_some();
@@ -111,57 +107,84 @@ impl Member {
         changed
     }
 
-    /// Takes an answer of `TIME` to a question sent at `sent`.
-    pub(super) fn read_clock(&self, seconds: &Value, micros: &Value, sent: Time) {
-        let (Some(seconds), Some(micros)) = (number(seconds), number(micros)) else { return };
-        let now = self.node.now();
-        let took = now.since(sent);
-        let at = sent.after(took / 2);
-        let mut state = self.state();
-        if state.clock.is_none_or(|best| took <= best.took || now.since(best.at) > FRESH) {
-            state.clock = Some(Reading { micros: i128::from(seconds) * 1_000_000 + i128::from(micros), at, took });
+    /// Records the node's time from the reply to a request sent at `sent`. The fastest recent reading wins.
+    pub(super) fn read_clock(&self, live: &Live, micros: u64, sent: Time) {
+        // The servers of a cluster have different clocks.
+        if self.node.spec.is_clustered() {
+            return;
         }
+        let now = self.node.now();
+        let round_trip = now.since(sent);
+        let mut state = self.state();
+        if state.clock.is_none_or(|best| round_trip <= best.round_trip || now.since(best.at) > CLOCK_VALIDITY) {
+            state.clock = Some(Reading { micros, at: sent.after(round_trip / 2), round_trip });
+        }
+        drop(state);
+        let time = [micros / 1_000_000, micros % 1_000_000].map(|part| Value::Int(part as i64));
+        self.node.read_clock(&live.server, &time, sent);
     }
 
-    /// The clock was set: what was read is worth nothing.
+    /// Discards the reading after a step of the clock.
     pub(super) fn forget_clock(&self) {
         self.state().clock = None;
     }
 
-    /// What its clock shows now, in microseconds since the epoch.
-    pub(super) fn clock(&self, now: Time) -> Option<i128> {
-        self.reading(now).map(|(micros, _)| micros)
+    /// Returns the node's time in microseconds since the epoch, and its margin of error.
+    pub(super) fn clock(&self, now: Time) -> Option<(i128, Duration)> {
+        let reading = self.state().clock.filter(|reading| now.since(reading.at) <= CLOCK_VALIDITY)?;
+        Some((i128::from(reading.micros) + now.since(reading.at).as_micros() as i128, reading.round_trip / 2))
     }
 
-    /// The same, and by how much that may be wrong.
-    pub(super) fn reading(&self, now: Time) -> Option<(i128, Duration)> {
-        let reading = self.state().clock.filter(|reading| now.since(reading.at) <= FRESH)?;
-        Some((reading.micros + now.since(reading.at).as_micros() as i128, reading.took / 2))
-    }
-
-    /// Whether it is time to tell the node that the set is in use.
-    pub(super) fn is_use_due(&self, now: Time, every: Duration) -> bool {
+    /// Returns `true` once per [`USE_INTERVAL`].
+    pub(super) fn is_use_due(&self, now: Time) -> bool {
         let mut state = self.state();
-        let due = now >= state.used.after(every);
+        let due = now >= state.last_use.after(USE_INTERVAL) && self.node.is_connected();
         if due {
-            state.used = now;
+            state.last_use = now;
         }
         due
     }
 
-    /// Whether this connection was looked at, and the node found to be a member.
-    pub(super) fn is_settled(&self, generation: u64) -> bool {
-        self.state().generation == generation
+    /// Returns whether the node is connected and no check is due.
+    pub(super) fn is_ready(&self, now: Time) -> bool {
+        let Some(generation) = self.node.generation() else { return false };
+        let state = self.state();
+        state.admitted == generation && state.distinct == generation && self.has_checked_clock(&state, now)
     }
 
-    pub(super) fn settled(&self, generation: u64, run_id: &str) {
+    pub(super) fn is_admitted(&self, live: &Live) -> bool {
+        self.state().admitted == live.generation
+    }
+
+    /// Returns `false` if this process can't have sent an acquire to the node.
+    pub(super) fn was_ever_admitted(&self) -> bool {
+        self.state().admitted != 0
+    }
+
+    pub(super) fn set_admitted(&self, live: &Live) {
         let mut state = self.state();
-        state.generation = generation;
-        state.checked = None;
-        run_id.clone_into(&mut state.run_id);
+        state.admitted = live.generation;
+        state.clock_checked = None;
     }
 
-    /// Why the node is no member of ours, if that was found out just now.
+    pub(super) fn is_distinct(&self, live: &Live) -> bool {
+        self.state().distinct == live.generation
+    }
+
+    /// Records the connection that passed the duplicate check. `None` requires another check.
+    pub(super) fn set_distinct(&self, live: Option<&Live>) {
+        self.state().distinct = live.map_or(0, |live| live.generation);
+    }
+
+    pub(super) fn set_run_id(&self, run_id: &str) {
+        run_id.clone_into(&mut self.state().run_id);
+    }
+
+    pub(super) fn has_run_id(&self, run_id: &str) -> bool {
+        !run_id.is_empty() && self.state().run_id == run_id
+    }
+
+    /// Returns why the node recently failed the membership check.
     pub(super) fn refusal(&self, now: Time) -> Option<Error> {
         let state = self.state();
         state.refusal.as_ref().filter(|(_, until)| now < *until).map(|(error, _)| error.clone())
@@ -171,58 +194,50 @@ impl Member {
         self.state().refusal = Some((error.clone(), now.after(RETRY_LONGEST)));
     }
 
-    /// Whether its clock was compared with what is noted of it, not long ago.
-    pub(super) fn is_checked(&self, now: Time) -> bool {
-        self.node.spec.is_clustered() || self.state().checked.is_some_and(|at| now.since(at) <= FRESH)
+    /// Returns whether the clock was recently compared with its recorded deviation.
+    pub(super) fn is_clock_checked(&self, now: Time) -> bool {
+        self.has_checked_clock(&self.state(), now)
     }
 
-    pub(super) fn checked(&self, now: Time) {
-        self.state().checked = Some(now);
+    fn has_checked_clock(&self, state: &State, now: Time) -> bool {
+        self.node.spec.is_clustered() || state.clock_checked.is_some_and(|at| now.since(at) <= CLOCK_VALIDITY)
     }
 
-    /// By how many ms its clock is off from the middle, as it is noted there.
-    pub(super) fn set_noted(&self, deviation: Option<i128>) {
+    pub(super) fn set_clock_checked(&self, now: Time) {
+        self.state().clock_checked = Some(now);
+    }
+
+    /// Remembers the contents of the membership record.
+    pub(super) fn set_record(&self, set: &str, run_id: &str, deviation: Option<i128>) {
         let mut state = self.state();
-        state.noted = deviation;
-        state.looks += 1;
-    }
-
-    /// How often it was looked at.
-    pub(super) fn looks(&self) -> u64 {
-        self.state().looks
-    }
-
-    pub(super) fn noted(&self) -> Option<i128> {
-        self.state().noted
-    }
-
-    pub(super) fn set_noted_run_id(&self, run_id: &str) {
-        let mut state = self.state();
-        if state.noted_run_id != run_id {
-            run_id.clone_into(&mut state.noted_run_id);
+        if !self.node.spec.is_clustered() {
+            state.record_prefix = format!("{set}|{run_id}|").into();
         }
+        state.recorded_deviation = deviation;
+        state.record_reads += 1;
     }
 
-    /// How the server of this connection is called where it is noted to which set it belongs.
-    pub(super) fn shown_run_id(&self, live: &Live) -> String {
-        match (&*live.run_id, &*self.state().noted_run_id) {
-            ("", "") => "-".to_owned(),
-            ("", noted) => noted.to_owned(),
-            (its, _) => its.to_owned(),
-        }
+    /// Returns how the record of an admitted node must begin. It is empty for a cluster, whose slots have no record.
+    pub(super) fn record_prefix(&self) -> Arc<str> {
+        self.state().record_prefix.clone()
     }
 
-    /// The run id of its server, if it is known.
-    pub(super) fn run_id(&self) -> Option<String> {
-        Some(self.state().run_id.clone()).filter(|id| !id.is_empty())
+    pub(super) fn record_reads(&self) -> u64 {
+        self.state().record_reads
+    }
+
+    /// Returns the recorded offset of the clock from the median, in ms.
+    pub(super) fn recorded_deviation(&self) -> Option<i128> {
+        self.state().recorded_deviation
     }
 
     pub(super) fn status(&self, now: Time) -> NodeStatus {
         let state = self.state();
+        let quarantine = state.quarantine_end.max(state.initial_quarantine_end).since(now);
         NodeStatus {
             node: self.label.clone(),
             is_connected: self.node.is_connected(),
-            set_aside: Some(state.aside_until.max(state.unused_until).since(now)).filter(|rest| !rest.is_zero()),
+            set_aside: Some(quarantine).filter(|rest| !rest.is_zero()),
             error: state.error.clone(),
         }
     }

@@ -1,31 +1,32 @@
 //! Redlock: locks on a quorum of independent nodes.
 
-// Where what lives:
-// - `options`: which nodes, and what is expected of them
-// - `backend`: the quorum as the engine sees it
-// - `set`, `member`: the nodes together, and each of them: how they are asked, clocks, quarantine
-// - `entry`: who belongs to the set, as the nodes note it
-// - `lock`: one lock on all nodes: keys, how many nodes it needs, answers
-// - `contest`: an attempt, until a quorum has granted it
-// - `tokens`: one fencing token for all nodes
-// - `hold`, `renew`, `fill`, `release`: what a hold stands on, renewing, filling up, giving back
-// - `inspect`, `status`: who holds what; which nodes are up
-// - `scripts`, and `scripts/quorum/*.lua` beside the others: what runs on each node in one step
+// Each module imports only modules that this list names after it:
+// - `records`, `backend`: the interface to the engine
+// - `inspect`: showing and breaking holds
+// - `acquire`: one attempt, until a quorum grants it
+// - `follow_up`, `renew`, `fill`: renewing a hold, and extending it to all nodes
+// - `release`, `tokens`, `request`: the other requests to the nodes
+// - `nodes`: all nodes together, with their connections, membership and clocks
+// - `hold`: the nodes that count for a hold
+// - `lock`: keys and quorum size of a lock, and the replies of the nodes
+// - `member`: what this process knows about one node
+// - `background`, `scripts`, `options`, `status`
+mod acquire;
 mod backend;
 mod background;
-mod contest;
-mod entry;
 mod fill;
+mod follow_up;
 mod hold;
 mod inspect;
 mod lock;
 mod member;
+mod nodes;
 mod options;
 mod records;
 mod release;
 mod renew;
+mod request;
 mod scripts;
-mod set;
 mod status;
 mod tokens;
 

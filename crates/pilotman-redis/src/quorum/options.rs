@@ -1,4 +1,4 @@
-//! Which nodes make up a quorum, and what is expected of them.
+//! The options of a quorum.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use pilotman_core::{Error, Result};
 use super::status::QuorumStatus;
 use crate::options::RedisNode;
 
-/// The longest lease unless set otherwise.
+/// The default of the longest lease.
 const LONGEST_LEASE: Duration = Duration::from_secs(60);
-/// Votes are kept as bits of a number.
-const MOST_NODES: usize = 64;
+/// A set of nodes is a `u64` with one bit for each.
+const MAX_NODES: usize = 64;
 
 /// A quorum of independent Redis nodes: a lock is held when more than half of them have granted it.
 ///
@@ -41,13 +41,13 @@ pub struct Redlock {
     pub(super) observer: Option<Observer>,
 }
 
-/// Is told when the state of the nodes changes.
+/// The callback of [`Redlock::on_change`].
 #[derive(Clone)]
 pub(super) struct Observer(pub(super) Arc<dyn Fn(&QuorumStatus) + Send + Sync>);
 
 impl Redlock {
-    /// A quorum of these nodes, each of which has one vote: a server, a primary with its replicas, or a cluster. Each keeps
-    /// its own credentials, database, key format and time-outs.
+    /// Creates a quorum in which each node has one vote. A node is a server, a primary with replicas, or a cluster.
+    /// Each keeps its own credentials, database, key format and timeouts.
     pub fn new(nodes: impl IntoIterator<Item = RedisNode>) -> Self {
         Self {
             nodes: nodes.into_iter().collect(),
@@ -60,16 +60,16 @@ impl Redlock {
         }
     }
 
-    /// What this set of nodes is called. All programs that lock by the same nodes must call it the same: a node that is
-    /// in use by one set refuses another one, since clients with different lists of nodes could each have a majority of
-    /// theirs. Default: made of the addresses as they are written, whatever their order.
+    /// Names the set of nodes. All programs that use the nodes must use the same name. A node in use refuses other
+    /// sets, because clients with different lists could each have a majority. Default: a hash of the addresses as
+    /// written, in any order.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// The longest lease that may be asked for, and so the time for which the grants of a node don't count that may have
-    /// forgotten others. Default: 60 s. The nodes keep what was agreed on first; who asks for more is refused.
+    /// Sets the longest lease that a lock may have, which is also the length of a quarantine. Default: 60 s. The nodes
+    /// record the first value, and refuse clients with a larger one.
     pub fn longest_lease(mut self, lease: Duration) -> Self {
         self.longest_lease = lease;
         self
@@ -80,43 +80,54 @@ impl Redlock {
         self.longest_lease(lease)
     }
 
-    /// Whether a node that was started anew, promoted, emptied or whose clock was set has no say in new locks for the
-    /// longest lease. Default: yes. Without it such a node can help two holders to a majority each; turn it off only where
-    /// nodes keep every write (`appendfsync always`, no failover) and their clocks are never stepped.
+    /// Sets whether a node is quarantined after a restart, a promotion, a flush or a clock step. Default: `true`.
+    /// Without quarantine, such a node can give two holders a majority each. Turn it off only if the nodes keep every
+    /// write (`appendfsync always`, no failover) and their clocks are never stepped.
     pub fn quarantine(mut self, on: bool) -> Self {
         self.quarantine = on;
         self
     }
 
-    /// Whether semaphores are to be had. Default: no. With `k` permits they need more than `k/(k+1)` of the nodes, which
-    /// for few nodes is all of them: with one node down, a semaphore of two permits on three nodes can't be acquired.
+    /// Allows semaphores. Default: `false`. A semaphore of `k` permits needs more than `k/(k+1)` of the nodes. For
+    /// example, two permits on three nodes tolerate no failed node.
     pub fn semaphores(mut self, on: bool) -> Self {
         self.semaphores = on;
         self
     }
 
-    /// The share of the time, in percent, for which a mutex is left free while somebody waits for it, so that programs get it
-    /// that poll: 1 to 90. Default: 0, never.
+    /// Shares reader-writer locks with the .NET library DistributedLock, by using its keys on all nodes. Default: `false`.
+    ///
+    /// All programs that use a name must agree on this, because the two layouts don't exclude each other.
+    pub fn dotnet_rw(mut self, shared: bool) -> Self {
+        self.nodes.iter_mut().for_each(|node| node.dotnet_rw = shared);
+        self
+    }
+
+    /// Leaves a contended mutex free for 1 to 90 percent of the time, so that programs that poll can get it. Default:
+    /// 0, never.
     pub fn leave_free(mut self, percent: u32) -> Self {
         self.leave_free = percent;
         self
     }
 
-    /// Is called when a node comes or goes or loses its say for a time, with which nodes are up and whether there is a
-    /// quorum. It must not block. Default: such things are only logged.
+    /// Sets a callback that runs when a node connects, fails or is quarantined. It must not block. By default, these
+    /// changes are only logged.
     pub fn on_change(mut self, observer: impl Fn(&QuorumStatus) + Send + Sync + 'static) -> Self {
         self.observer = Some(Observer(Arc::new(observer)));
         self
     }
 
-    /// Checks what can be checked without a server.
+    /// Validates the options without a server.
     pub(super) fn check(&self) -> Result<()> {
         if self.nodes.is_empty() {
             return Err(Error::misconfigured("a quorum without nodes")
                 .with_advice("name the nodes, as in redlock://10.0.0.1,10.0.0.2,10.0.0.3"));
         }
-        if self.nodes.len() > MOST_NODES {
-            return Err(Error::misconfigured(format!("{} nodes; {MOST_NODES} are the most", self.nodes.len())));
+        if self.nodes.len() > MAX_NODES {
+            return Err(Error::misconfigured(format!(
+                "the quorum has {} nodes, and the limit is {MAX_NODES}",
+                self.nodes.len()
+            )));
         }
         FreeTurns::with_share(self.leave_free)?;
         for (at, node) in self.nodes.iter().enumerate() {
@@ -126,11 +137,14 @@ impl Redlock {
                 return Err(Error::misconfigured(format!("leave-free is set for the node {label}"))
                     .with_advice("set it for the quorum: all nodes leave a lock free at the same time"));
             }
-            if node.dotnet_rw || node.dotnet_semaphore {
-                return Err(Error::unsupported(
-                    "a quorum has reader-writer locks and semaphores in our own layout only",
-                )
-                .with_advice("remove rw=dotnet and semaphore=dotnet, or use a single Redis"));
+            if node.dotnet_semaphore {
+                return Err(Error::unsupported("the .NET library has no semaphores on a quorum")
+                    .with_advice("remove semaphore=dotnet, or use a single Redis"));
+            }
+            if node.dotnet_rw != self.nodes[0].dotnet_rw {
+                let first = self.nodes[0].label();
+                return Err(Error::misconfigured(format!("only one of the nodes {first} and {label} has rw=dotnet"))
+                    .with_advice("set it for the whole quorum"));
             }
             if let Some(first) = self.nodes[..at].iter().find(|other| other.is_same_place(node)) {
                 return Err(Error::misconfigured(format!("the nodes {} and {label} are the same", first.label()))
@@ -152,7 +166,7 @@ impl Redlock {
         Ok(())
     }
 
-    /// What the nodes know this set by.
+    /// Returns the name of the set in the membership records.
     pub(super) fn set(&self) -> String {
         let count = self.nodes.len();
         if let Some(name) = &self.name {
@@ -160,7 +174,7 @@ impl Redlock {
         }
         let mut places: Vec<_> = self.nodes.iter().map(RedisNode::place).collect();
         places.sort();
-        // The hash of the standard library may change with the compiler; sets must not.
+        // The standard library's hash may change with the compiler, and this name must not.
         let hash = places
             .join("\n")
             .bytes()
@@ -173,7 +187,7 @@ fn is_plain(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b".-_".contains(&byte)
 }
 
-/// An error of one node.
+/// Adds the node's label to an error.
 pub(super) fn in_node(label: &str, error: &Error) -> Error {
     error.clone().with_part(&format!("the node {label}"))
 }
@@ -200,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_is_the_same_in_any_order() {
+    fn set_name_ignores_node_order() {
         assert_eq!(nodes(&["a", "b:1", "c"]).set(), nodes(&["c:6379", "A", "b:1"]).set());
         assert_ne!(nodes(&["a", "b", "c"]).set(), nodes(&["a", "b", "d"]).set());
         assert_ne!(nodes(&["a", "b", "c"]).set(), nodes(&["a", "b"]).set());
@@ -208,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_quorum_is_refused() {
+    fn invalid_options_are_refused() {
         let why = |redlock: Redlock| redlock.check().unwrap_err().to_string();
         assert!(why(nodes(&[])).contains("without nodes"));
         assert!(why(nodes(&["a", "b", "a:6379"])).contains("the same"));
@@ -217,6 +231,9 @@ mod tests {
         assert!(why(nodes(&["a"]).leave_free(91)).contains("91 %"));
         let node = RedisNode::endpoint("a").unwrap().leave_free(20);
         assert!(why(Redlock::new([node])).contains("for the quorum"));
+        let node = |host| RedisNode::endpoint(host).unwrap();
+        assert!(why(Redlock::new([node("a"), node("b").dotnet_rw(true)])).contains("whole quorum"));
+        assert!(why(Redlock::new([node("a").dotnet_semaphore(true)])).contains("semaphore=dotnet"));
         let clustered = RedisNode::cluster(["a"]).unwrap().database(3);
         assert!(why(Redlock::new([clustered])).contains("database 0"));
         for good in [&["a"][..], &["a", "b"], &["a", "b", "c", "d"]] {

@@ -1,4 +1,4 @@
-//! Giving back, on all nodes.
+//! Releases a hold or an attempt on all nodes.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -6,72 +6,88 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use pilotman_core::backend::{Attempt, Released};
+use futures_util::{FutureExt, StreamExt};
+use pilotman_core::backend::{Attempt, Released, operation_limit};
 use pilotman_core::clock::Sleep;
-use pilotman_core::{LossReason, Result, Vote, Votes};
+use pilotman_core::{LossReason, Result, Vote};
 use redis::Value;
 
-use super::hold::{Nodes, bit};
-use super::lock::{QuorumLock, lease};
-use super::set::{Quorum, no_quorum};
+use super::lock::{NodeSet, Parts, QuorumLock, bit, lease, request_limit};
+use super::nodes::{Quorum, no_quorum};
 use crate::failure::{not_released, unexpected_reply};
 use crate::waiting::within;
 
-/// The pauses between attempts to give back on a node that does not answer.
+/// The pause after a failed release. It doubles up to [`RETRY_LONGEST`].
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_LONGEST: Duration = Duration::from_secs(2);
 
-/// What is given back on one node.
-struct NodeRelease {
+/// What the release requests to all nodes share.
+struct QuorumRelease {
     quorum: Arc<Quorum>,
     attempt: Attempt,
-    at: usize,
-    /// It may stand in the queue.
-    stands: bool,
-    /// The lock is left free for a moment.
-    open: bool,
-    /// The token that is proposed for the next holder.
-    token: String,
+    hold_id: String,
+    /// The nodes that may have a queue entry.
+    queued: NodeSet,
+    /// Wakes the next waiter instead of handing the lock off.
+    leaves_free: bool,
+    /// The proposed token of the next holder.
+    proposal: String,
 }
 
-impl NodeRelease {
-    /// Whether the lock was ours on this node.
-    async fn give(&self) -> Result<bool> {
-        let lock: &QuorumLock = self.attempt.spec.prepared();
-        let (quorum, at) = (&self.quorum, self.at);
-        let node = &quorum.members[at].node;
-        let member = lock.member(self.attempt.id);
-        let entry = if self.stands { lock.entry(at, self.attempt.id, quorum.process()) } else { String::new() };
-        let open = if self.open { "1" } else { "0" };
-        let mut arguments = vec![self.token.as_str(), &member, node.publish(), open, &entry];
-        arguments.extend(lock.turns.arguments());
-        let mut keys = lock.keys(at).to_vec();
-        let released = lock.keys[at].released(self.attempt.id);
-        if node.spec.is_clustered() {
-            keys.push(&released);
+/// Returns whether a retry can't change this result.
+fn is_final(result: &Result<bool>) -> bool {
+    result.as_ref().err().is_none_or(|error| !error.is_retryable())
+}
+
+impl QuorumRelease {
+    fn new(quorum: &Arc<Quorum>, attempt: &Attempt, queued: NodeSet) -> Arc<Self> {
+        Arc::new(Self {
+            quorum: quorum.clone(),
+            attempt: attempt.clone(),
+            hold_id: attempt.spec.prepared::<QuorumLock>().hold_id(attempt.id),
+            queued,
+            leaves_free: quorum.leaves_free(),
+            proposal: quorum.median_time().to_string(),
+        })
+    }
+
+    /// Returns whether the attempt held the lock on this node.
+    async fn send(&self, at: usize) -> Result<bool> {
+        let (lock, id): (&QuorumLock, _) = (self.attempt.spec.prepared(), self.attempt.id);
+        let node = &self.quorum.members[at].node;
+        if !node.is_connected() {
+            Box::pin(self.quorum.connect(at)).await?;
         }
-        quorum.connected(at).await?;
-        let answer = node.run(&lock.family().release, lock.keys[at].slot, &keys, &arguments).await?;
+        let entry = if self.queued & bit(at) == 0 { String::new() } else { lock.entry(at, id, self.quorum.process()) };
+        let mut arguments = Parts::<8>::from_iter([self.proposal.as_str(), &self.hold_id, node.publish()]);
+        // Each argument costs the server time.
+        if self.leaves_free || !entry.is_empty() || lock.turns.arguments().next().is_some() {
+            arguments.extend([if self.leaves_free { "1" } else { "0" }, &entry]);
+            arguments.extend(lock.turns.arguments());
+        }
+        let released = node.spec.is_clustered().then(|| lock.keys[at].released(id));
+        let mut keys = lock.script_keys(at);
+        keys.extend(released.as_deref());
+        let answer = node.run(&lock.scripts().release, lock.keys[at].slot, &keys, &arguments).await?;
         match answer.value {
             Value::Int(1) => Ok(true),
-            // If it was asked before, that may be what took it away.
+            // The first of two requests may have released it.
             Value::Int(0) => Ok(answer.repeated),
             value => Err(unexpected_reply("a release", &value)),
         }
     }
 
-    /// Goes on trying until the lease has ended.
-    async fn persist(self, limit: Duration) {
-        let until = self.quorum.now().after(lease(&self.attempt));
+    /// Releases on one node, and retries until the lease has ended.
+    async fn send_until_done(self: Arc<Self>, at: usize) {
+        let (member, lease) = (&self.quorum.members[at], lease(&self.attempt));
+        let until = self.quorum.now().after(lease);
         let mut pause = RETRY_FIRST;
-        while self.quorum.now() < until {
-            match within(&self.quorum.members[self.at].node, limit, self.give()).await {
-                Ok(_) => return,
-                Err(error) if !error.is_retryable() => return,
-                Err(error) => tracing::debug!(%error, "a node was not told of a release yet"),
+        while member.was_ever_admitted() && self.quorum.now() < until {
+            match within(&member.node, operation_limit(Some(lease)), self.send(at)).await {
+                Err(error) if error.is_retryable() => tracing::debug!(%error, "a release failed on a node; retrying"),
+                _ => return,
             }
             self.quorum.pause(pause).await;
             pause = (pause * 2).min(RETRY_LONGEST);
@@ -79,89 +95,81 @@ impl NodeRelease {
     }
 }
 
-fn gifts(quorum: &Arc<Quorum>, attempt: &Attempt, stands: Nodes) -> impl Iterator<Item = NodeRelease> {
-    let (open, token) = (quorum.leaves_free(), quorum.estimate().to_string());
-    let (quorum, attempt) = (quorum.clone(), attempt.clone());
-    (0..quorum.members.len()).map(move |at| NodeRelease {
-        quorum: quorum.clone(),
-        attempt: attempt.clone(),
-        at,
-        stands: stands & bit(at) != 0,
-        open,
-        token: token.clone(),
-    })
-}
-
-/// Gives back on these nodes, without anybody waiting for it.
-pub(super) fn in_background(quorum: &Arc<Quorum>, attempt: &Attempt, nodes: Nodes, stood: bool) {
+/// Releases on these nodes without waiting for them.
+pub(super) fn in_background(quorum: &Arc<Quorum>, attempt: &Attempt, nodes: NodeSet, was_queued: bool) {
     if nodes == 0 {
         return;
     }
-    let limit = crate::waiting::OPERATION.min(lease(attempt) / 6);
-    for gift in gifts(quorum, attempt, if stood { Nodes::MAX } else { 0 }) {
-        if nodes & bit(gift.at) != 0 {
-            quorum.background.begin(gift.persist(limit));
-        }
+    let release = QuorumRelease::new(quorum, attempt, if was_queued { NodeSet::MAX } else { 0 });
+    for at in quorum.indices(nodes) {
+        quorum.background.start(release.clone().send_until_done(at));
     }
 }
 
-/// Gives a hold back, or whatever an attempt may have left behind. Answers when enough nodes have; the others go on.
+/// Releases on all nodes, and returns when enough have replied. Retries on the `touched` nodes continue in the background.
 pub(super) async fn everywhere(
     quorum: &Arc<Quorum>,
     attempt: &Attempt,
-    (touched, stands): (Nodes, Nodes),
-    limit: Duration,
+    touched: NodeSet,
+    queued: NodeSet,
 ) -> Result<Released> {
-    let lock: &QuorumLock = attempt.spec.prepared();
-    let give = |gift: NodeRelease| Box::pin(async move { (gift.at, gift.give().await) });
-    let mut giving: FuturesUnordered<_> = gifts(quorum, attempt, stands).map(give).collect();
-    let (mut was_ours, mut answered) = (0, 0);
-    let mut votes: Vec<_> = quorum.members.iter().map(|member| (member.label.clone(), Vote::Open)).collect();
-    // Where it is still to be given back.
-    let mut left = touched & (Nodes::MAX >> (Nodes::BITS as usize - votes.len()));
-    let is_over = |given: &Result<bool>| given.as_ref().err().is_none_or(|error| !error.is_retryable());
+    let (needed, limit) = (attempt.spec.prepared::<QuorumLock>().needed, request_limit(attempt));
+    let release = QuorumRelease::new(quorum, attempt, queued);
+    let send = |at| {
+        let release = release.clone();
+        async move { (at, release.send(at).await) }
+    };
+    let mut pending: FuturesUnordered<_> = (0..quorum.members.len()).map(send).collect();
+    let (mut held, mut replied) = (0, 0);
+    let mut votes = vec![Vote::Open; quorum.members.len()];
+    let mut unfinished = touched & (NodeSet::MAX >> (NodeSet::BITS as usize - votes.len()));
     let mut timer = pin!(Sleep::new(quorum.clock()?, limit));
-    while was_ours < lock.needed {
-        let next = poll_fn(|cx| match giving.poll_next_unpin(cx) {
-            Poll::Ready(next) => Poll::Ready(next),
-            Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
-        });
-        let Some((at, given)) = next.await else { break };
-        if is_over(&given) {
-            left &= !bit(at);
+    loop {
+        let next = match held < needed {
+            true => {
+                poll_fn(|cx| match pending.poll_next_unpin(cx) {
+                    Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
+                    next => next,
+                })
+                .await
+            }
+            // This also keeps later replies from waking the caller.
+            false => tokio::task::unconstrained(pending.next()).now_or_never().flatten(),
+        };
+        let Some((at, result)) = next else { break };
+        if is_final(&result) {
+            unfinished &= !bit(at);
         }
-        votes[at].1 = match given {
-            Ok(ours) => {
-                answered += 1;
-                was_ours += usize::from(ours);
-                if ours { Vote::Granted } else { Vote::Conflicted }
+        votes[at] = match result {
+            Ok(was_held) => {
+                replied += 1;
+                held += usize::from(was_held);
+                if was_held { Vote::Granted } else { Vote::Conflicted }
             }
             Err(error) => Vote::Failed(error),
         };
     }
-    if left != 0 {
-        let (behind, attempt) = (quorum.clone(), attempt.clone());
-        quorum.background.begin(async move {
-            let hear = async {
-                while let Some((at, given)) = giving.next().await {
-                    if is_over(&given) {
-                        left &= !bit(at);
+    if unfinished != 0 {
+        quorum.background.defer(Box::pin(async move {
+            let drain = async {
+                while let Some((at, result)) = pending.next().await {
+                    if is_final(&result) {
+                        unfinished &= !bit(at);
                     }
                 }
                 Ok(())
             };
-            // Those that say nothing are told again.
-            let _ = within(&behind.members[0].node, limit, hear).await;
-            let left = gifts(&behind, &attempt, stands).filter(|gift| left & bit(gift.at) != 0);
-            join_all(left.map(|gift| gift.persist(limit))).await;
-        });
+            // After a timeout, the silent nodes remain unfinished.
+            let _ = within(&release.quorum.members[0].node, limit, drain).await;
+            join_all(release.quorum.indices(unfinished).map(|at| release.clone().send_until_done(at))).await;
+        }));
     }
-    if was_ours >= lock.needed {
-        // The queues have given it to whoever was first.
+    if held >= needed {
+        // The nodes have already handed the lock off.
         return Ok(Released::Free { others_wait: false });
     }
-    if answered >= lock.needed {
+    if replied >= needed {
         return Ok(Released::Gone(LossReason::Gone));
     }
-    Err(not_released(no_quorum(Votes::new(lock.needed, votes)), lease(attempt)))
+    Err(not_released(no_quorum(quorum.votes(needed, votes)), lease(attempt)))
 }

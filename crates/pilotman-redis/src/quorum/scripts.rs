@@ -1,69 +1,94 @@
-//! The scripts that run on each node, each one atomic there. Their sources are in `scripts/quorum/`.
+//! The scripts that run on each node. Their sources are in `scripts/quorum/`.
 
 use std::sync::LazyLock;
 
+use crate::dotnet;
 use crate::scripts::{MUTEX_RENEW, RELEASED, SHARED_RENEW, SHOWN, Script};
 
-/// The scripts of one family of locks.
-pub(super) struct Family {
-    pub(super) acquire: Script,
-    pub(super) release: Script,
-    /// The one that a single node has, too.
-    pub(super) renew: &'static LazyLock<Script>,
-    pub(super) fill: Script,
-    pub(super) raise: Script,
-    pub(super) mint: Script,
-    pub(super) inspect: Script,
-    pub(super) break_all: Script,
+macro_rules! lua {
+    ($name:literal) => {
+        include_str!(concat!("../scripts/quorum/", $name, ".lua"))
+    };
 }
 
-const KEYS: &str = "local LOCK, QUEUE, WAITERS, COUNTER, META, DETAILS, DONE = unpack(KEYS)\n";
-/// What is told to scripts that look at the set of nodes, and to the others.
-const WITH_SET: &str = "local SET, P = ARGV[1], ARGV[2]\n";
-const WITHOUT: &str = "local P = ARGV[1]\n";
-const COMMON: &str = include_str!("../scripts/quorum/common.lua");
-const MEMBER: &str = include_str!("../scripts/quorum/member.lua");
-const MUTEX_HOLDS: &str = include_str!("../scripts/quorum/mutex.lua");
-const SHARED_HOLDS: &str = include_str!("../scripts/quorum/shared.lua");
+/// How a node stores the holders of a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Layout {
+    /// A string, as in other libraries.
+    Mutex,
+    /// A sorted set, for reader-writer locks and semaphores.
+    Shared,
+    /// The reader-writer lock of .NET.
+    DotnetRw,
+}
 
-/// Mutexes: a string, as other libraries have it.
-pub(super) static MUTEX: LazyLock<Family> = LazyLock::new(|| {
-    let fast = include_str!("../scripts/quorum/acquire_fast.lua");
-    family(&[SHOWN, MUTEX_HOLDS].concat(), fast, &MUTEX_RENEW)
+/// The scripts of one layout.
+pub(super) struct Scripts {
+    pub(super) acquire: Script,
+    pub(super) release: Script,
+    /// A single Redis uses the same script.
+    pub(super) renew: &'static Script,
+    pub(super) fill: Script,
+    pub(super) raise: Script,
+    pub(super) next_token: Script,
+    pub(super) inspect: Script,
+    pub(super) force_release: Script,
+}
+
+const KEYS: &str = "local LOCK, QUEUE, WAITERS, COUNTER, RECORD, DETAILS, DONE = unpack(KEYS)\n";
+const DOTNET_KEYS: &str =
+    "local LOCK, QUEUE, WAITERS, COUNTER, RECORD, DETAILS, WRITER, DONE = unpack(KEYS)\nlocal READERS = LOCK\n";
+
+static MUTEX: LazyLock<Scripts> = LazyLock::new(|| {
+    Scripts::new(KEYS, &[SHOWN, lua!("mutex")], [lua!("acquire_fast"), lua!("release_fast")], &MUTEX_RENEW)
 });
-/// Reader-writer locks and semaphores: holders in a sorted set.
-pub(super) static SHARED: LazyLock<Family> = LazyLock::new(|| family(SHARED_HOLDS, "", &SHARED_RENEW));
-/// `meta.lua`.
-pub(super) static META: LazyLock<Script> =
-    LazyLock::new(|| Script::new("quorum_meta", &[include_str!("../scripts/quorum/meta.lua")]));
+static SHARED: LazyLock<Scripts> =
+    LazyLock::new(|| Scripts::new(KEYS, &[lua!("details"), lua!("shared")], [""; 2], &SHARED_RENEW));
+static DOTNET_RW: LazyLock<Scripts> = LazyLock::new(|| {
+    Scripts::new(DOTNET_KEYS, &[lua!("details"), dotnet::RW, lua!("dotnet_rw")], [""; 2], &dotnet::RENEW)
+});
+/// Reads and updates the membership record.
+pub(super) static MEMBERSHIP: LazyLock<Script> =
+    LazyLock::new(|| Script::new("quorum_membership", &[lua!("membership")]));
 
-fn family(holds: &str, fast: &str, renew: &'static LazyLock<Script>) -> Family {
-    let plain = |name, body: &str| Script::new(name, &[KEYS, WITHOUT, holds, COMMON, body]);
-    let member = |name, fast, body| Script::new(name, &[fast, KEYS, WITH_SET, holds, COMMON, MEMBER, body]);
-    Family {
-        acquire: once(member("quorum_acquire", fast, include_str!("../scripts/quorum/acquire.lua"))),
-        release: plain("quorum_release", &[RELEASED, include_str!("../scripts/quorum/release.lua")].concat()),
-        renew,
-        fill: once(member("quorum_fill", "", include_str!("../scripts/quorum/fill.lua"))),
-        raise: plain("quorum_raise", include_str!("../scripts/quorum/raise.lua")),
-        mint: plain("quorum_mint", include_str!("../scripts/quorum/mint.lua")),
-        inspect: plain("quorum_inspect", include_str!("../scripts/quorum/inspect.lua")),
-        break_all: plain("quorum_break", include_str!("../scripts/quorum/break.lua")),
+impl Layout {
+    pub(super) fn scripts(self) -> &'static Scripts {
+        match self {
+            Self::Mutex => &MUTEX,
+            Self::Shared => &SHARED,
+            Self::DotnetRw => &DOTNET_RW,
+        }
     }
 }
 
-/// What takes a lock is not repeated behind the asker's back: it could come after the release.
-fn once(script: Script) -> Script {
-    Script { repeatable: false, ..script }
+impl Scripts {
+    fn new(keys: &str, layout: &[&str], [fast_acquire, fast_release]: [&str; 2], renew: &'static Script) -> Self {
+        let library = [keys, lua!("prelude"), &layout.concat(), lua!("common")].concat();
+        let plain = |name, fast, body: &str| Script::new(name, &[fast, "local PROPOSAL = ARGV[1]\n", &library, body]);
+        let granting = |name, fast, body| {
+            let parts = [fast, "local PREFIX, PROPOSAL = ARGV[1], ARGV[2]\n", &library, lua!("check_membership"), body];
+            // A repeated grant could arrive after its release.
+            Script { repeatable: false, ..Script::new(name, &parts) }
+        };
+        Self {
+            acquire: granting("quorum_acquire", fast_acquire, lua!("acquire")),
+            release: plain("quorum_release", fast_release, &[RELEASED, lua!("release")].concat()),
+            renew,
+            fill: granting("quorum_fill", "", lua!("fill")),
+            raise: plain("quorum_raise", "", lua!("raise")),
+            next_token: plain("quorum_next_token", "", lua!("next_token")),
+            inspect: plain("quorum_inspect", "", lua!("inspect")),
+            force_release: plain("quorum_break", "", lua!("break")),
+        }
+    }
 }
 
-/// All of them, to be loaded when a connection is made.
-pub(super) fn all() -> Vec<&'static Script> {
-    let (mutex, shared): (&'static Family, &'static Family) = (&MUTEX, &SHARED);
-    let mut all: Vec<&'static Script> = vec![&META];
-    for family in [mutex, shared] {
-        all.extend([&family.acquire, &family.release, &**family.renew, &family.fill]);
-        all.extend([&family.raise, &family.mint, &family.inspect, &family.break_all]);
+/// Returns the scripts that a new connection loads.
+pub(super) fn all(dotnet_rw: bool) -> Vec<&'static Script> {
+    let mut all: Vec<&'static Script> = vec![&MEMBERSHIP];
+    for layout in [Layout::Mutex, Layout::Shared].into_iter().chain(dotnet_rw.then_some(Layout::DotnetRw)) {
+        let Scripts { acquire, release, renew, fill, raise, next_token, inspect, force_release } = layout.scripts();
+        all.extend([acquire, release, *renew, fill, raise, next_token, inspect, force_release]);
     }
     all
 }
@@ -71,8 +96,8 @@ pub(super) fn all() -> Vec<&'static Script> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn each_script_has_a_hash_of_its_own() {
-        let hashes: std::collections::HashSet<_> = super::all().iter().map(|script| &script.hash).collect();
-        assert_eq!(hashes.len(), super::all().len());
+    fn script_hashes_are_unique() {
+        let hashes: std::collections::HashSet<_> = super::all(true).iter().map(|script| &script.hash).collect();
+        assert_eq!(hashes.len(), super::all(true).len());
     }
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use pilotman_core::Error;
 
-/// The state of the nodes of a quorum, as far as this process knows. Nothing is asked for it.
+/// The last known state of the nodes of a quorum.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct QuorumStatus {
-    /// So many nodes must grant a mutex.
+    /// The number of nodes that must grant a mutex.
     pub needed: usize,
     /// Each node, in the order in which they were configured.
     pub nodes: Vec<NodeStatus>,
@@ -23,19 +23,19 @@ pub struct NodeStatus {
     pub node: String,
     /// Whether there is a connection to its primary.
     pub is_connected: bool,
-    /// For how long its grants of new locks don't count, if so.
+    /// The remaining quarantine, or `None` if the node's grants count.
     pub set_aside: Option<Duration>,
-    /// Why it could not be used last time, if so.
+    /// The error of the last request, if it failed.
     pub error: Option<Error>,
 }
 
 impl QuorumStatus {
-    /// How many nodes are connected and have a say in new locks.
+    /// Returns the number of nodes that are connected, working and not quarantined.
     pub fn voting(&self) -> usize {
         self.nodes.iter().filter(|node| node.is_connected && node.set_aside.is_none() && node.error.is_none()).count()
     }
 
-    /// Whether enough nodes are there to acquire a mutex.
+    /// Returns whether enough nodes can vote to acquire a mutex.
     pub fn has_quorum(&self) -> bool {
         self.voting() >= self.needed
     }
@@ -47,7 +47,7 @@ impl fmt::Display for QuorumStatus {
         for node in &self.nodes {
             match (&node.error, node.set_aside) {
                 (Some(error), _) => write!(f, "; {}: {error}", node.node)?,
-                (None, Some(aside)) => write!(f, "; {}: has no say for another {aside:?}", node.node)?,
+                (None, Some(rest)) => write!(f, "; {}: quarantined for another {rest:?}", node.node)?,
                 (None, None) if !node.is_connected => write!(f, "; {}: not connected", node.node)?,
                 (None, None) => {}
             }

@@ -1,9 +1,8 @@
-//! One fencing token for all nodes, larger than those of all holders before.
+//! Agrees on a fencing token that is larger than those of all earlier holders.
 //!
-//! Each node gives a token that is larger than all that it gave before, and the proposed one where it can; so mostly all
-//! give the same. Where they don't, the largest is the token, and before it is told, a quorum of the nodes must have been
-//! raised to it while the lock is ours there. Any later quorum has one of those in common, and gets a larger one from it. The
-//! largest without raising would not do: it may be that of a node which the next holder never asks.
+//! Each node returns a token larger than its earlier ones: usually the proposal. If the nodes differ, the largest token
+//! wins, but a quorum must store it first, while it still has the hold. Any later quorum shares a node with that one,
+//! and so gets a larger token. Otherwise, the next holder might never reach the one node that knows the token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,17 +10,17 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use pilotman_core::backend::Attempt;
-use pilotman_core::{Error, LossReason, Result};
+use pilotman_core::{Error, LossReason, Result, Vote};
 use redis::Value;
 
 use super::lock::QuorumLock;
-use super::set::{Quorum, no_quorum};
+use super::nodes::{Quorum, no_quorum};
 use crate::failure::unexpected_reply;
 use crate::free_turns::left_free;
 use crate::lock::number;
 use crate::waiting::within;
 
-/// The token of votes with these ones; `None` if too few nodes could be raised to it.
+/// Returns the largest of the given tokens, or `None` if too few nodes could be raised to it.
 pub(super) async fn agree(
     quorum: &Arc<Quorum>,
     attempt: &Attempt,
@@ -40,7 +39,7 @@ pub(super) async fn agree(
         match result {
             Ok(true) => raised += 1,
             Ok(false) => {}
-            Err(error) => tracing::debug!(%error, "a node was not raised to a token"),
+            Err(error) => tracing::debug!(%error, "can't raise a node's token counter"),
         }
         if raised >= lock.needed {
             return Some(token);
@@ -49,7 +48,7 @@ pub(super) async fn agree(
     None
 }
 
-/// Whether the lock is ours on a node, which will then never give a token as small as this one any more.
+/// Raises a node's counter to `token`. Returns `false` if the node lacks the hold.
 async fn raise(
     quorum: &Quorum,
     lock: &QuorumLock,
@@ -59,10 +58,10 @@ async fn raise(
     limit: Duration,
 ) -> Result<bool> {
     let node = &quorum.members[at].node;
-    let (member, token) = (lock.member(attempt.id), token.to_string());
+    let (member, token) = (lock.hold_id(attempt.id), token.to_string());
     let arguments = ["0", member.as_str(), token.as_str()];
-    let keys = lock.keys(at);
-    let work = node.run(&lock.family().raise, lock.keys[at].slot, &keys, &arguments);
+    let keys = lock.script_keys(at);
+    let work = node.run(&lock.scripts().raise, lock.keys[at].slot, &keys, &arguments);
     let answer = within(node, limit, work).await?;
     node.confirm(&answer.live).await?;
     match answer.value {
@@ -71,18 +70,22 @@ async fn raise(
     }
 }
 
-/// A new token for a hold that goes on under another holder of this process.
+/// Returns a new token for a local hand-off.
 pub(super) async fn next(quorum: &Arc<Quorum>, attempt: &Attempt, limit: Duration) -> Result<u64> {
     let lock: &QuorumLock = attempt.spec.prepared();
-    let (member, proposed) = (lock.member(attempt.id), quorum.estimate().to_string());
+    let (member, proposed) = (lock.hold_id(attempt.id), quorum.median_time().to_string());
     let (member, proposed) = (&member, &proposed);
-    let mut minting: FuturesUnordered<_> = (0..quorum.members.len())
+    let mut pending: FuturesUnordered<_> = (0..quorum.members.len())
         .map(|at| async move {
             let node = &quorum.members[at].node;
             let mut arguments = vec![proposed.as_str(), member.as_str()];
             arguments.extend(lock.turns.arguments());
-            let keys = lock.keys(at);
-            let work = node.run(&lock.family().mint, lock.keys[at].slot, &keys, &arguments);
+            let keys = lock.script_keys(at);
+            let work = async {
+                let live = quorum.connect(at).await?;
+                quorum.ensure_distinct(at, &live).await?;
+                node.run(&lock.scripts().next_token, lock.keys[at].slot, &keys, &arguments).await
+            };
             let answer = within(node, limit, work).await;
             let token = match answer {
                 Ok(answer) if answer.value == Value::Int(-1) => Err(left_free()),
@@ -97,33 +100,32 @@ pub(super) async fn next(quorum: &Arc<Quorum>, attempt: &Attempt, limit: Duratio
         })
         .collect();
     let mut given = Vec::new();
-    let mut votes: Vec<_> =
-        quorum.members.iter().map(|member| (member.label.clone(), pilotman_core::Vote::Open)).collect();
+    let mut votes = vec![Vote::Open; quorum.members.len()];
     let mut gone = 0;
-    while let Some((at, token)) = minting.next().await {
-        votes[at].1 = match token {
+    while let Some((at, token)) = pending.next().await {
+        votes[at] = match token {
             Ok(0) => {
                 gone += 1;
-                pilotman_core::Vote::Conflicted
+                Vote::Conflicted
             }
             Ok(token) => {
                 given.push((at, token));
-                pilotman_core::Vote::Granted
+                Vote::Granted
             }
-            Err(error) => pilotman_core::Vote::Failed(error),
+            Err(error) => Vote::Failed(error),
         };
         if given.len() >= lock.needed {
             break;
         }
     }
-    drop(minting);
+    drop(pending);
     if given.len() < lock.needed {
         let lost = gone > quorum.members.len() - lock.needed;
-        let votes = pilotman_core::Votes::new(lock.needed, votes);
+        let votes = quorum.votes(lock.needed, votes);
         return Err(if lost { Error::lost(LossReason::Gone) } else { no_quorum(votes) });
     }
     match agree(quorum, attempt, &given, limit).await {
         Some(token) => Ok(token),
-        None => Err(no_quorum(pilotman_core::Votes::new(lock.needed, votes))),
+        None => Err(no_quorum(quorum.votes(lock.needed, votes))),
     }
 }

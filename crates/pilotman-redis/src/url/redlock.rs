@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pilotman_core::address::{Address, UrlFormat};
 use pilotman_core::{Error, Result};
 
-use super::{LOGIN_OPTIONS, NODE_OPTIONS, URL_FORMAT};
+use super::{LOGIN_OPTIONS, NODE_OPTIONS, RW, URL_FORMAT};
 use crate::{RedisNode, Redlock, RedlockBackend};
 
 const EXAMPLE: &str = "write it as in redlock://10.0.0.1,10.0.0.2,10.0.0.3";
@@ -70,6 +70,7 @@ fn quorum(address: &mut Address) -> Result<Redlock> {
     let semaphores = query.take_bool(SEMAPHORES)?;
     let name = query.take(QUORUM_NAME);
     let leave_free = query.take_share(LEAVE_FREE)?;
+    let dotnet_rw = query.take_dotnet(RW)?;
     let nodes = if urls.is_empty() { nodes_from_hosts(address)? } else { nodes_from_urls(address, &urls)? };
 
     let mut redlock = Redlock::new(nodes);
@@ -81,6 +82,9 @@ fn quorum(address: &mut Address) -> Result<Redlock> {
     }
     if let Some(on) = semaphores {
         redlock = redlock.semaphores(on);
+    }
+    if dotnet_rw {
+        redlock = redlock.dotnet_rw(true);
     }
     if let Some(name) = name {
         redlock = redlock.name(name);
@@ -228,6 +232,8 @@ mod tests {
         assert_parses("redlock://a,b,c?max-lease=2m", plain().longest_lease(limit));
         assert_parses("redlock://a,b,c?quarantine=false", plain().quarantine(false));
         assert_parses("redlock://a,b,c?semaphores", plain().semaphores(true));
+        assert_parses("redlock://a,b,c?rw=dotnet", plain().dotnet_rw(true));
+        assert_parses("redlock://?node=a:6379&node=b:6379&node=c:6379&rw=dotnet", plain().dotnet_rw(true));
         assert_parses("redlock://a,b,c?quorum-name=orders", plain().name("orders"));
         assert_parses("redlock://a,b,c?leave-free=20%", plain().leave_free(20));
         let all = || plain().longest_lease(limit).quarantine(false).semaphores(true).name("orders");

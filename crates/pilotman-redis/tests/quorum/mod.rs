@@ -1,4 +1,4 @@
-//! What the conformance runs on quorums share.
+//! The conformance setup for quorums.
 
 use std::any::Any;
 use std::time::Duration;
@@ -10,16 +10,19 @@ use pilotman_redis::{RedisNode, Redlock, RedlockBackend};
 use pilotman_testkit::servers::redis::{Client, SERVICE};
 use pilotman_testkit::servers::{is_skipped, shared};
 use pilotman_testkit::unique;
+use tokio::net::TcpSocket;
 
-/// What is run on.
+/// The quorum under test.
 #[derive(Clone, Copy)]
 pub(crate) struct Setting {
     pub(crate) name: &'static str,
     pub(crate) nodes: usize,
-    /// So many of them are not there.
+    /// The number of nodes that are down.
     pub(crate) down: usize,
-    /// The last one is a primary that Sentinels name.
+    /// The last node is a Sentinel set.
     pub(crate) sentinel: bool,
+    /// Reader-writer locks use the layout of .NET.
+    pub(crate) dotnet_rw: bool,
 }
 
 /// Where a run keeps its locks: `<ports, separated by dots>-<random>`, and `@<ports of Sentinels>` after it.
@@ -61,42 +64,47 @@ impl Place {
         }
         let format = format!("{}{{}}", self.prefix());
         let nodes = nodes.into_iter().map(|node| node.key_format(&format).unwrap());
-        // Each run has notes of its own on the nodes, so that each is the first use of all: with a node missing that is not
-        // known, and the others would have no say for a while.
+        // Each run has its own membership records, so each is a first use. With a node down, that would quarantine the
+        // others.
         let redlock = Redlock::new(nodes).quarantine(down == 0).semaphores(down == 0);
         redlock.longest_lease(Duration::from_secs(3600))
     }
 }
 
-/// A port where nothing listens.
-const NOBODY: u16 = 1;
+/// Reserves a port that refuses connections.
+fn closed_port() -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    socket
+}
 
-/// A quorum, or `None` if the tests of its servers are to be left out.
+/// Returns a quorum, or `None` if its servers are skipped.
 pub(crate) fn of(setting: Setting) -> Option<UnderTest> {
-    let Setting { name, nodes, down, sentinel } = setting;
+    let Setting { name, nodes, down, sentinel, dotnet_rw } = setting;
     if is_skipped("redlock") || (sentinel && is_skipped("redis-sentinel")) {
         return None;
     }
     let under_test = UnderTest::new(name, move |place| {
-        RedlockBackend::new(Place::parse(place).redlock(down)).expect("these options are right")
+        RedlockBackend::new(Place::parse(place).redlock(down).dotnet_rw(dotnet_rw)).expect("these options are right")
     })
     .each_case(move || {
         let servers = shared("redlock").expect("redlock");
         let sentinels = sentinel.then(|| shared("redis-sentinel").expect("redis-sentinel"));
         let mut ports: Vec<u16> = servers.ports()[..nodes - usize::from(sentinel) - down].to_vec();
-        ports.extend((0..down).map(|nth| NOBODY + nth as u16));
+        let closed: Vec<_> = (0..down).map(|_| closed_port()).collect();
+        ports.extend(closed.iter().map(|socket| socket.local_addr().unwrap().port()));
         let mut place = format!("{}-{}", shown(&ports), unique());
         if let Some(sentinels) = &sentinels {
             place.push_str(&format!("@{}", shown(&sentinels.ports())));
         }
-        (place, Box::new(()) as Box<dyn Any>)
+        (place, Box::new(closed) as Box<dyn Any>)
     })
     .lose(move |hold| {
         let place = Place::parse(hold.place);
         if hold.primitive != Primitive::Mutex {
             return false;
         }
-        // A majority of all nodes, those that are down not counted.
+        // Remove the lock from all nodes that are up.
         let up = place.ports.len() - down;
         let removed = place.ports[..up].iter().filter(|port| {
             let mut client = Client::connect(**port).expect("the server answers");
@@ -108,7 +116,7 @@ pub(crate) fn of(setting: Setting) -> Option<UnderTest> {
     Some(under_test)
 }
 
-/// What killed processes left ends with its lease.
+/// Waits until the keys of killed processes have expired.
 fn nothing_left(place: &Place, down: usize) {
     let stays = [":token", ":mark", ":quorum"];
     for port in &place.ports[..place.ports.len() - down] {

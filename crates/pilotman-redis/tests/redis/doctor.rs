@@ -1,4 +1,4 @@
-//! What a look at the set-up of real servers finds, in each arrangement; and that it changes nothing there.
+//! What `doctor` finds on real servers in each topology. It must change nothing.
 
 use pilotman_core::ErrorKind;
 use pilotman_core::backend::{Finding, Severity};
@@ -24,7 +24,7 @@ async fn diagnosed(node: RedisNode) -> Vec<Finding> {
     findings
 }
 
-/// The one finding about this.
+/// Returns the only finding with this code.
 #[track_caller]
 fn about<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
     let found: Vec<_> = findings.iter().filter(|finding| finding.about == about).collect();
@@ -36,7 +36,7 @@ fn problems(findings: &[Finding]) -> Vec<&'static str> {
     findings.iter().filter(|finding| finding.severity == Problem).map(|finding| finding.about).collect()
 }
 
-/// All that a look could change.
+/// Returns everything that a diagnosis could change.
 fn state(node: &Node) -> Vec<String> {
     let mut client = node.connect().unwrap();
     let config = client.call(&["CONFIG", "GET", "*"]).unwrap().to_string();
@@ -48,7 +48,7 @@ fn state(node: &Node) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_evicts_is_a_problem_and_one_that_forgets_is_a_warning() {
+async fn eviction_is_a_problem_and_no_persistence_is_a_warning() {
     let node = Node::start(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]).unwrap();
     let before = state(&node);
     let findings = diagnosed(at(node.port())).await;
@@ -64,7 +64,7 @@ async fn a_server_that_evicts_is_a_problem_and_one_that_forgets_is_a_warning() {
     {
         assert_eq!(about(&findings, fine).severity, severity);
     }
-    // What a script is evaluated for, the server remembers; a look needs two.
+    // The server caches scripts, and a diagnosis runs two.
     let mut after = state(&node);
     let scripts: Vec<u32> = [&before, &after].map(|state| state[3].parse().unwrap()).to_vec();
     assert!(scripts[1] - scripts[0] <= 2, "{scripts:?}");
@@ -78,14 +78,14 @@ async fn a_server_that_keeps_everything_has_no_warning() {
     let findings = diagnosed(at(node.port())).await;
     assert!(findings.iter().all(|finding| finding.severity <= Note), "{findings:?}");
     assert_eq!(about(&findings, "persistence").severity, Fine);
-    // WAITAOF is of 7.2.
+    // WAITAOF needs Redis 7.2.
     let findings = diagnosed(at(node.port()).wait_on_disk(0, ms(1000))).await;
     assert_eq!(about(&findings, "persistence").severity, Fine);
     let old = node.info("redis_version").unwrap().starts_with("7.0");
     assert_eq!(problems(&findings), if old { &["version", "commands"][..] } else { &[] });
 }
 
-/// Waits until the primary has heard that its replica is in step, which it hears later than the replica knows.
+/// Waits until the primary reports its replica online. The replica knows it earlier.
 async fn in_step(primary: &Node) {
     let online = || primary.info("slave0").is_ok_and(|replica| replica.contains("state=online"));
     eventually("the replica is in step", LONG, online).await;
@@ -138,7 +138,7 @@ async fn missing_rights_are_named_exactly_by_all_releases() {
 }
 
 async fn missing_rights(release: ServerRelease) {
-    // Redis 6 can't forbid a part of a command, nor tell whether a write is allowed that can't be tried: that is a note.
+    // Redis 6 can't forbid a subcommand, or check the right to a write without running it. That gives a note.
     let is_old = release == ServerRelease::OldestRedis;
     let knows = |rules: &[&str]| !is_old || !rules.iter().any(|rule| rule.contains('|') || *rule == "-getset");
     let node = Node::start_release(release, &[]).unwrap();
@@ -153,7 +153,7 @@ async fn missing_rights(release: ServerRelease) {
         (&["-zadd", "-pubsub|numsub"][..], "run ZADD, PUBSUB NUMSUB", "+zadd +pubsub|numsub"),
         (&["-getset"], "run GETSET", "+getset"),
         (&["-evalsha"], "run EVALSHA", "+evalsha"),
-        // Without scripts the server can't tell, so the commands are tried.
+        // Without scripts the server can't check rights, so `doctor` tries the commands.
         (&["-eval", "-hset", "-time"], "run EVAL, TIME, HSET", "+eval +time +hset"),
         (&["-subscribe", "-publish"], "run SUBSCRIBE, PUBLISH", "+subscribe +publish"),
         (&["resetkeys", "~other:*"], "read and write keys that begin with 'app:'", "~app:*"),
@@ -174,7 +174,7 @@ async fn missing_rights(release: ServerRelease) {
     let replicated = with(&["-wait"]).wait_replicas(1, ms(1000));
     let (what, _) = rights(&diagnosed(replicated).await).unwrap();
     assert!(what.ends_with("may not run WAIT"), "{what}");
-    // What only some things need is no problem.
+    // A missing optional right is no problem.
     let optional = ["-scan", "-client|setname", "-script|load"];
     if knows(&optional) {
         let findings = diagnosed(with(&optional)).await;
@@ -188,7 +188,7 @@ async fn missing_rights(release: ServerRelease) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_that_was_renamed_is_missed() {
+async fn renamed_command_is_reported() {
     let node = Node::start(&["--rename-command", "ZREM", "", "--rename-command", "CONFIG", ""]).unwrap();
     let findings = diagnosed(at(node.port())).await;
     assert_eq!(problems(&findings), ["commands"]);
@@ -197,7 +197,7 @@ async fn a_command_that_was_renamed_is_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_may_not_be_asked_is_a_note() {
+async fn forbidden_checks_are_notes() {
     let node = Node::start(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]).unwrap();
     let enough = ["~app:*", "&app:*", "+@all"];
     let findings = diagnosed(user(&node, &[&enough[..], &["-config"]].concat())).await;
@@ -212,7 +212,7 @@ async fn what_may_not_be_asked_is_a_note() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_with_tls_and_users_is_looked_at_as_the_user_who_locks() {
+async fn diagnosis_uses_the_configured_user_and_tls() {
     let tls = Tls::start(&[]).unwrap();
     let ca = std::fs::read(&tls.certificates.ca).unwrap();
     let locker = at(tls.node.port()).ca(ca).username(LOCKER).password(LOCKER_PASSWORD).key_format("lock:{}").unwrap();
@@ -253,7 +253,7 @@ async fn sentinels_must_have_a_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_primary_of_a_cluster_is_looked_at() {
+async fn every_cluster_primary_is_checked() {
     let mut cluster = Cluster::start(&[]).unwrap();
     cluster.add_replica(0).unwrap();
     in_step(&cluster.nodes[0]).await;
@@ -282,7 +282,7 @@ async fn every_primary_of_a_cluster_is_looked_at() {
     let seed = RedisNode::cluster([format!("127.0.0.1:{}", cluster.nodes[2].port())]).unwrap();
     let down = || cluster.nodes[2].cli(&["CLUSTER", "INFO"]).unwrap().to_string().contains("cluster_state:fail");
     eventually("the slot is missed", LONG, down).await;
-    // Whichever primary is asked hears of it by and by.
+    // The change takes time to reach the other primaries.
     cluster.nodes[0].cli(&["CLUSTER", "DELSLOTS", "16383"]).unwrap();
     cluster.nodes[1].cli(&["CLUSTER", "DELSLOTS", "16383"]).unwrap();
     let findings = diagnosed(seed).await;
@@ -290,7 +290,7 @@ async fn every_primary_of_a_cluster_is_looked_at() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_are_handed_in_are_looked_at() {
+async fn existing_clients_are_checked() {
     let node = Node::start(&[]).unwrap();
     let client = redis_client(&node);
     let findings = diagnosed(RedisNode::client(client)).await;
@@ -309,7 +309,7 @@ fn redis_client(node: &Node) -> pilotman_redis::redis::Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_can_not_be_looked_at_is_an_error() {
+async fn unreachable_server_is_an_error() {
     let mut node = Node::start(&[]).unwrap();
     node.cli(&["ACL", "SETUSER", "job", "on", ">right-secret", "~*", "&*", "+@all"]).unwrap();
     let wrong = locks(at(node.port()).username("job").password("wrong-secret")).diagnose().await.unwrap_err();
@@ -342,8 +342,7 @@ async fn a_replica_whose_clock_is_ahead_is_a_problem() {
     assert_eq!(clock().await.severity, Warning);
 }
 
-/// How each finding that asks for something was made to appear, and to vanish: on servers here, else in the tests beside its
-/// source, from what servers answer.
+/// How the tests make each finding appear and vanish: here on servers, or in unit tests from recorded replies.
 const MADE: [(&str, &str, &str); 28] = [
     ("answer", "a replica of the list is killed", "it is started"),
     ("clock", "TIME of a server minutes away", "TIME of this machine"),

@@ -26,13 +26,13 @@ fn exists(node: &Node, key: &str) -> bool {
 async fn readers_and_writers_of_both_exclude_each_other() {
     let node = Node::start(&[]).unwrap();
     let catalogue = dotnet(&node).rw_lock("catalogue");
-    // A reader of theirs.
+    // A .NET reader.
     node.cli(&["SADD", "catalogue.readers", THEIRS]).unwrap();
     node.cli(&["PEXPIRE", "catalogue.readers", "30000"]).unwrap();
     assert!(catalogue.try_write().await.unwrap().is_none());
     let read = catalogue.try_read().await.unwrap().expect("readers share it");
     assert_eq!(count(&node, &["SCARD", "catalogue.readers"]), 2);
-    // Ours that waits to write keeps their new readers out, and leaves nothing behind.
+    // Our waiting writer keeps new .NET readers out, and leaves nothing behind.
     let waiting = waiter(catalogue.writer());
     eventually("it leaves its mark", LONG, || {
         get(&node, "catalogue.writer").is_some_and(|writer| writer.ends_with("_WRITERWAITING"))
@@ -45,11 +45,11 @@ async fn readers_and_writers_of_both_exclude_each_other() {
     assert_eq!(read.release().await.unwrap(), Release::Released);
     node.cli(&["SREM", "catalogue.readers", THEIRS]).unwrap();
     let write = within("it follows the readers", LONG, waiting).await.unwrap().unwrap();
-    // Their readers ask for this key.
+    // .NET readers check this key.
     assert!(get(&node, "catalogue.writer").is_some_and(|writer| !writer.ends_with("_WRITERWAITING")));
     write.release().await.unwrap();
     assert!(!exists(&node, "catalogue.writer") && !exists(&node, "catalogue.readers"));
-    // A writer of theirs, who waits at first.
+    // A .NET writer, first waiting and then holding.
     for writer in [format!("{THEIRS}_WRITERWAITING"), THEIRS.to_owned()] {
         node.cli(&["SET", "catalogue.writer", &writer, "PX", "30000"]).unwrap();
         assert!(catalogue.try_read().await.unwrap().is_none());

@@ -1,11 +1,12 @@
--- ARGV: member, owner, lease in ms, publish command, entry ('' to not wait), first lease in ms
--- Answers as shared_acquire. Nobody is told of a release, so the answer names another program as the holder: then waiters poll.
+-- ARGV: member, owner, lease in ms, publish command, entry ('' for a single attempt), first lease in ms
+-- Returns the same as shared_acquire.lua. Releases notify nobody, so the reply names another program as the holder,
+-- which makes waiters poll.
 local member, owner, lease, entry = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[5]
 local writer = redis.call('GET', WRITER)
 local is_open = not writer or writer == mark(member)
 local readers = redis.call('SCARD', READERS)
--- It may have been asked before, and the answer was lost.
-if holds(member) or is_open and (is_reader(member) or readers == 0) then
+-- The reply to an earlier request may have been lost.
+if is_held(member) or is_open and (is_reader(member) or readers == 0) then
   local token = next_token()
   if is_reader(member) then
     redis.call('SADD', READERS, member)
@@ -17,6 +18,6 @@ if holds(member) or is_open and (is_reader(member) or readers == 0) then
   keep(DETAILS, lease)
   return token
 end
--- The mark keeps new readers out. It ends by itself if its writer dies.
+-- The mark keeps new readers out. It expires if its writer dies.
 if entry ~= '' and is_open and not is_reader(member) then redis.call('SET', WRITER, mark(member), 'PX', ARGV[6]) end
 return {math.max(redis.call('PTTL', WRITER), redis.call('PTTL', READERS), 1), 0, 1, ''}

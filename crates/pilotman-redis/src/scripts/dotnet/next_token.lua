@@ -1,7 +1,7 @@
--- A new token for a hold that goes on in the same process.
+-- Makes a new token for a local hand-off.
 -- ARGV: member
--- Answers the token, or 0 if the hold is gone.
-if not holds(ARGV[1]) then return 0 end
+-- Returns the token, or 0 if the hold is gone.
+if not is_held(ARGV[1]) then return 0 end
 local token = next_token()
 local details = redis.call('HGET', DETAILS, ARGV[1]) or '0:'
 redis.call('HSET', DETAILS, ARGV[1], token .. ':' .. string.match(details, '^%d+:(.*)$'))

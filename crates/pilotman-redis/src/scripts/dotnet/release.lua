@@ -1,7 +1,7 @@
 -- ARGV: member, publish command, and if it may have waited: entry
--- Answers 1 if it was there, 0 if not.
+-- Returns 1 if the member held the lock, otherwise 0.
 local member = ARGV[1]
-local held = holds(member)
+local held = is_held(member)
 if is_reader(member) then
   redis.call('SREM', READERS, member)
 elseif held or redis.call('GET', WRITER) == mark(member) then

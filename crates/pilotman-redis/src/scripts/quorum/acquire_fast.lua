@@ -1,14 +1,18 @@
--- The way of nearly every acquire of a mutex, before anything that costs more is set up: this is the node that the caller
--- takes it for, nobody has the lock there or waits for it, it is not left free, and the proposed token is good.
-if #ARGV[1] > 0 and redis.call('EXISTS', KEYS[1], KEYS[2], KEYS[6]) == 0 then
-  local meta = redis.call('GET', KEYS[5])
-  if meta and string.sub(meta, 1, #ARGV[1] + 2) == ARGV[1] .. '0|' then
-    local time = redis.call('TIME')
-    local token, last = ARGV[2], redis.call('GET', KEYS[4])
-    if #token == 16 and string.sub(token, 1, 10) + 0 <= time[1] + 60 and (not last or #last == 16 and last < token) then
-      redis.call('SET', KEYS[4], token, 'PX', 86400000)
-      redis.call('SET', KEYS[1], ARGV[3] .. ':' .. token .. ':' .. ARGV[4], 'PX', ARGV[5])
-      return {1, time[1], time[2], 0, token, 0}
+-- The uncontended acquire of a mutex. It comes first, because defining the functions below takes time.
+-- It returns the node's time in microseconds, which means: granted with the proposed token.
+local call, prefix, token = redis.call, ARGV[1], ARGV[2]
+if prefix ~= '' and call('EXISTS', KEYS[1], KEYS[2], KEYS[6]) == 0 then
+  -- A user without the right to MGET takes the general path.
+  local found = redis.pcall('MGET', KEYS[5], KEYS[4])
+  local record, last = found[1], found[2]
+  if record and record:sub(1, #prefix + 2) == prefix .. '0|' then
+    local time = call('TIME')
+    local now = time[1] * 1000000 + time[2]
+    local fits = token == '0' or #token == 16 and token - now <= 6e7 and (not last or #last == 16 and last < token)
+    if fits and now >= 1e15 then
+      if token ~= '0' then call('SET', KEYS[4], token, 'PX', '86400000') end
+      call('SET', KEYS[1], ARGV[3] .. ':' .. token .. ':' .. ARGV[4], 'PX', ARGV[5])
+      return now
     end
   end
 end

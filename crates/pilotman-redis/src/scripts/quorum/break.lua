@@ -1,6 +1,6 @@
--- Takes the lock on this node from those who were shown, and gives it to those who wait.
--- ARGV: P, publish command, prefix of the holders' channels, and the member or value as shown of each hold
--- Answers those that were still there.
+-- Ends the named holds on this node, and hands the lock off.
+-- ARGV: PROPOSAL, publish command, prefix of the holders' channels, then the name of each hold
+-- Returns the names of the holds that still existed.
 prune()
 local chosen, broken = {}, {}
 for i = 4, #ARGV do chosen[ARGV[i]] = true end
@@ -12,6 +12,6 @@ for _, hold in ipairs(holds()) do
     broken[#broken + 1] = hold[1]
   end
 end
-if #broken > 0 then mint() end
-advance(ARGV[2])
+if #broken > 0 then next_token() end
+hand_off(ARGV[2])
 return broken

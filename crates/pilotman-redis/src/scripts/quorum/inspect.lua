@@ -1,4 +1,4 @@
--- Answers {holds as {member or value, ms left, token:owner}, waiters that live}.
+-- Returns {holds, number of live waiters}.
 prune()
 local count = 0
 for _, waiter in ipairs(redis.call('HVALS', WAITERS)) do

@@ -1,4 +1,4 @@
-//! Wrong lists, wrong leases, wrong credentials: clear errors that name the node; and what a factory goes through.
+//! Wrong lists, leases and credentials give clear errors that name the node. Also covers the life cycle of `Locks`.
 
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -12,10 +12,10 @@ use pilotman_testkit::servers::redis::Node;
 use crate::common::{LONG, SHORTLY, assert_says, at, eventually, ms, waiter, within};
 use crate::redlock::quorum::{Quorum, counted, of, queued, redlock};
 
-/// Short, where a test waits until it is over.
+/// Short, because tests wait for it to pass.
 const LONGEST: Duration = Duration::from_secs(3);
 
-/// An error of this kind with these words.
+/// Asserts the kind of an error and words in its text.
 #[track_caller]
 fn says(error: &Error, kind: ErrorKind, words: &[&str]) {
     let shown = format!("{error} {error:?}");
@@ -50,7 +50,7 @@ fn a_bad_node_is_refused_by_name() {
 }
 
 #[test]
-fn more_nodes_than_votes_can_be_counted_are_refused() {
+fn too_many_nodes_are_refused() {
     let nodes = |count: u32| Redlock::new((0..count).map(|nth| at(1000 + u16::try_from(nth).unwrap())));
     assert!(refused(nodes(65)).to_string().contains("64"));
     drop(RedlockBackend::new(nodes(64)).unwrap());
@@ -70,7 +70,7 @@ async fn one_node_works() {
     quorum.nothing_left(SHORTLY).await;
 }
 
-/// And bears no more failures than one node less would.
+/// It tolerates no more failures than one node fewer.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_even_number_works() {
     let mut quorum = Quorum::entered(4).await;
@@ -93,7 +93,7 @@ async fn one_server_under_two_addresses_is_refused() {
     };
     let error = twice().check().await.unwrap_err();
     says(&error, ErrorKind::Misconfigured, &["127.0.0.1", "localhost", "same server", "two votes"]);
-    // One server must not make a majority, whoever asks.
+    // One server must never make a majority.
     quorum.0[1].cli(&["CONFIG", "SET", "requirepass", "secret"]).unwrap();
     let locks = twice();
     for _ in 0..3 {
@@ -114,12 +114,12 @@ async fn a_lease_over_the_agreed_maximum_is_refused() {
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("20s") && error.has_no_effect(), "{error}");
     assert!(agreed.mutex("m").lease(ms(20_000)).try_acquire().await.unwrap().is_some());
-    // Another program wants more than these have agreed on.
+    // Another program sets a longer lease than the recorded one.
     let greedy = of(quorum.redlock().longest_lease(ms(40_000)));
     let error = greedy.mutex("m").try_acquire().await.unwrap_err();
     says(&error, ErrorKind::Misconfigured, &["20s", "40s"]);
     says(&greedy.check().await.unwrap_err(), ErrorKind::Misconfigured, &["20s", "40s"]);
-    // Less is fine, and bound by what was agreed on.
+    // A shorter one is accepted.
     let modest = of(quorum.redlock().longest_lease(ms(5000)));
     modest.check().await.unwrap();
     assert!(modest.mutex("other").try_acquire().await.unwrap().is_some());
@@ -136,7 +136,7 @@ async fn another_list_of_nodes_is_refused() {
     says(&error, ErrorKind::Misconfigured, &["another set of nodes", "same list", "127.0.0.1"]);
 }
 
-/// A new one can be used when the old one has not been for the longest lease.
+/// A new list works once the old one has been unused for the longest lease.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn another_list_of_nodes_is_refused_until_the_old_one_is_out_of_use() {
@@ -146,7 +146,7 @@ async fn another_list_of_nodes_is_refused_until_the_old_one_is_out_of_use() {
     let (old, new) = (list(&[0, 1, 2]), list(&[2, 3, 4, 0]));
     old.check().await.unwrap();
     let guard = old.mutex("m").lease(LONGEST).acquire().await.unwrap();
-    // As long as a lock is held, however long ago it was acquired.
+    // A held lock keeps the old list in use.
     let start = Instant::now();
     while start.elapsed() < LONGEST * 2 {
         assert!(new.check().await.is_err(), "after {:?}", start.elapsed());
@@ -206,7 +206,7 @@ async fn one_node_with_a_wrong_password_is_named_and_costs_its_vote_only() {
     with("right-secret").check().await.unwrap();
 }
 
-/// What the reader can do is as much part of an error of one node as of others.
+/// Adding the node's name must not drop the advice.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_error_of_one_node_keeps_its_advice() {
     let quorum = Quorum::entered(3).await;
@@ -215,7 +215,7 @@ async fn an_error_of_one_node_keeps_its_advice() {
     assert_says(&error, ErrorKind::Misconfigured, &["password", &quorum.0[1].port().to_string()]);
 }
 
-/// A node that keeps every write may vote at once after a restart, if that is what was asked for.
+/// With quarantine off, a node that keeps every write votes at once after a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_quarantine_a_node_that_kept_everything_votes_at_once() {
     let kept = ["--appendonly", "yes", "--appendfsync", "always"];
@@ -229,7 +229,7 @@ async fn without_quarantine_a_node_that_kept_everything_votes_at_once() {
         node.terminate().unwrap();
         node.restart().unwrap();
     }
-    // They kept it; one that is still loading says nothing.
+    // The nodes kept the lock. A node that is still loading doesn't show it.
     quorum.held_on("m", 3).await;
     for locks in [locks, of(redlock)] {
         let other = locks.mutex("other").acquire_timeout(LONG).await.unwrap();
@@ -249,7 +249,7 @@ async fn a_quorum_without_its_passwords_is_a_wrong_configuration() {
     assert_says(&error, ErrorKind::Misconfigured, &["password"]);
     let error = within("an answer", ms(9000), locks.mutex("m").acquire()).await.unwrap_err();
     assert_says(&error, ErrorKind::Misconfigured, &["password"]);
-    // Each node by its name.
+    // The error names each node.
     for port in quorum.ports().into_iter().take(2) {
         assert!(error.to_string().contains(&port.to_string()), "{error}");
     }
@@ -272,7 +272,7 @@ async fn semaphores_are_refused_with_the_reason() {
 
 /// RedLock.net's configuration-changed event.
 #[tokio::test(flavor = "multi_thread")]
-async fn which_nodes_are_up_is_told() {
+async fn node_changes_are_reported() {
     let mut quorum = Quorum::entered(3).await;
     let told: Arc<Mutex<Vec<QuorumStatus>>> = Arc::default();
     let tell = told.clone();
@@ -295,14 +295,15 @@ async fn which_nodes_are_up_is_told() {
     assert!(!watch.status().nodes[0].is_connected);
     quorum.0[1].kill().unwrap();
     eventually("there is no quorum", LONG, || !watch.status().has_quorum()).await;
-    eventually("that was told", LONG, || told.lock().unwrap().last().is_some_and(|last| !last.has_quorum())).await;
-    // Started anew and empty: they are connected, but may have forgotten locks.
+    eventually("the change was reported", LONG, || told.lock().unwrap().last().is_some_and(|last| !last.has_quorum()))
+        .await;
+    // The nodes restart empty. They connect, but may have lost locks.
     for nth in [0, 1] {
         quorum.0[nth].restart().unwrap();
     }
     let start = Instant::now();
     loop {
-        // It may fail; that is not what this is about.
+        // The result doesn't matter here.
         let _ = locks.mutex("other").acquire_timeout(ms(200)).await;
         let status = watch.status();
         if status.nodes[..2].iter().all(|node| node.is_connected && node.set_aside.is_some()) {
@@ -312,9 +313,9 @@ async fn which_nodes_are_up_is_told() {
     }
     assert!(!watch.status().has_quorum(), "{}", watch.status());
     let shown = watch.status().to_string();
-    assert!(shown.contains("has no say"), "{shown}");
+    assert!(shown.contains("quarantined"), "{shown}");
     let count = told.lock().unwrap().len();
-    assert!((3..60).contains(&count), "told {count} times");
+    assert!((3..60).contains(&count), "reported {count} times");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -337,7 +338,7 @@ async fn one_factory_is_used_again_and_closed() {
     locks.close().await;
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
-    assert_eq!(quorum.holding("dropped"), 0, "a close waits until what was dropped is given back");
+    assert_eq!(quorum.holding("dropped"), 0, "a close waits until what was dropped is released");
     held.ensure_held().unwrap();
     quorum.held_on("held", 3).await;
     assert_eq!(held.release().await.unwrap(), Release::Released);
@@ -345,7 +346,7 @@ async fn one_factory_is_used_again_and_closed() {
         eventually("the connections end with the last guard", LONG, || connections(nth) == 0).await;
     }
     quorum.nothing_left(SHORTLY).await;
-    // Another one goes on.
+    // Another client still works.
     assert!(quorum.locks().mutex("m").try_acquire().await.unwrap().is_some());
 }
 
@@ -357,13 +358,13 @@ async fn a_dropped_acquire_leaves_nothing_in_any_node() {
         let guard = holder.mutex("m").acquire().await.unwrap();
         let waiting = waiter(&other.mutex("m"));
         tokio::time::sleep(Duration::from_micros(nth * 200)).await;
-        // Dropped while it asks, while it waits, or just when it is granted.
+        // Drop it during a request, during the wait, or just at the grant.
         let release = tokio::spawn(guard.release());
         tokio::time::sleep(Duration::from_micros((nth % 5) * 150)).await;
         waiting.abort();
         drop(waiting.await);
         assert_eq!(within("an answer", LONG, release).await.unwrap().unwrap(), Release::Released);
-        // And a try that is dropped under way.
+        // Also drop a single attempt in flight.
         drop(tokio::time::timeout(Duration::from_micros(nth * 50), other.mutex("m").try_acquire()).await);
     }
     quorum.nothing_left(SHORTLY).await;
@@ -400,19 +401,19 @@ fn a_cancelled_blocking_wait_leaves_nothing_in_any_node() {
     runtime.block_on(quorum.nothing_left(SHORTLY));
 }
 
-/// A set that is entered while a node is missing can't know what that one has forgotten: it has no say until all leases
-/// that can have been are over, and that is said.
+/// If a node is missing at first use, the others can't prove that they lost no lock. The error reports their
+/// quarantine.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_may_have_forgotten_are_said_to_have_no_say() {
+async fn first_use_with_a_missing_node_reports_quarantine() {
     let mut quorum = Quorum::start(3);
     quorum.0[2].kill().unwrap();
     let locks = of(quorum.redlock().longest_lease(LONGEST));
     let error = within("an answer", LONG, locks.mutex("m").lease(LONGEST).try_acquire()).await.unwrap_err();
-    assert_says(&error, ErrorKind::NoQuorum, &["no say at the moment", "has a say again"]);
+    assert_says(&error, ErrorKind::NoQuorum, &["quarantined for the longest lease"]);
     let start = Instant::now();
-    drop(within("they have a say again", LONG, locks.mutex("m").lease(LONGEST).acquire()).await.unwrap());
+    drop(within("they vote again", LONG, locks.mutex("m").lease(LONGEST).acquire()).await.unwrap());
     println!("after {:?}", start.elapsed());
-    // Without the quarantine nobody waits for that.
+    // Without quarantine, they vote at once.
     let mut quorum = Quorum::start(3);
     quorum.0[2].kill().unwrap();
     let locks = of(quorum.redlock().quarantine(false));

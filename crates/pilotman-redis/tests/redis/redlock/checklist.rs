@@ -1,11 +1,11 @@
-//! The checklist of what RedLock.net tests and of what nobody does. What is in which file:
+//! The cases that RedLock.net tests, and those that no library does:
 //!
 //! | line | test |
 //! |---|---|
 //! | three of five, three of six, overlap, sequence, race, renewal counts, crash, cancel, password, database, key format, TLS, client handed in, no nodes | `parity` |
 //! | one node hangs | [`hung`] |
 //! | acquired at a second attempt, then renewed (#97); an extension resurrects nothing (#48); out of memory or read-only at a renewal; the shortest lease; 10 000 holds; a dropped guard | [`renewal`] |
-//! | told of the loss before another can acquire: hung holder, clocks, restarts, promotion | [`loss`], `faults` |
+//! | the loss is reported before another can acquire: hung holder, clocks, restarts, promotion | [`loss`], `faults` |
 //! | an even number ties; a crash among 100 000 expiring keys; order with a node missing | [`waiting`] |
 //! | tokens over restart, failover, rotation | [`tokens`] |
 //! | released twice, after the end | [`release`] |

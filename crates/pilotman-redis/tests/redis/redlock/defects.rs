@@ -1,8 +1,8 @@
-//! Defects that other libraries have or had, and that could exist here; each is named after the library and its defect.
+//! Defects of other libraries that could also occur here. Each test is named after the library and its defect.
 //!
-//! Those that the checklist has already: rslock's failed `extend` that unlocks (`renewal::transient_oom…`) and its wait for
-//! a hung node (`hung::…`); redsync's bare majority (`faults::…`); Redisson's unrenewed and endlessly renewed locks
-//! (`renewal::…`); rueidislock's wait for an expiry that nobody tells (`waiting::waiter_wakes…`).
+//! Other files cover these: rslock's failed `extend` that unlocks (`renewal::transient_oom…`) and its wait for a hung
+//! node (`hung`); redsync's bare majority (`faults`); Redisson's unrenewed and endlessly renewed locks (`renewal`);
+//! rueidislock's wait for a missing expiry notification (`waiting::waiter_wakes…`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,26 +30,26 @@ async fn rslock_a_short_lease_underflows() {
         });
         match work.await {
             Ok(()) => break,
-            // On a busy machine so short a lease may really end.
+            // On a busy machine, such a short lease may really expire.
             Err(error) => assert_eq!(error.kind(), ErrorKind::Lost, "{error}"),
         }
         assert!(start.elapsed() < LONG, "it was never renewed five times");
     }
 }
 
-/// What was granted too late to be of use was kept.
+/// The library kept a grant that arrived too late to use.
 #[tokio::test(flavor = "multi_thread")]
 async fn rslock_a_grant_that_comes_too_late_is_kept() {
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let locks = ways.ready().await;
-    // The requests arrive at once; the answers are late, also for a busy machine.
-    ways.0.iter().for_each(|way| way.delay(Duration::ZERO, ms(8000)));
+    let proxies = quorum.proxies();
+    let locks = proxies.ready().await;
+    // The requests arrive at once, and the replies are delayed.
+    proxies.0.iter().for_each(|proxy| proxy.delay(Duration::ZERO, ms(8000)));
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
     assert!([ErrorKind::NoQuorum, ErrorKind::Unavailable].contains(&error.kind()), "{error}");
-    // It is not left to the lease.
+    // The grants are released before their lease ends.
     quorum.nothing_left(SHORTLY).await;
-    ways.0.iter().for_each(|way| way.pass().unwrap());
+    proxies.0.iter().for_each(|proxy| proxy.pass().unwrap());
     drop(within("it is free", LONG, locks.mutex("m").acquire()).await.unwrap());
 }
 
@@ -69,7 +69,7 @@ fn rslock_a_dropped_guard_does_nothing_or_blocks() {
     runtime.block_on(quorum.nothing_left(SHORTLY));
 }
 
-/// Whether a lock is free was said by the node that answered first.
+/// The first node to reply decided whether a lock was free.
 #[tokio::test(flavor = "multi_thread")]
 async fn rslock_is_freed_trusts_the_first_node() {
     let quorum = Quorum::entered(3).await;
@@ -93,9 +93,9 @@ async fn rslock_is_freed_trusts_the_first_node() {
     }
 }
 
-/// The work under a lock stood still while the lock was being extended.
+/// The work under a lock paused during each extension.
 #[tokio::test(flavor = "multi_thread")]
-async fn rslock_work_stands_still_during_an_extension() {
+async fn rslock_work_pauses_during_an_extension() {
     let mut quorum = Quorum::entered(3).await;
     let locks = quorum.ready().await;
     let ticks = Arc::new(AtomicU64::new(0));
@@ -114,7 +114,7 @@ async fn rslock_work_stands_still_during_an_extension() {
     quorum.0.iter_mut().for_each(|node| node.freeze().unwrap());
     let frozen = Instant::now();
     let mut last = ticks.load(Ordering::Relaxed);
-    // A renewal is under way from a third of the lease on.
+    // A renewal starts after a third of the lease.
     while frozen.elapsed() < KEPT * 2 / 3 {
         tokio::time::sleep(ms(300)).await;
         let now = ticks.load(Ordering::Relaxed);
@@ -141,26 +141,26 @@ async fn node_redlock_a_tie_never_settles() {
             let guard = within("a tie is resolved", LONG, one).await.unwrap().unwrap();
             won += usize::from(guard.is_some_and(|guard| guard.ensure_held().is_ok()));
         }
-        // Who wins may have given it back before the other one asked.
+        // The winner may release before the other client tries.
         assert!(won >= 1, "nobody has won round {nth}");
     }
 }
 
-/// The time of a lock began when the caller first tried, or when the last answer came. It begins with the question.
+/// The lease counted from the first try or from the last reply. It must count from the request.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_redlock_the_lease_begins_at_the_wrong_time() {
     const LEASE: Duration = Duration::from_secs(6);
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let slow = ways.ready().await;
-    ways.0.iter().for_each(|way| way.delay(ms(150), ms(150)));
+    let proxies = quorum.proxies();
+    let slow = proxies.ready().await;
+    proxies.0.iter().for_each(|proxy| proxy.delay(ms(150), ms(150)));
     let guard = within("an answer", LONG, slow.mutex("m").lease(LEASE).acquire()).await.unwrap();
     let left = guard.remaining().unwrap();
     assert!(left <= LEASE - ms(300) - LEASE / 100, "{left:?} after answers that took 300 ms");
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
-/// Who has waited for long has the whole lease, or what is given to waiters at first.
+/// After a long wait, the holder still gets a full lease or a full first lease.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the wait has to last longer than a first lease"]
 async fn node_redlock_the_lease_of_a_waiter_begins_at_the_wrong_time() {
@@ -176,14 +176,14 @@ async fn node_redlock_the_lease_of_a_waiter_begins_at_the_wrong_time() {
     assert!(left > ms(1000) && left <= LEASE, "{left:?}");
 }
 
-/// The release of a lock that had expired tried for seconds, and said what all other failures said.
+/// Releasing an expired lock retried for seconds, and returned a generic error.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_redlock_release_of_an_expired_lock_tries_for_seconds() {
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let locks = ways.ready().await;
+    let proxies = quorum.proxies();
+    let locks = proxies.ready().await;
     let guard = locks.mutex("m").lease(ms(2000)).acquire().await.unwrap();
-    ways.die();
+    proxies.die();
     within("the lease ends", LONG, guard.lost()).await;
     let start = Instant::now();
     let released = guard.release().await.unwrap();
@@ -191,7 +191,7 @@ async fn node_redlock_release_of_an_expired_lock_tries_for_seconds() {
     assert!(start.elapsed() < SOON * 2, "{:?}", start.elapsed());
 }
 
-/// Unlock and extend had no time-out of their own.
+/// Unlock and extend had no timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn redsync_a_release_waits_for_ever() {
     let mut quorum = Quorum::entered(3).await;
@@ -248,7 +248,7 @@ async fn redisson_many_locks_overflow_the_stack() {
     let quorum = Quorum::entered(3).await;
     let locks = quorum.ready().await;
     let mut guards = Vec::new();
-    // Taken by and by: it is about renewing so many at once.
+    // Acquire in batches, because the test is about renewals.
     for hundred in 0..20 {
         let tasks: Vec<_> = (0..100)
             .map(|nth| {
@@ -271,7 +271,7 @@ async fn redisson_many_locks_overflow_the_stack() {
     quorum.nothing_left(LONG).await;
 }
 
-/// Waiters slept up to 800 ms before they noticed a release, and asked all the time meanwhile.
+/// Waiters polled, and took up to 800 ms to notice a release.
 #[tokio::test(flavor = "multi_thread")]
 async fn medallion_waiters_poll() {
     let quorum = Quorum::entered(3).await;
@@ -302,27 +302,27 @@ async fn medallion_waiters_poll() {
     drop(granted("it is handed on", SHORTLY, next).await);
 }
 
-/// The success of a renewal that was still under way from the last round counted for the next one.
+/// A late reply to one renewal counted for the next.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass"]
 async fn medallion_an_old_renewal_counts_for_a_new_one() {
     const LEASE: Duration = Duration::from_secs(3);
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let locks = ways.ready().await;
+    let proxies = quorum.proxies();
+    let locks = proxies.ready().await;
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
     eventually("renewed", LONG, || guard.renewals() >= 1).await;
-    // The answers of the next rounds are held up until the lease is nearly over.
-    ways.0.iter().for_each(|way| way.replies(pilotman_testkit::proxy::Flow::Hold));
+    // Delay the next replies until the lease has nearly ended.
+    proxies.0.iter().for_each(|proxy| proxy.replies(pilotman_testkit::proxy::Flow::Hold));
     let held_up = Instant::now();
     let before = guard.remaining().unwrap();
     eventually("nearly over", LEASE, || guard.remaining().unwrap() < ms(600)).await;
     assert!(held_up.elapsed() >= before - ms(900), "it was extended without an answer");
-    // What comes late is of questions that were sent long ago; the keys are gone meanwhile.
+    // The late replies belong to old requests, and the keys are gone by now.
     for node in &quorum.0 {
         node.cli(&["DEL", "m"]).unwrap();
     }
-    ways.0.iter().for_each(|way| way.replies(pilotman_testkit::proxy::Flow::Pass));
+    proxies.0.iter().for_each(|proxy| proxy.replies(pilotman_testkit::proxy::Flow::Pass));
     let start = Instant::now();
     while guard.state() != HoldState::Lost {
         assert!(start.elapsed() < LEASE, "answers of before the loss kept it alive");

@@ -1,7 +1,7 @@
-//! Faults, each with the history checked: no two holders believe at a time, and tokens increase.
+//! Injects faults and checks the history: holders never overlap, and tokens increase.
 //!
-//! The hardest case is a holder with a bare majority: the third node is away for it, so that one more node that forgets is
-//! enough for a rival to get the other majority.
+//! The hardest case is a holder with a bare majority. It can't reach the third node, so a rival gets a majority if one
+//! more node loses the lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,9 +14,9 @@ use tokio::task::JoinHandle;
 
 use crate::common::{LONG, eventually, is_apart, ms, within};
 use crate::redlock::history::{Believer, History};
-use crate::redlock::quorum::{Quorum, Ways, of, start};
+use crate::redlock::quorum::{Proxies, Quorum, of, start};
 
-/// The first renewal comes after a second; until then a holder knows nothing of what happens to its nodes.
+/// The first renewal comes after a second. Until then, the holder learns nothing about its nodes.
 pub(crate) const LEASE: Duration = Duration::from_secs(3);
 pub(crate) const LONGEST: Duration = Duration::from_secs(4);
 
@@ -24,28 +24,28 @@ pub(crate) const LONGEST: Duration = Duration::from_secs(4);
 pub(crate) struct Bare {
     pub(crate) locks: Locks,
     pub(crate) guard: Guard,
-    _ways: Ways,
+    _ways: Proxies,
 }
 
 pub(crate) async fn bare_majority(quorum: &Quorum, how: fn(Redlock) -> Redlock) -> Bare {
-    let ways = quorum.ways();
-    let locks = of(how(ways.redlock().longest_lease(LONGEST)));
+    let proxies = quorum.proxies();
+    let locks = of(how(proxies.redlock().longest_lease(LONGEST)));
     locks.check().await.unwrap();
-    ways.cut(2);
+    proxies.cut(2);
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
     let has: Vec<_> = quorum.0.iter().map(|node| node.cli(&["EXISTS", "m"]).unwrap()).collect();
     assert_eq!(has, [1, 1, 0].map(Reply::Integer));
-    Bare { locks, guard, _ways: ways }
+    Bare { locks, guard, _ways: proxies }
 }
 
-/// Somebody who wants it by all means: over and over again, until it is told to stop.
+/// A client that keeps trying to acquire until it is stopped.
 pub(crate) struct Rival {
     stop: Arc<AtomicBool>,
     task: JoinHandle<Locks>,
 }
 
 impl Rival {
-    /// One that knew the nodes before, or a new one for each attempt.
+    /// Uses an existing client, or a new one for each attempt.
     pub(crate) fn start(who: &'static str, history: &History, locks: impl Fn() -> Locks + Send + 'static) -> Self {
         let (stop, history) = (Arc::new(AtomicBool::new(false)), history.clone());
         let stopped = stop.clone();
@@ -53,7 +53,7 @@ impl Rival {
             loop {
                 let locks = locks();
                 let mutex = locks.mutex("m").lease(LEASE);
-                // By a try and by waiting in turn; either may fail for want of a quorum.
+                // Alternate single attempts and waits. Either may fail without a quorum.
                 let mut got = mutex.try_acquire().await.unwrap_or(None);
                 if got.is_none() {
                     got = mutex.acquire_timeout(ms(100)).await.ok();
@@ -79,16 +79,16 @@ impl Rival {
     }
 }
 
-/// Who tries for the lock.
+/// The clients that compete with the holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Who {
-    /// One that knew the nodes before, and others that have just come.
+    /// An existing client and new ones.
     Both,
-    /// Only those that have just come, and have seen nothing happen.
+    /// Only new clients, which have not seen the fault.
     New,
 }
 
-/// Rivals try for the lock while a holder believes. `breaks` breaks node 1 under it.
+/// Lets rivals compete with a holder while `breaks` damages node 1.
 async fn rivals_against_a_bare_majority(
     mut quorum: Quorum,
     how: fn(Redlock) -> Redlock,
@@ -99,7 +99,7 @@ async fn rivals_against_a_bare_majority(
     quorum.enter_as(redlock.clone()).await;
     let known = of(redlock.clone());
     known.check().await.unwrap();
-    // It has seen each node's clock.
+    // This makes the client read each node's clock.
     known.mutex("warm").try_acquire().await.unwrap();
     let history = History::default();
     let bare = bare_majority(&quorum, how).await;
@@ -112,9 +112,9 @@ async fn rivals_against_a_bare_majority(
     breaks(&mut quorum.0[1]);
     let mut rivals = vec![Rival::start("a new one", &history, move || of(redlock.clone()))];
     if who == Who::Both {
-        rivals.push(Rival::start("who knew the nodes", &history, move || known.clone()));
+        rivals.push(Rival::start("an existing client", &history, move || known.clone()));
     }
-    let believed = within("the holder is told of its loss", LEASE * 4, believing).await.unwrap();
+    let believed = within("the loss is reported", LEASE * 4, believing).await.unwrap();
     println!("the holder believed for {believed:?}");
     eventually("somebody else has it then", LONG, || history.len() > 1).await;
     for rival in rivals {
@@ -144,7 +144,7 @@ async fn a_node_restarted_empty_under_a_bare_majority_lets_no_newcomer_in() {
     a_restart_lets_no_rival_in(Who::New).await;
 }
 
-/// That it is the quarantine which keeps them out.
+/// Shows that the quarantine is what keeps the rivals out.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn without_quarantine_the_history_is_wrong() {
@@ -185,20 +185,20 @@ async fn a_clock_stepped_forward_under_a_bare_majority_lets_no_rival_in() {
     a_step_lets_no_rival_in(Who::Both).await;
 }
 
-/// Nobody has seen the clock before and after, but it shows another time than the others.
+/// No client saw the step, but the clock now differs from the others.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn a_clock_stepped_forward_under_a_bare_majority_lets_no_newcomer_in() {
     a_step_lets_no_rival_in(Who::New).await;
 }
 
-/// A lease lasts longer there then; nobody waits for it.
+/// The lease lasts longer on that node, which delays nobody.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: several renewals, and a lease that has to pass"]
 async fn a_clock_stepped_back_under_a_holder_costs_nobody_anything() {
     let quorum = Quorum::with_clocks(3).await;
-    let ways = quorum.ways();
-    let (locks, other) = (ways.ready().await, quorum.ready().await);
+    let proxies = quorum.proxies();
+    let (locks, other) = (proxies.ready().await, quorum.ready().await);
     let history = History::default();
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
     let believer = history.acquired("the holder", &guard);
@@ -207,14 +207,14 @@ async fn a_clock_stepped_back_under_a_holder_costs_nobody_anything() {
     let before = guard.renewals();
     eventually("one clock takes no lock away", LONG, || guard.renewals() >= before + 2).await;
     assert!(believer.believes());
-    ways.die();
+    proxies.die();
     let next = within("its lease ends", LONG, other.mutex("m").acquire()).await.unwrap();
     assert!(!believer.believes());
     history.acquired("the next one", &next).believes();
     history.check();
 }
 
-/// A hundred rounds of four clients, from the twentieth on with one node hung.
+/// Four clients contend, and one node hangs partway through.
 async fn one_node_hung_during_contended_rounds(counts: &[usize]) {
     for &count in counts {
         let mut quorum = Quorum::entered(count).await;
@@ -225,7 +225,7 @@ async fn one_node_hung_during_contended_rounds(counts: &[usize]) {
             clients.push(tokio::spawn(async move {
                 for round in 0..25 {
                     let mutex = locks.mutex("m").lease(LEASE);
-                    // By tries as well, which stand in nobody's way.
+                    // Mix in single attempts, which block nobody.
                     if round % 5 == nth {
                         drop(mutex.try_acquire().await.unwrap());
                     }
@@ -265,20 +265,19 @@ fn all_asked(holds: &[(Guard, History, Believer)]) -> usize {
     holds.iter().filter(|(_, _, believer)| believer.believes()).count()
 }
 
-/// Waits until each hold was renewed once more, or is told lost.
+/// Waits until each hold is renewed once more or reported lost.
 async fn renewed_or_lost(holds: &[(Guard, History, Believer)]) {
     let before: Vec<_> = holds.iter().map(|(guard, ..)| guard.renewals()).collect();
     eventually("all are renewed, or lost", LONG, || {
         let settled =
             |(guard, _, believer): &(Guard, _, Believer), before| !believer.believes() || guard.renewals() > before;
-        // Each is asked each time: what it believes is its history.
+        // Check every hold each time, because the check records its history.
         holds.iter().zip(&before).filter(|(hold, before)| !settled(hold, **before)).count() == 0
     })
     .await;
 }
 
-/// Two of five nodes are killed under many locks while somebody else tries for them: kept, or told lost before anybody
-/// else has them.
+/// Kills two of five nodes under many contended holds. Each hold survives, or is reported lost before a rival gets it.
 async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
     const LEASE: Duration = Duration::from_secs(6);
     let mut quorum = Quorum::entered(5).await;
@@ -301,7 +300,7 @@ async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
         let mut tries = 0;
         while !stopped.load(Ordering::Relaxed) {
             for (nth, history) in histories.iter().enumerate() {
-                // It may fail for want of a quorum.
+                // It may fail without a quorum.
                 if let Ok(Some(guard)) = rival.mutex(format!("m{nth}")).lease(LEASE).try_acquire().await {
                     history.acquired("the rival", &guard).believes();
                     kept.push(guard);
@@ -330,7 +329,7 @@ async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
     still
 }
 
-/// All five nodes have granted each of them long since, though the acquire had not waited for the last two.
+/// All five nodes have granted each lock, although the acquire waited for only three.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_of_five_lost_under_new_holds_keeps_them() {
     let kept = two_of_five_lost(10, false).await;
@@ -343,7 +342,7 @@ async fn two_of_five_lost_under_a_hundred_holds_that_were_renewed_keeps_them() {
     if !is_apart(module_path!(), "two_of_five_lost_under_a_hundred_holds_that_were_renewed_keeps_them") {
         return;
     }
-    // What the rival tried for at that moment may not have been whole; such a hold is told lost.
+    // A hold that the rival contended at that moment may lack a node, and is then reported lost.
     let kept = two_of_five_lost(100, true).await;
     assert!(kept >= 95, "{kept}");
 }

@@ -1,4 +1,4 @@
-//! What holders believed, by one monotonic clock, and whether that can have been.
+//! Records on one monotonic clock when holders believed that they held a lock, and checks the result.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -7,11 +7,11 @@ use pilotman_core::{Guard, Held};
 
 use crate::common::{believes, ms};
 
-/// Of one lock.
+/// The history of one lock.
 #[derive(Clone, Default)]
 pub(crate) struct History(Arc<Mutex<Vec<Belief>>>);
 
-/// Somebody took the lock for its own from one moment, at the latest, to another one, at least.
+/// An interval in which a client certainly believed that it held the lock.
 #[derive(Debug, Clone)]
 struct Belief {
     who: String,
@@ -20,7 +20,7 @@ struct Belief {
     until: Instant,
 }
 
-/// A belief that goes on.
+/// Extends a holder's interval.
 pub(crate) struct Believer {
     history: History,
     at: usize,
@@ -28,7 +28,7 @@ pub(crate) struct Believer {
 }
 
 impl History {
-    /// To be called as soon as an acquire has returned.
+    /// Starts an interval. Call it as soon as the acquire returns.
     pub(crate) fn acquired(&self, who: &str, guard: &Guard) -> Believer {
         let from = Instant::now();
         let token = guard.token().expect("a quorum has tokens");
@@ -37,7 +37,7 @@ impl History {
         Believer { history: self.clone(), at: beliefs.len() - 1, held: guard.held() }
     }
 
-    /// No two at a time, and each with a larger token than those before.
+    /// Asserts that no intervals overlap and that tokens increase.
     #[track_caller]
     pub(crate) fn check(&self) {
         if let Some(wrong) = self.violation() {
@@ -64,7 +64,7 @@ impl History {
 }
 
 impl Believer {
-    /// Whether it still believes. The moment is taken before the question: it believed then.
+    /// Returns whether the guard is still held. The time is read first, so the interval is never too long.
     pub(crate) fn believes(&self) -> bool {
         let now = Instant::now();
         let believes = believes(&self.held);
@@ -76,7 +76,7 @@ impl Believer {
         believes
     }
 
-    /// Believes for so long, or until it is told that it has lost the lock. Whether it believes at the end.
+    /// Holds for this long or until a loss. Returns whether the guard is still held.
     pub(crate) async fn for_a(&self, while_: Duration) -> bool {
         let start = Instant::now();
         while self.believes() {
@@ -90,7 +90,7 @@ impl Believer {
 }
 
 #[test]
-fn a_history_shows_what_is_wrong() {
+fn history_check_detects_violations() {
     let start = Instant::now();
     let belief = |who: &str, token, from, until| Belief {
         who: who.to_owned(),

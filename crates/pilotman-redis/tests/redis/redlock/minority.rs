@@ -1,4 +1,4 @@
-//! A hold bears the failure of any minority of its nodes, whenever that comes.
+//! A hold survives the failure of any minority of its nodes at any time.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::redlock::history::History;
 use crate::redlock::quorum::{Quorum, queued};
 
 const LEASE: Duration = Duration::from_secs(6);
-/// A process that stands still for longer may lose a lease by that.
+/// A longer stall of this process may cost a lease.
 const STALL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy)]
@@ -22,7 +22,7 @@ enum Failure {
     Emptied,
 }
 
-/// Some numbers that look random, the same for each trial in each run.
+/// Pseudo-random numbers, seeded by the trial.
 struct Numbers(u64);
 
 impl Numbers {
@@ -32,7 +32,7 @@ impl Numbers {
     }
 }
 
-/// A minority of five nodes fails at some moment after the grant. Returns what happened if that cost the hold.
+/// Fails a minority of five nodes after the grant. Returns a description if the hold was lost.
 async fn trial(nth: u64) -> Option<String> {
     let mut numbers = Numbers(nth);
     let mut quorum = Quorum::entered(5).await;
@@ -86,7 +86,7 @@ async fn trials(all: std::ops::Range<u64>) {
     let stalls = Stalls::watch();
     let mut lost: Vec<_> = join_all(all.clone().map(trial)).await.into_iter().flatten().collect();
     if stalls.longest() > STALL {
-        // The machine stood still, not the nodes: no lease lasts over that.
+        // The machine stalled, and no lease survives that.
         println!("repeated, since this process stood still for {:?}: {lost:?}", stalls.longest());
         lost = join_all(all.map(trial)).await.into_iter().flatten().collect();
     }

@@ -6,7 +6,10 @@ pub(crate) mod quorum;
 
 mod bad_input;
 mod checklist;
+mod cost;
 mod defects;
+mod dotnet;
+mod duplicates;
 mod faults;
 mod parity;
 mod regressions;

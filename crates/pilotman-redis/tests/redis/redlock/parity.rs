@@ -1,5 +1,5 @@
-//! The tests of RedLock.net, each by its name there, on real servers, without their sleeps of seconds where those prove
-//! nothing more. Where it has a test twice, for blocking and for asynchronous calls, there are two.
+//! The tests of RedLock.net under their original names, on real servers and without needless sleeps. Tests that it has
+//! in a blocking and an async form exist in both.
 
 use std::thread;
 use std::time::Instant;
@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 use crate::common::{KEPT, LONG, SHORTLY, assert_says, at, eventually, get, granted, ms, waiter, within};
 use crate::redlock::quorum::{Quorum, counted, of, redlock, start};
 
-/// Nodes for a test that is not asynchronous itself.
+/// Starts nodes for a blocking test.
 fn entered(count: usize) -> Quorum {
     Runtime::new().unwrap().block_on(Quorum::entered(count))
 }
@@ -28,7 +28,7 @@ fn blocking(locks: Locks) -> blocking::Locks {
     blocking::Locks::from(locks)
 }
 
-/// `TestSingleLock`: three servers that live, two that don't.
+/// `TestSingleLock`: three servers are up and two are down.
 #[test]
 fn test_single_lock() {
     let mut quorum = entered(5);
@@ -107,14 +107,14 @@ fn test_blocking_concurrent_locks() {
     assert!(one.1 <= other.0 || other.1 <= one.0, "both held it: {held:?}");
 }
 
-/// `TestSequentialLocks`: acquired, given back, acquired again at once.
+/// `TestSequentialLocks`: acquire, release, and acquire again at once.
 #[test]
 fn test_sequential_locks() {
     let quorum = entered(3);
     let locks = [blocking(quorum.locks()), blocking(quorum.locks())];
     let mut last = 0;
     for locks in [&locks[0], &locks[1], &locks[0], &locks[0]] {
-        let guard = locks.mutex("m").try_acquire().unwrap().expect("it was given back");
+        let guard = locks.mutex("m").try_acquire().unwrap().expect("it was released");
         assert!(guard.token().unwrap() > last);
         last = guard.token().unwrap();
         assert_eq!(guard.release().unwrap(), Release::Released);
@@ -131,7 +131,7 @@ async fn test_renewing() {
     guard.ensure_held().unwrap();
 }
 
-/// `TestContendedExtendCancellation`: who got the lock only after others had it is renewed as well.
+/// `TestContendedExtendCancellation`: a lock acquired after a wait is renewed too.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_contended_extend_cancellation() {
     let quorum = Quorum::entered(3).await;
@@ -149,9 +149,9 @@ async fn test_contended_extend_cancellation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn test_lock_released_after_timeout() {
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let guard = ways.locks().mutex("m").lease(KEPT).acquire().await.unwrap();
-    ways.die();
+    let proxies = quorum.proxies();
+    let guard = proxies.locks().mutex("m").lease(KEPT).acquire().await.unwrap();
+    proxies.die();
     let other = quorum.locks();
     assert!(other.mutex("m").try_acquire().await.unwrap().is_none());
     let next = within("the lease ends", KEPT * 4, other.mutex("m").acquire()).await.unwrap();
@@ -175,7 +175,7 @@ async fn test_quorum_all_live() {
     assert!(quorum_of(3, 0).await.unwrap().is_some());
 }
 
-/// `TestQuorum`: none lives.
+/// `TestQuorum`: all nodes are down.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_quorum_none_live() {
     let error = quorum_of(3, 3).await.unwrap_err();
@@ -200,7 +200,7 @@ async fn test_quorum_3_of_6_no_quorum() {
     assert_eq!(counted(error.votes().cloned()).3, Verdict::NoQuorum);
 }
 
-/// Three factories race for one key after the other: each time one of them gets it.
+/// Three clients race for each key in turn, and exactly one gets it.
 async fn race(nodes: usize, keys: usize) {
     let quorum = Quorum::entered(nodes).await;
     let factories = [quorum.ready().await, quorum.ready().await, quorum.ready().await];
@@ -230,7 +230,7 @@ async fn test_race_for_quorum_multiple() {
     race(3, 20).await;
 }
 
-/// `TestRaceForQuorumMultiple`, the other one, on an even number of nodes: halves are no majorities.
+/// `TestRaceForQuorumMultiple` on an even number of nodes, where half is not a majority.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_race_for_quorum_multiple_even() {
     race(4, 20).await;
@@ -338,7 +338,7 @@ fn test_cancel_blocking_lock() {
     assert!(other.mutex("m").try_acquire().unwrap().is_some(), "nothing of the cancelled wait is in the way");
 }
 
-/// The same, asynchronously: the wait is dropped.
+/// `TestCancelBlockingLock` in async form: the wait is dropped.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_cancel_blocking_lock_async() {
     let quorum = Quorum::entered(3).await;
@@ -374,7 +374,7 @@ async fn test_existing_multiplexers() {
     drop(granted("a lock by other means is the same", SHORTLY, next).await);
 }
 
-/// `TimeLock`, which only prints there. The figures are those of a build without optimisation.
+/// `TimeLock`, which only prints in the original. The figures come from a debug build.
 #[tokio::test(flavor = "multi_thread")]
 async fn time_lock() {
     const ROUNDS: u32 = 50;
@@ -382,7 +382,7 @@ async fn time_lock() {
     let locks = quorum.ready().await;
     let start = Instant::now();
     for _ in 0..ROUNDS {
-        let guard = locks.mutex("m").try_acquire().await.unwrap().expect("it was given back");
+        let guard = locks.mutex("m").try_acquire().await.unwrap().expect("it was released");
         assert_eq!(guard.release().await.unwrap(), Release::Released);
     }
     println!("{:?} for acquiring and giving back", start.elapsed() / ROUNDS);

@@ -1,6 +1,7 @@
-//! Nodes of a test's own, and what is seen of a quorum from outside.
+//! Starts the nodes of a test, and observes a quorum from outside.
 
 use std::future::Future;
+use std::net::TcpListener;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -11,14 +12,14 @@ use pilotman_testkit::servers::redis::{Node, Reply};
 
 use crate::common::{LONG, at, eventually, ms};
 
-/// What takes no time may take this long on a busy machine. What waits for a node that hangs takes longer.
+/// The limit for an immediate operation on a busy machine. Waiting for a hung node takes longer.
 pub(crate) const SOON: Duration = Duration::from_secs(1);
 
 /// Nodes that a test may break.
 pub(crate) struct Quorum(pub(crate) Vec<Node>);
 
-/// The nodes as one process of several reaches them: over connections of its own that can be broken.
-pub(crate) struct Ways(pub(crate) Vec<Proxy>);
+/// Proxies between one client and the nodes.
+pub(crate) struct Proxies(pub(crate) Vec<Proxy>);
 
 pub(crate) fn start(count: usize, how: impl Fn(usize) -> Node + Send + Sync) -> Vec<Node> {
     let how = &how;
@@ -28,7 +29,7 @@ pub(crate) fn start(count: usize, how: impl Fn(usize) -> Node + Send + Sync) -> 
     })
 }
 
-/// The set has a name of its own, so that it is the same over whatever connections.
+/// Names the set, so that clients with different proxies share it.
 pub(crate) fn redlock(nodes: impl IntoIterator<Item = RedisNode>) -> Redlock {
     Redlock::new(nodes).name("test")
 }
@@ -53,12 +54,12 @@ impl Quorum {
         Self(start(count, |_| Node::start(&[]).unwrap()))
     }
 
-    /// Starts nodes and has them entered into a set while all are up: then none can have forgotten a lock.
+    /// Starts nodes and joins them into a set while all are up, which avoids a quarantine.
     pub(crate) async fn entered(count: usize) -> Self {
         Self::start(count).enter().await
     }
 
-    /// As [`Self::entered`], with clocks that can be set.
+    /// Starts joined nodes whose clocks can be stepped.
     pub(crate) async fn with_clocks(count: usize) -> Self {
         Self(start(count, |_| Node::start_with_clock(&[]).unwrap())).enter().await
     }
@@ -68,7 +69,7 @@ impl Quorum {
         self
     }
 
-    /// Has the nodes entered with these options.
+    /// Joins the nodes into a set with these options.
     pub(crate) async fn enter_as(&self, redlock: Redlock) {
         let start = Instant::now();
         loop {
@@ -80,7 +81,7 @@ impl Quorum {
             if status.voting() == status.nodes.len() {
                 return;
             }
-            // Nodes that are not all entered in time have no say for the longest lease. Emptied, they are as new.
+            // Nodes that didn't all join in time are quarantined. A flush makes them unused again.
             assert!(start.elapsed() < LONG, "{status}");
             self.0.iter().for_each(|node| drop(node.cli(&["FLUSHALL"]).unwrap()));
         }
@@ -94,28 +95,28 @@ impl Quorum {
         redlock(self.ports().into_iter().map(at))
     }
 
-    /// Locks as those of another process would be.
+    /// Returns a new client, which acts like another process.
     pub(crate) fn locks(&self) -> Locks {
         of(self.redlock())
     }
 
-    /// As [`Self::locks`], with all nodes connected.
+    /// Returns a new client with all nodes connected.
     pub(crate) async fn ready(&self) -> Locks {
         checked(self.locks()).await
     }
 
-    pub(crate) fn ways(&self) -> Ways {
-        Ways(self.ports().into_iter().map(|port| Proxy::before(port).unwrap()).collect())
+    pub(crate) fn proxies(&self) -> Proxies {
+        Proxies(self.ports().into_iter().map(|port| Proxy::before(port).unwrap()).collect())
     }
 
-    /// On how many nodes a mutex is held, by whomever.
+    /// Returns the number of nodes on which a mutex is held.
     pub(crate) fn holding(&self, name: &str) -> usize {
-        // One that is just starting answers with an error.
+        // A starting node replies with an error.
         let held = |node: &&Node| node.cli(&["EXISTS", name]).is_ok_and(|reply| reply == Reply::Integer(1));
         self.0.iter().filter(held).count()
     }
 
-    /// Who has a mutex and who waits for it, on each node that answers.
+    /// Describes the holder and the waiters of a mutex on each node.
     pub(crate) fn queue_of(&self, name: &str) -> String {
         let show = |node: &Node| {
             let ask =
@@ -132,7 +133,7 @@ impl Quorum {
     /// Waits until a mutex is held on this many nodes.
     #[track_caller]
     pub(crate) fn held_on<'a>(&'a self, name: &'a str, count: usize) -> impl Future<Output = ()> + 'a {
-        eventually("so many nodes have the lock", LONG, move || self.holding(name) == count)
+        eventually("the expected nodes have the lock", LONG, move || self.holding(name) == count)
     }
 
     /// Waits until nothing of any lock is left on these nodes.
@@ -151,9 +152,9 @@ impl Quorum {
     }
 }
 
-impl Ways {
+impl Proxies {
     pub(crate) fn redlock(&self) -> Redlock {
-        redlock(self.0.iter().map(|way| at(way.port())))
+        redlock(self.0.iter().map(|proxy| at(proxy.port())))
     }
 
     pub(crate) fn locks(&self) -> Locks {
@@ -164,19 +165,19 @@ impl Ways {
         checked(self.locks()).await
     }
 
-    /// As if this node could not be reached from this process any more.
+    /// Makes a node unreachable for this client.
     pub(crate) fn cut(&self, node: usize) {
         self.0[node].refuse();
         self.0[node].cut(Cut::Reset);
     }
 
-    /// As if this process had died.
+    /// Cuts all connections, like a crash of the client.
     pub(crate) fn die(&self) {
         (0..self.0.len()).for_each(|node| self.cut(node));
     }
 }
 
-/// The keys that are there, but for those that stay.
+/// Returns all keys except the permanent ones.
 pub(crate) fn left(node: &Node) -> Vec<String> {
     let all = node.cli(&["KEYS", "*"]).unwrap();
     let stays = |key: &str| {
@@ -185,20 +186,19 @@ pub(crate) fn left(node: &Node) -> Vec<String> {
     all.items().iter().filter_map(Reply::text).filter(|key| !stays(key)).map(str::to_owned).collect()
 }
 
-/// Waits until so many stand in the queue of a mutex.
+/// Waits until a mutex has `count` waiters.
 pub(crate) async fn queued(node: &Node, name: &str, count: i64) {
     let key = format!("pilotman:quorum:queue:mutex:{{{name}}}");
-    eventually("so many stand in the queue", LONG, || node.cli(&["ZCARD", &key]).unwrap() == Reply::Integer(count))
-        .await;
+    eventually("the waiters are queued", LONG, || node.cli(&["ZCARD", &key]).unwrap() == Reply::Integer(count)).await;
 }
 
-/// What the votes are: granted, conflicted, failed, and what they come to.
+/// Returns the numbers of granted, conflicted and failed votes, and the verdict.
 pub(crate) fn counted(votes: Option<Votes>) -> (usize, usize, usize, Verdict) {
     let votes = votes.expect("a quorum has votes");
     (votes.granted(), votes.conflicted(), votes.failed(), votes.verdict())
 }
 
-/// How often a server has run scripts so far.
+/// Returns the number of scripts that a server has run.
 pub(crate) fn scripts_run(node: &Node) -> u64 {
     let stats = node.cli(&["INFO", "commandstats"]).unwrap().to_string();
     let calls = |command: &str| {
@@ -206,4 +206,11 @@ pub(crate) fn scripts_run(node: &Node) -> u64 {
         line.split(',').next()?.parse::<u64>().ok()
     };
     calls("evalsha").unwrap_or(0) + calls("eval").unwrap_or(0)
+}
+
+/// Makes a node the replica of a port that never answers, so it keeps its data. Keep the listener while that lasts.
+pub(crate) fn detach(node: &Node) -> TcpListener {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    node.cli(&["REPLICAOF", "127.0.0.1", &silent.local_addr().unwrap().port().to_string()]).unwrap();
+    silent
 }

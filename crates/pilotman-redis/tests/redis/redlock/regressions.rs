@@ -1,4 +1,4 @@
-//! What went wrong once.
+//! Regression tests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,17 +11,17 @@ use pilotman_testkit::servers::redis::{Cluster, Node, Reply};
 use crate::common::{KEPT, LONG, assert_says, at, eventually, is_apart, ms, within};
 use crate::redlock::quorum::{Quorum, of, redlock, start};
 
-/// A clock that always was slow is not one that was set, whichever nodes a client knows: it must not be taken for the middle.
+/// A clock that was always slow must not count as stepped or as the median, whichever nodes a client reaches.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_clock_sets_nobody_aside() {
+async fn slow_clock_causes_no_quarantine() {
     let nodes = Quorum(start(3, |_| Node::start_with_clock(&[]).unwrap()));
     nodes.0[0].step_clock(-2).unwrap();
     let quorum = nodes.enter().await;
     let known = quorum.ready().await;
     for _ in 0..3 {
-        let ways = quorum.ways();
-        ways.cut(2);
-        let partial = ways.locks();
+        let proxies = quorum.proxies();
+        proxies.cut(2);
+        let partial = proxies.locks();
         for locks in [&quorum.ready().await, &partial, &known] {
             let guard = within("it is free", LONG, locks.mutex("m").acquire()).await.unwrap();
             guard.release().await.unwrap();
@@ -29,7 +29,7 @@ async fn a_slow_clock_sets_nobody_aside() {
     }
 }
 
-/// Under load with a node down, what was to be given back there kept renewals out.
+/// Under load with a node down, retried releases crowded out the renewals.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: load for three leases"]
 async fn load_with_a_node_down_loses_no_hold() {
@@ -77,18 +77,18 @@ async fn a_client_without_quarantine_ends_it_for_nobody_else() {
     }
     let refused = async || {
         let locks = quorum.locks();
-        // A busy machine may take longer to connect than one attempt has.
+        // On a busy machine, connecting may take longer than one attempt.
         let _ = locks.check().await;
         locks.mutex("m").try_acquire().await.unwrap_err()
     };
-    assert_says(&refused().await, ErrorKind::NoQuorum, &["no say"]);
+    assert_says(&refused().await, ErrorKind::NoQuorum, &["quarantined"]);
     let careless = of(quorum.redlock().quarantine(false));
     let guard = careless.mutex("m").try_acquire().await.unwrap().expect("it goes by no quarantine");
     guard.release().await.unwrap();
-    assert_says(&refused().await, ErrorKind::NoQuorum, &["no say"]);
+    assert_says(&refused().await, ErrorKind::NoQuorum, &["quarantined"]);
 }
 
-/// A node that was emptied is entered and filled up again also where nothing is acquired any more.
+/// An emptied node rejoins and is filled, even without new acquires.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flushed_node_is_filled_up_by_renewals() {
     let quorum = Quorum::entered(3).await;
@@ -101,7 +101,7 @@ async fn a_flushed_node_is_filled_up_by_renewals() {
     guard.ensure_held().unwrap();
 }
 
-/// The clocks of a cluster's nodes are not known; those that are known must be enough.
+/// A cluster has no single clock, so the other nodes' clocks must suffice.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_and_one_of_two_servers_are_a_quorum() {
     let cluster = Cluster::start(&[]).unwrap();
@@ -119,9 +119,9 @@ async fn a_cluster_and_one_of_two_servers_are_a_quorum() {
     assert_eq!(guard.votes().unwrap().granted(), 2);
 }
 
-/// Somebody's scribbling on the note is taken for a loss of data, and not for ever.
+/// A corrupt membership record counts as a loss of data, and the node recovers.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_note_that_cant_be_read_is_written_anew() {
+async fn corrupt_membership_record_is_rewritten() {
     let quorum = Quorum::entered(3).await;
     let locks = quorum.ready().await;
     quorum.0[0].cli(&["SET", "pilotman:quorum", "garbage"]).unwrap();
@@ -134,9 +134,9 @@ async fn a_note_that_cant_be_read_is_written_anew() {
     }
 }
 
-/// A counter that nobody can count on from is an error of its node and not of the others.
+/// An oversized counter fails only its own node.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_counter_beyond_all_time_does_not_spread() {
+async fn oversized_counter_does_not_spread() {
     let quorum = Quorum::entered(3).await;
     let locks = quorum.ready().await;
     let key = "pilotman:quorum:token:mutex:{m}";
@@ -148,5 +148,25 @@ async fn a_counter_beyond_all_time_does_not_spread() {
         assert!(token > last && token < 9_000_000_000_000_000, "{token}");
         last = token;
         guard.release().await.unwrap();
+    }
+}
+
+/// New holds that a node lacks are renewed together. Each must keep its own lease.
+#[tokio::test(flavor = "multi_thread")]
+async fn follow_up_keeps_the_lease_of_each_hold() {
+    let quorum = Quorum::entered(3).await;
+    let locks = quorum.ready().await;
+    let leases = [20_000, 60_000].repeat(5);
+    let name = |nth: usize| format!("m{nth}");
+    for nth in 0..leases.len() {
+        quorum.0[2].cli(&["SET", &name(nth), "theirs", "PX", "60000"]).unwrap();
+    }
+    let mutexes: Vec<_> =
+        leases.iter().enumerate().map(|(nth, lease)| locks.mutex(name(nth)).lease(ms(*lease))).collect();
+    let _guards = futures_util::future::join_all(mutexes.iter().map(|mutex| mutex.try_acquire())).await;
+    for (nth, lease) in leases.into_iter().enumerate() {
+        crate::redlock::quorum::queued(&quorum.0[2], &name(nth), 1).await;
+        let left = quorum.0[0].cli(&["PTTL", &name(nth)]).unwrap().integer().unwrap();
+        assert!(left > 0 && (left > 20_000) == (lease > 20_000), "{left} ms are left of {lease}");
     }
 }

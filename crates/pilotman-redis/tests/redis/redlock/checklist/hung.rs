@@ -1,4 +1,4 @@
-//! One node that hangs costs nothing: not an acquire, not a release, not a renewal, not a hand-off.
+//! One hung node delays no acquire, release, renewal or hand-off.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use pilotman_testkit::timing::mostly_within;
 use crate::common::{KEPT, LONG, SHORTLY, eventually, granted, waiter};
 use crate::redlock::quorum::{Quorum, SOON, queued, redlock};
 
-/// The best of several: what hangs would cost each of them a second or more, a busy machine only some.
+/// Returns the best of several runs. A hung node would delay all of them, and a busy machine only some.
 async fn best<F: Future<Output = Duration>>(times: usize, mut work: impl FnMut() -> F) -> Duration {
     let mut best = Duration::MAX;
     for _ in 0..times {
@@ -25,7 +25,7 @@ async fn one_hung_node_costs_no_acquire_and_no_release() {
         let mut quorum = Quorum::entered(count).await;
         let locks = quorum.ready().await;
         let held = hold(&locks, LONG, 3).await;
-        // They did not wait for the node that is about to hang, nor for all the others.
+        // These acquires don't wait for all nodes.
         for nth in 0..3 {
             quorum.held_on(&format!("m{nth}"), count).await;
         }
@@ -67,7 +67,7 @@ async fn one_hung_node_costs_a_new_client_nothing() {
     assert!(took < SOON, "{took:?}");
 }
 
-/// With all but a quorum hung.
+/// All nodes but a quorum hang.
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_nodes_cost_no_hand_off() {
     let mut quorum = Quorum::entered(5).await;
@@ -98,7 +98,7 @@ async fn one_hung_node_costs_no_renewal() {
     let guards = hold(&locks, KEPT, 50).await;
     eventually("all are renewed", LONG, || guards.iter().all(|guard| guard.renewals() >= 1)).await;
     quorum.0[0].freeze().unwrap();
-    // One may have been under way.
+    // A renewal may already be in flight.
     let before: Vec<_> = guards.iter().map(Guard::renewals).collect();
     eventually("all are renewed again", LONG, || {
         guards.iter().for_each(|guard| guard.ensure_held().unwrap());
@@ -107,7 +107,7 @@ async fn one_hung_node_costs_no_renewal() {
     .await;
 }
 
-/// The acquire does not wait for all nodes, but those that grant it a moment later have granted it.
+/// The acquire doesn't wait for all nodes, but late grants count.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_that_hangs_right_after_the_acquire_costs_no_hold() {
     let lost = join_all((0..3).map(|nth| async move {
@@ -124,7 +124,7 @@ async fn one_node_that_hangs_right_after_the_acquire_costs_no_hold() {
         guards.iter().filter(|guard| guard.ensure_held().is_err()).count()
     }))
     .await;
-    // If only those counted that the acquires had waited for, 20 would be lost. On a busy machine one may have come too late.
+    // Without late grants, 20 holds would be lost. On a busy machine, one grant may come too late.
     assert!(
         lost.iter().sum::<usize>() <= 5,
         "lost with each node hung, of 10, though two of three have them: {lost:?}"
@@ -139,9 +139,9 @@ async fn hold(locks: &Locks, lease: Duration, count: usize) -> Vec<Guard> {
     guards
 }
 
-/// Its answers come, but late.
+/// The node replies, but late.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_slow_node_costs_nothing_and_what_it_grants_late_is_given_back() {
+async fn slow_node_delays_nothing_and_its_late_grant_is_released() {
     let quorum = Quorum::entered(3).await;
     let slow = Proxy::before(quorum.0[2].port()).unwrap();
     let ports = quorum.ports();
@@ -158,20 +158,20 @@ async fn one_slow_node_costs_nothing_and_what_it_grants_late_is_given_back() {
     .await;
     assert!(took < SOON, "{took:?}");
     slow.delay(Duration::ZERO, Duration::ZERO);
-    // What is on its way to it arrives in this order: the acquire, the release.
+    // The delayed acquire arrives before the delayed release.
     tokio::time::sleep(SOON * 2).await;
     quorum.nothing_left(LONG / 2).await;
     slow.requests(Flow::Pass);
 }
 
-/// Connections to a majority live and bring nothing any more; new ones work.
+/// The connections to a majority stay open but fall silent. New connections work.
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_that_fall_silent_are_replaced() {
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let locks = ways.ready().await;
+    let proxies = quorum.proxies();
+    let locks = proxies.ready().await;
     let held = locks.mutex("held").lease(KEPT).acquire().await.unwrap();
-    ways.0[..2].iter().for_each(Proxy::stick);
+    proxies.0[..2].iter().for_each(Proxy::stick);
     let start = Instant::now();
     while locks.mutex("free").try_acquire().await.is_err() {
         assert!(start.elapsed() < SHORTLY, "{:?}", start.elapsed());

@@ -1,4 +1,4 @@
-//! `lost()` comes before another can acquire.
+//! `lost()` completes before another client can acquire.
 
 use std::time::{Duration, Instant};
 
@@ -10,25 +10,25 @@ use pilotman_testkit::servers::redis::Replicated;
 use crate::common::{LONG, among, at, eventually, ms, waiter, within};
 use crate::redlock::faults::{LEASE, LONGEST, Rival};
 use crate::redlock::history::History;
-use crate::redlock::quorum::{Quorum, of};
+use crate::redlock::quorum::{Quorum, detach, of};
 
 /// The holder is cut off from all nodes, as if it were stopped, while others wait.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_that_hangs_is_told_before_another_has_it() {
+async fn cut_off_holder_learns_of_its_loss_before_the_next_grant() {
     const LEASE: Duration = Duration::from_secs(3);
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let (hung, others) = (ways.ready().await, quorum.ready().await);
+    let proxies = quorum.proxies();
+    let (hung, others) = (proxies.ready().await, quorum.ready().await);
     let history = History::default();
     let guard = hung.mutex("m").lease(LEASE).acquire().await.unwrap();
-    let believer = history.acquired("who hangs", &guard);
+    let believer = history.acquired("the hung client", &guard);
     let next = waiter(&others.mutex("m"));
     eventually("it is renewed", LONG, || guard.renewals() > 0).await;
-    for way in &ways.0 {
-        way.requests(Flow::Hold);
+    for proxy in &proxies.0 {
+        proxy.requests(Flow::Hold);
     }
     let believing = tokio::spawn(async move { believer.for_a(LONG).await });
-    let reason = within("it is told by its own clock", LONG, guard.lost()).await;
+    let reason = within("its own clock reports the loss", LONG, guard.lost()).await;
     assert_eq!(reason, LossReason::Expired);
     let next = within("the next one", LONG, next).await.unwrap().unwrap();
     history.acquired("the next one", &next).believes();
@@ -36,10 +36,10 @@ async fn a_holder_that_hangs_is_told_before_another_has_it() {
     history.check();
 }
 
-/// All nodes hang for longer than the lease, and go on.
+/// All nodes hang for longer than the lease, and then resume.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: several leases have to pass"]
-async fn nodes_that_stop_and_go_on_are_no_reason_to_believe() {
+async fn hold_stays_lost_after_hung_nodes_resume() {
     const LEASE: Duration = Duration::from_secs(2);
     let mut quorum = Quorum::entered(3).await;
     let (locks, others) = (quorum.ready().await, quorum.ready().await);
@@ -63,10 +63,10 @@ async fn nodes_that_stop_and_go_on_are_no_reason_to_believe() {
     history.check();
 }
 
-/// With all three nodes, one of them may forget everything: nobody loses anything by it.
+/// A hold on all three nodes survives one node's loss of data.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: each node forgets, and is filled up by renewals"]
-async fn one_node_that_forgets_costs_a_full_holder_nothing() {
+async fn hold_on_all_nodes_survives_one_emptied_node() {
     const LEASE: Duration = Duration::from_secs(6);
     let mut quorum = Quorum::with_clocks(3).await;
     let (locks, rival) = (quorum.ready().await, quorum.ready().await);
@@ -106,10 +106,10 @@ async fn one_node_that_forgets_costs_a_full_holder_nothing() {
     guard.ensure_held().unwrap();
 }
 
-/// A majority forgets at once: the holder is told by its next renewal, and others have to wait until all leases are over.
+/// A majority loses its data. The next renewal reports the loss, and other clients wait until all leases have ended.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
-async fn a_majority_restarted_empty_is_told_before_another_has_it() {
+async fn emptied_majority_is_reported_before_the_next_grant() {
     let mut quorum = Quorum::start(3);
     let redlock = quorum.redlock().longest_lease(LONGEST);
     quorum.enter_as(redlock.clone()).await;
@@ -124,10 +124,10 @@ async fn a_majority_restarted_empty_is_told_before_another_has_it() {
         quorum.0[nth].restart().unwrap();
     }
     let rivals = [
-        Rival::start("who knew the nodes", &history, move || known.clone()),
+        Rival::start("an existing client", &history, move || known.clone()),
         Rival::start("a new one", &history, move || of(redlock.clone())),
     ];
-    within("the holder is told", LEASE * 3, guard.lost()).await;
+    within("the loss is reported", LEASE * 3, guard.lost()).await;
     eventually("somebody has it in the end", LONG, || history.len() > 1).await;
     for rival in rivals {
         rival.stop().await;
@@ -136,13 +136,13 @@ async fn a_majority_restarted_empty_is_told_before_another_has_it() {
     history.check();
 }
 
-/// One vote is a primary and its replica, which has heard of nothing when it takes over.
+/// One node is a primary with a replica, which lacks the lock when it takes over.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn promotion_of_an_empty_replica_lets_no_rival_in() {
     let mut set = Replicated::start(1, &[]).unwrap();
     let quorum = Quorum::start(2);
-    let ways = quorum.ways();
+    let proxies = quorum.proxies();
     let set_ports = [set.primary.port(), set.replicas[0].port()];
     let redlock = |ports: Vec<u16>| {
         Redlock::new(ports.into_iter().map(at).chain([among(&set_ports)])).name("test").longest_lease(LONGEST)
@@ -150,12 +150,12 @@ async fn promotion_of_an_empty_replica_lets_no_rival_in() {
     quorum.enter_as(redlock(quorum.ports())).await;
     let known = of(redlock(quorum.ports()));
     known.check().await.unwrap();
-    let locks = of(redlock(ways.0.iter().map(pilotman_testkit::proxy::Proxy::port).collect()));
+    let locks = of(redlock(proxies.0.iter().map(pilotman_testkit::proxy::Proxy::port).collect()));
     locks.check().await.unwrap();
-    // From here on the replica hears of nothing.
+    // From here on, the replica receives nothing.
     set.wait_synced().unwrap();
-    set.replicas[0].cli(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
-    ways.cut(1);
+    let _silent = detach(&set.replicas[0]);
+    proxies.cut(1);
     let history = History::default();
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
     let believer = history.acquired("the holder", &guard);
@@ -164,10 +164,10 @@ async fn promotion_of_an_empty_replica_lets_no_rival_in() {
     set.promote(0).unwrap();
     let new = redlock(quorum.ports());
     let rivals = [
-        Rival::start("who knew the nodes", &history, move || known.clone()),
+        Rival::start("an existing client", &history, move || known.clone()),
         Rival::start("a new one", &history, move || of(new.clone())),
     ];
-    within("the holder is told", LEASE * 3, guard.lost()).await;
+    within("the loss is reported", LEASE * 3, guard.lost()).await;
     eventually("somebody has it in the end", LONG, || history.len() > 1).await;
     for rival in rivals {
         rival.stop().await;

@@ -1,4 +1,4 @@
-//! Giving back: once, late, after the loss.
+//! Releases that are repeated, late, or follow a loss.
 
 use std::time::{Duration, Instant};
 
@@ -10,23 +10,23 @@ use crate::redlock::quorum::{Quorum, scripts_run};
 
 const LEASE: Duration = Duration::from_secs(2);
 
-/// The nodes are told twice, as the first answer was lost: that takes nothing from who has it then.
+/// A lost reply makes the client release twice. The next holder keeps the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn double_release_is_harmless() {
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let (ours, others) = (ways.ready().await, quorum.ready().await);
+    let proxies = quorum.proxies();
+    let (ours, others) = (proxies.ready().await, quorum.ready().await);
     for _ in 0..2 {
         let guard = ours.mutex("m").acquire().await.unwrap();
         quorum.held_on("m", 3).await;
-        let lost: Vec<_> = ways.0.iter().map(pilotman_testkit::proxy::Proxy::lost_replies).collect();
-        for way in &ways.0 {
-            way.lose_reply("EVALSHA", 0);
+        let lost: Vec<_> = proxies.0.iter().map(pilotman_testkit::proxy::Proxy::lost_replies).collect();
+        for proxy in &proxies.0 {
+            proxy.lose_reply("EVALSHA", 0);
         }
         let released = tokio::spawn(guard.release());
-        let next = within("it is given back", LONG, others.mutex("m").acquire()).await.unwrap();
-        for (way, lost) in ways.0.iter().zip(lost) {
-            assert!(way.wait_lost_replies(lost + 1, LONG));
+        let next = within("it is released", LONG, others.mutex("m").acquire()).await.unwrap();
+        for (proxy, lost) in proxies.0.iter().zip(lost) {
+            assert!(proxy.wait_lost_replies(lost + 1, LONG));
         }
         assert_eq!(within("an answer", LONG, released).await.unwrap().unwrap(), Release::Released);
         next.ensure_held().unwrap();
@@ -37,18 +37,18 @@ async fn double_release_is_harmless() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn release_of_an_expired_lock_is_told_and_no_retry_storm() {
+async fn release_of_an_expired_lock_reports_it_without_retries() {
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let (ours, others) = (ways.ready().await, quorum.ready().await);
+    let proxies = quorum.proxies();
+    let (ours, others) = (proxies.ready().await, quorum.ready().await);
     let guard = ours.mutex("m").lease(LEASE).acquire().await.unwrap();
-    for way in &ways.0 {
-        way.requests(Flow::Hold);
+    for proxy in &proxies.0 {
+        proxy.requests(Flow::Hold);
     }
     let next = within("the lease ends", LONG, others.mutex("m").acquire()).await.unwrap();
     assert_eq!(guard.state(), HoldState::Lost);
-    for way in &ways.0 {
-        way.pass().unwrap();
+    for proxy in &proxies.0 {
+        proxy.pass().unwrap();
     }
     quorum.held_on("m", 3).await;
     let before: Vec<_> = quorum.0.iter().map(scripts_run).collect();
@@ -64,9 +64,9 @@ async fn release_of_an_expired_lock_is_told_and_no_retry_storm() {
     assert_eq!(quorum.holding("m"), 3, "a late release takes nothing from its successor");
 }
 
-/// Nobody else has it, but its keys are gone: the release is what finds out.
+/// The keys are gone, and only the release notices.
 #[tokio::test(flavor = "multi_thread")]
-async fn release_of_a_lock_that_is_gone_is_told() {
+async fn release_of_a_deleted_lock_reports_the_loss() {
     let quorum = Quorum::entered(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").acquire().await.unwrap();
@@ -80,7 +80,7 @@ async fn release_of_a_lock_that_is_gone_is_told() {
     quorum.nothing_left(SHORTLY).await;
 }
 
-/// With one vote of three gone it was still held.
+/// The lock is still held with two votes of three.
 #[tokio::test(flavor = "multi_thread")]
 async fn release_with_one_vote_gone_is_a_release() {
     let quorum = Quorum::entered(3).await;

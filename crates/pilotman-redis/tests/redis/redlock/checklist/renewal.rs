@@ -10,12 +10,12 @@ use crate::common::{
     KEPT, LONG, SHORTLY, at, believes, eventually, get, granted, insistent_waiter, is_apart, ms, waiter, within,
 };
 use crate::redlock::history::History;
-use crate::redlock::quorum::{Quorum, of, queued, scripts_run};
+use crate::redlock::quorum::{Quorum, detach, of, queued, scripts_run};
 
-/// RedLock.net #97: a lock that was got only at a second attempt was never extended.
+/// RedLock.net #97: a lock acquired at the second attempt was never extended.
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_then_renew() {
-    /// As other programs write it, on two of the nodes: nobody has a quorum.
+    /// Another program's value on two nodes, so that nobody has a quorum.
     const TOKEN: &str = "0123456789abcdef0123456789abcdef";
     let quorum = Quorum::entered(3).await;
     let locks = quorum.ready().await;
@@ -25,11 +25,11 @@ async fn retry_then_renew() {
     let freed = |name: &str, nodes: &[Node]| nodes.iter().for_each(|node| drop(node.cli(&["DEL", name]).unwrap()));
     taken("m", &quorum.0[..2]);
     let wait = waiter(&locks.mutex("m").lease(KEPT));
-    // It stands there only since its first round was in vain.
+    // The waiter only queues after its first round has failed.
     queued(&quorum.0[0], "m", 1).await;
     freed("m", &quorum.0[..2]);
     let waited = granted("it is free after a while", LONG, wait).await;
-    // And by tries.
+    // The same with single attempts.
     taken("tried", &quorum.0[1..]);
     let tried = locks.mutex("tried").lease(KEPT);
     assert!(tried.try_acquire().await.unwrap().is_none());
@@ -48,39 +48,39 @@ async fn retry_then_renew() {
     }
 }
 
-/// RedLock.net #48: whose lock was taken by another, who has given it back since, must not find it his again.
+/// RedLock.net #48: a holder must not regain a lock that another client has held in between.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass twice"]
 async fn extension_never_resurrects_after_another_holder() {
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let (hung, others) = (ways.ready().await, quorum.ready().await);
+    let proxies = quorum.proxies();
+    let (hung, others) = (proxies.ready().await, quorum.ready().await);
     let guard = hung.mutex("m").lease(KEPT).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
-    for way in &ways.0 {
-        way.requests(pilotman_testkit::proxy::Flow::Hold);
+    for proxy in &proxies.0 {
+        proxy.requests(pilotman_testkit::proxy::Flow::Hold);
     }
     let next = within("the lease ends", LONG, others.mutex("m").lease(KEPT).acquire()).await.unwrap();
     assert_eq!(guard.state(), HoldState::Lost);
     assert!(next.token() > guard.token());
     assert_eq!(next.release().await.unwrap(), Release::Released);
     quorum.held_on("m", 0).await;
-    // What was held up arrives now, and with it the renewals.
-    for way in &ways.0 {
-        way.pass().unwrap();
+    // The delayed renewals arrive now.
+    for proxy in &proxies.0 {
+        proxy.pass().unwrap();
     }
     let start = Instant::now();
     while start.elapsed() < KEPT {
-        assert_eq!(quorum.holding("m"), 0, "it was made anew");
+        assert_eq!(quorum.holding("m"), 0, "it was recreated");
         assert_eq!(guard.state(), HoldState::Lost);
         tokio::time::sleep(ms(20)).await;
     }
     assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Expired));
 }
 
-/// The same where the keys are gone and no other holder was there: what is gone is gone.
+/// A renewal doesn't recreate deleted keys, even if no other client held the lock.
 #[tokio::test(flavor = "multi_thread")]
-async fn extension_makes_nothing_anew() {
+async fn extension_recreates_nothing() {
     let quorum = Quorum::entered(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
@@ -89,7 +89,7 @@ async fn extension_makes_nothing_anew() {
         assert_eq!(node.cli(&["DEL", "m"]).unwrap(), Reply::Integer(1));
     }
     assert_eq!(within("the next renewal tells", LONG, guard.lost()).await, LossReason::Gone);
-    // The third node is given back; the others stay free.
+    // The client releases on the third node, and the others stay free.
     eventually("nothing is left", LONG, || quorum.holding("m") == 0).await;
     tokio::time::sleep(KEPT / 2).await;
     assert_eq!(quorum.holding("m"), 0);
@@ -99,13 +99,13 @@ async fn extension_makes_nothing_anew() {
 /// One node of three that has lost a hold is filled up again.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: several renewals for each node"]
-async fn one_lost_vote_is_made_good() {
+async fn lost_vote_is_restored() {
     let quorum = Quorum::entered(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
     for node in &quorum.0 {
         quorum.held_on("m", 3).await;
-        // What was taken after the quorum counts only after a renewal together with one.
+        // A filled node only counts after a renewal together with a quorum.
         let before = guard.renewals();
         eventually("renewed", LONG, || guard.renewals() >= before + 2).await;
         guard.ensure_held().unwrap();
@@ -116,9 +116,9 @@ async fn one_lost_vote_is_made_good() {
     assert_eq!(guard.state(), HoldState::Held);
 }
 
-/// The same right after the acquire, which had not waited for the third node.
+/// The node loses the hold right after the acquire, which didn't wait for the third node.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_vote_lost_before_the_first_renewal_is_made_good() {
+async fn vote_lost_before_the_first_renewal_is_restored() {
     let quorum = Quorum::entered(3).await;
     let locks = quorum.ready().await;
     let mut guards = Vec::new();
@@ -131,7 +131,7 @@ async fn one_vote_lost_before_the_first_renewal_is_made_good() {
     let settled = |guard: &Guard| guard.renewals() >= 1 || guard.ensure_held().is_err();
     eventually("all are renewed, or lost", LONG, || guards.iter().all(settled)).await;
     guards.retain(|guard| guard.ensure_held().is_ok());
-    // If only those votes counted that the acquires had waited for, 8 would be lost. On a busy machine one may have come too late.
+    // Without late grants, 8 holds would be lost. On a busy machine, one grant may come too late.
     assert!(guards.len() >= 9, "{} of 12 kept, though two of three nodes have each", guards.len());
     for guard in guards {
         quorum.held_on(guard.name(), 3).await;
@@ -164,19 +164,16 @@ async fn transient_oom_in_renew_does_not_release() {
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
-/// Two of three nodes take no writes for a moment, as a primary that became a replica.
+/// Two of three nodes briefly refuse writes, like a demoted primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn transient_readonly_in_renew_does_not_release() {
     let quorum = Quorum::entered(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
-    for node in &quorum.0[..2] {
-        // Of nobody, so that it keeps what it has.
-        node.cli(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
-    }
+    let _silent: Vec<_> = quorum.0[..2].iter().map(detach).collect();
     eventually("a renewal is refused", LONG, || guard.state() == HoldState::AtRisk).await;
-    assert_eq!(quorum.holding("m"), 3, "nothing is given back");
+    assert_eq!(quorum.holding("m"), 3, "nothing is released");
     for node in &quorum.0[..2] {
         node.cli(&["REPLICAOF", "NO", "ONE"]).unwrap();
     }
@@ -185,14 +182,14 @@ async fn transient_readonly_in_renew_does_not_release() {
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
-/// Below any constant within.
+/// The lease is shorter than any internal constant.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_shortest_lease_is_kept_and_handed_on() {
+async fn shortest_lease_is_kept_and_handed_off() {
     let quorum = Quorum::entered(3).await;
     let (ours, others) = (quorum.ready().await, quorum.ready().await);
     let lock = |locks: &pilotman_core::Locks| locks.mutex("tiny").lease(RedisBackend::SHORTEST_LEASE);
     let history = History::default();
-    // On a busy machine such a lease may really end; then that was told before anybody else had it, and we try again.
+    // On a busy machine, such a lease may really expire. The loss must then come first, and the test tries again.
     let (mut ended, start) = (0, Instant::now());
     loop {
         let guard = granted("ours", LONG, insistent_waiter(&lock(&ours))).await;
@@ -217,7 +214,7 @@ async fn the_shortest_lease_is_kept_and_handed_on() {
     quorum.nothing_left(SHORTLY).await;
 }
 
-/// Many holds go in few scripts.
+/// A few scripts renew many holds.
 #[tokio::test(flavor = "multi_thread")]
 async fn holds_are_renewed_in_batches() {
     renewed_in_batches(200, KEPT).await;
@@ -249,7 +246,7 @@ async fn renewed_in_batches(holds: usize, lease: Duration) {
     }
     println!("{holds} locks acquired in {:?}", start.elapsed());
     assert!(start.elapsed() < lease, "{:?}", start.elapsed());
-    // All have been renewed once, and the next time is far.
+    // Wait until all holds were renewed once, so that the next renewal is far off.
     let renewed = |times: u64| guards.iter().all(|guard| guard.renewals() >= times);
     eventually("all are renewed", LONG, || renewed(1)).await;
     let before: Vec<_> = quorum.0.iter().map(scripts_run).collect();
@@ -266,7 +263,7 @@ async fn renewed_in_batches(holds: usize, lease: Duration) {
     let start = Instant::now();
     drop(guards);
     locks.close().await;
-    println!("given back and closed in {:?}", start.elapsed());
+    println!("released and closed in {:?}", start.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -283,7 +280,7 @@ async fn dropped_guard_stops_renewal() {
     assert_eq!(before, after, "nothing is renewed any more");
 }
 
-/// The process is stopped and goes on when its time is over: it must not think that it still has the lock.
+/// The process resumes after its lease has ended. It must not believe that it still holds the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewal_that_comes_late_extends_nothing() {
     let quorum = Quorum::entered(3).await;
@@ -303,9 +300,9 @@ async fn a_renewal_that_comes_late_extends_nothing() {
     }
 }
 
-/// One of the three votes is a set whose primary fails; the holder is renewed by the others, and on the new primary.
+/// The primary of one node fails. The other nodes renew the hold, and then the new primary does too.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_promoted_replica_is_taken_in_again() {
+async fn promoted_replica_rejoins() {
     let mut set = Replicated::start(1, &[]).unwrap();
     let quorum = Quorum::start(2);
     let among = crate::common::among(&[set.primary.port(), set.replicas[0].port()]);

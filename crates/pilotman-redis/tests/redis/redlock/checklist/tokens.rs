@@ -1,4 +1,4 @@
-//! Fencing tokens strictly increase, whichever nodes grant them and whatever these forget.
+//! Fencing tokens strictly increase, whichever nodes grant them and whatever data those lose.
 
 use std::time::Duration;
 
@@ -7,19 +7,31 @@ use pilotman_redis::Redlock;
 use pilotman_testkit::servers::redis::{Replicated, Reply};
 
 use crate::common::{LONG, among, at, ms, within};
-use crate::redlock::quorum::{Quorum, of};
+use crate::redlock::quorum::{Quorum, detach, of};
 
-/// Short, since a node that forgets has no say for so long.
+/// Short, because a node that lost its data is quarantined for this long.
 const LONGEST: Duration = Duration::from_millis(600);
 
-/// One hold of each kind of lock; each token must be larger than all before of that lock.
+/// Takes each kind of lock once. Each token must exceed all earlier tokens of its lock.
 async fn take(locks: &Locks, last: &mut [u64; 3]) {
-    let (rw, mutex) = (locks.rw_lock("rw").lease(LONGEST), locks.mutex("m").lease(LONGEST));
+    let (rw, mutex) = (locks.rw_lock("rw"), locks.mutex("m"));
     for (lock, nth) in [(&*mutex, 0), (rw.reader(), 1), (rw.writer(), 1)] {
-        let guard = within("a lock", LONG, lock.fenced().unwrap().acquire()).await.unwrap();
+        // A lease of `LONGEST` leaves the nodes 75 ms to reply, which a busy machine can miss.
+        let acquire = async {
+            loop {
+                match lock.fenced().unwrap().acquire().await {
+                    Ok(guard) => break guard,
+                    Err(error) => assert!(error.is_retryable(), "{error}"),
+                }
+                tokio::time::sleep(ms(10)).await;
+            }
+        };
+        let guard = within("a lock", LONG, acquire).await;
         assert!(guard.token() > last[nth], "{} after {}", guard.token(), last[nth]);
         last[nth] = guard.token();
-        guard.release().await.unwrap();
+        if let Err(error) = guard.release().await {
+            assert!(error.is_retryable(), "{error}");
+        }
     }
 }
 
@@ -36,7 +48,7 @@ async fn tokens_increase_across_restarts_without_persistence() {
         take(&locks, &mut last).await;
         take(&of(redlock.clone()), &mut last).await;
     }
-    // All at once: nothing is left of any token.
+    // Restart all nodes, so that no counter survives.
     quorum.0.iter_mut().for_each(|node| node.restart().unwrap());
     take(&locks, &mut last).await;
     take(&of(redlock), &mut last).await;
@@ -53,7 +65,7 @@ async fn tokens_increase_across_a_failover_that_loses_the_last_ones() {
     locks.check().await.unwrap();
     let mut last = [0; 3];
     take(&locks, &mut last).await;
-    set.replicas[0].cli(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
+    let _silent = detach(&set.replicas[0]);
     take(&locks, &mut last).await;
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
@@ -61,55 +73,56 @@ async fn tokens_increase_across_a_failover_that_loses_the_last_ones() {
     take(&of(redlock()), &mut last).await;
 }
 
-/// Each time another majority, and clients of their own.
+/// Each round uses another majority, and two clients alternate.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_across_quorum_rotation() {
     let quorum = Quorum::entered(5).await;
-    let ways = [quorum.ways(), quorum.ways()];
-    let clients = [ways[0].ready().await, ways[1].ready().await];
+    let proxies = [quorum.proxies(), quorum.proxies()];
+    let clients = [proxies[0].ready().await, proxies[1].ready().await];
     let mut last = [0; 3];
     for round in 0..15 {
-        let (ways, locks) = (&ways[round % 2], &clients[round % 2]);
+        let (proxies, locks) = (&proxies[round % 2], &clients[round % 2]);
         let away = [round % 5, (round * 2 + 1) % 5];
         for node in away {
-            ways.cut(node);
+            proxies.cut(node);
         }
         take(locks, &mut last).await;
         for node in away {
-            ways.0[node].accept_again().unwrap();
+            proxies.0[node].accept_again().unwrap();
         }
     }
     take(&quorum.locks(), &mut last).await;
 }
 
-/// A token that only one node has given, far ahead of all others, is not undercut by those who never ask that node.
+/// One node's counter is far ahead. Clients that can't reach that node still get larger tokens.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_largest_token_of_one_node_is_not_undercut() {
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let (all, without) = (quorum.ready().await, ways.ready().await);
+    let proxies = quorum.proxies();
+    let (all, without) = (quorum.ready().await, proxies.ready().await);
     let mut last = [0; 3];
     take(&all, &mut last).await;
     let counter = "pilotman:quorum:token:mutex:{m}";
-    let now: u64 = quorum.0[0].cli(&["GET", counter]).unwrap().integer().unwrap().try_into().unwrap();
-    assert!(now >= last[0], "the key is another one");
+    // Only a majority is certain to have the token.
+    let counters = quorum.0.iter().filter_map(|node| node.cli(&["GET", counter]).unwrap().integer());
+    assert!(counters.filter(|counter| counter.unsigned_abs() >= last[0]).count() >= 2, "wrong key");
     let ahead = last[0] + 3_600_000_000;
     for node in &quorum.0 {
-        // The others are a bit behind: the maximum must be known to a majority before it is told.
+        // The other nodes are behind, so the client must raise a majority before it returns the token.
         let token = if node.port() == quorum.0[0].port() { ahead } else { last[0] };
         assert_eq!(node.cli(&["SET", counter, &token.to_string()]).unwrap(), Reply::Text("OK".to_owned()));
     }
     for _ in 0..10 {
         let before = last;
         take(&all, &mut last).await;
-        ways.cut(0);
+        proxies.cut(0);
         take(&without, &mut last).await;
-        ways.0[0].accept_again().unwrap();
+        proxies.0[0].accept_again().unwrap();
         assert!(last[0] > before[0] + 1);
     }
 }
 
-/// In one process the lock goes from one to the next without being given back; each has a token of its own.
+/// Each local hand-off gets a new token.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_within_a_process() {
     let quorum = Quorum::entered(3).await;

@@ -1,4 +1,4 @@
-//! Who waits gets it, in order, whoever dies.
+//! Waiters get the lock in order, even if nodes or clients die.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -9,17 +9,17 @@ use crate::common::{LONG, SHORTLY, granted, ms, waiter, within};
 use crate::redlock::history::History;
 use crate::redlock::quorum::{Quorum, queued};
 
-/// How long one waiter comes after another: more than the clocks of the nodes can be misread by on a busy machine.
+/// The time between two waiters. It exceeds the error of a clock reading on a busy machine.
 const APART: Duration = Duration::from_millis(100);
 
-/// Six processes, in the order in which they came, also when their holds are handed from one to another.
+/// Six clients get the lock in their order of arrival.
 async fn order_is_kept(count: usize, missing: usize, hung: bool) {
     let mut quorum = Quorum::entered(count).await;
     let holder = quorum.ready().await;
     let mut others = Vec::new();
     for _ in 0..6 {
         let locks = quorum.ready().await;
-        // The best of several readings of the clocks is kept.
+        // Each client keeps the best of several clock readings.
         for _ in 0..4 {
             drop(locks.mutex("other").acquire().await.unwrap());
         }
@@ -85,7 +85,7 @@ async fn fifo_order_over_5_nodes_with_two_missing() {
     order_is_kept(5, 2, false).await;
 }
 
-/// All at once on two, four and three nodes: ties are resolved, each has its turn, and nobody waits for a lease.
+/// Simultaneous attempts on two, three and four nodes all get their turn, and none waits for a lease to expire.
 #[tokio::test(flavor = "multi_thread")]
 async fn even_n_ties_resolve() {
     for count in [2, 3, 4] {
@@ -114,9 +114,9 @@ async fn even_n_ties_resolve() {
     }
 }
 
-/// As it is with two nodes of which one belongs to another program: neither has a majority, and both are told.
+/// Another program holds one of two nodes. Nobody has a majority, and the attempt reports contention.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tie_with_another_program_is_an_answer() {
+async fn tie_with_another_program_is_contention() {
     let quorum = Quorum::entered(2).await;
     let locks = quorum.ready().await;
     quorum.0[0].cli(&["SET", "m", "somebody else", "PX", "60000"]).unwrap();
@@ -126,7 +126,7 @@ async fn a_tie_with_another_program_is_an_answer() {
     let error = locks.mutex("m").acquire_timeout(ms(500)).await.unwrap_err();
     assert_eq!(error.kind(), pilotman_core::ErrorKind::TimedOut, "{error}");
     assert!(start.elapsed() < SHORTLY, "{:?}", start.elapsed());
-    within("what was granted is given back", SHORTLY, async {
+    within("what was granted is released", SHORTLY, async {
         while quorum.0[1].cli(&["EXISTS", "m"]).unwrap().integer() != Some(0) {
             tokio::time::sleep(ms(5)).await;
         }
@@ -134,7 +134,7 @@ async fn a_tie_with_another_program_is_an_answer() {
     .await;
 }
 
-/// Redis tells late of keys that expire, if there are many: waiters have timers of their own.
+/// Redis expires keys late if there are many, so waiters use their own timers.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: 300 000 keys"]
 async fn waiter_wakes_after_holder_crash_with_100_000_volatile_keys() {
@@ -144,13 +144,13 @@ async fn waiter_wakes_after_holder_crash_with_100_000_volatile_keys() {
     for node in &quorum.0 {
         node.cli(&["EVAL", noise, "0"]).unwrap();
     }
-    let ways = quorum.ways();
-    let (dying, others) = (ways.ready().await, quorum.ready().await);
+    let proxies = quorum.proxies();
+    let (dying, others) = (proxies.ready().await, quorum.ready().await);
     let mutex = dying.mutex("m").lease(LEASE).acquire().await.unwrap();
     let write = dying.rw_lock("rw").lease(LEASE).write().await.unwrap();
     let waits = [waiter(&others.mutex("m")), waiter(others.rw_lock("rw").reader())];
     queued(&quorum.0[0], "m", 1).await;
-    ways.die();
+    proxies.die();
     let died = Instant::now();
     for (wait, dead) in waits.into_iter().zip([mutex, write]) {
         let next = granted("the waiter follows the dead", LEASE * 5, wait).await;
@@ -164,8 +164,8 @@ async fn waiter_wakes_after_holder_crash_with_100_000_volatile_keys() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_waiter_is_passed_over_at_once() {
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let (holder, dying, next) = (quorum.ready().await, ways.ready().await, quorum.ready().await);
+    let proxies = quorum.proxies();
+    let (holder, dying, next) = (quorum.ready().await, proxies.ready().await, quorum.ready().await);
     let guard = holder.mutex("m").acquire().await.unwrap();
     let dead = waiter(&dying.mutex("m"));
     for node in &quorum.0 {
@@ -176,9 +176,10 @@ async fn a_dead_waiter_is_passed_over_at_once() {
     for node in &quorum.0 {
         queued(node, "m", 2).await;
     }
-    ways.die();
+    proxies.die();
     for node in &quorum.0 {
-        crate::common::listening(node, 2).await;
+        // Two clients remain, with two channels each.
+        crate::common::listening(node, 4).await;
     }
     let start = Instant::now();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
@@ -187,14 +188,14 @@ async fn a_dead_waiter_is_passed_over_at_once() {
     dead.abort();
 }
 
-/// One that hangs is given the lock by all nodes, and costs its first lease.
+/// All nodes grant the lock to a hung waiter, which blocks others for its first lease.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass"]
-async fn a_hung_waiter_costs_its_first_lease_and_believes_nothing_afterwards() {
+async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_expired_grant() {
     const LEASE: Duration = Duration::from_secs(3);
     let quorum = Quorum::entered(3).await;
-    let ways = quorum.ways();
-    let (holder, hanging, next) = (quorum.ready().await, ways.ready().await, quorum.ready().await);
+    let proxies = quorum.proxies();
+    let (holder, hanging, next) = (quorum.ready().await, proxies.ready().await, quorum.ready().await);
     let history = History::default();
     let guard = holder.mutex("m").acquire().await.unwrap();
     let hung = waiter(&hanging.mutex("m").lease(LEASE));
@@ -206,20 +207,20 @@ async fn a_hung_waiter_costs_its_first_lease_and_believes_nothing_afterwards() {
     for node in &quorum.0 {
         queued(node, "m", 2).await;
     }
-    for way in &ways.0 {
-        way.requests(pilotman_testkit::proxy::Flow::Hold);
-        way.replies(pilotman_testkit::proxy::Flow::Hold);
+    for proxy in &proxies.0 {
+        proxy.requests(pilotman_testkit::proxy::Flow::Hold);
+        proxy.replies(pilotman_testkit::proxy::Flow::Hold);
     }
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     let next = granted("the first lease ends", LONG, next).await;
     let believer = history.acquired("the next one", &next);
-    for way in &ways.0 {
-        way.pass().unwrap();
+    for proxy in &proxies.0 {
+        proxy.pass().unwrap();
     }
     assert!(believer.for_a(ms(1500)).await, "what came late took it away");
     assert!(!hung.is_finished(), "what came late was believed");
     assert_eq!(next.release().await.unwrap(), Release::Released);
-    let hung = granted("who hung has its turn", LONG, hung).await;
+    let hung = granted("the hung waiter has its turn", LONG, hung).await;
     history.acquired("the hung one", &hung).believes();
     history.check();
 }

@@ -1,0 +1,43 @@
+//! Recognises one server under two addresses, even if the user may not read its run id.
+//!
+//! Each connection subscribes to a channel of its own. Only a connection to the same server sees that subscriber.
+
+use pilotman_core::Result;
+use redis::Value;
+
+use crate::failure::{failed, unexpected_reply};
+use crate::node::{Node, ServerConnection};
+
+/// The servers seen so far. Their connections keep the subscriptions alive.
+#[derive(Default)]
+pub(super) struct Identities {
+    channels: Vec<String>,
+    servers: Vec<(String, ServerConnection)>,
+}
+
+impl Identities {
+    /// Sets `id` to the id of the same server if that was seen before. Otherwise it makes up a missing id.
+    pub(super) async fn assign(
+        &mut self,
+        node: &Node,
+        connection: ServerConnection,
+        id: &mut Option<String>,
+    ) -> Result<()> {
+        let counts = connection.ask(redis::cmd("PUBSUB").arg("NUMSUB").arg(&self.channels)).await.map_err(failed)?;
+        let same = first_subscribed(&counts).ok_or_else(|| unexpected_reply("PUBSUB NUMSUB", &counts))?;
+        if let Some((known, _)) = same.and_then(|nth| self.servers.get(nth)) {
+            *id = Some(known.clone());
+            return Ok(());
+        }
+        let channel = format!("{}push:doctor:{:016x}", node.spec.key_format.own(), node.random());
+        connection.ask(redis::cmd("SUBSCRIBE").arg(&channel)).await.map_err(failed)?;
+        self.servers.push((id.get_or_insert_with(|| channel.clone()).clone(), connection));
+        self.channels.push(channel);
+        Ok(())
+    }
+}
+
+/// Returns the index of the first channel with a subscriber in a `PUBSUB NUMSUB` reply. The outer `None` means a malformed reply.
+pub(crate) fn first_subscribed(reply: &Value) -> Option<Option<usize>> {
+    Some(reply.as_map_iter()?.position(|(_, count)| *count != Value::Int(0)))
+}

@@ -1,0 +1,67 @@
+//! Renews a new hold at once if some nodes lack it. The renewal fills those nodes.
+
+use std::sync::Arc;
+
+use pilotman_core::backend::Renewal;
+
+use super::background::BATCH_DELAY;
+use super::hold::{NewHold, QuorumHold};
+use super::lock::{NodeSet, bit};
+use super::nodes::Quorum;
+use super::renew;
+
+/// The most rounds after a grant. One round fills a node and the next counts it. Regular renewals do the rest.
+const MAX_ROUNDS: u8 = 3;
+
+/// Schedules a follow-up, which only runs if the hold lasts for [`BATCH_DELAY`].
+pub(super) fn schedule(quorum: &Arc<Quorum>, hold: &Arc<QuorumHold>) {
+    schedule_all(quorum, [NewHold { hold: Arc::downgrade(hold), since: quorum.now(), rounds: 0 }]);
+}
+
+fn schedule_all(quorum: &Arc<Quorum>, holds: impl IntoIterator<Item = NewHold>) {
+    let is_first = {
+        let mut new_holds = quorum.new_holds();
+        let was_empty = new_holds.is_empty();
+        new_holds.extend(holds);
+        was_empty && !new_holds.is_empty()
+    };
+    if is_first {
+        let filling = quorum.clone();
+        quorum.background.run(async move { while fill_due(&filling).await {} });
+    }
+}
+
+/// Fills the holds that are due. Returns whether others remain.
+async fn fill_due(quorum: &Arc<Quorum>) -> bool {
+    tokio::time::sleep(BATCH_DELAY).await;
+    let now = quorum.now();
+    let mut new_holds = quorum.new_holds();
+    let due: Vec<_> = new_holds.extract_if(.., |new| now.since(new.since) >= BATCH_DELAY).collect();
+    let has_more = !new_holds.is_empty();
+    drop(new_holds);
+    let connected = |all: NodeSet, at: usize| if quorum.members[at].node.is_connected() { all | bit(at) } else { all };
+    let nodes = (0..quorum.members.len()).fold(0, connected);
+    let due = due.into_iter().filter_map(|new| Some((new.hold.upgrade()?, new.rounds)));
+    let due: Vec<_> = due.filter(|(hold, _)| !hold.is_complete(nodes)).collect();
+    if !due.is_empty() {
+        let filling = quorum.clone();
+        // A hung node must not delay later holds.
+        quorum.background.run(async move { fill_all(&filling, due, nodes).await });
+    }
+    has_more
+}
+
+async fn fill_all(quorum: &Arc<Quorum>, due: Vec<(Arc<QuorumHold>, u8)>, nodes: NodeSet) {
+    let holds: Vec<_> = due.iter().map(|(hold, _)| hold.clone()).collect();
+    for (hold, renewed) in holds.iter().zip(renew::renew(quorum, &holds).await) {
+        if matches!(renewed, Ok(Renewal::Gone(_))) {
+            hold.report_loss();
+        }
+    }
+    let now = quorum.now();
+    let unfinished = due.into_iter().filter(|(hold, rounds)| rounds + 1 < MAX_ROUNDS && !hold.is_complete(nodes));
+    schedule_all(
+        quorum,
+        unfinished.map(|(hold, rounds)| NewHold { hold: Arc::downgrade(&hold), since: now, rounds: rounds + 1 }),
+    );
+}

@@ -1,0 +1,406 @@
+//! All nodes of a quorum, and the state that its locks share.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use pilotman_core::backend::Environment;
+use pilotman_core::clock::{Clock, Sleep, Time};
+use pilotman_core::{Error, ErrorKind, Result, Vote, Votes};
+
+use super::background::Background;
+use super::hold::{HoldRegistry, NewHold};
+use super::lock::{NodeSet, bit};
+use super::member::Member;
+use super::options::{Redlock, in_node};
+use super::status::QuorumStatus;
+use crate::incident::IncidentKind;
+use crate::node::{Live, Node, Notice};
+use crate::process;
+use crate::waiting::within;
+
+mod clocks;
+mod duplicates;
+mod membership;
+
+use membership::Action;
+
+/// How long `close` waits for background work.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The nodes of one backend.
+pub(super) struct Quorum {
+    pub(super) options: Redlock,
+    pub(super) members: Vec<Arc<Member>>,
+    /// The name of the set in the membership records.
+    pub(super) set: String,
+    environment: OnceLock<Environment>,
+    pub(super) background: Background,
+    pub(super) holds: HoldRegistry,
+    new_holds: Mutex<Vec<NewHold>>,
+    /// A program that ignores our queues has held a lock.
+    pub(super) has_foreign_holders: AtomicBool,
+    /// The nodes that were seen outside quarantine, and since when they are a majority.
+    voting: AtomicU64,
+    voting_since: AtomicU64,
+    joining: tokio::sync::Mutex<()>,
+    /// The longest lease in any membership record, in ms.
+    recorded_lease: AtomicU64,
+}
+
+impl Quorum {
+    pub(super) fn new(options: Redlock) -> Arc<Self> {
+        let members = options.nodes.iter().map(|spec| {
+            let node = Node::new(spec.clone(), super::scripts::all(spec.dotnet_rw));
+            Arc::new(Member::new(spec.label(), node))
+        });
+        Arc::new(Self {
+            members: members.collect(),
+            set: options.set(),
+            options,
+            environment: OnceLock::new(),
+            background: Background::default(),
+            holds: HoldRegistry::default(),
+            new_holds: Mutex::default(),
+            has_foreign_holders: AtomicBool::new(false),
+            voting: AtomicU64::new(0),
+            voting_since: AtomicU64::new(Time::NEVER.as_nanos()),
+            joining: tokio::sync::Mutex::default(),
+            recorded_lease: AtomicU64::new(0),
+        })
+    }
+
+    /// Returns the number of nodes that a mutex needs.
+    pub(super) fn majority(&self) -> usize {
+        self.members.len() / 2 + 1
+    }
+
+    pub(super) fn start(self: &Arc<Self>, environment: Environment) {
+        self.holds.report_to(environment.events.clone());
+        let process = process::name(&environment);
+        for (at, member) in self.members.iter().enumerate() {
+            let holds = self.holds.clone();
+            member.node.start(environment.clone(), process.clone(), move |id| holds.on_broken(at, id));
+            let quorum = Arc::downgrade(self);
+            member.node.notify(move |notice| {
+                if let Some(quorum) = quorum.upgrade() {
+                    quorum.on_notice(at, notice);
+                }
+            });
+        }
+        // A backend belongs to the first engine that starts it.
+        let _ = self.environment.set(environment);
+    }
+
+    /// Returns the name of this process on all nodes.
+    pub(super) fn process(&self) -> &str {
+        self.members.first().map_or("", |member| member.node.process())
+    }
+
+    pub(super) fn environment(&self) -> Result<&Environment> {
+        self.environment
+            .get()
+            .ok_or_else(|| Error::new(ErrorKind::Internal, "a backend was used before its engine had started it"))
+    }
+
+    /// Returns the holds that await their follow-up.
+    pub(super) fn new_holds(&self) -> MutexGuard<'_, Vec<NewHold>> {
+        self.new_holds.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn now(&self) -> Time {
+        self.environment.get().map_or(Time::ZERO, |environment| environment.clock.now())
+    }
+
+    pub(super) fn random(&self) -> u64 {
+        self.environment.get().map_or(0, |environment| environment.random.next())
+    }
+
+    pub(super) fn clock(&self) -> Result<Arc<dyn Clock>> {
+        Ok(self.environment()?.clock.clone())
+    }
+
+    pub(super) async fn pause(&self, time: Duration) {
+        if let Ok(clock) = self.clock() {
+            Sleep::new(clock, time).await;
+        }
+    }
+
+    /// Records that a node is not quarantined.
+    pub(super) fn set_voting(&self, at: usize) {
+        if self.voting.load(Ordering::Relaxed) & (1 << at) != 0 {
+            return;
+        }
+        let voting = self.voting.fetch_or(1 << at, Ordering::AcqRel) | 1 << at;
+        if voting.count_ones() as usize >= self.majority() {
+            self.voting_since.fetch_min(self.now().as_nanos(), Ordering::AcqRel);
+        }
+    }
+
+    /// Returns since when a majority is known to be outside quarantine. Earlier votes don't count: a node may have
+    /// voted and lost its data, and another client may then have taken all nodes for unused.
+    pub(super) fn votes_count_from(&self) -> Time {
+        match self.options.quarantine {
+            true => Time::from_nanos(self.voting_since.load(Ordering::Acquire)),
+            false => Time::ZERO,
+        }
+    }
+
+    pub(super) fn status(&self) -> QuorumStatus {
+        let now = self.now();
+        QuorumStatus { needed: self.majority(), nodes: self.members.iter().map(|member| member.status(now)).collect() }
+    }
+
+    fn report_status(&self) {
+        let status = self.status();
+        tracing::debug!(lock.backend = "redlock", %status, "the nodes have changed");
+        if let Some(observer) = &self.options.observer {
+            (observer.0)(&status);
+        }
+    }
+
+    /// Handles a new connection or an incident.
+    fn on_notice(self: &Arc<Self>, at: usize, notice: Notice) {
+        use IncidentKind::{ClockStepped, Disconnected, Promoted};
+        let member = &self.members[at];
+        match notice {
+            Notice::Connected => {
+                member.set_connect_error(self.now(), None);
+                member.set_error(None);
+            }
+            Notice::Incident(Disconnected) => {}
+            Notice::Incident(incident) => {
+                if matches!(incident, ClockStepped { .. }) {
+                    member.forget_clock();
+                }
+                if self.options.quarantine {
+                    member.quarantine_until(self.now().after(self.options.longest_lease));
+                    tracing::warn!(
+                        lock.backend = "redlock",
+                        server = member.label,
+                        incident = incident.as_str(),
+                        "the node is quarantined for {:?}",
+                        self.options.longest_lease
+                    );
+                    // Other clients learn of the incident from the record. They detect restarts and flushes themselves.
+                    if matches!(incident, Promoted | ClockStepped { .. }) {
+                        let quorum = self.clone();
+                        self.background.run(async move {
+                            if let Err(error) = quorum.update_record(at, Action::Reset).await {
+                                tracing::debug!(%error, "can't record a quarantine on its node");
+                            }
+                        });
+                    }
+                }
+            }
+        }
+        self.report_status();
+    }
+
+    /// Records the result of a request, and reports a change.
+    pub(super) fn set_error(&self, at: usize, error: Option<&Error>) {
+        if self.members[at].set_error(error.cloned()) {
+            self.report_status();
+        }
+    }
+
+    /// Returns the connection to a node. After a failure, it returns that error for a while.
+    pub(super) async fn connect(&self, at: usize) -> Result<Arc<Live>> {
+        let member = &self.members[at];
+        if !member.node.is_connected()
+            && let Some(error) = member.recent_connect_error(self.now())
+        {
+            return Err(error);
+        }
+        let connected = member.node.live().await;
+        member.set_connect_error(self.now(), connected.as_ref().err());
+        connected
+    }
+
+    /// Connects a node, and runs the checks that it must pass before it votes on new locks.
+    pub(super) async fn admit(self: &Arc<Self>, at: usize) -> Result<()> {
+        let member = &self.members[at];
+        let live = self.connect(at).await?;
+        if !member.is_admitted(&live) {
+            let (quorum, live) = (self.clone(), live.clone());
+            // A caller may stop polling, so its future must not hold the mutex.
+            self.background.finish(async move { quorum.admit_connection(at, &live).await }).await?;
+        }
+        if !member.is_clock_checked(self.now()) && self.deviation(at).is_some() {
+            self.check_clock(at).await?;
+        }
+        self.ensure_distinct(at, &live).await
+    }
+
+    async fn admit_connection(self: &Arc<Self>, at: usize, live: &Live) -> Result<()> {
+        let member = &self.members[at];
+        let _turn = member.admitting.lock().await;
+        if member.is_admitted(live) {
+            return Ok(());
+        }
+        if let Some(refusal) = member.refusal(self.now()) {
+            return Err(refusal);
+        }
+        let checks = async {
+            self.ensure_distinct(at, live).await?;
+            self.join(at).await
+        };
+        checks.await.inspect_err(|error| {
+            if error.kind() == ErrorKind::Misconfigured {
+                member.refuse(self.now(), error);
+            }
+        })?;
+        if live.run_id.is_empty() && !member.node.spec.is_clustered() && self.options.quarantine {
+            tracing::warn!(
+                lock.backend = "redlock",
+                server = member.label,
+                "can't detect a restart that loses locks: allow this user +info"
+            );
+        }
+        member.set_admitted(live);
+        Ok(())
+    }
+
+    /// Records on a node that the set is in use, if that is due.
+    pub(super) fn record_use(self: &Arc<Self>, at: usize, now: Time) {
+        if !self.members[at].is_use_due(now) {
+            return;
+        }
+        let quorum = self.clone();
+        self.background.run(async move {
+            if let Err(error) = quorum.update_record(at, Action::Check).await {
+                tracing::debug!(%error, "can't record the use of the set on a node");
+            }
+        });
+    }
+
+    /// Waits until a majority is admitted, or can't be.
+    pub(super) async fn ready(self: &Arc<Self>) -> Result<()> {
+        let mut connecting: FuturesUnordered<_> =
+            (0..self.members.len()).map(|at| async move { (at, self.admit(at).await) }).collect();
+        let (mut up, mut errors) = (0, Vec::new());
+        while let Some((at, result)) = connecting.next().await {
+            match result {
+                Ok(()) => up += 1,
+                Err(error) => {
+                    self.set_error(at, Some(&error));
+                    errors.push((at, error));
+                }
+            }
+            if up >= self.majority() || errors.len() > self.members.len() - self.majority() {
+                break;
+            }
+        }
+        // The next request reports the missing nodes.
+        Ok(())
+    }
+
+    /// Returns whether a majority is connected.
+    pub(super) fn is_ready(&self) -> bool {
+        let connected = self.members.iter().filter(|member| member.node.is_connected()).count();
+        connected >= self.majority()
+    }
+
+    /// Returns whether a caller's task can send the requests itself.
+    pub(super) fn serves_callers(&self) -> bool {
+        let now = self.now();
+        self.members.iter().all(|member| member.node.bears_callers())
+            && self.members.iter().filter(|member| member.is_ready(now)).count() >= self.majority()
+    }
+
+    /// Checks all nodes.
+    pub(super) async fn check(self: &Arc<Self>) -> Result<()> {
+        let joined = (0..self.members.len()).map(|at| async move {
+            let joined = async {
+                self.admit(at).await?;
+                self.join(at).await
+            };
+            crate::waiting::asked(&self.members[at].node, joined).await
+        });
+        let joined = join_all(joined).await;
+        // Now that all clocks are known, compare them.
+        let compared = joined.into_iter().enumerate().map(|(at, joined)| async move {
+            joined?;
+            crate::waiting::asked(&self.members[at].node, self.admit(at)).await
+        });
+        let mut down = Vec::new();
+        for (at, result) in join_all(compared).await.into_iter().enumerate() {
+            self.set_error(at, result.as_ref().err());
+            match result {
+                Ok(()) => {}
+                // Report it even with a majority, because it won't fix itself.
+                Err(error) if error.kind() == ErrorKind::Misconfigured => {
+                    return Err(in_node(&self.members[at].label, &error));
+                }
+                Err(error) => down.push((at, error)),
+            }
+        }
+        if self.members.len() - down.len() >= self.majority() {
+            return Ok(());
+        }
+        let mut votes = vec![Vote::Open; self.members.len()];
+        for (at, error) in down {
+            votes[at] = Vote::Failed(error);
+        }
+        Err(no_quorum(self.votes(self.majority(), votes)))
+    }
+
+    /// Labels one vote per node.
+    pub(super) fn votes(&self, needed: usize, votes: impl IntoIterator<Item = Vote>) -> Votes {
+        Votes::new(needed, self.members.iter().map(|member| member.label.clone()).zip(votes))
+    }
+
+    /// Returns the indices of these nodes.
+    pub(super) fn indices(&self, nodes: NodeSet) -> impl Iterator<Item = usize> + use<> {
+        (0..self.members.len()).filter(move |at| nodes & bit(*at) != 0)
+    }
+
+    /// Ends all connections.
+    pub(super) async fn close(&self) {
+        // Don't wait long for a node that is down. Its leases expire.
+        let is_all_connected = self.members.iter().all(|member| member.node.is_connected());
+        let timeout = if is_all_connected { CLOSE_TIMEOUT } else { CLOSE_TIMEOUT / 8 };
+        let idle = async {
+            self.background.idle().await;
+            Ok(())
+        };
+        if within(&self.members[0].node, timeout, idle).await.is_err() {
+            tracing::debug!("closed with unfinished requests");
+        }
+        for member in &self.members {
+            member.node.close();
+        }
+    }
+
+    /// Returns whether a release skips the hand-off, so that other programs get a chance. Once such a program was seen,
+    /// one release in sixteen does.
+    pub(super) fn leaves_free(&self) -> bool {
+        let is_left_longer = self.options.leave_free > 0;
+        !is_left_longer && self.has_foreign_holders.load(Ordering::Relaxed) && self.random().is_multiple_of(16)
+    }
+}
+
+/// Returns the error for too few usable votes.
+pub(super) fn no_quorum(votes: Votes) -> Error {
+    use pilotman_core::Vote::{Failed, SetAside};
+    let is_quarantined = votes.nodes.iter().any(|node| matches!(node.vote, SetAside));
+    let mut failed = votes.nodes.iter().filter_map(|node| match &node.vote {
+        Failed(error) => Some(error),
+        _ => None,
+    });
+    let kind = match failed.clone().count() > 0
+        && failed.all(|error| error.kind() == ErrorKind::Misconfigured)
+        && !is_quarantined
+    {
+        true => ErrorKind::Misconfigured,
+        false => ErrorKind::NoQuorum,
+    };
+    let advice = match is_quarantined {
+        true => "start the missing nodes, or wait: a restarted or emptied node is quarantined for the longest lease",
+        false => "check the nodes that failed",
+    };
+    Error::new(kind, "too few nodes can vote").with_advice(advice).with_votes(votes).no_effect(false)
+}

@@ -1,0 +1,99 @@
+//! The median of the nodes' clocks, and the check for a stepped clock.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use pilotman_core::Result;
+
+use super::Quorum;
+use super::membership::Action;
+use crate::quorum::member::Member;
+use crate::waiting::within;
+
+impl Quorum {
+    /// Returns how many clocks it takes to find a wrong one.
+    fn clocks_needed(&self) -> usize {
+        self.members.iter().filter(|member| !member.node.spec.is_clustered()).count() / 2 + 1
+    }
+
+    /// Returns whether enough clocks are known.
+    pub(in crate::quorum) fn can_check_clocks(&self) -> bool {
+        let now = self.now();
+        self.members.iter().filter(|member| member.clock(now).is_some()).count() >= self.clocks_needed()
+    }
+
+    /// Returns the offset of a node's clock from the median and its margin of error, in ms. With recorded deviations, a
+    /// majority of the clocks locates the median. Without them, it takes all clocks.
+    pub(in crate::quorum) fn deviation(&self, at: usize) -> Option<(i128, u128)> {
+        let now = self.now();
+        let known: Vec<_> =
+            self.members.iter().filter_map(|member| Some((member.clock(now)?, member.recorded_deviation()))).collect();
+        let (time, margin) = self.members[at].clock(now)?;
+        let mut medians: Vec<_> = known
+            .iter()
+            .filter_map(|((micros, error), recorded)| Some((micros - (*recorded)? * 1000, *error)))
+            .collect();
+        if medians.is_empty() && known.len() == self.members.len() {
+            medians = known.iter().map(|(reading, _)| *reading).collect();
+        }
+        if known.len() < self.clocks_needed() || medians.is_empty() {
+            return None;
+        }
+        medians.sort_unstable();
+        let (median, error) = medians[(medians.len() - 1) / 2];
+        Some(((time - median) / 1000, (error + margin).as_millis() + 1))
+    }
+
+    /// Compares a clock with its recorded deviation, unless another task has just done so.
+    pub(super) async fn check_clock(self: &Arc<Self>, at: usize) -> Result<()> {
+        let quorum = self.clone();
+        // A caller may stop polling, so its future must not hold the mutex.
+        let check = async move {
+            let member = &quorum.members[at];
+            let before = member.record_reads();
+            let _turn = member.checking.lock().await;
+            if member.is_clock_checked(quorum.now()) || member.record_reads() > before + 1 {
+                return Ok(());
+            }
+            quorum.update_record(at, Action::Check).await.map(drop)
+        };
+        self.background.finish(check).await
+    }
+
+    /// Checks the clocks of a majority. It sends nothing while the nodes are in use.
+    pub(in crate::quorum) async fn check_clocks(self: &Arc<Self>, limit: Duration) {
+        for _ in 0..2 {
+            let now = self.now();
+            let stale = |member: &Member| member.node.is_connected() && !member.is_clock_checked(now);
+            let fresh = self.members.iter().filter(|member| member.is_clock_checked(now)).count();
+            if fresh >= self.majority() {
+                return;
+            }
+            let stale: Vec<_> = (0..self.members.len()).filter(|at| stale(&self.members[*at])).collect();
+            let enough = self.majority() - fresh;
+            let mut checks: FuturesUnordered<_> =
+                stale.into_iter().map(|at| within(&self.members[at].node, limit, self.check_clock(at))).collect();
+            let mut checked = 0;
+            while let Some(result) = checks.next().await {
+                checked += usize::from(result.is_ok());
+                if checked >= enough {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Returns the median of the nodes' clocks, in microseconds. All clients agree on it within the measurement error,
+    /// whatever their own clocks show.
+    pub(in crate::quorum) fn median_time(&self) -> u64 {
+        let now = self.now();
+        let mut clocks: Vec<_> = self.members.iter().filter_map(|member| Some(member.clock(now)?.0)).collect();
+        clocks.sort_unstable();
+        let median = clocks.get(clocks.len().saturating_sub(1) / 2).copied();
+        let local =
+            || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_micros() as i128);
+        u64::try_from(median.unwrap_or_else(local)).unwrap_or(0)
+    }
+}

@@ -1,0 +1,56 @@
+//! Finds a server that is listed under two addresses, and would have two votes.
+//!
+//! Run ids show it, but a user may lack the right to read them. So each connection also subscribes to a channel named after
+//! its process and its node, and then counts the subscribers of the other nodes' channels. Of two connections to one server,
+//! at least the later one sees the other. Channels span databases, and a subscription ends with its connection.
+
+use pilotman_core::backend::OPERATION_LIMIT;
+use pilotman_core::{Error, Result};
+
+use super::Quorum;
+use crate::doctor::first_subscribed;
+use crate::failure::unexpected_reply;
+use crate::node::Live;
+use crate::waiting::within;
+
+impl Quorum {
+    /// Fails if another node is the same server. Only the first success on a connection sends requests.
+    pub(in crate::quorum) async fn ensure_distinct(&self, at: usize, live: &Live) -> Result<()> {
+        let member = &self.members[at];
+        if member.is_distinct(live) {
+            return Ok(());
+        }
+        let found = Box::pin(within(&member.node, OPERATION_LIMIT, self.find_duplicate(at, live))).await;
+        let Some(other) = found.map_err(|error| error.no_effect(true))? else {
+            member.set_distinct(Some(live));
+            return Ok(());
+        };
+        // The other node loses its vote at its next check.
+        self.members[other].set_distinct(None);
+        Err(Error::misconfigured(format!(
+            "the nodes {} and {} are the same server, which would have two votes",
+            self.members[other].label, member.label
+        ))
+        .with_advice("list each server once"))
+    }
+
+    async fn find_duplicate(&self, at: usize, live: &Live) -> Result<Option<usize>> {
+        let node = &self.members[at].node;
+        if node.spec.is_clustered() {
+            return Ok(None);
+        }
+        self.members[at].set_run_id(&live.run_id);
+        let channel =
+            |at: usize| format!("{}push:{}:{at}", self.members[at].node.spec.key_format.own(), self.process());
+        let others: Vec<_> = (0..self.members.len()).filter(|other| *other != at).collect();
+        let channels: Vec<_> = others.iter().copied().map(channel).collect();
+        node.command(redis::cmd("SUBSCRIBE").arg(channel(at))).await?;
+        let counts = node.command(redis::cmd("PUBSUB").arg("NUMSUB").arg(channels)).await?;
+        let subscribed = first_subscribed(&counts).ok_or_else(|| unexpected_reply("PUBSUB NUMSUB", &counts))?;
+        let is_same = |&(nth, other): &(usize, usize)| {
+            let member = &self.members[other];
+            subscribed == Some(nth) || member.has_run_id(&live.run_id) && (other < at || member.node.is_connected())
+        };
+        Ok(others.into_iter().enumerate().find(is_same).map(|(_, other)| other))
+    }
+}

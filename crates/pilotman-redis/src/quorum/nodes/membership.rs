@@ -1,0 +1,261 @@
+//! The membership record on each node. It exposes clients with another list of nodes, and nodes that have lost locks.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use pilotman_core::backend::OPERATION_LIMIT;
+use pilotman_core::clock::Time;
+use pilotman_core::{Error, Result};
+use redis::Value;
+
+use super::Quorum;
+use crate::failure::unexpected_reply;
+use crate::lock::number;
+use crate::quorum::lock::{node_micros, text};
+use crate::quorum::scripts::MEMBERSHIP;
+use crate::waiting::within;
+
+/// The pause when several clients try to lift the quarantine of unused nodes.
+const LIFT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a client tries to lift that quarantine.
+const LIFT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The actions of `membership.lua`.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Action<'a> {
+    Check,
+    Enter { nonce: &'a str },
+    Reset,
+    Claim { nonce: &'a str, expected: &'a str },
+    Lift { nonce: &'a str },
+}
+
+/// A node's membership record.
+pub(super) struct Record {
+    membership: Membership,
+    /// Set until the first use of the node.
+    nonce: Option<String>,
+    /// The node's grants don't count.
+    is_quarantined: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Membership {
+    Member,
+    /// The node is a member, and its quarantine has just started.
+    Reset,
+    Absent,
+    /// The node is a member, but has an unexpected nonce.
+    Changed,
+}
+
+impl Quorum {
+    /// Checks that a node belongs to this set, and adds it if it belongs to none.
+    pub(in crate::quorum) async fn join(self: &Arc<Self>, at: usize) -> Result<()> {
+        let quorum = self.clone();
+        // A caller may stop polling, so its future must not hold the mutex.
+        self.background.finish(async move { quorum.join_exclusively(at).await }).await
+    }
+
+    async fn join_exclusively(&self, at: usize) -> Result<()> {
+        let _turn = self.joining.lock().await;
+        let record = self.update_record(at, Action::Check).await?;
+        if record.membership != Membership::Absent && (record.nonce.is_none() || !self.options.quarantine) {
+            return Ok(());
+        }
+        let nonce = format!("{:016x}", self.random() | 1);
+        self.update_record(at, Action::Enter { nonce: &nonce }).await?;
+        let started = self.now();
+        while self.now().since(started) < LIFT_TIMEOUT {
+            if !self.is_first_use(at, &nonce).await {
+                break;
+            }
+            // The client with the smallest nonce lifts the quarantine, unless it takes too long.
+            if self.lift_all(&nonce, self.now().since(started) < LIFT_TIMEOUT / 4).await {
+                return Ok(());
+            }
+            self.pause(
+                LIFT_RETRY_INTERVAL / 4 + Duration::from_nanos(self.random() % LIFT_RETRY_INTERVAL.as_nanos() as u64),
+            )
+            .await;
+            if self.update_record(at, Action::Check).await?.nonce.is_none() {
+                break;
+            }
+        }
+        if self.members[at].is_quarantined(self.now()) && self.update_record(at, Action::Check).await?.is_quarantined {
+            self.report_quarantine(at);
+        }
+        Ok(())
+    }
+
+    fn report_quarantine(&self, at: usize) {
+        tracing::warn!(
+            lock.backend = "redlock",
+            server = self.members[at].label,
+            "the node may have lost locks, and is quarantined for {:?}",
+            self.longest()
+        );
+        self.report_status();
+    }
+
+    /// Returns whether all other nodes are unused. Then this node can't have lost a lock.
+    async fn is_first_use(&self, at: usize, nonce: &str) -> bool {
+        let others = (0..self.members.len()).filter(|other| *other != at);
+        let mut pending: FuturesUnordered<_> =
+            others.map(|other| self.update_record(other, Action::Enter { nonce })).collect();
+        let mut known = true;
+        while let Some(record) = pending.next().await {
+            match record {
+                Ok(record) if record.nonce.is_none() => return false,
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::debug!(%error, "can't determine whether the nodes are unused");
+                    known = false;
+                }
+            }
+        }
+        known
+    }
+
+    /// Ends the quarantine of all nodes if all were unused at one moment. It claims every node before it lifts any. All
+    /// clients go in the same order, so nobody interrupts the client that has lifted the first node.
+    async fn lift_all(&self, nonce: &str, yields: bool) -> bool {
+        let all = || 0..self.members.len();
+        let mut expected = Vec::new();
+        for record in join_all(all().map(|at| self.update_record(at, Action::Check))).await {
+            let Ok(Record { nonce: Some(recorded), .. }) = record else { return false };
+            if yields && recorded.as_str() < nonce {
+                return false;
+            }
+            expected.push(recorded);
+        }
+        for (at, expected) in expected.iter().enumerate() {
+            let claimed = self.update_record(at, Action::Claim { nonce, expected }).await;
+            if !claimed.is_ok_and(|record| record.membership == Membership::Member) {
+                return false;
+            }
+        }
+        for at in all() {
+            match self.update_record(at, Action::Lift { nonce }).await {
+                Ok(record) if record.membership == Membership::Member => {}
+                // No quarantine was lifted yet.
+                _ if at == 0 => return false,
+                Ok(_) => tracing::debug!(server = self.members[at].label, "another client changed a node's record"),
+                Err(error) => {
+                    tracing::debug!(%error, server = self.members[at].label, "a node stays quarantined");
+                }
+            }
+        }
+        true
+    }
+
+    /// Returns the longest known lease of any client of these nodes.
+    fn longest(&self) -> Duration {
+        self.options.longest_lease.max(Duration::from_millis(self.recorded_lease.load(Ordering::Relaxed)))
+    }
+
+    /// Applies an action to a node's record, and returns the record.
+    pub(super) async fn update_record(&self, at: usize, action: Action<'_>) -> Result<Record> {
+        let member = &self.members[at];
+        let node = &member.node;
+        let (verb, nonce, expected) = match action {
+            Action::Check if !self.options.quarantine => ("open", "0", "0"),
+            Action::Check => ("check", "0", "0"),
+            Action::Enter { nonce } => ("enter", nonce, "0"),
+            Action::Reset => ("reset", "1", "0"),
+            Action::Claim { nonce, expected } => ("claim", nonce, expected),
+            Action::Lift { nonce } => ("lift", nonce, "0"),
+        };
+        let deviation = self.deviation(at);
+        // Connecting has a limit of its own.
+        let live = self.connect(at).await?;
+        let work = async {
+            let key = format!("{}quorum", node.spec.key_format.own());
+            // A node that lost its record adopts the lease that the others recorded.
+            let longest =
+                if matches!(action, Action::Enter { .. }) { self.longest() } else { self.options.longest_lease };
+            let longest = crate::lock::millis(longest).to_string();
+            let sent = self.now();
+            let slot = crate::slots::slot(&key);
+            // A run id that this process read from the record may predate a restart.
+            let run_id = if live.run_id.is_empty() { "-" } else { &live.run_id };
+            let (offset, error) = match deviation {
+                Some((offset, error)) => (offset.to_string(), error.to_string()),
+                None => (String::new(), String::new()),
+            };
+            let arguments = [&self.set, run_id, &longest, verb, nonce, expected, &offset, &error];
+            Ok((node.run(&MEMBERSHIP, slot, &[&key], &arguments).await?, sent))
+        };
+        let (answer, sent) = within(node, OPERATION_LIMIT, work).await?;
+        let read = || {
+            let Value::Array(parts) = &answer.value else { return None };
+            let [status, quarantine, longest, seconds, micros, nonce, deviation, run_id] = &parts[..] else {
+                return None;
+            };
+            member.set_record(&self.set, text(run_id)?, text(deviation)?.parse().ok());
+            member.read_clock(&answer.live, node_micros(seconds, micros)?, sent);
+            Some((
+                text(status)?,
+                Duration::from_millis(number(quarantine)?),
+                Duration::from_millis(number(longest)?),
+                text(nonce)?.to_owned(),
+            ))
+        };
+        let (status, time, longest, nonce) =
+            read().ok_or_else(|| unexpected_reply("a membership check", &answer.value))?;
+        let membership = match status {
+            "ok" => Membership::Member,
+            "reset" => Membership::Reset,
+            "absent" => Membership::Absent,
+            "changed" => Membership::Changed,
+            "longer" => {
+                return Err(Error::misconfigured(format!(
+                    "the recorded longest lease is {longest:?}, but this program sets {:?}",
+                    self.options.longest_lease
+                ))
+                .with_advice(format!(
+                    "set longest-lease to the recorded value, or stop all programs that use these nodes for {longest:?} first"
+                )));
+            }
+            _ => {
+                return Err(Error::misconfigured(
+                    "it is in use by another set of nodes: clients with different lists could each have a majority",
+                )
+                .with_advice(format!(
+                    "give all programs the same list, or the same quorum name if it is only written differently; a new list \
+                     can be used {time:?} after the last use of the old one"
+                )));
+            }
+        };
+        if membership != Membership::Absent {
+            self.recorded_lease.fetch_max(longest.as_millis() as u64, Ordering::Relaxed);
+        }
+        if self.options.quarantine {
+            if membership == Membership::Reset {
+                self.report_quarantine(at);
+            }
+            match action {
+                Action::Lift { .. } if membership == Membership::Member => member.set_initial_quarantine(Time::ZERO),
+                _ if !time.is_zero() && nonce != "0" => member.set_initial_quarantine(sent.after(time)),
+                _ if !time.is_zero() => member.quarantine_until(sent.after(time)),
+                _ => member.set_initial_quarantine(Time::ZERO),
+            }
+        }
+        // Without a recorded deviation, there is nothing to compare.
+        if (deviation.is_some() || member.recorded_deviation().is_none()) && membership != Membership::Absent {
+            member.set_clock_checked(sent);
+        }
+        if membership == Membership::Member && time.is_zero() {
+            self.set_voting(at);
+        }
+        Ok(Record {
+            membership,
+            is_quarantined: !time.is_zero(),
+            nonce: Some(nonce).filter(|nonce| !nonce.is_empty() && nonce != "0"),
+        })
+    }
+}

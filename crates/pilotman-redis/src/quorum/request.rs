@@ -1,0 +1,176 @@
+//! The acquire request to a node.
+//!
+//! Each node has a future of its own, so that future stays small: the nodes share their arguments, and rare steps are boxed.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use pilotman_core::backend::{Attempt, BoxFuture};
+use pilotman_core::clock::Time;
+use pilotman_core::{Error, Result};
+
+use super::lock::{NodeReply, NodeSet, Parts, QuorumLock, Reply, bit, parse_reply};
+use super::nodes::Quorum;
+use crate::failure::{no_lock, unexpected_reply};
+use crate::lock::{Other, millis};
+use crate::waiting::within;
+
+/// What all requests of one attempt share.
+pub(super) struct Requests {
+    quorum: Arc<Quorum>,
+    attempt: Attempt,
+    hold_id: String,
+    /// The attempt doesn't wait for holders.
+    is_single: bool,
+    is_stopped: AtomicBool,
+    /// The nodes that were sent a request.
+    reached: AtomicU64,
+}
+
+/// A request that goes to several nodes at once.
+pub(super) struct Request {
+    requests: Arc<Requests>,
+    started: Time,
+    /// The proposed token; 0 asks for none.
+    proposal: u64,
+    proposal_text: String,
+    lease: String,
+}
+
+/// Asks a node to queue the attempt if it can't grant the lock.
+#[derive(Clone, Copy)]
+pub(super) struct QueueEntry {
+    pub(super) ticket: u64,
+    /// The node's time in ms until which it passes our grant to an earlier waiter; 0 keeps the grant.
+    pub(super) yields_until: u64,
+}
+
+impl Requests {
+    pub(super) fn new(quorum: &Arc<Quorum>, attempt: &Attempt, is_single: bool) -> Arc<Self> {
+        let hold_id = attempt.spec.prepared::<QuorumLock>().hold_id(attempt.id);
+        let (is_stopped, reached) = Default::default();
+        Arc::new(Self { quorum: quorum.clone(), attempt: attempt.clone(), hold_id, is_single, is_stopped, reached })
+    }
+
+    /// Prepares the next request.
+    pub(super) fn prepare(self: &Arc<Self>, started: Time, lease: Duration, proposal: u64) -> Arc<Request> {
+        let (proposal_text, lease) = (proposal.to_string(), millis(lease).to_string());
+        Arc::new(Request { requests: self.clone(), started, proposal, proposal_text, lease })
+    }
+
+    /// Cancels unsent requests, because they could arrive after the release. Returns the nodes that were sent one.
+    pub(super) fn stop(&self) -> NodeSet {
+        self.is_stopped.store(true, Ordering::Release);
+        self.reached.load(Ordering::Acquire)
+    }
+}
+
+impl Request {
+    /// Returns the future that sends this request to a node. `number` counts the attempt's requests to that node.
+    pub(super) fn send(
+        self: Arc<Self>,
+        at: usize,
+        number: u64,
+        entry: Option<QueueEntry>,
+        limit: Option<Duration>,
+    ) -> BoxFuture<'static, NodeReply> {
+        Box::pin(async move {
+            let Requests { quorum, is_stopped, .. } = &*self.requests;
+            let reply = match limit {
+                Some(limit) => Box::pin(within(&quorum.members[at].node, limit, self.run(at, number, entry))).await,
+                None => self.run(at, number, entry).await,
+            };
+            // A cancelled request says nothing about the node.
+            if !is_stopped.load(Ordering::Acquire) {
+                quorum.set_error(at, reply.as_ref().err());
+            }
+            NodeReply { at, number, sent: self.started, reply }
+        })
+    }
+
+    /// Returns the node's reply and its time in ms.
+    async fn run(&self, at: usize, number: u64, entry: Option<QueueEntry>) -> Result<(Reply, u64)> {
+        let quorum = &self.requests.quorum;
+        for _ in 0..3 {
+            let now = quorum.now();
+            if !quorum.members[at].is_ready(now) {
+                Box::pin(quorum.admit(at)).await?;
+            }
+            quorum.record_use(at, now);
+            match self.exchange(at, number, entry).await? {
+                (Reply::NotMember, _) => {}
+                reply => return Ok(reply),
+            }
+            Box::pin(quorum.join(at)).await?;
+        }
+        Err(Error::unavailable("the node keeps losing its membership record")
+            .with_advice("check whether a program flushes it")
+            .no_effect(true))
+    }
+
+    async fn exchange(&self, at: usize, number: u64, entry: Option<QueueEntry>) -> Result<(Reply, u64)> {
+        let Requests { quorum, attempt, hold_id, is_single, is_stopped, reached } = &*self.requests;
+        let (lock, member): (&QuorumLock, _) = (attempt.spec.prepared(), &quorum.members[at]);
+        let (node, keys) = (&member.node, &lock.keys[at]);
+        let mut queueing = Vec::new();
+        if let Some(QueueEntry { ticket, yields_until }) = entry {
+            Box::pin(node.listen(keys.slot, &keys.channels)).await?;
+            queueing.push(lock.entry(at, attempt.id, quorum.process()));
+            queueing.extend([ticket, number, yields_until].map(|number| number.to_string()));
+        }
+        let prefix = member.record_prefix();
+        let arguments: Parts<'_, 12> =
+            [&*prefix, &self.proposal_text, hold_id, quorum.process(), &self.lease, node.publish(), &lock.permits]
+                .into_iter()
+                .chain(queueing.iter().map(String::as_str))
+                .chain(is_single.then_some(if entry.is_some() { "1" } else { "" }))
+                .collect();
+        if is_stopped.load(Ordering::Acquire) {
+            return Err(Error::unavailable("the attempt ended before the node was ready").no_effect(true));
+        }
+        reached.fetch_or(bit(at), Ordering::AcqRel);
+        let sent = quorum.now();
+        let answer = node.run(&lock.scripts().acquire, keys.slot, &lock.script_keys(at), &arguments).await?;
+        let (reply, micros) =
+            parse_reply(&answer.value, self.proposal).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
+        match reply {
+            Reply::NotMember => return Ok((reply, 0)),
+            Reply::Contended { other: Other::Data, .. } if !node.spec.foreign_without_expiry => {
+                return Err(no_lock(&keys.lock).no_effect(entry.is_none()));
+            }
+            Reply::Granted { is_quarantined, .. } | Reply::Contended { is_quarantined, .. } => {
+                member.read_clock(&answer.live, micros, sent);
+                if !is_quarantined {
+                    quorum.set_voting(at);
+                }
+            }
+        }
+        if matches!(reply, Reply::Granted { .. }) && node.spec.confirm.is_some() {
+            Box::pin(node.confirm(&answer.live)).await?;
+        }
+        Ok((reply, micros / 1000))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pilotman_core::backend::{AttemptId, Spec};
+    use pilotman_core::{LockOptions, Name, Primitive, Target};
+
+    use super::*;
+    use crate::{RedisNode, Redlock};
+
+    #[test]
+    fn future_of_a_node_is_small() {
+        let quorum = Quorum::new(Redlock::new([RedisNode::endpoint("a").unwrap()]));
+        let target = Target { name: Name::new("m").unwrap(), primitive: Primitive::Mutex };
+        let prepared = Arc::new(QuorumLock::new(&quorum.members, &target).unwrap());
+        let spec = Arc::new(Spec { target, options: LockOptions::default(), lease: None, prepared });
+        let requests = Requests::new(&quorum, &Attempt { id: AttemptId(1), spec, waits: false }, true);
+        // The future is never polled, so nothing connects.
+        let size = size_of_val(&*requests.prepare(Time::ZERO, Duration::ZERO, 0).send(0, 1, None, None));
+        println!("{size} bytes");
+        assert!(size <= 2560, "{size} bytes");
+    }
+}

@@ -1,0 +1,6 @@
+-- Compares the membership record (see membership.lua) with PREFIX, which is <set>|<run id>|. An empty PREFIX skips
+-- this.
+local record = PREFIX ~= '' and redis.call('GET', RECORD)
+if PREFIX ~= '' and (not record or string.sub(record, 1, #PREFIX) ~= PREFIX) then return {-1} end
+local ends = record and string.match(record, '^%d+', #PREFIX + 1) or '0'
+local quarantined = ends ~= '0' and ends + 0 > NOW and 1 or 0

@@ -1,0 +1,64 @@
+-- The layout of .NET's reader-writer lock (see dotnet/rw.lua). Our queue exists beside it, and .NET ignores that queue.
+local function is_ours(id) return string.find(id, '^[rw]:pq:') end
+
+local function key_of(member) return is_reader(member) and READERS or WRITER end
+
+-- The writer that keeps our clients out. The marks of our own writers don't, because the queue orders our clients.
+local function blocking_writer()
+  local writer = redis.call('GET', WRITER)
+  if writer and not (is_ours(writer) and is_mark(writer)) then return writer end
+end
+
+-- A waiting writer keeps new .NET readers out. Its mark expires if it dies.
+function on_wait(member, ms)
+  if is_reader(member) then return end
+  local writer = redis.call('GET', WRITER)
+  if not writer or writer == mark(member) then redis.call('SET', WRITER, mark(member), 'PX', ms) end
+end
+
+function on_leave(entry)
+  if redis.call('GET', WRITER) == mark(string.match(entry, '^[^|]*')) then redis.call('DEL', WRITER) end
+end
+
+local function admits(member)
+  return not blocking_writer() and (is_reader(member) or redis.call('SCARD', READERS) == 0)
+end
+
+local function extend(member, ms)
+  keep(key_of(member), ms)
+  keep(DETAILS, ms)
+end
+
+local function grant(member, owner, ms, token)
+  if is_reader(member) then
+    redis.call('SADD', READERS, member)
+  else
+    redis.call('SET', WRITER, member, 'PX', ms)
+    -- Any other details belong to dead holders.
+    redis.call('DEL', DETAILS)
+  end
+  redis.call('HSET', DETAILS, member, token .. ':' .. owner)
+  extend(member, ms)
+end
+
+local function token_of(member)
+  if is_held(member) then return string.match(details(member), '^%d+') end
+end
+
+local function release(member)
+  return is_held(member) and end_hold(member)
+end
+
+local function time_left()
+  local ms = redis.call('PTTL', blocking_writer() and WRITER or READERS)
+  return ms == -2 and 0 or ms
+end
+
+local function holder()
+  local writer = blocking_writer()
+  local ids, kind = writer and {writer} or redis.call('SMEMBERS', READERS), 0
+  for _, id in ipairs(ids) do
+    if not is_ours(id) then kind = 1 end
+  end
+  return #ids == 1 and string.sub(redis.sha1hex(ids[1]), 1, 12) or '', kind
+end

@@ -1,0 +1,71 @@
+-- Reads and updates the membership record of this node:
+-- <set>|<run id>|<end of the quarantine in ms>|<longest lease in ms>|<last use in ms>|<nonce>|<deviation>
+-- - The run id is - if the client may not read it. Such a client adopts the recorded one.
+-- - The nonce is set during the quarantine of a node that was never used, and 0 otherwise.
+-- - The deviation is the offset in ms of this node's clock from the median. A change means that the clock was stepped.
+-- ARGV: set, run id, longest lease in ms, action, nonce, expected nonce, deviation and its margin in ms if known.
+-- Actions:
+-- - check: update the last use, and start a quarantine after a restart
+-- - open: create a missing record without a quarantine
+-- - enter: create a missing record with a quarantine, because the node may have lost locks
+-- - reset: start a quarantine, unless the node was never used
+-- - claim: replace the expected nonce with ours
+-- - lift: end the quarantine if the nonce is ours
+-- Returns {status, ms of quarantine left, longest lease in ms, seconds, microseconds, nonce, deviation, run id}.
+-- Statuses:
+-- - ok, absent, reset (a quarantine started), changed (the nonce differs)
+-- - other (the node belongs to another set for that many ms), longer (the recorded longest lease is shorter)
+local set, run, longest, action = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local record = redis.call('GET', KEYS[1])
+-- An unreadable record counts as lost.
+if record and not string.match(record, '^[^|]*|[^|]*|%d+|%d+|%d+|%x+|[^|]*$') then record = nil end
+local ends, status, nonce, recorded = 0, 'ok', '', ''
+local deviation, margin = tonumber(ARGV[7]), tonumber(ARGV[8])
+-- Slewing and measurement errors explain a smaller change, in ms.
+local STEP = 250
+
+local function answer(result, ms, lease)
+  return {result, ms, lease, time[1], time[2], nonce, recorded, run}
+end
+
+if record then
+  local its_set, its_run, its_end, its_longest, seen, its_nonce, its_deviation =
+    string.match(record, '^([^|]*)|([^|]*)|(%d+)|(%d+)|(%d+)|(%x+)|(.*)$')
+  its_end, its_longest, seen = tonumber(its_end), tonumber(its_longest), tonumber(seen)
+  if run == '-' and its_set == set then run = its_run end
+  -- Locks of the recorded set may still be held.
+  local used = math.abs(now - seen) <= its_longest + 1000
+  if its_set ~= set and used then return answer('other', seen + its_longest + 1000 - now, its_longest) end
+  if longest > its_longest and used then return answer('longer', 0, its_longest) end
+  if used then longest = its_longest end
+  -- The clock may have been set back.
+  if its_end > now then ends = math.min(its_end, now + longest) end
+  -- A node that could vote counts as used.
+  nonce = its_set == set and its_end > now and its_nonce or '0'
+  its_deviation = its_set == set and tonumber(its_deviation)
+  local stepped = used and deviation and its_deviation and math.abs(deviation - its_deviation) > STEP + margin
+  -- A poor measurement does not replace a good one.
+  if not stepped and (not deviation or its_deviation and margin > STEP / 4) then deviation = its_deviation end
+  if nonce == '0' and (action == 'reset' or stepped) or its_set == set and its_run ~= '-' and its_run ~= run then
+    ends = now + longest
+    status = 'reset'
+    nonce = '0'
+  elseif action == 'claim' or action == 'lift' then
+    if nonce == '0' or nonce ~= (action == 'claim' and ARGV[6] or ARGV[5]) then return answer('changed', 0, longest) end
+    nonce = action == 'claim' and ARGV[5] or '0'
+    if action == 'lift' then ends = 0 end
+  end
+elseif action == 'enter' or action == 'reset' then
+  ends = now + longest
+  status = 'reset'
+  nonce = ARGV[5]
+elseif action == 'open' then
+  nonce = '0'
+else
+  return answer('absent', 0, longest)
+end
+recorded = deviation and string.format('%.0f', deviation) or ''
+redis.call('SET', KEYS[1], string.format('%s|%s|%.0f|%.0f|%.0f|%s|%s', set, run, ends, longest, now, nonce, recorded))
+return answer(status, ends > now and ends - now or 0, longest)

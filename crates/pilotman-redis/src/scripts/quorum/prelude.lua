@@ -1,0 +1,22 @@
+local time = redis.call('TIME')
+local NOW = time[1] * 1000 + math.floor(time[2] / 1000)
+
+-- Makes a key last for at least `ms`.
+local function keep(key, ms)
+  if redis.call('PTTL', key) < ms then redis.call('PEXPIRE', key, ms) end
+end
+
+-- A layout (mutex.lua, shared.lua, dotnet_rw.lua) follows. It defines these functions:
+--   admits(member, permits): whether the holders leave room for this member
+--   grant(member, owner, ms, token), set_token(member, token)
+--   token_of(member): the token of a hold, or nil if the member doesn't hold the lock
+--   extend(member, ms): never shortens a hold, because a request may arrive after a renewal
+--   release(member): whether the member held the lock
+--   time_left(): ms until a hold ends; 0 if the lock is free, negative if unknown
+--   holder(): a hash of the only holder, or ''; and 0 for a quorum client, 1 for another program, 2 for data
+--   holds(): {name, ms left, token:owner} of each hold
+--   end_hold(name)
+-- It may also replace these:
+local function nothing() end
+local prune, leave_free_if_due, on_wait, on_leave = nothing, nothing, nothing, nothing
+local function left_free() return 0 end

@@ -1,0 +1,101 @@
+//! `rw=dotnet` on a quorum, beside a client that follows the protocol of the .NET library.
+
+use pilotman_core::{Locks, LossReason, Primitive, Release};
+use pilotman_testkit::servers::redis::{Node, Reply};
+
+use crate::common::{KEPT, LONG, eventually, get, waiter, within};
+use crate::redlock::quorum::{Quorum, of};
+
+const THEIRS: &str = "web-1_3f2504e04f8911d39a0c0305e82c3301";
+const READ: &str = "if redis.call('EXISTS', KEYS[2]) == 1 then return 0 end
+    redis.call('SADD', KEYS[1], ARGV[1])
+    return redis.call('PEXPIRE', KEYS[1], 60000)";
+const WRITE: &str = "local writer = redis.call('GET', KEYS[2])
+    if writer and writer ~= ARGV[1] .. '_WRITERWAITING' or redis.call('SCARD', KEYS[1]) > 0 then return 0 end
+    return redis.call('SET', KEYS[2], ARGV[1], 'PX', 60000) and 1";
+const WAIT: &str = "return redis.call('SET', KEYS[2], ARGV[1] .. '_WRITERWAITING', 'PX', 60000, 'NX') and 1";
+const RELEASE: &str = "if redis.call('GET', KEYS[2]) == ARGV[1] then return redis.call('DEL', KEYS[2]) end
+    return redis.call('SREM', KEYS[1], ARGV[1])";
+
+/// Runs a step of the .NET client on all nodes. Without a majority, it releases and returns `false`.
+fn theirs(quorum: &Quorum, script: &str) -> bool {
+    let run = |script: &str| {
+        let reply = |node: &Node| node.cli(&["EVAL", script, "2", "c.readers", "c.writer", THEIRS]).unwrap();
+        quorum.0.iter().filter(|node| reply(node) == Reply::Integer(1)).count()
+    };
+    let has_majority = run(script) > quorum.0.len() / 2;
+    if !has_majority {
+        run(RELEASE);
+    }
+    has_majority
+}
+
+fn marks(quorum: &Quorum) -> usize {
+    quorum.0.iter().filter_map(|node| get(node, "c.writer")).filter(|id| id.ends_with("_WRITERWAITING")).count()
+}
+
+async fn start() -> (Quorum, Locks) {
+    let quorum = Quorum::entered(3).await;
+    let locks = of(quorum.redlock().dotnet_rw(true));
+    locks.check().await.unwrap();
+    (quorum, locks)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn our_writer_waits_for_their_reader_and_keeps_new_ones_out() {
+    let (quorum, locks) = start().await;
+    let lock = locks.rw_lock("c");
+    assert!(theirs(&quorum, READ));
+    assert!(lock.try_write().await.unwrap().is_none());
+    assert_eq!(marks(&quorum), 0, "a single attempt leaves no mark");
+    lock.try_read().await.unwrap().expect("readers share the lock").release().await.unwrap();
+    let waiting = waiter(lock.writer());
+    eventually("the writer leaves its mark", LONG, || marks(&quorum) == 3).await;
+    assert!(lock.try_read().await.unwrap().is_none());
+    waiting.abort();
+    eventually("cancelling removes the mark", KEPT / 2, || marks(&quorum) == 0).await;
+    let waiting = waiter(lock.writer());
+    eventually("the writer leaves its mark", LONG, || marks(&quorum) == 3).await;
+    // The failed attempt also releases their first reader, which has the same id.
+    assert!(!theirs(&quorum, READ));
+    let write = within("the writer follows", LONG, waiting).await.unwrap().unwrap();
+    assert!(!theirs(&quorum, READ) && !theirs(&quorum, WRITE));
+    assert_eq!(write.release().await.unwrap(), Release::Released);
+    quorum.nothing_left(KEPT / 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn their_writer_waits_for_our_reader_and_keeps_new_ones_out() {
+    let (quorum, locks) = start().await;
+    let lock = locks.rw_lock("c");
+    let read = lock.read().await.unwrap();
+    assert!(!theirs(&quorum, WRITE) && theirs(&quorum, WAIT));
+    assert!(lock.try_read().await.unwrap().is_none());
+    read.release().await.unwrap();
+    assert!(lock.try_write().await.unwrap().is_none());
+    assert!(theirs(&quorum, WRITE));
+    assert!(lock.try_read().await.unwrap().is_none() && lock.try_write().await.unwrap().is_none());
+    let waiting = waiter(lock.reader());
+    assert!(theirs(&quorum, RELEASE));
+    within("the reader follows", LONG, waiting).await.unwrap().unwrap().release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn holds_of_both_are_shown_and_broken() {
+    let (quorum, locks) = start().await;
+    let mut last = 0;
+    for (side, script) in [(Primitive::Read, READ), (Primitive::Write, WRITE)] {
+        let guard = locks.lock("c", side).fenced().unwrap().acquire().await.unwrap();
+        assert!(guard.token() > last);
+        last = guard.token();
+        let found = locks.with_physical_names().inspect("c.readers", side).await.unwrap();
+        assert_eq!((found.holders.len(), found.token), (1, Some(last)), "{found:?}");
+        assert_eq!(locks.force_release("c", side).await.unwrap().len(), 1);
+        assert_eq!(within("the loss is reported", LONG, guard.lost()).await, LossReason::Gone);
+        assert!(theirs(&quorum, script));
+        assert_eq!(locks.force_release("c", side).await.unwrap()[0].owner, "another program");
+        quorum.nothing_left(LONG).await;
+    }
+    assert!(!locks.capabilities().fifo);
+    assert_eq!(locks.diagnose().await.unwrap().iter().filter(|finding| finding.about == "dotnet").count(), 1);
+}

@@ -1,0 +1,64 @@
+//! One server under two addresses never has two votes, even if the user may not read its run id.
+
+use pilotman_core::backend::Severity;
+use pilotman_core::{ErrorKind, Locks};
+use pilotman_redis::RedisNode;
+use pilotman_testkit::proxy::Proxy;
+
+use crate::common::{LONG, assert_says, at, ms, within};
+use crate::redlock::quorum::{Quorum, of, redlock};
+
+/// Starts servers with a user who lacks `+info`.
+fn servers(count: usize) -> Quorum {
+    let quorum = Quorum::start(count);
+    for node in &quorum.0 {
+        node.cli(&["ACL", "SETUSER", "job", "on", ">secret", "~*", "&pilotman:*", "+@all", "-info"]).unwrap();
+    }
+    quorum
+}
+
+fn without_info(port: u16) -> RedisNode {
+    at(port).username("job").password("secret")
+}
+
+async fn duplicate_findings(locks: &Locks) -> Vec<Severity> {
+    let findings = locks.diagnose().await.unwrap();
+    findings.iter().filter(|finding| finding.about == "same-server").map(|finding| finding.severity).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn duplicate_server_is_refused_without_info() {
+    let quorum = servers(1);
+    let port = quorum.0[0].port();
+    let alias = Proxy::before(port).unwrap();
+    for second in [without_info(alias.port()), without_info(alias.port()).database(1), at(alias.port())] {
+        let locks = || of(redlock([without_info(port), second.clone()]).quarantine(false));
+        assert_says(&locks().mutex("m").try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, &["same server"]);
+        assert_says(&locks().check().await.unwrap_err(), ErrorKind::Misconfigured, &["same server"]);
+        assert_eq!(duplicate_findings(&locks()).await, [Severity::Problem]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn distinct_servers_vote_without_info() {
+    let quorum = servers(2);
+    let locks = of(redlock(quorum.ports().into_iter().map(without_info)).quarantine(false));
+    locks.check().await.unwrap();
+    assert_eq!(locks.mutex("m").acquire().await.unwrap().votes().unwrap().granted(), 2);
+    assert_eq!(duplicate_findings(&locks).await, []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: waits for a lease to end"]
+async fn duplicate_that_connects_after_the_grant_renews_nothing() {
+    let mut quorum = servers(2);
+    let ports = quorum.ports();
+    let alias = Proxy::before(ports[0]).unwrap();
+    alias.refuse();
+    let locks = of(redlock([ports[0], alias.port(), ports[1]].map(without_info)).quarantine(false));
+    locks.check().await.unwrap();
+    let guard = locks.mutex("m").lease(ms(6000)).acquire().await.unwrap();
+    alias.accept_again().unwrap();
+    quorum.0[1].kill().unwrap();
+    within("one server alone loses the hold", LONG, guard.lost()).await;
+}
