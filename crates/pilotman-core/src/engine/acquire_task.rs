@@ -195,7 +195,7 @@ impl AcquireTask {
     }
 
     /// Whether somebody still waits and may get another hold.
-    fn key(&self) -> bool {
+    fn wanted(&self) -> bool {
         self.lock_queue.queue().wanted()
     }
 
