@@ -21,9 +21,49 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use crate::backend::{Finding, Holder, Inspection};
-use crate::clock::{Sleep, Time};
-use crate::engine::select::{Either, either};
+use crate::clock::Time;
+use crate::engine::select::{Either, either, within};
 use crate::{Capabilities, Error, ErrorKind, Held, HoldState, LockOptions, LossReason, Primitive, Release, Result};
+
+/// Setters that pass their argument to the `async` form, which is in the field `inner`.
+macro_rules! setters {
+    ($form:ident: $($name:ident($($argument:ident: $type:ty)?)),*) => {$(
+        #[doc = concat!("See [`crate::", stringify!($form), "::", stringify!($name), "`].")]
+        #[must_use]
+        pub fn $name(self $(, $argument: $type)?) -> Self {
+            Self { inner: self.inner.$name($($argument)?), ..self }
+        }
+    )*};
+}
+
+/// The methods of everything that has a name and can wait.
+macro_rules! waits {
+    () => {
+        /// The name.
+        pub fn name(&self) -> &str {
+            self.inner.name()
+        }
+
+        /// Returns a copy whose waits end with [`ErrorKind::Cancelled`] when the token is cancelled.
+        #[must_use]
+        pub fn with_cancel(&self, cancel: &CancelToken) -> Self {
+            Self { inner: self.inner.clone(), cancel: Some(cancel.clone()) }
+        }
+    };
+}
+
+/// Gives types the methods of their `async` forms.
+macro_rules! derefs {
+    ($($form:ident),*) => {$(
+        impl Deref for $form {
+            type Target = crate::$form;
+
+            fn deref(&self) -> &crate::$form {
+                &self.0
+            }
+        }
+    )*};
+}
 
 mod cancel;
 mod election;
@@ -227,14 +267,14 @@ impl Locks {
 
 /// The methods that all locks share; `$guard` is made of what the `async` form returns.
 macro_rules! acquires {
-    ($guard:ident, $($through:tt)*) => {
+    ($guard:ident) => {
         /// Acquires the lock if it can be had now: exactly one attempt. `None`: others hold it.
         ///
         /// # Errors
         ///
         /// As the `async` form.
         pub fn try_acquire(&self) -> Result<Option<$guard>> {
-            Ok(block_on(self.$($through)*.try_acquire())?.map($guard))
+            Ok(block_on(self.inner.try_acquire())?.map($guard))
         }
 
         /// Acquires the lock, waiting at most this long. `None`: that was not enough. [`Duration::MAX`] is no limit.
@@ -243,7 +283,7 @@ macro_rules! acquires {
         ///
         /// As the `async` form, and `Cancelled` by the token.
         pub fn try_acquire_for(&self, limit: Duration) -> Result<Option<$guard>> {
-            Ok(wait(self.cancel.as_ref(), self.$($through)*.try_acquire_for(limit))?.map($guard))
+            Ok(wait(self.cancel.as_ref(), self.inner.try_acquire_for(limit))?.map($guard))
         }
 
         /// Acquires the lock, waiting as long as it takes.
@@ -252,7 +292,7 @@ macro_rules! acquires {
         ///
         /// As the `async` form, and `Cancelled` by the token.
         pub fn acquire(&self) -> Result<$guard> {
-            wait(self.cancel.as_ref(), self.$($through)*.acquire()).map($guard)
+            wait(self.cancel.as_ref(), self.inner.acquire()).map($guard)
         }
 
         /// Acquires the lock, waiting at most this long.
@@ -261,60 +301,18 @@ macro_rules! acquires {
         ///
         /// As the `async` form: `TimedOut` if others held the lock all the time; and `Cancelled` by the token.
         pub fn acquire_timeout(&self, limit: Duration) -> Result<$guard> {
-            wait(self.cancel.as_ref(), self.$($through)*.acquire_timeout(limit)).map($guard)
+            wait(self.cancel.as_ref(), self.inner.acquire_timeout(limit)).map($guard)
         }
 
-        /// The same lock, whose waits end with [`ErrorKind::Cancelled`] when the token is cancelled.
-        #[must_use]
-        pub fn with_cancel(&self, cancel: &CancelToken) -> Self {
-            Self { inner: self.inner.clone(), cancel: Some(cancel.clone()) }
-        }
+        waits!();
     };
 }
 
 /// The methods of locks that are not fenced.
 macro_rules! options {
     () => {
-        /// The name.
-        pub fn name(&self) -> &str {
-            self.inner.name()
-        }
-
-        /// See [`crate::Lock::lease`].
-        #[must_use]
-        pub fn lease(self, lease: Duration) -> Self {
-            Self { inner: self.inner.lease(lease), ..self }
-        }
-
-        /// See [`crate::Lock::retry`].
-        #[must_use]
-        pub fn retry(self, pause: Duration) -> Self {
-            Self { inner: self.inner.retry(pause), ..self }
-        }
-
-        /// An alias of [`retry`](Self::retry).
-        #[must_use]
-        pub fn max_poll_interval(self, pause: Duration) -> Self {
-            self.retry(pause)
-        }
-
-        /// See [`crate::Lock::hold_at_most`].
-        #[must_use]
-        pub fn hold_at_most(self, limit: Duration) -> Self {
-            Self { inner: self.inner.hold_at_most(limit), ..self }
-        }
-
-        /// See [`crate::Lock::retry_unreachable`].
-        #[must_use]
-        pub fn retry_unreachable(self) -> Self {
-            Self { inner: self.inner.retry_unreachable(), ..self }
-        }
-
-        /// See [`crate::Lock::without_token`].
-        #[must_use]
-        pub fn without_token(self) -> Self {
-            Self { inner: self.inner.without_token(), ..self }
-        }
+        setters!(Lock: lease(lease: Duration), retry(pause: Duration), hold_at_most(limit: Duration));
+        setters!(Lock: max_poll_interval(pause: Duration), retry_unreachable(), without_token());
     };
 }
 
@@ -367,7 +365,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    acquires!(Guard, inner);
+    acquires!(Guard);
     options!();
     fenced!();
 }
@@ -393,7 +391,7 @@ pub struct Mutex {
 }
 
 impl Mutex {
-    acquires!(Guard, inner);
+    acquires!(Guard);
     options!();
     fenced!();
 
@@ -421,7 +419,7 @@ pub struct Semaphore {
 }
 
 impl Semaphore {
-    acquires!(Guard, inner);
+    acquires!(Guard);
     options!();
     fenced!();
 
@@ -449,12 +447,7 @@ pub struct Fenced {
 }
 
 impl Fenced {
-    acquires!(FencedGuard, inner);
-
-    /// The name.
-    pub fn name(&self) -> &str {
-        self.inner.name()
-    }
+    acquires!(FencedGuard);
 }
 
 /// The blocking form of [`crate::RwLock`].
@@ -528,6 +521,7 @@ impl RwLock {
         upgradeable_read_timeout
     );
     options!();
+    waits!();
 
     /// The shared side.
     pub fn reader(&self) -> Lock {
@@ -537,11 +531,5 @@ impl RwLock {
     /// The exclusive side.
     pub fn writer(&self) -> Lock {
         Lock { inner: self.inner.writer().clone(), cancel: self.cancel.clone() }
-    }
-
-    /// The same lock, whose waits end with [`ErrorKind::Cancelled`] when the token is cancelled.
-    #[must_use]
-    pub fn with_cancel(&self, cancel: &CancelToken) -> Self {
-        Self { inner: self.inner.clone(), cancel: Some(cancel.clone()) }
     }
 }

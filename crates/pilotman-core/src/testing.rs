@@ -17,7 +17,7 @@
 //!
 //! # async fn example() -> pilotman::Result<()> {
 //! let test = TestLocks::new();
-//! let locks = test.locks();
+//! let locks = Locks::from(test.locks());
 //!
 //! let other = test.hold("invoice:42");
 //! assert!(!send(&locks, 42).await?, "another process holds the lock");
@@ -74,6 +74,8 @@ impl TestLocks {
     }
 
     /// The locks for the code under test. They are also a [`LockProvider`](crate::LockProvider).
+    ///
+    /// For code that takes a `pilotman::Locks` or a `pilotman::blocking::Locks`, convert them with `Locks::from`.
     pub fn locks(&self) -> Locks {
         self.locks.clone()
     }

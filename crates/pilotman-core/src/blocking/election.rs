@@ -5,7 +5,27 @@ use std::ops::ControlFlow;
 use super::*;
 use crate::Leader;
 
+derefs!(Term, Leadership);
+
 /// The blocking form of [`crate::Election`].
+///
+/// ```
+/// # use pilotman_core as pilotman;
+/// # fn main() -> pilotman::Result<()> {
+/// # let locks = pilotman::blocking::Locks::memory();
+/// use std::ops::ControlFlow;
+/// use std::time::Duration;
+///
+/// locks.election("scheduler").run("10.0.0.5:8080", |term| {
+///     while !term.stopping_within(Duration::from_millis(100)) {
+///         println!("scheduling, with token {}", term.token());
+/// #       return ControlFlow::Break(());
+///     }
+///     ControlFlow::<()>::Continue(())
+/// })?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 pub struct Election {
     inner: crate::Election,
@@ -17,34 +37,8 @@ impl Election {
         Self { inner, cancel: None }
     }
 
-    /// The name.
-    pub fn name(&self) -> &str {
-        self.inner.name()
-    }
-
-    /// See [`crate::Election::lease`].
-    #[must_use]
-    pub fn lease(self, lease: Duration) -> Self {
-        Self { inner: self.inner.lease(lease), ..self }
-    }
-
-    /// See [`crate::Election::pause`].
-    #[must_use]
-    pub fn pause(self, pause: Duration) -> Self {
-        Self { inner: self.inner.pause(pause), ..self }
-    }
-
-    /// See [`crate::Election::health`].
-    #[must_use]
-    pub fn health(self, check: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self { inner: self.inner.health(check), ..self }
-    }
-
-    /// The same election, whose waits end with [`ErrorKind::Cancelled`] when the token is cancelled.
-    #[must_use]
-    pub fn with_cancel(&self, cancel: &CancelToken) -> Self {
-        Self { inner: self.inner.clone(), cancel: Some(cancel.clone()) }
-    }
+    waits!();
+    setters!(Election: lease(lease: Duration), pause(pause: Duration), health(check: impl Fn() -> bool + Send + Sync + 'static));
 
     /// See [`crate::Election::campaign`].
     ///
@@ -52,7 +46,7 @@ impl Election {
     ///
     /// As [`crate::Election::campaign`], and `Cancelled` by the token.
     pub fn campaign(&self, value: impl Into<String> + Send) -> Result<Leadership> {
-        wait(self.cancel.as_ref(), self.inner.campaign(value)).map(Leadership)
+        wait(self.cancel.as_ref(), self.inner.campaign(value)).map(|won| Leadership(won, self.clone()))
     }
 
     /// See [`crate::Election::try_campaign_for`].
@@ -61,18 +55,19 @@ impl Election {
     ///
     /// As [`crate::Election::campaign`], and `Cancelled` by the token.
     pub fn try_campaign_for(&self, value: impl Into<String> + Send, limit: Duration) -> Result<Option<Leadership>> {
-        Ok(wait(self.cancel.as_ref(), self.inner.try_campaign_for(value, limit))?.map(Leadership))
+        Ok(wait(self.cancel.as_ref(), self.inner.try_campaign_for(value, limit))?
+            .map(|won| Leadership(won, self.clone())))
     }
 
     /// See [`crate::Election::lead`].
     pub fn lead(&self, guard: &FencedGuard, value: impl Into<String> + Send) -> Result<Term> {
-        block_on(self.inner.lead(&guard.0, value)).map(Term)
+        block_on(self.inner.lead(&guard.0, value)).map(|term| Term(term, self.clone()))
     }
 
     /// Campaigns, and does `work` while this process leads; again and again, until the work returns [`ControlFlow::Break`].
     ///
-    /// The work can't be interrupted. It should ask its [`Term`] whether it lasts, by [`ensure_held`](Held::ensure_held), before each
-    /// step. All else is as in [`crate::Election::run`].
+    /// The work can't be interrupted. It should call [`Term::stopping_within`] between its steps, and return when that says so.
+    /// All else is as in [`crate::Election::run`].
     ///
     /// # Errors
     ///
@@ -81,9 +76,9 @@ impl Election {
         let value = value.into();
         let mut pauses = 1;
         loop {
-            let leadership = wait(self.cancel.as_ref(), self.inner.campaign_again(&value, &mut pauses))?;
+            let leadership = wait(self.cancel.as_ref(), self.inner.campaign_again(&value))?;
             let began = leadership.clock().now();
-            let done = work(Term(leadership.term()));
+            let done = work(Term(leadership.term(), self.clone()));
             block_on(leadership.resign_in_run());
             match done {
                 ControlFlow::Break(done) => return Ok(done),
@@ -126,9 +121,19 @@ impl Observer {
 
 /// The blocking form of [`crate::Term`], whose methods it has.
 #[derive(Debug, Clone)]
-pub struct Term(crate::Term);
+pub struct Term(crate::Term, Election);
 
 impl Term {
+    /// Waits at most this long for a reason to stop the work, and returns whether there is one. Zero only checks.
+    ///
+    /// The work must stop when the lock is lost or about to be, the [health check](Election::health) fails, or the token of
+    /// [`Election::with_cancel`] is cancelled.
+    pub fn stopping_within(&self, limit: Duration) -> bool {
+        let Self(term, Election { inner, cancel }) = self;
+        let is_over = async { Ok(within(&term.clock(), limit, inner.term_over(term)).await.is_some()) };
+        term.ensure_held().is_err() || wait(cancel.as_ref(), is_over).unwrap_or(true)
+    }
+
     /// See [`crate::Term::proclaim`].
     pub fn proclaim(&self, value: impl Into<String> + Send) -> Result<()> {
         block_on(self.0.proclaim(value))
@@ -140,18 +145,10 @@ impl Term {
     }
 }
 
-impl Deref for Term {
-    type Target = crate::Term;
-
-    fn deref(&self) -> &crate::Term {
-        &self.0
-    }
-}
-
 /// The blocking form of [`crate::Leadership`], whose methods it has.
 #[derive(Debug)]
 #[must_use = "the process resigns as soon as this is dropped"]
-pub struct Leadership(crate::Leadership);
+pub struct Leadership(crate::Leadership, Election);
 
 impl Leadership {
     /// See [`crate::Leadership::resign`].
@@ -161,19 +158,11 @@ impl Leadership {
 
     /// A handle of the term, which can be cloned and kept.
     pub fn term(&self) -> Term {
-        Term(self.0.term())
+        Term(self.0.term(), self.1.clone())
     }
 
     /// See [`crate::Term::proclaim`].
     pub fn proclaim(&self, value: impl Into<String> + Send) -> Result<()> {
         self.term().proclaim(value)
-    }
-}
-
-impl Deref for Leadership {
-    type Target = crate::Leadership;
-
-    fn deref(&self) -> &crate::Leadership {
-        &self.0
     }
 }

@@ -2,6 +2,28 @@
 
 use super::*;
 
+derefs!(Guard, FencedGuard, UpgradeableGuard, MultiGuard);
+
+/// The ways in which the guard of one lock ends.
+macro_rules! ends {
+    () => {
+        /// Releases the lock, and returns whether it was held until now; see [`crate::Guard::release`].
+        pub fn release(self) -> Result<Release> {
+            block_on(self.0.release())
+        }
+
+        /// Releases the lock, and fails if it had been lost before; see [`crate::Guard::finish`].
+        pub fn finish(self) -> Result<()> {
+            block_on(self.0.finish())
+        }
+
+        /// Waits for the loss of the lock, at most this long.
+        pub fn lost_within(&self, limit: Duration) -> Option<LossReason> {
+            block_on(within(&self.held().clock(), limit, self.lost()))
+        }
+    };
+}
+
 /// The blocking form of [`crate::Guard`], whose methods it has.
 ///
 /// ```
@@ -22,36 +44,7 @@ use super::*;
 pub struct Guard(pub(super) crate::Guard);
 
 impl Guard {
-    /// Gives the lock back and tells how that went; see [`crate::Guard::release`].
-    pub fn release(self) -> Result<Release> {
-        block_on(self.0.release())
-    }
-
-    /// Releases the lock, and fails if it had been lost before; see [`crate::Guard::finish`].
-    pub fn finish(self) -> Result<()> {
-        block_on(self.0.finish())
-    }
-
-    /// Waits for the loss of the lock, at most this long.
-    pub fn lost_within(&self, limit: Duration) -> Option<LossReason> {
-        lost_within(&self.0, limit)
-    }
-}
-
-fn lost_within(guard: &crate::Guard, limit: Duration) -> Option<LossReason> {
-    let timer = Sleep::new(guard.held().clock(), limit);
-    match block_on(either(pin!(guard.lost()), pin!(timer))) {
-        Either::First(reason) => Some(reason),
-        Either::Second(()) => None,
-    }
-}
-
-impl Deref for Guard {
-    type Target = crate::Guard;
-
-    fn deref(&self) -> &crate::Guard {
-        &self.0
-    }
+    ends!();
 }
 
 /// The blocking form of [`crate::FencedGuard`], whose methods it has.
@@ -60,28 +53,7 @@ impl Deref for Guard {
 pub struct FencedGuard(pub(super) crate::FencedGuard);
 
 impl FencedGuard {
-    /// Gives the lock back and tells how that went; see [`crate::Guard::release`].
-    pub fn release(self) -> Result<Release> {
-        block_on(self.0.release())
-    }
-
-    /// Releases the lock, and fails if it had been lost before; see [`crate::FencedGuard::finish`].
-    pub fn finish(self) -> Result<()> {
-        block_on(self.0.finish())
-    }
-
-    /// Waits for the loss of the lock, at most this long.
-    pub fn lost_within(&self, limit: Duration) -> Option<LossReason> {
-        lost_within(&self.0, limit)
-    }
-}
-
-impl Deref for FencedGuard {
-    type Target = crate::FencedGuard;
-
-    fn deref(&self) -> &crate::FencedGuard {
-        &self.0
-    }
+    ends!();
 }
 
 /// The blocking form of [`crate::UpgradeableGuard`], whose methods it has.
@@ -105,28 +77,7 @@ impl UpgradeableGuard {
         block_on(self.0.try_upgrade_for(limit))
     }
 
-    /// Gives the lock back and tells how that went; see [`crate::Guard::release`].
-    pub fn release(self) -> Result<Release> {
-        block_on(self.0.release())
-    }
-
-    /// Releases the lock, and fails if it had been lost before; see [`crate::UpgradeableGuard::finish`].
-    pub fn finish(self) -> Result<()> {
-        block_on(self.0.finish())
-    }
-
-    /// Waits for the loss of the lock, at most this long.
-    pub fn lost_within(&self, limit: Duration) -> Option<LossReason> {
-        lost_within(&self.0, limit)
-    }
-}
-
-impl Deref for UpgradeableGuard {
-    type Target = crate::UpgradeableGuard;
-
-    fn deref(&self) -> &crate::UpgradeableGuard {
-        &self.0
-    }
+    ends!();
 }
 
 /// The blocking form of [`crate::MultiGuard`], whose methods it has.
@@ -158,23 +109,11 @@ impl MultiGuard {
     /// Waits for the loss of one of the locks, at most this long; returns its name and the reason.
     pub fn lost_within(&self, limit: Duration) -> Option<(String, LossReason)> {
         let clock = self.0.guards().first()?.held().clock();
-        let timer = Sleep::new(clock, limit);
-        match block_on(either(pin!(self.0.lost()), pin!(timer))) {
-            Either::First(lost) => Some(lost),
-            Either::Second(()) => None,
-        }
+        block_on(within(&clock, limit, self.0.lost()))
     }
 
     /// The worst state of any of them.
     pub fn state(&self) -> HoldState {
         self.0.state()
-    }
-}
-
-impl Deref for MultiGuard {
-    type Target = crate::MultiGuard;
-
-    fn deref(&self) -> &crate::MultiGuard {
-        &self.0
     }
 }

@@ -9,6 +9,21 @@ use crate::primitives::{Begun, JobReturn};
 use crate::{JobOutcome, LastRun, Lost};
 
 /// The blocking form of [`crate::Job`].
+///
+/// ```
+/// # use pilotman_core as pilotman;
+/// # fn main() -> pilotman::Result<()> {
+/// # let locks = pilotman::blocking::Locks::memory();
+/// let job = locks.mutex("invoices").job().skip_if_held().at_most(std::time::Duration::from_secs(3600));
+/// let outcome = job.run(|_held, cancel| {
+///     for invoice in (1..=3).take_while(|_| !cancel.is_cancelled()) {
+///         println!("sending invoice {invoice}");
+///     }
+/// })?;
+/// println!("{outcome}");
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 pub struct Job {
     pub(super) inner: crate::Job,
@@ -16,29 +31,7 @@ pub struct Job {
 }
 
 impl Job {
-    /// See [`crate::Job::skip_if_held`].
-    #[must_use]
-    pub fn skip_if_held(self) -> Self {
-        Self { inner: self.inner.skip_if_held(), ..self }
-    }
-
-    /// See [`crate::Job::at_least`].
-    #[must_use]
-    pub fn at_least(self, interval: Duration) -> Self {
-        Self { inner: self.inner.at_least(interval), ..self }
-    }
-
-    /// See [`crate::Job::at_most`].
-    #[must_use]
-    pub fn at_most(self, limit: Duration) -> Self {
-        Self { inner: self.inner.at_most(limit), ..self }
-    }
-
-    /// See [`crate::Job::retry_failed`].
-    #[must_use]
-    pub fn retry_failed(self) -> Self {
-        Self { inner: self.inner.retry_failed(), ..self }
-    }
+    setters!(Job: skip_if_held(), at_least(interval: Duration), at_most(limit: Duration), retry_failed());
 
     /// Runs `work` under the lock, or skips it.
     ///

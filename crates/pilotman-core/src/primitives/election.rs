@@ -4,6 +4,7 @@ use std::fmt;
 use std::future::Future;
 use std::ops::{ControlFlow, Deref};
 use std::pin::pin;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex as SyncMutex};
 use std::time::Duration;
 
@@ -20,6 +21,8 @@ use crate::{Error, ErrorKind, Fence, LossReason, Primitive, Result};
 const PAUSE: Duration = Duration::from_secs(1);
 /// After several short terms it rests longer, up to so many times as long.
 const MOST_PAUSES: u32 = 32;
+/// The pause after a campaign that failed. It does not grow, because nobody leads meanwhile.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long it stays on record that a leader has resigned.
 const RESIGNED: Duration = Duration::from_secs(24 * 60 * 60);
 /// The time between two calls of a health check.
@@ -71,13 +74,16 @@ impl Election {
     }
 
     /// The lease of a term; see [`Mutex::lease`]. The shorter it is, the sooner another process leads after the leader has died.
+    ///
+    /// Files and databases have no leases, and refuse a campaign that sets one. A program for every backend leaves the lease to
+    /// the URL: `redis://127.0.0.1?lease=10s`.
     #[must_use]
     pub fn lease(self, lease: Duration) -> Self {
         Self { mutex: self.mutex.lease(lease), ..self }
     }
 
     /// The least time between two terms of this candidate in [`run`](Self::run), in which others can lead. Default: 1 s. It doubles
-    /// with each term that was shorter than that, up to 32 times.
+    /// with each term that was shorter than that, up to 32 times. `run` refuses zero.
     #[must_use]
     pub fn pause(self, pause: Duration) -> Self {
         Self { pause, ..self }
@@ -167,7 +173,8 @@ impl Election {
     async fn begin(&self, guard: &FencedGuard, records: Records, value: String) -> Result<Term> {
         guard.ensure_held()?;
         let (token, held) = (guard.token(), guard.held());
-        let term = Term(Arc::new(Inner { token, held, records, proclaimed: SyncMutex::new((String::new(), 0)) }));
+        let term =
+            Term(Arc::new(Inner { token, held, records, writes: AtomicU32::new(0), proclaimed: SyncMutex::default() }));
         if term.write(value).await? {
             return Ok(term);
         }
@@ -180,7 +187,7 @@ impl Election {
     /// The work gets a handle of its term. With `Continue` the process resigns, rests for the [`pause`](Self::pause) and campaigns
     /// again. It also does so when the term ends first: the lock is lost or about to be, or the [`health`](Self::health) check
     /// fails; the work's future is dropped then. If the work panics, the process resigns, and the panic goes on. An outage of the
-    /// backend does not end it.
+    /// backend does not end it: the process campaigns again about once a second.
     ///
     /// # Errors
     ///
@@ -202,11 +209,12 @@ impl Election {
         let value = value.into();
         let mut pauses = 1;
         loop {
-            let leadership = self.campaign_again(&value, &mut pauses).await?;
+            let leadership = self.campaign_again(&value).await?;
             let (began, term) = (self.clock().now(), leadership.term());
-            let ended = either(pin!(work(term.clone())), pin!(self.term_over(&term))).await;
+            // The term is checked first, so that the work of a paused process takes no further step.
+            let ended = either(pin!(self.term_over(&term)), pin!(work(term.clone()))).await;
             leadership.resign_in_run().await;
-            if let Either::First(ControlFlow::Break(done)) = ended {
+            if let Either::Second(ControlFlow::Break(done)) = ended {
                 return Ok(done);
             }
             pauses = self.rest(began, pauses).await;
@@ -214,13 +222,17 @@ impl Election {
     }
 
     /// Campaigns until that succeeds, or fails in a way that doesn't pass by itself.
-    pub(crate) async fn campaign_again(&self, value: &str, pauses: &mut u32) -> Result<Leadership> {
+    pub(crate) async fn campaign_again(&self, value: &str) -> Result<Leadership> {
+        if self.pause.is_zero() {
+            return Err(Error::misconfigured("the pause between two terms is zero")
+                .with_advice("set a pause in which others can lead, such as a second")
+                .with_lock(self.name()));
+        }
         loop {
-            let began = self.clock().now();
             match self.campaign(value).await {
                 Err(error) if error.is_retryable() || error.kind() == ErrorKind::Lost => {
                     tracing::warn!(%error, "a campaign failed and will be repeated");
-                    *pauses = self.rest(began, *pauses).await;
+                    self.sleep(RETRY_INTERVAL).await;
                 }
                 ended => return ended,
             }
@@ -231,18 +243,22 @@ impl Election {
     pub(crate) async fn rest(&self, began: crate::clock::Time, pauses: u32) -> u32 {
         let was_short = self.clock().now().since(began) < self.pause;
         let pauses = if was_short { pauses } else { 1 };
-        let rest = self.pause * pauses;
-        // So that candidates that failed together don't come back together.
-        let jitter = Duration::from_nanos(self.random() % (rest.as_nanos() as u64 / 4).max(1));
-        Sleep::new(self.clock().clone(), rest + jitter).await;
+        self.sleep(self.pause.saturating_mul(pauses)).await;
         (pauses * 2).min(MOST_PAUSES)
     }
 
-    async fn term_over(&self, term: &Term) {
+    /// Sleeps up to a quarter longer than `least`, so that candidates that failed together don't come back together.
+    fn sleep(&self, least: Duration) -> Sleep {
+        let jitter = Duration::from_nanos(self.random() % (least.as_nanos() as u64 / 4).max(1));
+        Sleep::new(self.clock().clone(), least.saturating_add(jitter))
+    }
+
+    /// Completes when the work of this term must stop.
+    pub(crate) async fn term_over(&self, term: &Term) {
         either(pin!(term.stopping()), pin!(self.unhealthy())).await;
     }
 
-    pub(crate) fn is_healthy(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         self.health.as_ref().is_none_or(|check| check())
     }
 
@@ -259,7 +275,7 @@ impl Election {
     /// Returns the leader. `None`: nobody leads.
     ///
     /// On backends that don't know the token of a holder (the databases), the last leader may be returned for the moment that a new
-    /// one takes to proclaim itself.
+    /// one takes to proclaim itself. There, a leader that died may also be returned while a plain lock of this name is held.
     ///
     /// # Errors
     ///
@@ -334,7 +350,8 @@ struct Inner {
     held: Held,
     token: u64,
     records: Records,
-    /// The value, and how many were proclaimed.
+    writes: AtomicU32,
+    /// The latest value that the backend has accepted, and its revision.
     proclaimed: SyncMutex<(String, u32)>,
 }
 
@@ -401,16 +418,16 @@ impl Term {
     }
 
     async fn write(&self, value: String) -> Result<bool> {
-        let revision = {
-            let mut proclaimed = lock(&self.0.proclaimed);
-            proclaimed.0.clone_from(&value);
-            proclaimed.1 += 1;
-            proclaimed.1
-        };
+        let revision = self.0.writes.fetch_add(1, Ordering::Relaxed).saturating_add(1);
         let version = RecordVersion { token: self.0.token, revision };
         // Nobody reads that nobody leads, but for a while late writes of earlier leaders must find it.
         let keep = value.is_empty().then_some(RESIGNED);
-        self.0.records.write(NewRecord { version, value, keep }).await
+        let is_written = self.0.records.write(NewRecord { version, value: value.clone(), keep }).await?;
+        let mut proclaimed = lock(&self.0.proclaimed);
+        if is_written && revision > proclaimed.1 {
+            *proclaimed = (value, revision);
+        }
+        Ok(is_written)
     }
 }
 
@@ -431,6 +448,19 @@ impl fmt::Debug for Term {
 /// The proof that this process leads. Dropping it resigns in the background.
 ///
 /// Its other methods are those of its [`Term`].
+///
+/// ```
+/// # use pilotman_core as pilotman;
+/// # async fn example() -> pilotman::Result<()> {
+/// # let locks = pilotman::Locks::memory();
+/// let leadership = locks.election("scheduler").campaign("starting").await?;
+/// leadership.proclaim("10.0.0.5:8080").await?;
+/// leadership.ensure_held()?; // an error if the term is over
+/// leadership.resign().await?;
+/// # Ok(())
+/// # }
+/// # pollster::block_on(example()).unwrap();
+/// ```
 #[derive(Debug)]
 #[must_use = "the process resigns as soon as this is dropped"]
 pub struct Leadership {

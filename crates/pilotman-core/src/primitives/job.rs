@@ -33,6 +33,7 @@ type JobError = Box<dyn std::error::Error + Send + Sync>;
 /// let job = locks.mutex("invoices").job().skip_if_held().at_least(Duration::from_secs(300)).at_most(Duration::from_secs(3600));
 /// match job.run(async |_held| send_invoices().await).await? {
 ///     JobOutcome::Ran(count) => println!("sent {count} invoices"),
+///     JobOutcome::Failed(error) => eprintln!("no invoices were sent: {error}"),
 ///     other => println!("{other}"),
 /// }
 /// # assert!(matches!(job.run(async |_held| send_invoices().await).await?, JobOutcome::SkippedRecent(_)));
@@ -52,6 +53,7 @@ pub struct Job {
 /// What became of a [`Job`].
 #[derive(Debug)]
 #[non_exhaustive]
+#[must_use = "the job may have failed"]
 pub enum JobOutcome<T> {
     /// The job ran and returned this.
     Ran(T),
@@ -180,6 +182,9 @@ impl Job {
     /// Skips the job if it ran less than this long ago, on any machine. Use it where the clocks of several machines start the same
     /// job. The time counts from when the job got the lock, by the clock of the server. All callers should give the same time.
     ///
+    /// This is not the period of the schedule: a few minutes are enough for a nightly job. It must not be longer than
+    /// [`at_most`](Self::at_most).
+    ///
     /// A run counts from its start, even if it fails, panics or is killed; see [`retry_failed`](Self::retry_failed).
     #[must_use]
     pub fn at_least(self, interval: Duration) -> Self {
@@ -200,11 +205,18 @@ impl Job {
     }
 
     fn check(&self) -> Result<()> {
-        let refuse = |why: &'static str| Err(Error::misconfigured(why).with_lock(self.mutex.name()));
+        let refuse = |why: &'static str, advice: &'static str| {
+            Err(Error::misconfigured(why).with_advice(advice).with_lock(self.mutex.name()))
+        };
         match (self.at_least, self.at_most) {
-            (Some(Duration::ZERO), _) => refuse("at_least is zero, so it would skip nothing"),
-            (_, Some(Duration::ZERO)) => refuse("at_most is zero, so the job could never run"),
-            (Some(least), Some(most)) if least > most => refuse("at_least is longer than at_most"),
+            (Some(Duration::ZERO), _) => refuse("at_least is zero, so it would skip nothing", "leave it out"),
+            (_, Some(Duration::ZERO)) => {
+                refuse("at_most is zero, so the job could never run", "leave it out for no limit")
+            }
+            (Some(least), Some(most)) if least > most => refuse(
+                "at_least is longer than at_most",
+                "shorten at_least: it only has to cover the time between the starts on different machines",
+            ),
             _ => Ok(()),
         }
     }

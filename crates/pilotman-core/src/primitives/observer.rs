@@ -45,6 +45,21 @@ impl fmt::Debug for Leader {
 }
 
 /// Reports each change of the leader of an [`Election`]; see [`Election::observe`].
+///
+/// ```
+/// # use pilotman_core as pilotman;
+/// # async fn example() -> pilotman::Result<()> {
+/// # let locks = pilotman::Locks::memory();
+/// let election = locks.election("scheduler");
+/// let mut observer = election.observe();
+/// assert!(observer.next().await?.is_none()); // nobody leads; this is not the end
+///
+/// let _leadership = election.campaign("10.0.0.5:8080").await?;
+/// assert!(observer.next().await?.is_some_and(|leader| leader.value() == "10.0.0.5:8080"));
+/// # Ok(())
+/// # }
+/// # pollster::block_on(example()).unwrap();
+/// ```
 #[derive(Debug)]
 pub struct Observer {
     election: Election,
@@ -70,6 +85,7 @@ impl Observer {
     /// # Errors
     ///
     /// One error when the backend can't be reached any more. The next call waits until it can, and returns the leader then.
+    /// Each call returns an error that is not [retryable](crate::Error::is_retryable), such as a refused password.
     ///
     /// # Cancel safety
     ///
@@ -87,7 +103,7 @@ impl Observer {
             self.due = clock.now().after(INTERVAL * 3 / 4 + Duration::from_nanos(jitter));
             let leader = match found {
                 Ok(leader) => leader,
-                Err(_) if self.is_cut_off => continue,
+                Err(error) if self.is_cut_off && error.is_retryable() => continue,
                 Err(error) => {
                     self.is_cut_off = true;
                     self.reported = None;

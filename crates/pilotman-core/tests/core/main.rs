@@ -2,6 +2,7 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod election;
 mod engine;
 mod fence;
 mod leaks;

@@ -1,0 +1,127 @@
+//! Elections under a clock that the test moves.
+
+use std::future::{pending, poll_fn};
+use std::ops::ControlFlow;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use pilotman_core::backend::{NewRecord, RecordKey, RecordKind, RecordStore, RecordVersion};
+use pilotman_core::memory::MemoryBackend;
+use pilotman_core::testing::TestLocks;
+use pilotman_core::{Error, ErrorKind, Locks, Name, blocking};
+
+use crate::common::{Scripted, poll_once, within_long};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Lets seconds pass, in which `run` must not end.
+fn pass<T>(test: &TestLocks, seconds: u32, mut run: Pin<&mut impl Future<Output = T>>) {
+    for _ in 0..seconds * 4 {
+        assert!(poll_once(run.as_mut()).is_pending());
+        test.advance(SECOND / 4);
+    }
+}
+
+#[tokio::test]
+async fn candidate_leads_soon_after_a_long_outage() {
+    let test = TestLocks::new();
+    test.fail("a", Error::unavailable("the server is down"));
+    let election = test.locks().election("a");
+    let mut run = pin!(election.run("me", async |_| ControlFlow::Break(())));
+    pass(&test, 45, run.as_mut());
+    test.restore("a");
+    test.advance(SECOND * 5 / 4);
+    within_long(run).await.unwrap();
+}
+
+#[test]
+fn work_takes_no_step_after_its_term() {
+    let (test, steps) = (TestLocks::new(), AtomicU32::new(0));
+    let election = test.locks().election("a");
+    let mut run = pin!(election.run("me", |_| poll_fn(|_| {
+        steps.fetch_add(1, Ordering::SeqCst);
+        Poll::<ControlFlow<()>>::Pending
+    })));
+    assert!(poll_once(run.as_mut()).is_pending());
+    test.lose("a");
+    assert!(poll_once(run.as_mut()).is_pending());
+    assert_eq!(steps.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn only_a_healthy_candidate_leads() {
+    let (test, health) = (TestLocks::new(), Arc::new(AtomicBool::new(false)));
+    let check = health.clone();
+    let election = test.locks().election("a").health(move || check.load(Ordering::SeqCst));
+    let mut run = pin!(election.run("me", |_| pending::<ControlFlow<()>>()));
+    for is_healthy in [false, true, false, true] {
+        health.store(is_healthy, Ordering::SeqCst);
+        pass(&test, 3, run.as_mut());
+        assert_eq!(election.leader().await.unwrap().is_some(), is_healthy);
+    }
+}
+
+#[tokio::test]
+async fn leader_resigns_when_its_work_panics() {
+    let election = Locks::memory().election("a");
+    let candidate = election.clone();
+    let work = async |_| -> ControlFlow<()> { panic!("the work fails") };
+    assert!(tokio::spawn(async move { candidate.run("me", work).await }).await.unwrap_err().is_panic());
+    assert!(election.leader().await.unwrap().is_none());
+    assert!(election.try_campaign_for("next", Duration::ZERO).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn pause_of_zero_is_refused() {
+    let election = Locks::memory().election("a").pause(Duration::ZERO);
+    let error = election.run("me", async |_| ControlFlow::Break(())).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Misconfigured);
+}
+
+#[test]
+fn longest_pause_does_not_overflow() {
+    let test = TestLocks::new();
+    let election = test.locks().election("a").pause(Duration::MAX);
+    pass(&test, 1, pin!(election.run("me", async |_| ControlFlow::<()>::Continue(()))));
+}
+
+#[tokio::test]
+async fn observer_repeats_an_error_that_is_no_outage() {
+    let mut observer = Locks::new(Scripted::local().0).election("a").observe();
+    for _ in 0..2 {
+        assert_eq!(within_long(observer.next()).await.unwrap_err().kind(), ErrorKind::Unsupported);
+    }
+}
+
+#[tokio::test]
+async fn refused_value_is_not_the_value_of_the_term() {
+    let space = || MemoryBackend::shared("refused value");
+    let leadership = Locks::new(space()).election("a").campaign("first").await.unwrap();
+    let key = RecordKey { name: Name::new("a").unwrap(), kind: RecordKind::Election };
+    let version = RecordVersion { token: leadership.token() + 1, revision: 1 };
+    assert!(space().write(&key, &NewRecord { version, value: "next".into(), keep: None }).await.unwrap());
+    assert_eq!(leadership.proclaim("late").await.unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(leadership.value(), "first");
+}
+
+#[test]
+fn blocking_leader_learns_each_reason_to_stop() {
+    for reason in ["health", "loss", "cancel", "resignation"] {
+        let (test, health) = (TestLocks::new(), Arc::new(AtomicBool::new(true)));
+        let (check, cancel) = (health.clone(), blocking::CancelToken::new());
+        let election = blocking::Locks::from(test.locks()).election("a").with_cancel(&cancel);
+        let leadership = election.health(move || check.load(Ordering::SeqCst)).campaign("me").unwrap();
+        let term = leadership.term();
+        assert!(!term.stopping_within(Duration::ZERO));
+        match reason {
+            "health" => health.store(false, Ordering::SeqCst),
+            "loss" => test.lose("a"),
+            "cancel" => cancel.cancel(),
+            _ => drop(leadership),
+        }
+        assert!(term.stopping_within(Duration::ZERO), "{reason}");
+    }
+}
