@@ -1,7 +1,8 @@
 //! Makes a test of each Rust block in `docs`.
 //!
 //! A block with `fn main` is a program. Any other block is a part of an async function that has `locks`, a `Locks` in this
-//! process, and the names that `tests/guide/main.rs` imports. A block marked `no_run` is only compiled.
+//! process, and the names that `tests/guide/main.rs` imports. A block marked `no_run` is only compiled. A block marked
+//! `postgres` or `redis` also has the `url` of such a server.
 
 #[path = "tests/guide/blocks.rs"]
 mod blocks;
@@ -38,14 +39,17 @@ fn test(block: &blocks::Block) -> String {
     // rustdoc hides lines that begin with a number sign, and compiles them.
     let shown = |line: &str| line.strip_prefix("# ").unwrap_or(if line == "#" { "" } else { line }).to_owned() + "\n";
     let code: String = block.code.lines().map(shown).collect();
-    let runs = !block.is_no_run();
+    let runs = !block.is("no_run");
     if code.contains("fn main()") {
         let test = if runs { "#[test]\nfn runs() -> impl std::process::Termination {\nmain()\n}\n" } else { "" };
         return format!("{code}{test}");
     }
     let test = if runs { "#[tokio::test]\n" } else { "" };
+    let server = ["postgres", "redis"].into_iter().find(|server| block.is(server));
+    let url =
+        server.map(|server| format!("let url = super::{}.as_str();\n", server.to_uppercase())).unwrap_or_default();
     format!(
         "use super::prelude::*;\n{test}async fn runs() -> Result<(), examples::Error> {{\n\
-         let locks = Locks::memory();\n{code}Ok(())\n}}\n"
+         let locks = Locks::memory();\n{url}{code}Ok(())\n}}\n"
     )
 }

@@ -149,3 +149,9 @@ fn late_write_of_a_stopped_writer_is_refused() {
     assert!(output[4].contains("the write is refused"), "{output:?}");
     assert_eq!(output[5], "the report is by the second writer");
 }
+
+#[test]
+fn fenced_refuses_a_backend_without_leases() {
+    let output = run("sh", &["-c", "! PILOTMAN_BACKEND=file://$TMPDIR \"$0\"", env!("CARGO_BIN_EXE_fenced")]);
+    assert!(output[0].contains("needs a backend with leases"), "{output:?}");
+}

@@ -22,6 +22,9 @@ async fn main() -> Result<(), examples::Error> {
     let report = env::temp_dir().join(format!("pilotman-report-{}", id()));
     let writer = |name: &str| Command::new(env::current_exe()?).args([name, &url]).arg(&report).spawn();
     let locks = Locks::connect(&url).await?;
+    if locks.capabilities().lease.is_none() {
+        return Err("this program needs a backend with leases, such as Redis".into());
+    }
 
     let mut first = writer("first")?;
     while locks.inspect("report", Primitive::Mutex).await?.holders.is_empty() {

@@ -12,14 +12,9 @@ pub(crate) struct Block {
 }
 
 impl Block {
-    /// Whether it has this language.
-    pub(crate) fn is(&self, language: &str) -> bool {
-        self.info.split(',').next() == Some(language)
-    }
-
-    /// Whether it can't run in a test: it needs a server, or something that only the reader has.
-    pub(crate) fn is_no_run(&self) -> bool {
-        self.info.split(',').any(|word| word == "no_run")
+    /// Whether it has this language or mark. The mark `no_run` says that it needs something that only the reader has.
+    pub(crate) fn is(&self, mark: &str) -> bool {
+        self.info.split(',').any(|word| word == mark)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The code of the guide compiles, and runs where it needs no server.
+//! The code of the guide compiles, and runs where it needs no server but Redis or PostgreSQL.
 
 #![allow(dead_code, unused_imports, unused_variables, unreachable_pub)]
 
@@ -7,10 +7,11 @@ mod blocks;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 use std::time::Duration;
 use std::{env, fs};
 
-use pilotman_testkit::Process;
+use pilotman_testkit::{Process, servers};
 
 /// What the short examples take for granted.
 mod prelude {
@@ -18,6 +19,17 @@ mod prelude {
 
     pub(super) use pilotman::{Guard, Locks};
 }
+
+static REDIS: LazyLock<String> = LazyLock::new(|| servers::shared("redis").unwrap().url().to_owned());
+
+/// The URL of a database that has invoice 42.
+static POSTGRES: LazyLock<String> = LazyLock::new(|| {
+    let url = servers::shared("postgres").unwrap().url().to_owned();
+    let sql = "CREATE TABLE invoices AS SELECT 42 AS id, false AS paid";
+    let output = Command::new("psql").args([&url, "-c", sql]).output().expect("psql is installed");
+    assert!(output.status.success(), "{output:?}");
+    url
+});
 
 include!(concat!(env!("OUT_DIR"), "/guide.rs"));
 
@@ -34,7 +46,7 @@ fn shell_blocks_run() {
         let blocks = blocks::blocks(&fs::read_to_string(page).unwrap());
         let script: Vec<String> = blocks
             .iter()
-            .filter(|block| block.is("sh") && !block.is_no_run())
+            .filter(|block| block.is("sh") && !block.is("no_run"))
             .map(|block| format!("echo '--- line {}'\n{}", block.line, block.code))
             .collect();
         if !script.is_empty() {
@@ -53,6 +65,7 @@ fn run(page: &Path, script: &str) {
     let mut bash = Command::new("bash");
     bash.args(["-euc", script]).current_dir(directory.path()).env("PATH", path_with_pilotman());
     bash.env("PILOTMAN_BACKEND", format!("file://{}/locks", directory.path().display()));
+    bash.env("DATABASE_URL", &*POSTGRES);
     let mut bash = Process::spawn("bash", bash, &directory.path().join("log")).unwrap();
     let status = bash.wait_exit(Duration::from_secs(120)).unwrap();
     assert!(status.success(), "{}: {status}\n{}", page.display(), fs::read_to_string(bash.log()).unwrap());
