@@ -28,7 +28,7 @@ fn pass<T>(test: &TestLocks, seconds: u32, mut run: Pin<&mut impl Future<Output 
 #[tokio::test]
 async fn candidate_leads_soon_after_a_long_outage() {
     let test = TestLocks::new();
-    test.fail("a", Error::unavailable("the server is down"));
+    test.fail("a", Error::unavailable("the server is down").no_effect(true));
     let election = test.locks().election("a");
     let mut run = pin!(election.run("me", async |_| ControlFlow::Break(())));
     pass(&test, 45, run.as_mut());
