@@ -125,3 +125,13 @@ fn blocking_leader_learns_each_reason_to_stop() {
         assert!(term.stopping_within(Duration::ZERO), "{reason}");
     }
 }
+
+#[tokio::test]
+async fn guard_of_another_lock_starts_no_term_and_no_job() {
+    let locks = Locks::memory();
+    for other in [locks.mutex("b"), Locks::memory().mutex("a")] {
+        let guard = other.fenced().unwrap().acquire().await.unwrap();
+        assert_eq!(locks.election("a").lead(&guard, "me").await.unwrap_err().kind(), ErrorKind::Misconfigured);
+        assert_eq!(locks.mutex("a").job().start(&guard).await.unwrap_err().kind(), ErrorKind::Misconfigured);
+    }
+}
