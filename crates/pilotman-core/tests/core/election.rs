@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use pilotman_core::backend::{NewRecord, RecordKey, RecordKind, RecordStore, RecordVersion};
+use pilotman_core::clock::ManualClock;
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::testing::TestLocks;
 use pilotman_core::{Error, ErrorKind, Locks, Name, blocking};
@@ -133,5 +134,23 @@ async fn guard_of_another_lock_starts_no_term_and_no_job() {
         let guard = other.fenced().unwrap().acquire().await.unwrap();
         assert_eq!(locks.election("a").lead(&guard, "me").await.unwrap_err().kind(), ErrorKind::Misconfigured);
         assert_eq!(locks.mutex("a").job().start(&guard).await.unwrap_err().kind(), ErrorKind::Misconfigured);
+    }
+}
+
+#[test]
+fn work_is_dropped_a_sixth_of_the_lease_before_its_end() {
+    // Nothing drives this runtime, so the lease is not renewed.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (clock, working) = (ManualClock::new(), Arc::new(()));
+    let locks = Locks::builder(MemoryBackend::new()).clock(clock.clone()).runtime(runtime.handle().clone()).build();
+    let election = locks.election("a").lease(SECOND * 60);
+    let mut run = pin!(election.run("me", async |_| {
+        let _working = working.clone();
+        pending::<ControlFlow<()>>().await
+    }));
+    for (seconds, is_working) in [(0, true), (49, true), (1, false)] {
+        clock.advance(SECOND * seconds);
+        assert!(poll_once(run.as_mut()).is_pending());
+        assert_eq!(Arc::strong_count(&working) > 1, is_working);
     }
 }
