@@ -474,20 +474,26 @@ impl Lock {
 
     /// Starts to acquire in the background. The call has started when this returns.
     pub(crate) fn start(&self, wait: Wait) -> Pending {
-        let (sender, arrived) = mpsc::channel();
         let (begin, begun) = mpsc::channel();
+        let pending = self.spawn(wait, move || begin.send(()).expect("the case waits"));
+        begun.recv().expect("the waiter runs");
+        pending
+    }
+
+    /// Starts an acquire without waiting for its task or thread, which calls `on_start` first.
+    pub(crate) fn spawn(&self, wait: Wait, on_start: impl FnOnce() + Send + 'static) -> Pending {
+        let (sender, arrived) = mpsc::channel();
         let Self { client: Client { locks, surface }, mut plan } = self.clone();
         match surface {
             Api::Async(handle) => {
                 let for_task = handle.clone();
                 let task = handle.spawn(async move {
-                    let _ = begin.send(());
+                    on_start();
                     let result = asynchronous::acquire(&locks, &plan, wait).await;
                     let result = result.map(|hold| hold.map(|hold| Hold(Inner::Async(hold, for_task))));
                     // If nobody receives the hold, it is dropped here.
                     let _ = sender.send(Arrival { at: Instant::now(), result });
                 });
-                begun.recv().expect("the runtime runs");
                 Pending { arrived, cancel: Cancel::Abort(task.abort_handle()) }
             }
             Api::Blocking => {
@@ -497,13 +503,12 @@ impl Lock {
                     .name("waiter".into())
                     .stack_size(1 << 20)
                     .spawn(move || {
-                        let _ = begin.send(());
+                        on_start();
                         let result = blocking::acquire(&locks.into(), &plan, wait);
                         let result = result.map(|hold| hold.map(|hold| Hold(Inner::Blocking(hold))));
                         let _ = sender.send(Arrival { at: Instant::now(), result });
                     })
                     .expect("a thread for a waiter");
-                begun.recv().expect("the thread runs");
                 Pending { arrived, cancel: Cancel::Token(token) }
             }
         }

@@ -177,7 +177,8 @@ fn many_names_at_once(ctx: &Ctx) {
     for batch in names.chunks(100) {
         let waiters: Vec<_> = match ctx.form {
             crate::api::Form::Async => {
-                batch.iter().map(|name| client.mutex(name).start(Wait::For(STEP_TIMEOUT * 3))).collect()
+                // Waiting for each task to start would cost a busy machine milliseconds per name.
+                batch.iter().map(|name| client.mutex(name).spawn(Wait::For(STEP_TIMEOUT * 3), || ())).collect()
             }
             crate::api::Form::Blocking => Vec::new(),
         };
