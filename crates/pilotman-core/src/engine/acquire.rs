@@ -9,15 +9,15 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::Instrument;
 
-use super::attempt::{AttemptGuard, no_answer};
-use super::hold::catch_panic;
+use super::adapter::{Route, catch_panic, no_answer};
+use super::attempt::AttemptGuard;
 use super::lock_queue::Waiter;
-use super::queue::TaskAction;
+use super::queue::Queue;
 use super::request::Answer;
 use super::select::within;
 use super::time_limit::{GRACE, TimeLimit};
-use super::{Hold, LockQueue, Ownership, acquire_task, closed_meanwhile};
-use crate::backend::{LocalBackend, Outcome, operation_limit};
+use super::{LockQueue, Ownership, acquire_task, closed_meanwhile};
+use crate::backend::{DirectBackend, LocalBackend, Outcome, operation_limit};
 use crate::clock::Time;
 use crate::metrics::Stopwatch;
 use crate::{Error, ErrorKind, Result, Verdict};
@@ -81,9 +81,13 @@ impl LockQueue {
         self.engine.random.check().map_err(|error| self.about(error))?;
         let came = if matches!(wait, Wait::For(_)) { self.engine.clock.now() } else { Time::ZERO };
         // What is not always needed is boxed, so that the future of an acquire is small: it is moved several times.
-        let first = match self.engine.backend.local() {
-            Some(local) => self.attempt_locally(local, wait)?,
-            None => Box::pin(self.attempt_directly(wait, came)).await?,
+        let first = match engine.route() {
+            Route::Local(local) => self.attempt_locally(local, wait)?,
+            Route::Direct(direct) => Box::pin(self.attempt_directly(direct, wait, came)).await?,
+            Route::IoThread => {
+                engine.check_system().map_err(|error| self.about(error))?;
+                First::NotMade(None)
+            }
         };
         let (place, is_contended) = match first {
             First::Acquired(mut ownership) => {
@@ -95,8 +99,7 @@ impl LockQueue {
             First::NotMade(place) => (place, false),
             // The usual way of waiting decides how long an outage may last. A local backend has no other way.
             First::Failed(error, open)
-                if wait != Wait::No
-                    && (self.waits_out(&error) || error.is_outage() && engine.backend.local().is_none()) =>
+                if wait != Wait::No && (self.waits_out(&error) || error.is_outage() && !engine.is_local) =>
             {
                 let place = open.and_then(|open| match error.has_no_effect() {
                     true => open.settled(),
@@ -163,10 +166,10 @@ impl LockQueue {
             Wait::For(_) | Wait::Forever => local.begin_wait(&attempt),
         });
         match asked {
-            Ok(Outcome::Granted(grant)) => Hold::take(self, attempt, grant, sent).map(First::Acquired),
+            Ok(Outcome::Granted(grant)) => self.grant(attempt, grant, sent).map(First::Acquired),
             Ok(Outcome::Contended { .. }) => {
                 self.note_contended();
-                acquire_task::after_reservation(self);
+                self.update(Queue::unreserve);
                 Ok(First::Contended(reserved))
             }
             Err(error) => {
@@ -177,11 +180,10 @@ impl LockQueue {
     }
 
     /// One attempt in the caller's own future, where the backend allows that.
-    async fn attempt_directly(self: &Arc<Self>, wait: Wait, came: Time) -> Result<First> {
+    async fn attempt_directly(self: &Arc<Self>, direct: &dyn DirectBackend, wait: Wait, came: Time) -> Result<First> {
         let engine = &*self.engine;
         engine.check_system().map_err(|error| self.about(error))?;
         loop {
-            let Some(direct) = engine.backend.direct() else { return Ok(First::NotMade(None)) };
             if wait != Wait::No && self.yields_until(&*engine.clock).is_some() {
                 return Ok(First::NotMade(None));
             }
@@ -199,7 +201,7 @@ impl LockQueue {
             let answer = engine.request(attempt.id, sent.after(limit), open, asking).await;
             return match answer {
                 Answer::Received(open, Ok(Some(Outcome::Granted(grant)))) => {
-                    match Hold::take(self, open.granted()?, grant, sent) {
+                    match self.grant(open.granted()?, grant, sent) {
                         // The backend answered in time, so it was this process that stood still for a whole lease.
                         Err(error) if error.is_retryable() => Ok(First::NotMade(place)),
                         taken => taken.map(First::Acquired),
@@ -216,7 +218,8 @@ impl LockQueue {
                 // The queue's own attempt may find a connection that answers.
                 Answer::None => Ok(First::NotMade(place)),
                 // The caller comes late; what it was granted is no longer there.
-                Answer::Missed => continue,
+                Answer::Missed if matches!(engine.route(), Route::Direct(_)) => continue,
+                Answer::Missed => Ok(First::NotMade(None)),
             };
         }
     }
@@ -310,9 +313,7 @@ impl Queued {
         if let Err(closed) = engine.check_open() {
             lock_queue.refuse(&closed);
         }
-        if task == TaskAction::Start {
-            acquire_task::start(lock_queue);
-        }
+        lock_queue.apply(task);
         Ok(Self { lock_queue: lock_queue.clone(), ticket: Some(ticket), receiver, limit, since })
     }
 

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use super::attempt::AttemptGuard;
 use super::lock_queue::Waiter;
-use super::queue::TaskAction;
-use super::select::{Either, either, within};
+use super::select::{Either, either};
 use super::under_way::Pending;
-use super::{Hold, LockQueue, Ownership};
+use super::{LockQueue, Ownership};
 use crate::backend::{Attempt, Grant, Outcome, Watch, next_pause, operation_limit};
 use crate::clock::{Sleep, Time};
 use crate::{Error, ErrorKind, Result, Waiting};
@@ -32,20 +31,12 @@ pub(super) fn start(lock_queue: &Arc<LockQueue>) {
     }
 }
 
-/// To be called when a reservation led to nothing.
-pub(super) fn after_reservation(lock_queue: &Arc<LockQueue>) {
-    let task = lock_queue.queue().unreserve();
-    if task == TaskAction::Start {
-        start(lock_queue);
-    }
-}
-
 /// One attempt on the I/O thread for a caller that does not wait.
 pub(super) async fn attempt_once(mut open: AttemptGuard, waiter: Waiter) {
     let lock_queue = open.lock_queue().clone();
     let answer = match open.ask().await {
         Ok((Outcome::Granted(grant), sent)) => {
-            open.granted().and_then(|attempt| Hold::take(&lock_queue, attempt, grant, sent).map(Some))
+            open.granted().and_then(|attempt| lock_queue.grant(attempt, grant, sent).map(Some))
         }
         Ok((Outcome::Contended { .. }, _)) => {
             open.settled();
@@ -84,7 +75,7 @@ pub(super) async fn attempt_behind(lock_queue: &Arc<LockQueue>) -> Result<Option
     };
     // The acquire task may no longer be wanted.
     lock_queue.changed.notify_one();
-    let ownership = Hold::take(lock_queue, attempt, grant, sent);
+    let ownership = lock_queue.grant(attempt, grant, sent);
     match waiter {
         Some(waiter) => {
             waiter.send(ownership.map(Some));
@@ -187,7 +178,7 @@ impl AcquireTask {
 
     fn deliver(&self, attempt: Attempt, grant: Grant, sent: Time) {
         let waiter = self.lock_queue.queue().grant();
-        let answer = Hold::take(&self.lock_queue, attempt, grant, sent).map(Some);
+        let answer = self.lock_queue.grant(attempt, grant, sent).map(Some);
         match waiter {
             Some(waiter) => waiter.send(answer),
             None => drop(answer),
@@ -219,12 +210,9 @@ impl AcquireTask {
         let lock_queue = &self.lock_queue;
         let engine = &lock_queue.engine;
         // A local attempt has just been made; a remote one is worth making before anything is set up to wait.
-        let mut watch = match engine.backend.local() {
-            Some(_) => self.watch(attempt.get()).await?,
-            None => None,
-        };
+        let mut watch = if engine.is_local { self.watch(attempt.get()).await? } else { None };
         let watches = engine.capabilities.waiting == Waiting::Watch;
-        let mut is_logged = engine.backend.local().is_some();
+        let mut is_logged = engine.is_local;
         let mut pause = POLL_FIRST;
         loop {
             let retry_after = match attempt.ask().await? {
@@ -273,11 +261,8 @@ impl AcquireTask {
         if self.lock_queue.engine.capabilities.waiting != Waiting::Watch {
             return Ok(None);
         }
-        let limit = operation_limit(self.lock_queue.spec.lease);
-        let watch = within(&self.lock_queue.engine.clock, limit, self.lock_queue.engine.backend.watch(attempt)).await;
-        watch
-            .unwrap_or_else(|| Err(Error::unavailable(format!("the backend did not start a watch within {limit:?}"))))
-            .map(Some)
+        let engine = &self.lock_queue.engine;
+        engine.bounded(&attempt.spec, engine.backend.watch(attempt)).await.map(Some)
     }
 
     fn next_pause(&self, last: Duration) -> Duration {

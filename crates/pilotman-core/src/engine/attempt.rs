@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::hold::catch_panic;
+use super::LockQueue;
+use super::queue::Queue;
 use super::releaser::Stray;
 use super::select::within;
 use super::under_way::Pending;
-use super::{LockQueue, acquire_task};
 use crate::backend::{Attempt, Outcome, operation_limit};
 use crate::clock::Time;
 use crate::{Error, ErrorKind, Result};
@@ -91,14 +91,8 @@ impl AttemptGuard {
         if let Some(ready) = engine.backend.ready() {
             ready.await.map_err(|error| lock_queue.about(error))?;
         }
-        let limit = operation_limit(lock_queue.spec.lease);
         self.sent = engine.clock.now();
-        let outcome = match engine.backend.local() {
-            Some(local) => catch_panic(|| local.try_acquire(self.get())),
-            None => within(&engine.clock, limit, engine.backend.try_acquire(self.get()))
-                .await
-                .unwrap_or_else(|| Err(no_answer(limit))),
-        };
+        let outcome = engine.try_acquire(self.get()).await;
         if let Ok(Outcome::Contended { .. }) = outcome {
             lock_queue.note_contended();
         }
@@ -157,11 +151,7 @@ impl Drop for AttemptGuard {
             });
         }
         if self.reserved.is_some() {
-            acquire_task::after_reservation(&self.lock_queue);
+            self.lock_queue.update(Queue::unreserve);
         }
     }
-}
-
-pub(super) fn no_answer(limit: Duration) -> Error {
-    Error::unavailable(format!("the backend gave no answer within {limit:?}"))
 }

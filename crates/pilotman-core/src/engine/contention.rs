@@ -37,7 +37,7 @@ impl LockQueue {
 
     /// To be called once for each hold, at its loss or its release.
     pub(super) fn hold_ended(&self) {
-        if self.engine.backend.local().is_none() {
+        if !self.engine.is_local {
             // Those who waited behind the hold know why.
             self.note_contended();
         }
@@ -172,15 +172,8 @@ impl Drop for Question {
 impl Engine {
     /// Whether live holds of this process, with whatever options, keep this target from being acquired.
     fn has_obstacle(&self, target: &Target) -> bool {
-        // The last reference to a lock queue must not be dropped under the mutex, which it takes itself.
-        let lock_queues: Vec<_> = lock(&self.lock_queues)
-            .iter()
-            .filter(|(key, _)| {
-                let held = &key.0.target;
-                held.name == target.name && excludes(held.primitive, target.primitive)
-            })
-            .filter_map(|(_, lock_queue)| lock_queue.upgrade())
-            .collect();
+        let lock_queues =
+            self.registry.in_use(|held| held.name == target.name && excludes(held.primitive, target.primitive));
         let holds: u32 =
             lock_queues.iter().map(|lock_queue| lock_queue.contention.live_holds.load(Ordering::Acquire)).sum();
         match target.primitive {

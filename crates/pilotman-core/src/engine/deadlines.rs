@@ -27,7 +27,7 @@ pub(super) struct Deadlines {
 struct Watched {
     /// By the time at which to look at it, which is its deadline when it was last looked at.
     by_time: BTreeMap<(Time, AttemptId), Weak<dyn Timed>>,
-    times: std::collections::HashMap<AttemptId, Time>,
+    times: foldhash::HashMap<AttemptId, Time>,
     /// The earliest alarm that is set.
     armed: Time,
 }

@@ -6,15 +6,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::deadlines::Timed;
-use super::queue::TaskAction;
-use super::release::{Ended, Unreleased};
-use super::{Engine, LockQueue, Ownership, acquire_task};
-use crate::backend::{Attempt, AttemptId, Grant, Holding, Released, drift};
+use super::{Engine, LockQueue};
+use crate::LossReason;
+use crate::backend::{AttemptId, Holding, drift};
 use crate::clock::{Alarm, Time};
-use crate::metrics::Stopwatch;
-use crate::primitives::{HoldState, Release};
+use crate::primitives::HoldState;
 use crate::sync::{Wakers, lock, wake_all};
-use crate::{Error, ErrorKind, Fencing, LossReason, Result, Waiting};
 
 /// A hold of this process. It may have several tenants one after the other: each local hand-off begins a new ownership.
 pub(crate) struct Hold {
@@ -27,7 +24,8 @@ pub(crate) struct Hold {
     pub(super) at_risk: AtomicBool,
     /// How often the lease was renewed.
     renewals: AtomicU64,
-    observed: AtomicBool,
+    /// A caller has waited for the loss, so the backend watches the hold.
+    pub(super) observed: AtomicBool,
     /// Each local hand-off needs a new token from the backend.
     pub(super) needs_token: bool,
     /// The next holder would not get what it asked for: an upgrade was asked for, or no token could be made.
@@ -51,30 +49,11 @@ pub(super) struct HoldStatus {
     pub(super) limit: Option<Alarm>,
 }
 
-/// Calls a backend on this thread. Its panic is an error like any other: what is to be accounted for afterwards is.
-pub(super) fn catch_panic<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
-    std::panic::catch_unwind(std::panic::AssertUnwindSafe(call))
-        .unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the backend panicked")))
-}
-
 impl Hold {
-    /// Makes a hold of what the backend granted to an attempt that was sent at `sent`. The lock queue's queue must have
-    /// counted it already.
-    pub(super) fn take(lock_queue: &Arc<LockQueue>, attempt: Attempt, grant: Grant, sent: Time) -> Result<Ownership> {
-        let engine = &lock_queue.engine;
-        let (token, options) = (grant.token, &lock_queue.spec.options);
-        let is_omitted = token.is_none() && options.declines_token();
-        let needs_token = options.token || (engine.capabilities.fencing == Fencing::Free && !is_omitted);
-        let deadline = match lock_queue.spec.lease {
-            Some(lease) => {
-                let first = grant.lease.unwrap_or(lease).min(lease);
-                grant.valid_from.unwrap_or(sent).after(first).before(drift(first))
-            }
-            None => Time::NEVER,
-        };
-        let hold = Arc::new(Self {
-            lock_queue: lock_queue.clone(),
-            holding: Arc::new(Holding { attempt, state: grant.state }),
+    pub(super) fn new(lock_queue: Arc<LockQueue>, holding: Holding, deadline: Time, needs_token: bool) -> Self {
+        Self {
+            lock_queue,
+            holding: Arc::new(holding),
             epoch: AtomicU32::new(0),
             deadline: AtomicU64::new(deadline.as_nanos()),
             at_risk: AtomicBool::new(false),
@@ -85,32 +64,7 @@ impl Hold {
             exhausted: AtomicBool::new(false),
             counted: AtomicBool::new(false),
             status: Mutex::default(),
-        });
-        lock_queue.hold_began();
-        if engine.reports() {
-            engine.report_to(&hold);
         }
-        let since = Stopwatch::start(&*engine.clock);
-        let ownership = Ownership::first(hold.clone(), token, since);
-        if token.is_none() && needs_token {
-            return Err(
-                lock_queue.about(Error::new(ErrorKind::Internal, "the backend granted a hold without its token"))
-            );
-        }
-        if let Some(lease) = lock_queue.spec.lease {
-            let from = grant.valid_from.unwrap_or(sent);
-            if engine.clock.now() >= deadline {
-                return Err(lock_queue.about(
-                    Error::unavailable("the backend took longer to grant the lock than the lease lasts")
-                        .with_advice("ask for a longer lease"),
-                ));
-            }
-            let timed: std::sync::Weak<Self> = Arc::downgrade(&hold);
-            engine.deadlines.watch(hold.id(), timed, deadline);
-            engine.renewer.schedule(&hold, from.after(grant.lease.unwrap_or(lease).min(lease) / 3));
-        }
-        ownership.begin();
-        Ok(ownership)
     }
 
     pub(crate) fn id(&self) -> AttemptId {
@@ -240,23 +194,7 @@ impl Hold {
             "lost"
         );
         wake_all(wakers);
-        self.unregister();
-        match reason {
-            // Told first, given back second.
-            LossReason::HoldLimit => drop(self.give_to_backend(false)),
-            // Until the lease ends there, nobody else comes in; that is left as it is for a tenant that is slow to stop.
-            LossReason::Expired => self.returned(false),
-            // The tenant may not know yet, but others of this process may stand in line for the successor, and what is
-            // left of the hold must not be in their way.
-            _ => {
-                if let Some(local) = self.lock_queue.engine.backend.local()
-                    && let Err(error) = catch_panic(|| local.release(&self.holding))
-                {
-                    tracing::debug!(error = %self.lock_queue.about(error), "a lost hold could not be cleaned up");
-                }
-                self.returned(false);
-            }
-        }
+        self.lock_queue.after_loss(self, &reason);
     }
 
     /// Waits for the loss, for the tenant of this number. After a release it waits for ever. `id` is the waiter's own.
@@ -303,65 +241,6 @@ impl Hold {
         if self.counted.swap(false, Ordering::AcqRel) {
             self.lock_queue.labels.holds(-1.0);
         }
-    }
-
-    pub(super) fn unregister(&self) {
-        if self.lock_queue.spec.lease.is_some() {
-            self.lock_queue.engine.deadlines.forget(self.id());
-            self.lock_queue.engine.renewer.forget(self);
-        }
-        if self.lock_queue.engine.reports() || self.observed.load(Ordering::Acquire) {
-            self.lock_queue.engine.forget_report(self);
-        }
-    }
-
-    /// The hold is no longer this process's.
-    pub(super) fn returned(&self, others_wait: bool) {
-        self.yield_if(others_wait);
-        let task = self.lock_queue.queue().returned();
-        self.lock_queue.engine.hold_ended();
-        if task == TaskAction::Start {
-            acquire_task::start(&self.lock_queue);
-        }
-    }
-
-    /// Lets others go first if they were seen waiting. Those who poll may take half a second to come, so for them only
-    /// when they are due a turn.
-    fn yield_if(&self, others_wait: bool) {
-        let polled = self.lock_queue.engine.capabilities.waiting == Waiting::Poll;
-        if others_wait && (!polled || self.exhausted.load(Ordering::Relaxed)) {
-            self.lock_queue.let_others_go_first(&*self.lock_queue.engine.clock);
-        }
-    }
-
-    /// Releases at the backend, at once if that is a local call.
-    pub(super) fn give_to_backend(self: &Arc<Self>, accounted: bool) -> Ended {
-        match self.lock_queue.engine.backend.local() {
-            Some(local) => Ended::Now(self.finish(catch_panic(|| local.release(&self.holding)), accounted)),
-            None => Ended::Pending(Unreleased::new(self.clone())),
-        }
-    }
-
-    /// The backend has answered a release, for good or ill.
-    pub(super) fn finish(self: &Arc<Self>, released: Result<Released>, accounted: bool) -> Result<Release> {
-        let others_wait = matches!(released, Ok(Released::Free { others_wait: true }));
-        let answer = match released {
-            Ok(Released::Free { .. }) => Ok(Release::Released),
-            Ok(Released::Gone(reason)) => Ok(Release::AlreadyLost(reason)),
-            Err(error) => {
-                let error = self.lock_queue.about(error);
-                self.lock_queue.labels.background_error("release");
-                tracing::warn!(%error, "a release failed; the backend frees the lock itself");
-                Err(error)
-            }
-        };
-        if !accounted {
-            self.returned(others_wait);
-            return answer;
-        }
-        self.yield_if(others_wait);
-        self.lock_queue.engine.hold_ended();
-        answer
     }
 }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
 use super::contention::Contention;
-use super::queue::Queue;
+use super::queue::{Queue, TaskAction};
 use super::under_way::{Pending, UnderWay};
-use super::{Engine, Ownership};
+use super::{Engine, Ownership, acquire_task};
 use crate::backend::Spec;
 use crate::clock::{Clock, Time};
 use crate::metrics::Labels;
@@ -68,6 +68,19 @@ impl LockQueue {
     pub(super) fn queue(&self) -> MutexGuard<'_, Queue<Waiter>> {
         // The queue's methods don't panic half-way, so a poisoned mutex means no broken queue.
         self.queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    /// Changes the queue, then starts the acquire task if the change calls for one.
+    pub(super) fn update(self: &Arc<Self>, change: impl FnOnce(&mut Queue<Waiter>) -> TaskAction) {
+        let action = change(&mut self.queue());
+        self.apply(action);
+    }
+
+    /// Carries out what a change of the queue has asked for. The caller must not hold the queue's mutex.
+    pub(super) fn apply(self: &Arc<Self>, action: TaskAction) {
+        if action == TaskAction::Start {
+            acquire_task::start(self);
+        }
     }
 
     /// Others were seen waiting when a hold was given back: they go first.
@@ -147,6 +160,7 @@ impl LockQueue {
 
 impl Drop for LockQueue {
     fn drop(&mut self) {
-        self.engine.forget_lock_queue(&self.spec);
+        let engine = &self.engine;
+        engine.registry.remove(self, !engine.is_closed() && !engine.is_forked());
     }
 }

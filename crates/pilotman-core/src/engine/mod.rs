@@ -1,48 +1,52 @@
 //! The engine: everything about holding a lock that does not depend on the backend.
 //!
-//! **An acquire** is [`LockQueue::acquire`]. If nobody of this process is before the caller ([`queue::Queue::reserve`]), it makes one
-//! attempt: by a system call (`attempt_locally`), in the caller's own future (`attempt_directly`, [`Engine::request`]), or on
-//! the I/O thread (`attempt_on_io`), whichever the backend allows. What it was granted becomes a [`Hold`] (`Hold::take`), and
-//! the caller's right to it a [`Ownership`].
+//! A [`LockQueue`] decides which task of this process gets a lock next. A [`Hold`] is the state of one grant: its
+//! deadline, and whether it is at risk or lost. An [`Ownership`] is one caller's right to a hold; guards wrap it.
 //!
-//! **A wait** begins when that attempt finds the lock taken: the caller stands in the queue (`acquire::Queued`), and one task for
-//! each lock, the [acquire_task], waits at the backend for whoever is first. `TimeLimit` ends the wait, and finds out whether it was for
-//! others or for the server.
+//! # An acquire
 //!
-//! **A release** is `Ownership::end`, or a drop. A waiter of this process gets the hold (**a hand-off**: `ownership::hand_off`), with
-//! a token of its own. Otherwise the backend gets it ([`Hold::give_to_backend`]): by a system call, in the caller's own future
-//! (`release::Unreleased`), or in the background ([releaser]).
+//! 1. [`Engine::lock_queue`] finds the queue of the name in the [registry].
+//! 2. [`LockQueue::acquire`] reserves the lock if no other task is ahead ([`queue::Queue::reserve`]).
+//! 3. The caller makes one attempt, on the route that the [adapter] chooses: a system call (`attempt_locally`), a
+//!    [request] in its own future (`attempt_directly`), or a task on the [I/O thread](io) (`attempt_on_io`).
+//! 4. [`LockQueue::grant`] creates the hold, and registers it with the [deadlines] and the [renewer].
 //!
-//! **A loss** is [`Hold::lose`]. It is called when the lease has ended ([deadlines], whatever else hangs), when a renewal finds the
-//! hold gone ([renewer]), or when the backend reports it (`Sink::lost`).
+//! If the caller drops its future, [`attempt::AttemptGuard`] passes the attempt to the [releaser], which abandons it.
 //!
-//! | file | what it does |
-//! |---|---|
-//! | `acquire` | an acquire, from the call to the hold |
-//! | `attempt` | one attempt at the backend, until its outcome is known |
-//! | `request` | requests that the caller's own future makes |
-//! | `queue` | who of this process is next |
-//! | `acquire_task` | asks the backend on behalf of the first waiter |
-//! | `time_limit` | ends a wait |
-//! | `contention` | whether others are known to have the lock |
-//! | `hold` | a hold: its lease, its state, its loss |
-//! | `ownership` | the right of one caller to a hold, and the hand-off to the next |
-//! | `release` | the release of a hold at the backend |
-//! | `releaser` | gives back in the background |
-//! | `deadlines` | ends leases and requests in time |
-//! | `renewer` | renews leases, many at once |
-//! | `lock_queue` | one lock of this process: its queue and what the backend prepared for it |
-//! | `spec_key` | what tells locks apart |
-//! | `recent` | what was prepared for locks that were in use a moment ago |
-//! | `io` | the thread for what has no caller |
+//! # A wait
+//!
+//! 1. If the lock is taken, the caller joins the queue (`acquire::Queued`).
+//! 2. [`LockQueue::apply`] starts one [acquire task](acquire_task) for the lock. It waits at the backend.
+//! 3. The task passes a grant to the waiter that is first at that moment (`AcquireTask::deliver`).
+//! 4. At the timeout, [`time_limit::TimeLimit`] ends the wait. It reports [contention] only if the backend or a hold of
+//!    this process has shown that the lock was taken. Otherwise it reports an outage.
+//!
+//! # A hand-off
+//!
+//! 1. [`Ownership::end`] finds a waiter in the queue, and checks that the hold is still valid.
+//! 2. [`queue::Queue::hand_off`] returns that waiter, unless other processes are due a turn.
+//! 3. [`Engine::next_token`] creates a fencing token, and the waiter gets a new ownership of the same hold.
+//!
+//! # A release
+//!
+//! 1. Without a hand-off, [`Ownership::end`] calls [`LockQueue::release`].
+//! 2. The caller releases the hold by a system call, or in its own future ([`release::Unreleased`]). The [releaser]
+//!    takes over if the caller has dropped the guard or the request has failed.
+//! 3. [`LockQueue::after_release`] lets the next waiter of this process ask the backend.
+//!
+//! # A loss
+//!
+//! 1. A deadline passes ([deadlines]), a renewal finds the hold gone ([renewer]), or the backend reports a loss.
+//! 2. [`Hold::lose`] records the reason and wakes the holder.
+//! 3. [`LockQueue::after_loss`] cleans up, and lets the next waiter ask the backend.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use foldhash::HashMap;
 use tokio::runtime::Handle;
 
 use crate::backend::{Attempt, AttemptId, Backend, Environment, Events, Spec};
@@ -53,15 +57,17 @@ use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Res
 
 mod acquire;
 mod acquire_task;
+mod adapter;
 mod attempt;
 mod contention;
 mod deadlines;
+mod grant;
 mod hold;
 mod io;
 mod lock_queue;
 mod ownership;
 pub(crate) mod queue;
-mod recent;
+mod registry;
 mod release;
 mod releaser;
 mod renewer;
@@ -75,7 +81,6 @@ pub(crate) use acquire::Wait;
 pub(crate) use hold::Hold;
 pub(crate) use lock_queue::LockQueue;
 pub(crate) use ownership::Ownership;
-use spec_key::{LockKey, SpecKey};
 
 /// `close` waits this long for background releases, and as long again for the backend.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
@@ -90,8 +95,9 @@ pub(crate) struct Engine {
     runtime: Option<Handle>,
     /// What this program says of itself.
     pub(crate) labels: Labels,
-    lock_queues: Mutex<HashMap<SpecKey, Weak<LockQueue>>>,
-    recent: Arc<recent::Recent>,
+    /// The backend consists of system calls, so it has no outages and needs no requests.
+    is_local: bool,
+    registry: Arc<registry::Registry>,
     /// Holds about which the backend may report, by id.
     reported: Mutex<HashMap<AttemptId, Weak<Hold>>>,
     /// Attempts that wait in the backend's queue.
@@ -123,17 +129,17 @@ impl Engine {
         let engine = Arc::new_cyclic(|this: &Weak<Self>| Self {
             kind: backend.kind(),
             capabilities: backend.capabilities(),
+            is_local: adapter::is_local(&*backend),
             backend,
             deadlines: deadlines::Deadlines::new(clock.clone()),
             requests: deadlines::Deadlines::new(clock.clone()),
             renewer: renewer::Renewer::new(this.clone()),
             releaser: releaser::Releaser::new(this.clone()),
-            recent: recent::Recent::new(clock.clone()),
+            registry: registry::Registry::new(clock.clone()),
             clock,
             random,
             runtime,
             labels,
-            lock_queues: Mutex::default(),
             reported: Mutex::default(),
             enqueued: Mutex::default(),
             closed: AtomicBool::new(false),
@@ -153,54 +159,21 @@ impl Engine {
 
     /// The lock queue of a target with these options, new or shared.
     pub(crate) fn lock_queue(self: &Arc<Self>, target: Target, options: LockOptions) -> Result<Arc<LockQueue>> {
-        let name = target.name.shared();
-        let about = |error: Error| error.with_lock(&name).with_backend(self.kind);
+        let key = (target, options);
+        if let Some(lock_queue) = self.registry.get(self, &key) {
+            return Ok(lock_queue);
+        }
+        let (target, options) = key;
+        let about = |error: Error| error.with_lock(target.name.as_str()).with_backend(self.kind);
         if !self.capabilities.supports(target.primitive)
             && let Some(error) = self.backend.unsupported(target.primitive)
         {
             return Err(about(error));
         }
         self.capabilities.check(&target, &options).map_err(about)?;
-        let wanted = (target, options);
-        if let Some(lock_queue) = lock(&self.lock_queues).get(&wanted as &dyn LockKey).and_then(Weak::upgrade) {
-            return Ok(lock_queue);
-        }
-        // Foreign code, so not under the mutex; whoever is faster makes the lock queue.
-        let spec = match self.recent.take(&wanted) {
-            Some(spec) => spec,
-            None => {
-                let (target, options) = wanted;
-                let prepared = self.backend.prepare(&target, &options).map_err(about)?;
-                let lease = self.capabilities.lease.and_then(|bounds| options.lease.or(bounds.default));
-                Arc::new(Spec { target, options, lease, prepared })
-            }
-        };
-        let key = SpecKey(spec.clone());
-        let lock_queue = Arc::new(LockQueue::new(spec, self));
-        let mut lock_queues = lock(&self.lock_queues);
-        if let Some(faster) = lock_queues.get(&key).and_then(Weak::upgrade) {
-            // The one that is not needed looks at the lock queues when it is dropped.
-            drop(lock_queues);
-            return Ok(faster);
-        }
-        // The key of one that is about to be forgotten is another spec.
-        lock_queues.remove(&key);
-        lock_queues.insert(key, Arc::downgrade(&lock_queue));
-        Ok(lock_queue)
-    }
-
-    fn forget_lock_queue(&self, spec: &Arc<Spec>) {
-        let key = SpecKey(spec.clone());
-        {
-            let mut lock_queues = lock(&self.lock_queues);
-            if lock_queues.get(&key).is_none_or(|lock_queue| lock_queue.strong_count() > 0) {
-                return;
-            }
-            lock_queues.remove(&key);
-        }
-        if !self.is_closed() && !self.is_forked() {
-            self.recent.keep(key);
-        }
+        let prepared = self.backend.prepare(&target, &options).map_err(about)?;
+        let lease = self.capabilities.lease.and_then(|bounds| options.lease.or(bounds.default));
+        Ok(self.registry.insert(self, &Arc::new(Spec { target, options, lease, prepared })))
     }
 
     /// Refuses work after `close` and in a forked child.
@@ -266,21 +239,9 @@ impl Engine {
         receiver.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed, "the I/O runtime has ended")))
     }
 
-    /// Asks the backend something: here if it is local, on the I/O thread otherwise.
-    pub(crate) async fn ask<T: Send + 'static>(
-        &self,
-        question: impl Future<Output = Result<T>> + Send + 'static,
-    ) -> Result<T> {
-        let answer = match self.backend.local() {
-            Some(_) => question.await,
-            None => self.on_io(question).await,
-        };
-        answer.map_err(|error| error.with_backend(self.kind))
-    }
-
     /// Whether the backend reports about holds that nobody has asked it to watch.
     fn reports(&self) -> bool {
-        self.backend.local().is_none() || self.capabilities.lease.is_some()
+        !self.is_local || self.capabilities.lease.is_some()
     }
 
     fn forget_report(&self, hold: &Hold) {
@@ -302,18 +263,13 @@ impl Engine {
             return;
         }
         if !self.closed.swap(true, Ordering::AcqRel) {
-            let lock_queues: Vec<_> = lock(&self.lock_queues).values().filter_map(Weak::upgrade).collect();
-            for lock_queue in lock_queues {
+            for lock_queue in self.registry.in_use(|_| true) {
                 lock_queue.refuse(&closed_meanwhile());
             }
             self.requests.end_all();
         }
-        // Local backends have nothing that lives on the I/O thread, which need not be started for them.
-        if self.backend.local().is_some() {
-            return self.drain().await;
-        }
         let engine = self.clone();
-        let drained = self.on_io(async move {
+        let drained = self.ask(async move {
             engine.drain().await;
             Ok(())
         });
@@ -338,8 +294,7 @@ impl Engine {
 
     /// Whether any hold of this process is out.
     fn has_holds(&self) -> bool {
-        let lock_queues: Vec<_> = lock(&self.lock_queues).values().filter_map(Weak::upgrade).collect();
-        lock_queues.iter().any(|lock_queue| lock_queue.queue().out() > 0)
+        self.registry.in_use(|_| true).iter().any(|lock_queue| lock_queue.queue().out() > 0)
     }
 
     /// The backend of closed locks is closed with the last hold.

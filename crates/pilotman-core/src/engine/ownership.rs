@@ -5,13 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Wake, Waker};
 
-use super::hold::catch_panic;
+use super::Hold;
 use super::lock_queue::Waiter;
-use super::queue::{ReleaseStep, TaskAction, Ticketed};
+use super::queue::{ReleaseStep, Ticketed};
 use super::release::Ended;
-use super::select::within;
-use super::{Hold, acquire_task};
-use crate::backend::operation_limit;
 use crate::metrics::Stopwatch;
 use crate::primitives::Release;
 use crate::{Error, ErrorKind, LossReason, Result};
@@ -88,12 +85,12 @@ impl Ownership {
 
     /// Ends the ownership: the next waiter of this process or the backend gets the hold.
     pub(crate) fn end(mut self) -> Ended {
-        self.give_back()
+        self.release()
     }
 
-    fn give_back(&mut self) -> Ended {
+    fn release(&mut self) -> Ended {
         let Some(hold) = self.hold.take() else { return Ended::Now(Ok(Release::Released)) };
-        let lock_queue = &**hold.lock_queue();
+        let lock_queue = hold.lock_queue();
         let engine = &*lock_queue.engine;
         if engine.is_forked() {
             // The hold is the parent's. Not even its memory may be freed: that could close what the parent shares.
@@ -142,10 +139,10 @@ impl Ownership {
         if queue.is_exhausted() {
             hold.exhausted.store(true, Ordering::Relaxed);
         }
-        let back = match (healthy, engine.backend.local()) {
+        let back = match (healthy, engine.is_local) {
             (false, _) => ReleaseStep::Backend,
-            (true, Some(_)) => queue.hand_on_or_return(),
-            (true, None) => queue.hand_off().map_or(ReleaseStep::Backend, ReleaseStep::Next),
+            (true, true) => queue.hand_off_or_return(),
+            (true, false) => queue.hand_off().map_or(ReleaseStep::Backend, ReleaseStep::Next),
         };
         if matches!(back, ReleaseStep::Next(_)) && !queue.wanted() {
             lock_queue.changed.notify_one();
@@ -172,8 +169,7 @@ impl Ownership {
         let waiter = match back {
             ReleaseStep::Next(waiter) => waiter,
             ReleaseStep::Backend | ReleaseStep::BackendCounted => {
-                hold.unregister();
-                return hold.give_to_backend(matches!(back, ReleaseStep::BackendCounted));
+                return lock_queue.release(&hold, matches!(back, ReleaseStep::BackendCounted));
             }
         };
         let since = begun.unwrap_or_else(|| Stopwatch::start(&*engine.clock));
@@ -188,7 +184,7 @@ impl Ownership {
 
 impl Drop for Ownership {
     fn drop(&mut self) {
-        drop(self.give_back());
+        drop(self.release());
     }
 }
 
@@ -210,23 +206,10 @@ impl Wake for Limit {
 /// made, the hold is released, and the waiter goes on waiting: its next attempt gets lock and token, or the error.
 fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
     let hold = ownership.hold().clone();
-    let engine = hold.engine().clone();
     if !hold.needs_token {
         return next.1.send(Ok(Some(ownership)));
     }
-    if let Some(local) = engine.backend.local() {
-        let token = catch_panic(|| local.mint(hold.holding()));
-        return deliver(ownership, next, token);
-    }
-    let for_task = engine.clone();
-    let spawned = engine.spawn(async move {
-        let limit = operation_limit(hold.lock_queue().spec.lease);
-        let token = within(&for_task.clock, limit, for_task.backend.mint(hold.holding()))
-            .await
-            .unwrap_or_else(|| Err(Error::unavailable(format!("the backend did not create a token within {limit:?}"))));
-        deliver(ownership, next, token);
-    });
-    if let Err(error) = spawned {
+    if let Err(error) = hold.engine().next_token(hold.holding(), |token| deliver(ownership, next, token)) {
         tracing::warn!(%error, "a hand-off failed");
     }
 }
@@ -247,8 +230,8 @@ fn deliver(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>)
         None => hold.set_unfit(),
     }
     // First, since whoever is first in the queue when the hold has come back asks next.
-    if !next.1.answer.is_closed() && lock_queue.queue().put_back(next) == TaskAction::Start {
-        acquire_task::start(lock_queue);
+    if !next.1.answer.is_closed() {
+        lock_queue.update(|queue| queue.put_back(next));
     }
     drop(ownership);
 }

@@ -175,7 +175,7 @@ impl<W> Queue<W> {
     /// As [`Self::hand_off`]; if nobody waits at all, the hold counts as no longer this process's at once, and
     /// [`Self::returned`] must not be called for it. For backends where giving back is a matter of microseconds, during
     /// which an attempt of this process may find the lock taken.
-    pub(crate) fn hand_on_or_return(&mut self) -> ReleaseStep<W> {
+    pub(crate) fn hand_off_or_return(&mut self) -> ReleaseStep<W> {
         if self.waiting.is_empty() {
             self.out -= 1;
             return ReleaseStep::BackendCounted;

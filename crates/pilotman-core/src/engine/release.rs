@@ -1,16 +1,77 @@
 //! The release of a hold at the backend: in the caller's own future where the backend allows that, in the background otherwise.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 
-use super::Hold;
-use super::attempt::no_answer;
+use super::adapter::{Route, no_answer};
+use super::queue::Queue;
 use super::request::Answer;
 use super::under_way::Pending;
-use crate::backend::operation_limit;
+use super::{Hold, LockQueue};
+use crate::backend::{Released, operation_limit};
 use crate::primitives::Release;
-use crate::{Error, ErrorKind, LossReason, Result};
+use crate::{Error, ErrorKind, LossReason, Result, Waiting};
+
+impl LockQueue {
+    /// Releases a hold at the backend. `is_counted`: the queue already counts it as released.
+    pub(super) fn release(self: &Arc<Self>, hold: &Arc<Hold>, is_counted: bool) -> Ended {
+        self.unregister(hold);
+        match self.engine.release_now(hold.holding()) {
+            Some(reply) => Ended::Now(self.after_release(hold, reply, is_counted)),
+            None => Ended::Pending(Unreleased::new(hold.clone())),
+        }
+    }
+
+    /// Applies the backend's reply to a release, and returns the result for the caller.
+    pub(super) fn after_release(
+        self: &Arc<Self>,
+        hold: &Hold,
+        reply: Result<Released>,
+        is_counted: bool,
+    ) -> Result<Release> {
+        let result = match reply {
+            Ok(Released::Free { others_wait }) => {
+                // Waiters that poll may need half a second, so this process pauses only when their turn is due.
+                let polls = self.engine.capabilities.waiting == Waiting::Poll;
+                if others_wait && (!polls || hold.exhausted.load(Ordering::Relaxed)) {
+                    self.let_others_go_first(&*self.engine.clock);
+                }
+                Ok(Release::Released)
+            }
+            Ok(Released::Gone(reason)) => Ok(Release::AlreadyLost(reason)),
+            Err(error) => {
+                let error = self.about(error);
+                self.labels.background_error("release");
+                tracing::warn!(%error, "a release failed; the backend frees the lock itself");
+                Err(error)
+            }
+        };
+        if !is_counted {
+            self.update(Queue::returned);
+        }
+        self.engine.hold_ended();
+        result
+    }
+
+    /// Lets the next waiter proceed after the holder has been notified of a loss.
+    pub(super) fn after_loss(self: &Arc<Self>, hold: &Arc<Hold>, reason: &LossReason) {
+        if *reason == LossReason::HoldLimit {
+            return drop(self.release(hold, false));
+        }
+        self.unregister(hold);
+        // An expired lease stays until the backend ends it, which gives a slow holder time to stop. The remains of any
+        // other lost hold must not block the next waiter.
+        if *reason != LossReason::Expired
+            && let Some(Err(error)) = self.engine.release_now(hold.holding())
+        {
+            tracing::debug!(error = %self.about(error), "a lost hold could not be cleaned up");
+        }
+        self.update(Queue::returned);
+        self.engine.hold_ended();
+    }
+}
 
 /// How a ownership ended.
 pub(crate) enum Ended {
@@ -39,7 +100,7 @@ pub(crate) struct Unreleased {
 }
 
 impl Unreleased {
-    pub(super) fn new(hold: Arc<Hold>) -> Self {
+    fn new(hold: Arc<Hold>) -> Self {
         let _pending = hold.engine().releaser.begin();
         Self { hold: Some(hold), reply: None, _pending }
     }
@@ -50,9 +111,9 @@ impl Unreleased {
         let (reply, answer) = oneshot::channel();
         self.reply = Some(reply);
         let mut is_repeated = false;
-        match engine.backend.direct() {
-            None => drop(self),
-            Some(direct) => {
+        match engine.route() {
+            Route::Local(_) | Route::IoThread => drop(self),
+            Route::Direct(direct) => {
                 let limit = operation_limit(hold.lock_queue().spec.lease);
                 let until = engine.clock.now().after(limit);
                 match engine.request(hold.id(), until, self, direct.release(hold.holding())).await {
@@ -62,7 +123,7 @@ impl Unreleased {
                     }
                     Answer::Received(mut unreleased, released) => {
                         unreleased.hold = None;
-                        return hold.finish(released, false);
+                        return hold.lock_queue().after_release(&hold, released, false);
                     }
                     Answer::None if !engine.is_closed() => return Err(hold.lock_queue().about(no_answer(limit))),
                     // It is made once more, in the background.

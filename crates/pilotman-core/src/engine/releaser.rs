@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::Instrument;
 
-use super::hold::catch_panic;
+use super::adapter::no_answer;
 use super::select::within;
 use super::under_way::{Pending, UnderWay};
 use super::{Engine, Hold, LockQueue};
@@ -68,7 +68,7 @@ struct PendingRelease {
 impl PendingRelease {
     fn settle(&mut self, released: Result<Released>) {
         let Some(hold) = self.hold.take() else { return };
-        let answer = hold.finish(released, false);
+        let answer = hold.lock_queue().after_release(&hold, released, false);
         if let Some(reply) = self.reply.take() {
             // Whoever dropped the release future doesn't want to know.
             let _ = reply.send(answer);
@@ -205,7 +205,7 @@ async fn release_all(engine: Arc<Engine>, lease: Option<Duration>, mut jobs: Vec
         let mut answers = answers.unwrap_or_default().into_iter();
         let mut again = Vec::new();
         for mut job in jobs {
-            match answers.next().unwrap_or_else(|| Err(budget.no_answer())) {
+            match answers.next().unwrap_or_else(|| Err(no_answer(budget.limit))) {
                 Err(error) if error.is_retryable() && !budget.is_over(&engine) => {
                     // Who waits for the release is told now; giving back goes on behind it.
                     if let (Some(reply), Some(hold)) = (job.reply.take(), &job.hold) {
@@ -227,14 +227,16 @@ async fn release_all(engine: Arc<Engine>, lease: Option<Duration>, mut jobs: Vec
 /// Once is enough here: what is left, if anything, ends with its lease.
 async fn clean_up_all(engine: Arc<Engine>, lease: Option<Duration>, jobs: Vec<(Arc<Holding>, Pending)>) {
     let (holds, _pending): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
-    let Some(local) = engine.backend.local() else {
-        within(&engine.clock, operation_limit(lease), engine.backend.release(&holds)).await;
-        return;
-    };
-    for hold in &holds {
-        if let Err(error) = catch_panic(|| local.release(hold)) {
+    let needs_request = |hold: &Arc<Holding>| {
+        let reply = engine.release_now(hold);
+        if let Some(Err(error)) = &reply {
             tracing::debug!(%error, "a lost hold could not be cleaned up");
         }
+        reply.is_none()
+    };
+    let holds: Vec<_> = holds.into_iter().filter(needs_request).collect();
+    if !holds.is_empty() {
+        within(&engine.clock, operation_limit(lease), engine.backend.release(&holds)).await;
     }
 }
 
@@ -246,7 +248,7 @@ async fn abandon_all(engine: Arc<Engine>, lease: Option<Duration>, mut strays: V
         let mut answers = answers.unwrap_or_default().into_iter();
         let mut again = Vec::new();
         for stray in strays {
-            match answers.next().unwrap_or_else(|| Err(budget.no_answer())) {
+            match answers.next().unwrap_or_else(|| Err(no_answer(budget.limit))) {
                 Ok(()) => {}
                 Err(error) if error.is_retryable() && !budget.is_over(&engine) => again.push(stray),
                 Err(error) => tracing::warn!(
@@ -283,10 +285,6 @@ impl RetryBudget {
 
     fn is_over(&self, engine: &Engine) -> bool {
         engine.clock.now() >= self.until
-    }
-
-    fn no_answer(&self) -> Error {
-        Error::unavailable(format!("the backend gave no answer within {:?}", self.limit))
     }
 
     async fn pause(&mut self, engine: &Engine) {

@@ -36,7 +36,7 @@ pub(super) struct Renewer {
 
 struct Due {
     holds: BTreeMap<(Time, AttemptId), Weak<Hold>>,
-    times: HashMap<AttemptId, Time>,
+    times: foldhash::HashMap<AttemptId, Time>,
     /// Until when the loop sleeps.
     asleep_until: Time,
 }
@@ -45,7 +45,7 @@ impl Renewer {
     pub(super) fn new(engine: Weak<Engine>) -> Arc<Self> {
         Arc::new(Self {
             engine,
-            due: Mutex::new(Due { holds: BTreeMap::new(), times: HashMap::new(), asleep_until: Time::ZERO }),
+            due: Mutex::new(Due { holds: BTreeMap::new(), times: Default::default(), asleep_until: Time::ZERO }),
             earlier: Notify::new(),
             running: AtomicBool::new(false),
             ended: AtomicBool::new(false),

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
 use super::Engine;
+use super::adapter::catch_panic;
 use super::deadlines::Timed;
-use super::hold::catch_panic;
 use crate::Result;
 use crate::backend::{AttemptId, BoxFuture};
 use crate::clock::Time;

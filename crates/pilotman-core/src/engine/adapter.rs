@@ -1,0 +1,87 @@
+//! Calls a backend in the way that it supports. Only this file asks a backend which way that is.
+
+use std::sync::Arc;
+
+use super::Engine;
+use super::select::within;
+use crate::backend::{
+    Attempt, Backend, DirectBackend, Holding, LocalBackend, Outcome, Released, Spec, operation_limit,
+};
+use crate::{Error, ErrorKind, Result};
+
+/// Where the attempts and releases of callers run.
+pub(super) enum Route<'a> {
+    /// As system calls on the caller's thread.
+    Local(&'a dyn LocalBackend),
+    /// In the caller's future.
+    Direct(&'a dyn DirectBackend),
+    /// On the I/O thread.
+    IoThread,
+}
+
+impl Engine {
+    /// Returns the route for the next call. A backend may offer the direct one only while it is connected.
+    pub(super) fn route(&self) -> Route<'_> {
+        match self.backend.local() {
+            Some(local) => Route::Local(local),
+            None => self.backend.direct().map_or(Route::IoThread, Route::Direct),
+        }
+    }
+
+    /// Makes one attempt on the I/O thread.
+    pub(super) async fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
+        match self.backend.local() {
+            Some(local) => catch_panic(|| local.try_acquire(attempt)),
+            None => self.bounded(&attempt.spec, self.backend.try_acquire(attempt)).await,
+        }
+    }
+
+    /// Releases a hold on this thread. `None`: the release needs a request.
+    pub(super) fn release_now(&self, holding: &Holding) -> Option<Result<Released>> {
+        self.backend.local().map(|local| catch_panic(|| local.release(holding)))
+    }
+
+    /// Creates the next fencing token of a hold and passes it to `then`, on this thread if possible.
+    pub(super) fn next_token(
+        self: &Arc<Self>,
+        holding: &Arc<Holding>,
+        then: impl FnOnce(Result<u64>) + Send + 'static,
+    ) -> Result<()> {
+        if let Some(local) = self.backend.local() {
+            then(catch_panic(|| local.mint(holding)));
+            return Ok(());
+        }
+        let (engine, holding) = (self.clone(), holding.clone());
+        self.spawn(async move { then(engine.bounded(&holding.attempt.spec, engine.backend.mint(&holding)).await) })
+    }
+
+    /// Runs an administrative call. A local backend runs it here, so it needs no I/O thread.
+    pub(crate) async fn ask<T: Send + 'static>(
+        &self,
+        call: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        let answer = if self.is_local { call.await } else { self.on_io(call).await };
+        answer.map_err(|error| error.with_backend(self.kind))
+    }
+
+    /// Gives a request the time of one operation.
+    pub(super) async fn bounded<T>(&self, spec: &Spec, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        let limit = operation_limit(spec.lease);
+        within(&self.clock, limit, request).await.unwrap_or_else(|| Err(no_answer(limit)))
+    }
+}
+
+/// Returns whether the backend consists of system calls.
+pub(super) fn is_local(backend: &dyn Backend) -> bool {
+    backend.local().is_some()
+}
+
+/// Turns a panic of the backend into an error, so that the lock queue stays consistent.
+pub(super) fn catch_panic<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(call))
+        .unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the backend panicked")))
+}
+
+pub(super) fn no_answer(limit: std::time::Duration) -> Error {
+    Error::unavailable(format!("the backend gave no answer within {limit:?}"))
+}

@@ -1,0 +1,55 @@
+//! Turns a grant of the backend into a hold, and registers its deadline and its renewal.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+
+use super::{Hold, LockQueue, Ownership};
+use crate::backend::{Attempt, Grant, Holding, drift};
+use crate::clock::Time;
+use crate::metrics::Stopwatch;
+use crate::{Error, ErrorKind, Fencing, Result};
+
+impl LockQueue {
+    /// Creates the hold of an attempt that was sent at `sent`. The queue must have counted it already.
+    pub(super) fn grant(self: &Arc<Self>, attempt: Attempt, grant: Grant, sent: Time) -> Result<Ownership> {
+        let (engine, options) = (&self.engine, &self.spec.options);
+        let is_omitted = grant.token.is_none() && options.declines_token();
+        let needs_token = options.token || (engine.capabilities.fencing == Fencing::Free && !is_omitted);
+        let start = grant.valid_from.unwrap_or(sent);
+        let lease = self.spec.lease.map(|lease| grant.lease.unwrap_or(lease).min(lease));
+        let deadline = lease.map_or(Time::NEVER, |lease| start.after(lease).before(drift(lease)));
+        let hold = Arc::new(Hold::new(self.clone(), Holding { attempt, state: grant.state }, deadline, needs_token));
+        self.hold_began();
+        if engine.reports() {
+            engine.report_to(&hold);
+        }
+        // From here on, an early return releases the hold.
+        let ownership = Ownership::first(hold, grant.token, Stopwatch::start(&*engine.clock));
+        if grant.token.is_none() && needs_token {
+            return Err(self.about(Error::new(ErrorKind::Internal, "the backend granted a hold without its token")));
+        }
+        if let Some(lease) = lease {
+            if engine.clock.now() >= deadline {
+                let error = Error::unavailable("the backend took longer to grant the lock than the lease lasts");
+                return Err(self.about(error.with_advice("ask for a longer lease")));
+            }
+            let hold = ownership.hold();
+            let timed: Weak<Hold> = Arc::downgrade(hold);
+            engine.deadlines.watch(hold.id(), timed, deadline);
+            engine.renewer.schedule(hold, start.after(lease / 3));
+        }
+        ownership.begin();
+        Ok(ownership)
+    }
+
+    /// Stops the deadline, the renewals and the backend's reports of a hold that has ended.
+    pub(super) fn unregister(&self, hold: &Hold) {
+        if self.spec.lease.is_some() {
+            self.engine.deadlines.forget(hold.id());
+            self.engine.renewer.forget(hold);
+        }
+        if self.engine.reports() || hold.observed.load(Ordering::Acquire) {
+            self.engine.forget_report(hold);
+        }
+    }
+}

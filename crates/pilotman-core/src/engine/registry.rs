@@ -1,0 +1,124 @@
+//! Finds the lock queue of a name.
+//!
+//! When the last handle of a lock is dropped, the registry keeps what the backend prepared for it, such as an open file.
+//! A program that asks for the lock by name each time then pays little more than one that keeps a handle.
+
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Wake, Waker};
+use std::time::Duration;
+
+use foldhash::HashMap;
+
+use super::spec_key::{LockKey, SpecKey};
+use super::{Engine, LockQueue};
+use crate::Target;
+use crate::backend::Spec;
+use crate::clock::Clock;
+use crate::sync::lock;
+
+/// The registry drops idle locks at this interval.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_IDLE: usize = 256;
+
+/// No method drops a lock queue or a spec while it holds the mutex. A lock queue would take the mutex again, and a spec
+/// runs code of the backend.
+pub(super) struct Registry {
+    clock: Arc<dyn Clock>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    entries: HashMap<SpecKey, Entry>,
+    idle: usize,
+    is_sweep_scheduled: bool,
+}
+
+enum Entry {
+    InUse(Weak<LockQueue>),
+    Idle(Arc<Spec>),
+}
+
+impl State {
+    fn get(&mut self, engine: &Arc<Engine>, key: &dyn LockKey) -> Option<Arc<LockQueue>> {
+        let entry = self.entries.get_mut(key)?;
+        match entry {
+            Entry::InUse(queue) => queue.upgrade(),
+            Entry::Idle(spec) => {
+                let queue = Arc::new(LockQueue::new(spec.clone(), engine));
+                *entry = Entry::InUse(Arc::downgrade(&queue));
+                self.idle -= 1;
+                Some(queue)
+            }
+        }
+    }
+}
+
+impl Registry {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+        Arc::new(Self { clock, state: Mutex::default() })
+    }
+
+    /// Returns the queue of a lock that is in use or idle.
+    pub(super) fn get(&self, engine: &Arc<Engine>, key: &dyn LockKey) -> Option<Arc<LockQueue>> {
+        lock(&self.state).get(engine, key)
+    }
+
+    /// Returns a queue for a newly prepared lock, or that of another thread that was faster.
+    pub(super) fn insert(&self, engine: &Arc<Engine>, spec: &Arc<Spec>) -> Arc<LockQueue> {
+        let (key, mut state) = (SpecKey(spec.clone()), lock(&self.state));
+        if let Some(queue) = state.get(engine, &**spec) {
+            return queue;
+        }
+        let queue = Arc::new(LockQueue::new(spec.clone(), engine));
+        // The entry of a queue that is being dropped has another spec as its key.
+        let replaced = state.entries.remove_entry(&key);
+        state.entries.insert(key, Entry::InUse(Arc::downgrade(&queue)));
+        drop((state, replaced));
+        queue
+    }
+
+    /// Removes a queue that is being dropped. With `keep`, its spec stays until the next sweep.
+    pub(super) fn remove(self: &Arc<Self>, queue: &LockQueue, keep: bool) {
+        // Without alarms, there would be no sweep.
+        let keep = keep && self.clock.check().is_ok();
+        let (key, mut state) = (&*queue.spec as &dyn LockKey, lock(&self.state));
+        let has_room = state.idle < MAX_IDLE;
+        let Some(entry) = state.entries.get_mut(key) else { return };
+        if !matches!(entry, Entry::InUse(current) if std::ptr::eq(current.as_ptr(), queue)) {
+            return;
+        }
+        if !(keep && has_room) {
+            state.entries.remove(key);
+            return;
+        }
+        *entry = Entry::Idle(queue.spec.clone());
+        state.idle += 1;
+        if !std::mem::replace(&mut state.is_sweep_scheduled, true) {
+            drop(state);
+            self.clock.arm(self.clock.now().after(SWEEP_INTERVAL), Waker::from(Arc::new(Sweep(Arc::downgrade(self)))));
+        }
+    }
+
+    /// Returns the queues in use whose targets match.
+    pub(super) fn in_use(&self, matches: impl Fn(&Target) -> bool) -> Vec<Arc<LockQueue>> {
+        let queue = |(key, entry): (&SpecKey, &Entry)| match entry {
+            Entry::InUse(queue) if matches(&key.0.target) => queue.upgrade(),
+            _ => None,
+        };
+        lock(&self.state).entries.iter().filter_map(queue).collect()
+    }
+}
+
+/// Drops all idle locks. A busy name is then prepared once more, which costs less than a timestamp at each release.
+struct Sweep(Weak<Registry>);
+
+impl Wake for Sweep {
+    fn wake(self: Arc<Self>) {
+        let Some(registry) = self.0.upgrade() else { return };
+        let mut state = lock(&registry.state);
+        let idle: Vec<_> = state.entries.extract_if(|_, entry| matches!(entry, Entry::Idle(_))).collect();
+        (state.idle, state.is_sweep_scheduled) = (0, false);
+        drop((state, idle));
+    }
+}
