@@ -29,7 +29,7 @@ pub(crate) enum Wait {
     No,
     /// Until this much time has passed.
     For(Duration),
-    /// For ever.
+    /// No time limit.
     Forever,
 }
 
@@ -43,24 +43,24 @@ impl From<Duration> for Wait {
     }
 }
 
-/// What the caller's own attempt came to.
-enum First {
+/// The result of the attempt that the caller makes before joining the queue.
+enum FirstAttempt {
     Acquired(Ownership),
-    /// Others have the lock or are before the caller, whose place in the queue this is if it has one.
+    /// The lock is taken, or other tasks are ahead. Carries the caller's queue ticket, if any.
     Contended(Option<u64>),
-    /// The backend can't be asked from here, or others of this process ask it already. The caller may have a place in the queue.
+    /// The caller can't reach the backend directly, or another task is already acquiring. Carries the ticket, if any.
     NotMade(Option<u64>),
-    /// It may have been granted something if the attempt is still open.
+    /// The attempt failed. If the guard is present, the backend may still have granted the lock.
     Failed(Error, Option<AttemptGuard>),
 }
 
 type Receiver = oneshot::Receiver<Result<Option<Ownership>>>;
 
 impl LockQueue {
-    /// Acquires the lock. `None`: others had it until the wait was over.
+    /// Acquires the lock. Returns `None` if it was still taken when the wait ended.
     pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait) -> Result<Option<Ownership>> {
         let mut call = self.labels.call();
-        // It may be given back by the time of the answer, but was there for the question.
+        // Check up front: an abandoned attempt can block our request and still be gone when the reply arrives.
         let has_strays = wait == Wait::No && self.open_attempts() > 0;
         let mut answer = self.acquire_uncounted(wait).await;
         if wait == Wait::No && matches!(answer, Ok(None)) && self.is_in_its_own_way(has_strays) {
@@ -77,45 +77,46 @@ impl LockQueue {
     async fn acquire_uncounted(self: &Arc<Self>, wait: Wait) -> Result<Option<Ownership>> {
         let engine = &*self.engine;
         engine.check_open()?;
-        // Whoever guesses the id of a hold can release it.
+        // Hold ids must be unguessable, because the id is enough to release a hold.
         self.engine.random.check().map_err(|error| self.about(error))?;
-        let came = if matches!(wait, Wait::For(_)) { self.engine.clock.now() } else { Time::ZERO };
-        // What is not always needed is boxed, so that the future of an acquire is small: it is moved several times.
+        let started = if matches!(wait, Wait::For(_)) { self.engine.clock.now() } else { Time::ZERO };
+        // Box the optional paths to keep this future small: it is moved several times.
         let first = match engine.route() {
             Route::Local(local) => self.attempt_locally(local, wait)?,
-            Route::Direct(direct) => Box::pin(self.attempt_directly(direct, wait, came)).await?,
+            Route::Direct(direct) => Box::pin(self.attempt_directly(direct, wait, started)).await?,
             Route::IoThread => {
                 engine.check_system().map_err(|error| self.about(error))?;
-                First::NotMade(None)
+                FirstAttempt::NotMade(None)
             }
         };
         let (place, is_contended) = match first {
-            First::Acquired(mut ownership) => {
+            FirstAttempt::Acquired(mut ownership) => {
                 ownership.received();
                 return Ok(Some(ownership));
             }
-            First::Contended(_) if wait == Wait::No => return Ok(None),
-            First::Contended(place) => (place, true),
-            First::NotMade(place) => (place, false),
-            // The usual way of waiting decides how long an outage may last. A local backend has no other way.
-            First::Failed(error, open)
+            FirstAttempt::Contended(_) if wait == Wait::No => return Ok(None),
+            FirstAttempt::Contended(place) => (place, true),
+            FirstAttempt::NotMade(place) => (place, false),
+            // Join the queue and let the acquire task decide how long to tolerate the outage. A local backend would
+            // just repeat the same call, so it only queues if the options ask for retries.
+            FirstAttempt::Failed(error, open)
                 if wait != Wait::No && (self.waits_out(&error) || error.is_outage() && !engine.is_local) =>
             {
                 let place = open.and_then(|open| match error.has_no_effect() {
                     true => open.settled(),
-                    // It is abandoned in the background.
+                    // Dropping the guard abandons the attempt in the background.
                     false => open.place(),
                 });
                 self.note_failure(error);
                 (place, false)
             }
-            First::Failed(error, open) => {
+            FirstAttempt::Failed(error, open) => {
                 if let Some(open) = open {
                     let rest = match wait {
-                        Wait::For(limit) => came.after(limit).since(engine.clock.now()),
+                        Wait::For(limit) => started.after(limit).since(engine.clock.now()),
                         Wait::No | Wait::Forever => Duration::MAX,
                     };
-                    // What is not abandoned by then is so in the background.
+                    // If this times out, the cleanup continues in the background.
                     Box::pin(within(&engine.clock, rest, open.abandon_from_caller(&error))).await;
                 }
                 return Err(error);
@@ -130,22 +131,22 @@ impl LockQueue {
         let waited = async {
             let mut acquired = match wait {
                 Wait::No => self.attempt_on_io().await?,
-                Wait::For(_) | Wait::Forever => Queued::new(self, wait, came, place, is_contended)?.await?,
+                Wait::For(_) | Wait::Forever => Queued::new(self, wait, started, place, is_contended)?.await?,
             };
             acquired.iter_mut().for_each(Ownership::received);
             Ok(acquired)
         };
         let answer: Result<Option<Ownership>> = Box::pin(waited.instrument(span)).await;
         let timed_out = matches!(wait, Wait::For(_)) && !matches!(answer, Ok(Some(_)));
-        // If nobody could have the lock, nobody held it: the nodes of the quorum had no say.
+        // If too few nodes could vote, report the missing quorum instead of contention.
         if timed_out && answer.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Unavailable) {
             self.check_quorum()?;
         }
         answer
     }
 
-    /// One attempt by a system call. Who would wait if need be does not overtake others.
-    fn attempt_locally(self: &Arc<Self>, local: &dyn LocalBackend, wait: Wait) -> Result<First> {
+    /// Makes one attempt with a system call. A caller that is willing to wait never overtakes other waiters.
+    fn attempt_locally(self: &Arc<Self>, local: &dyn LocalBackend, wait: Wait) -> Result<FirstAttempt> {
         let engine = &*self.engine;
         if self.spec.lease.is_some() || self.spec.options.hold_at_most.is_some() {
             engine.check_system().map_err(|error| self.about(error))?;
@@ -157,41 +158,46 @@ impl LockQueue {
         }
         if reserved.is_none() {
             self.note_contended();
-            return Ok(First::Contended(None));
+            return Ok(FirstAttempt::Contended(None));
         }
         let sent = if self.spec.lease.is_some() { engine.clock.now() } else { Time::ZERO };
         let attempt = engine.attempt(self, false);
-        let asked = catch_panic(|| match wait {
+        let outcome = catch_panic(|| match wait {
             Wait::No => local.try_acquire(&attempt),
             Wait::For(_) | Wait::Forever => local.begin_wait(&attempt),
         });
-        match asked {
-            Ok(Outcome::Granted(grant)) => self.grant(attempt, grant, sent).map(First::Acquired),
+        match outcome {
+            Ok(Outcome::Granted(grant)) => self.grant(attempt, grant, sent).map(FirstAttempt::Acquired),
             Ok(Outcome::Contended { .. }) => {
                 self.note_contended();
                 self.update(Queue::unreserve);
-                Ok(First::Contended(reserved))
+                Ok(FirstAttempt::Contended(reserved))
             }
             Err(error) => {
                 let open = AttemptGuard::of(self, attempt, reserved);
-                Ok(First::Failed(self.about(error), Some(open)))
+                Ok(FirstAttempt::Failed(self.about(error), Some(open)))
             }
         }
     }
 
-    /// One attempt in the caller's own future, where the backend allows that.
-    async fn attempt_directly(self: &Arc<Self>, direct: &dyn DirectBackend, wait: Wait, came: Time) -> Result<First> {
+    /// Makes one attempt in the caller's own future.
+    async fn attempt_directly(
+        self: &Arc<Self>,
+        direct: &dyn DirectBackend,
+        wait: Wait,
+        started: Time,
+    ) -> Result<FirstAttempt> {
         let engine = &*self.engine;
         engine.check_system().map_err(|error| self.about(error))?;
         loop {
             if wait != Wait::No && self.yields_until(&*engine.clock).is_some() {
-                return Ok(First::NotMade(None));
+                return Ok(FirstAttempt::NotMade(None));
             }
-            let Some(open) = AttemptGuard::reserve(self) else { return Ok(First::NotMade(None)) };
+            let Some(open) = AttemptGuard::reserve(self) else { return Ok(FirstAttempt::NotMade(None)) };
             let (attempt, sent, place) = (open.get().clone(), open.sent(), open.place());
             let limit = match wait {
-                // One that is repeated has what is left.
-                Wait::For(wait) => operation_limit(self.spec.lease).min(came.after(wait).since(sent) + GRACE),
+                // A retry only gets the remaining time.
+                Wait::For(wait) => operation_limit(self.spec.lease).min(started.after(wait).since(sent) + GRACE),
                 Wait::No | Wait::Forever => operation_limit(self.spec.lease),
             };
             let asking = match wait {
@@ -202,29 +208,29 @@ impl LockQueue {
             return match answer {
                 Answer::Received(open, Ok(Some(Outcome::Granted(grant)))) => {
                     match self.grant(open.granted()?, grant, sent) {
-                        // The backend answered in time, so it was this process that stood still for a whole lease.
-                        Err(error) if error.is_retryable() => Ok(First::NotMade(place)),
-                        taken => taken.map(First::Acquired),
+                        // The backend replied in time, so this process must have stalled for a whole lease.
+                        Err(error) if error.is_retryable() => Ok(FirstAttempt::NotMade(place)),
+                        taken => taken.map(FirstAttempt::Acquired),
                     }
                 }
                 Answer::Received(open, Ok(Some(Outcome::Contended { .. }))) => {
                     self.note_contended();
-                    Ok(First::Contended(open.settled()))
+                    Ok(FirstAttempt::Contended(open.settled()))
                 }
-                Answer::Received(open, Ok(None)) => Ok(First::NotMade(open.settled())),
-                Answer::Received(open, Err(error)) => Ok(First::Failed(self.about(error), Some(open))),
+                Answer::Received(open, Ok(None)) => Ok(FirstAttempt::NotMade(open.settled())),
+                Answer::Received(open, Err(error)) => Ok(FirstAttempt::Failed(self.about(error), Some(open))),
                 Answer::None | Answer::Missed if engine.is_closed() => Err(self.about(closed_meanwhile())),
-                Answer::None if wait == Wait::No => Ok(First::Failed(self.about(no_answer(limit)), None)),
-                // The queue's own attempt may find a connection that answers.
-                Answer::None => Ok(First::NotMade(place)),
-                // The caller comes late; what it was granted is no longer there.
+                Answer::None if wait == Wait::No => Ok(FirstAttempt::Failed(self.about(no_answer(limit)), None)),
+                // The acquire task may find a working connection.
+                Answer::None => Ok(FirstAttempt::NotMade(place)),
+                // The future was polled too late, and its attempt has already been abandoned.
                 Answer::Missed if matches!(engine.route(), Route::Direct(_)) => continue,
-                Answer::Missed => Ok(First::NotMade(None)),
+                Answer::Missed => Ok(FirstAttempt::NotMade(None)),
             };
         }
     }
 
-    /// One attempt on the I/O thread.
+    /// Makes one attempt on the I/O thread.
     async fn attempt_on_io(self: &Arc<Self>) -> Result<Option<Ownership>> {
         let (answer, receiver) = oneshot::channel();
         let waiter = Waiter { answer, since: self.engine.clock.now() };
@@ -233,17 +239,17 @@ impl LockQueue {
         } else if self.is_held_here() {
             return Ok(None);
         } else {
-            // Others of this process ask the backend at this moment. They may get the lock, or no answer.
+            // Another task is acquiring right now. That doesn't prove contention: the backend may be down.
             let lock_queue = self.clone();
             self.engine.spawn(async move {
                 let answer = acquire_task::attempt_behind(&lock_queue).await;
                 waiter.send(answer);
             })?;
         }
-        receiver.await.unwrap_or_else(|_| Err(self.about(gone())))
+        receiver.await.unwrap_or_else(|_| Err(self.about(runtime_ended())))
     }
 
-    /// Whether the nodes of a quorum could vote at all.
+    /// Fails if too few nodes voted to form a quorum.
     fn check_quorum(&self) -> Result<()> {
         let votes = self.engine.backend.refusal(&self.spec);
         match votes.filter(|votes| votes.verdict() == Verdict::NoQuorum) {
@@ -267,12 +273,12 @@ impl LockQueue {
     }
 }
 
-/// Whoever was to answer is gone without an answer: a runtime that was handed in has been shut down.
-fn gone() -> Error {
+/// Returns the error for a dropped sender, which means that the user's runtime has shut down.
+fn runtime_ended() -> Error {
     Error::new(ErrorKind::Closed, "the runtime that should have answered has ended")
 }
 
-/// A wait in the queue. Completes with `None` when it is over and others had the lock.
+/// A future that waits in the queue. Resolves to `None` if the lock is still taken at the timeout.
 struct Queued {
     lock_queue: Arc<LockQueue>,
     /// `None` once the wait is over.
@@ -286,13 +292,13 @@ impl Queued {
     fn new(
         lock_queue: &Arc<LockQueue>,
         wait: Wait,
-        came: Time,
+        started: Time,
         place: Option<u64>,
         is_contended: bool,
     ) -> Result<Self> {
         let engine = &lock_queue.engine;
         engine.check_system().map_err(|error| lock_queue.about(error))?;
-        let limit = TimeLimit::new(lock_queue, wait, came, is_contended);
+        let limit = TimeLimit::new(lock_queue, wait, started, is_contended);
         let since = Stopwatch::start(&*engine.clock);
         let (answer, receiver) = oneshot::channel();
         let waiter = Waiter { answer, since: engine.clock.now() };
@@ -305,11 +311,11 @@ impl Queued {
             (ticket, queue.len(), task)
         };
         lock_queue.labels.queue_length(length);
-        // Whoever is first learns from the backend whether there is anybody to wait for.
+        // The first waiter logs later, once the backend confirms that the lock is taken.
         if length > 1 || lock_queue.has_live_holds() || is_contended {
             lock_queue.log_waiting();
         }
-        // Closed between the check before and the push: nobody would ever answer.
+        // If `close` ran between the first check and the push, nothing else would wake this waiter.
         if let Err(closed) = engine.check_open() {
             lock_queue.refuse(&closed);
         }
@@ -333,11 +339,11 @@ impl Future for Queued {
         let this = &mut *self;
         if let Poll::Ready(answer) = Pin::new(&mut this.receiver).poll(cx) {
             this.leave();
-            return Poll::Ready(answer.unwrap_or_else(|_| Err(this.lock_queue.about(gone()))));
+            return Poll::Ready(answer.unwrap_or_else(|_| Err(this.lock_queue.about(runtime_ended()))));
         }
         let contended = std::task::ready!(this.limit.poll(&this.lock_queue, cx));
         this.leave();
-        // A hold that was on its way at this very moment is as good as one that came before it.
+        // Accept a grant that raced with the timeout.
         this.receiver.close();
         Poll::Ready(this.receiver.try_recv().unwrap_or_else(|_| contended.map(|()| None)))
     }
@@ -345,7 +351,7 @@ impl Future for Queued {
 
 impl Drop for Queued {
     fn drop(&mut self) {
-        // What was or will be sent to the receiver is a ownership, which gives itself back.
+        // An `Ownership` left in the channel releases its hold on drop.
         self.leave();
     }
 }

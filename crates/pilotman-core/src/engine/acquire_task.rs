@@ -1,5 +1,5 @@
-//! Asks the backend on behalf of the first waiter of a lock queue. Per lock queue there is one acquire task at most, and none while
-//! nobody waits.
+//! The task that acquires a lock for the first waiter in its queue. Each queue has at most one such task, and only
+//! while it has waiters.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use crate::backend::{Attempt, Grant, Outcome, Watch, next_pause, operation_limit
 use crate::clock::{Sleep, Time};
 use crate::{Error, ErrorKind, Result, Waiting};
 
-/// The first pause between attempts where waiting is polling.
-const POLL_FIRST: Duration = Duration::from_millis(10);
-/// A wait that was under way outlasts an outage of this length: the restart of a server, say.
+/// The initial pause between attempts when polling.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// An established wait survives an outage of this length, such as a server restart.
 const SHORT_OUTAGE: Duration = Duration::from_secs(5);
-/// A wait that fails before this time was not under way yet.
-const BEGUN: Duration = Duration::from_millis(100);
+/// A wait counts as established once it has run this long.
+const ESTABLISHED_AFTER: Duration = Duration::from_millis(100);
 
-/// Starts the acquire task of a lock queue whose queue said so.
+/// Spawns the acquire task after the queue has returned `TaskAction::Start`.
 pub(super) fn start(lock_queue: &Arc<LockQueue>) {
     let task =
         AcquireTask { _pending: lock_queue.engine.releaser.begin(), lock_queue: lock_queue.clone(), ended: false };
@@ -31,7 +31,7 @@ pub(super) fn start(lock_queue: &Arc<LockQueue>) {
     }
 }
 
-/// One attempt on the I/O thread for a caller that does not wait.
+/// Makes one attempt on the I/O thread for a caller that does not wait.
 pub(super) async fn attempt_once(mut open: AttemptGuard, waiter: Waiter) {
     let lock_queue = open.lock_queue().clone();
     let answer = match open.ask().await {
@@ -50,8 +50,8 @@ pub(super) async fn attempt_once(mut open: AttemptGuard, waiter: Waiter) {
     waiter.send(answer);
 }
 
-/// One attempt of a process whose waiters ask the backend already. If it is granted something, the first of them gets it;
-/// if none is left, the caller does.
+/// Makes one extra attempt while other tasks are already waiting. A grant goes to the first waiter. The caller gets it
+/// if the queue is empty or the waiters are leaving the lock free.
 pub(super) async fn attempt_behind(lock_queue: &Arc<LockQueue>) -> Result<Option<Ownership>> {
     let mut attempt = AttemptGuard::new(lock_queue, false);
     let (grant, sent) = match attempt.ask().await {
@@ -73,7 +73,7 @@ pub(super) async fn attempt_behind(lock_queue: &Arc<LockQueue>) -> Result<Option
         }
         false => lock_queue.queue().grant(),
     };
-    // The acquire task may no longer be wanted.
+    // The acquire task may no longer be needed.
     lock_queue.changed.notify_one();
     let ownership = lock_queue.grant(attempt, grant, sent);
     match waiter {
@@ -85,7 +85,7 @@ pub(super) async fn attempt_behind(lock_queue: &Arc<LockQueue>) -> Result<Option
     }
 }
 
-/// An acquire task that is running. If it ends out of turn (a panic, a runtime that is shut down), its waiters are told.
+/// A running acquire task. If it panics or its runtime shuts down, its waiters get an error.
 struct AcquireTask {
     lock_queue: Arc<LockQueue>,
     _pending: Pending,
@@ -103,7 +103,7 @@ impl AcquireTask {
     async fn run(mut self) {
         let clock = self.lock_queue.engine.clock.clone();
         let began = clock.now();
-        let (mut pause, mut outlasts_until) = (POLL_FIRST, Time::ZERO);
+        let (mut pause, mut retry_until) = (MIN_POLL_INTERVAL, Time::ZERO);
         loop {
             if !self.lock_queue.queue().needs_task() {
                 self.ended = true;
@@ -113,8 +113,8 @@ impl AcquireTask {
                 Sleep::until(clock.clone(), until).await;
             }
             let round_began = clock.now();
-            // Whatever way the round ends but by a grant, what the attempt may have been granted is given back, and its
-            // place in a queue or at a gate.
+            // Unless the round ends in a grant, the guard abandons the attempt. That releases any hold, queue entry or
+            // gate that it has at the backend.
             let mut attempt = AttemptGuard::new(&self.lock_queue, true);
             let round = match self.lock_queue.engine.capabilities.waiting {
                 Waiting::Queue => self.enqueue(attempt.get()).await.inspect_err(|_| attempt.answered()),
@@ -128,13 +128,13 @@ impl AcquireTask {
                 Ok(Round::Unwanted) => {}
                 Err(error) => {
                     let now = clock.now();
-                    // The server has ended the wait, its session or itself: to those who wait, that is all one.
-                    if now.since(round_began) >= BEGUN && self.lock_queue.is_contended_since(began) {
-                        outlasts_until = now.after(SHORT_OUTAGE);
+                    // A cancelled wait, a killed session and a server shutdown all count as an outage.
+                    if now.since(round_began) >= ESTABLISHED_AFTER && self.lock_queue.is_contended_since(began) {
+                        retry_until = now.after(SHORT_OUTAGE);
                     }
-                    let until = if self.lock_queue.waits_out(&error) { Time::NEVER } else { outlasts_until };
+                    let until = if self.lock_queue.waits_out(&error) { Time::NEVER } else { retry_until };
                     match error.is_outage() && now < until {
-                        true => self.outlast(attempt, until, &mut pause).await,
+                        true => self.wait_out_outage(attempt, until, &mut pause).await,
                         false => self.fail(attempt, &error, round_began).await,
                     }
                 }
@@ -142,9 +142,9 @@ impl AcquireTask {
         }
     }
 
-    /// Asks again until the backend answers; then the wait begins anew. If it doesn't answer by then, the wait has failed.
-    async fn outlast(&self, failed: AttemptGuard, until: Time, pause: &mut Duration) {
-        // What it was granted, and its place in a queue, is released in the background.
+    /// Retries until the backend replies, so that the wait can resume. Fails all waiters once `until` has passed.
+    async fn wait_out_outage(&self, failed: AttemptGuard, until: Time, pause: &mut Duration) {
+        // Abandon the failed attempt in the background.
         drop(failed);
         let (lock_queue, clock) = (&self.lock_queue, &self.lock_queue.engine.clock);
         loop {
@@ -154,7 +154,7 @@ impl AcquireTask {
                 return;
             }
             match attempt_behind(lock_queue).await {
-                // It gives itself back: those who wanted the lock have left.
+                // A hold is only returned if no waiter took it. Dropping it releases it.
                 Ok(unwanted) => return drop(unwanted),
                 Err(error) if error.is_outage() && clock.now() < until => lock_queue.note_failure(error),
                 Err(error) => return lock_queue.refuse(&error),
@@ -162,14 +162,14 @@ impl AcquireTask {
         }
     }
 
-    /// Tells those who wait why nobody can, once what the attempt may have been granted is released. For who came when it was already
-    /// failing, another one is made.
+    /// Abandons the attempt, then sends `error` to the waiters. Waiters that arrived while the attempt was already
+    /// failing stay queued and get a new attempt.
     async fn fail(&self, attempt: AttemptGuard, error: &Error, began: Time) {
         let engine = &self.lock_queue.engine;
         let failing_since = engine.clock.now().before(operation_limit(self.lock_queue.spec.lease)).max(began);
         let waiters = self.lock_queue.queue().drain_while(|waiter| waiter.since <= failing_since);
         match error.has_no_effect() {
-            // There may be a place in a queue or at a gate.
+            // The attempt may still have a queue entry or hold a gate.
             true => drop(attempt),
             false => attempt.abandon(error).await,
         }
@@ -185,7 +185,7 @@ impl AcquireTask {
         }
     }
 
-    /// Whether somebody still waits and may get another hold.
+    /// Returns whether a task is still waiting and this process has room for another hold.
     fn wanted(&self) -> bool {
         self.lock_queue.queue().wanted()
     }
@@ -205,15 +205,16 @@ impl AcquireTask {
         }
     }
 
-    /// Attempt after attempt, when the watch says so or after a pause.
+    /// Repeats the attempt each time the watch fires or the poll interval elapses.
     async fn repeat(&self, attempt: &mut AttemptGuard) -> Result<Round> {
         let lock_queue = &self.lock_queue;
         let engine = &lock_queue.engine;
-        // A local attempt has just been made; a remote one is worth making before anything is set up to wait.
+        // A local attempt has just failed, so watch right away. With a remote backend, try once before paying for a
+        // watch.
         let mut watch = if engine.is_local { self.watch(attempt.get()).await? } else { None };
         let watches = engine.capabilities.waiting == Waiting::Watch;
         let mut is_logged = engine.is_local;
-        let mut pause = POLL_FIRST;
+        let mut pause = MIN_POLL_INTERVAL;
         loop {
             let retry_after = match attempt.ask().await? {
                 (Outcome::Granted(grant), sent) => return Ok(Round::Granted(grant, sent)),
@@ -222,7 +223,7 @@ impl AcquireTask {
             if !std::mem::replace(&mut is_logged, true) {
                 lock_queue.log_waiting();
             }
-            // What changed before the watch was there is not told by it.
+            // A new watch misses earlier changes, so try again right after creating it.
             if watches && watch.is_none() {
                 watch = self.watch(attempt.get()).await?;
                 continue;
@@ -266,7 +267,7 @@ impl AcquireTask {
     }
 
     fn next_pause(&self, last: Duration) -> Duration {
-        next_pause(self.lock_queue.engine.random.next(), last, POLL_FIRST, self.lock_queue.longest_pause())
+        next_pause(self.lock_queue.engine.random.next(), last, MIN_POLL_INTERVAL, self.lock_queue.longest_pause())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Calls a backend in the way that it supports. Only this file asks a backend which way that is.
+//! Routes each call to the backend's local, direct or I/O-thread interface.
 
 use std::sync::Arc;
 
@@ -64,7 +64,7 @@ impl Engine {
         answer.map_err(|error| error.with_backend(self.kind))
     }
 
-    /// Gives a request the time of one operation.
+    /// Runs a request with the operation timeout.
     pub(super) async fn bounded<T>(&self, spec: &Spec, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
         let limit = operation_limit(spec.lease);
         within(&self.clock, limit, request).await.unwrap_or_else(|| Err(no_answer(limit)))

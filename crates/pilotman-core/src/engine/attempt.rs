@@ -1,4 +1,4 @@
-//! One attempt at the backend, until it is known what became of it.
+//! Tracks an attempt until its outcome is known.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,15 +12,15 @@ use crate::backend::{Attempt, Outcome, operation_limit};
 use crate::clock::Time;
 use crate::{Error, ErrorKind, Result};
 
-/// An attempt whose outcome is open. If it is dropped as such, whatever was granted is released in the background.
+/// An attempt whose outcome is not known yet. Dropping the guard abandons the attempt in the background.
 pub(super) struct AttemptGuard {
     lock_queue: Arc<LockQueue>,
     attempt: Option<Attempt>,
     /// When the last request was sent.
     sent: Time,
-    /// Its place in the queue, if no other attempt of this process may be made meanwhile.
+    /// The queue ticket, if the attempt holds a reservation in the local queue.
     reserved: Option<u64>,
-    /// As long as it may be in the way of others of this process.
+    /// Present while the attempt may block other attempts of this process.
     in_the_way: Option<Pending>,
     _pending: Pending,
 }
@@ -30,7 +30,7 @@ impl AttemptGuard {
         Self::of(lock_queue, lock_queue.engine.attempt(lock_queue, waits), None)
     }
 
-    /// An attempt of a caller whom nobody of this process stands before, if that is so.
+    /// Starts an attempt with a reservation. Returns `None` if another task is ahead.
     pub(super) fn reserve(lock_queue: &Arc<LockQueue>) -> Option<Self> {
         let reserved = lock_queue.queue().reserve()?;
         Some(Self::of(lock_queue, lock_queue.engine.attempt(lock_queue, false), Some(reserved)))
@@ -62,29 +62,29 @@ impl AttemptGuard {
         self.sent
     }
 
-    /// Its place in the queue, if it has one.
+    /// Returns the queue ticket, if any.
     pub(super) fn place(&self) -> Option<u64> {
         self.reserved
     }
 
-    /// It led to a hold, which accounts for itself.
+    /// Disarms the guard after a grant. The new hold takes over the reservation.
     pub(super) fn granted(mut self) -> Result<Attempt> {
         self.reserved = None;
         self.attempt.take().ok_or_else(|| Error::new(ErrorKind::Internal, "the attempt is gone"))
     }
 
-    /// It certainly led to nothing. Returns its place in the queue, if it had one.
+    /// Disarms the guard of an attempt that is known to have had no effect. Returns its queue ticket, if any.
     pub(super) fn settled(mut self) -> Option<u64> {
         self.attempt = None;
         self.reserved
     }
 
-    /// The backend has answered: what comes now is a new operation.
+    /// Restarts the operation timeout after a reply from the backend.
     pub(super) fn answered(&mut self) {
         self.sent = self.lock_queue.engine.clock.now();
     }
 
-    /// Asks for the lock within the time that one operation has. Returns the answer, and when the request was sent.
+    /// Tries to acquire the lock within the operation timeout. Returns the outcome and when the request was sent.
     pub(super) async fn ask(&mut self) -> Result<(Outcome, Time)> {
         let lock_queue = self.lock_queue.clone();
         let engine = &lock_queue.engine;
@@ -99,9 +99,9 @@ impl AttemptGuard {
         outcome.map(|outcome| (outcome, self.sent)).map_err(|error| lock_queue.about(error))
     }
 
-    /// Releases what a failed attempt may have been granted, before its maker hears of the failure: who then ends the
-    /// process leaves nothing behind. It takes no longer than the rest of the time that the operation had. What is not
-    /// done by then goes on in the background.
+    /// Releases anything that a failed attempt may have acquired. This runs before the caller sees the error, so a
+    /// program that exits on the error leaves nothing behind. Once the operation timeout has elapsed, the cleanup moves
+    /// to the background.
     pub(super) async fn abandon(mut self, error: &Error) {
         if error.has_no_effect() {
             self.attempt = None;
@@ -118,7 +118,7 @@ impl AttemptGuard {
         }
     }
 
-    /// As [`Self::abandon`], from wherever the caller's future is polled.
+    /// Runs [`Self::abandon`] on the I/O thread, so that any executor can await it.
     pub(super) async fn abandon_from_caller(self, error: &Error) {
         if error.has_no_effect() {
             self.settled();
@@ -138,7 +138,7 @@ impl AttemptGuard {
 impl Drop for AttemptGuard {
     fn drop(&mut self) {
         if self.lock_queue.engine.is_forked() {
-            // It is the parent's, and so is whatever stands behind its memory.
+            // The attempt and its resources belong to the parent process.
             std::mem::forget((self.lock_queue.clone(), self.attempt.take(), self.in_the_way.take()));
             return;
         }

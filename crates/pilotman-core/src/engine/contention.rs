@@ -1,5 +1,5 @@
-//! Whether others are known to have a lock. A wait that ends without the lock is *contended* only if a server said so
-//! during the wait, or if this process itself held the lock. Otherwise it is the server that failed.
+//! Distinguishes contention from an outage. A timed-out wait counts as *contended* only if a server reported the lock
+//! as taken during the wait, or if this process held it. Otherwise the backend counts as unavailable.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -14,18 +14,18 @@ use crate::{Error, Primitive, Target, Waiting};
 /// What this process knows about the other holders of a lock.
 #[derive(Default)]
 pub(super) struct Contention {
-    /// When somebody was last known to have the lock, in nanoseconds plus one; zero: never.
+    /// When the lock was last seen taken, in nanoseconds plus one. Zero means never.
     known_at: AtomicU64,
     /// Holds of this process that are neither lost nor released.
     live_holds: AtomicU32,
-    /// A question is under way.
-    is_asking: AtomicBool,
-    /// Why the last question got no answer, and when.
+    /// Whether a probe is in flight.
+    is_probing: AtomicBool,
+    /// The time and error of the last failed attempt.
     failure: Mutex<Option<(Time, Error)>>,
 }
 
 impl LockQueue {
-    /// Somebody has the lock, now.
+    /// Records that the lock is taken right now.
     pub(super) fn note_contended(&self) {
         let now = self.engine.clock.now().as_nanos().saturating_add(1);
         self.contention.known_at.fetch_max(now, Ordering::AcqRel);
@@ -35,10 +35,10 @@ impl LockQueue {
         self.contention.live_holds.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// To be called once for each hold, at its loss or its release.
+    /// Must be called once per hold, when it is lost or released.
     pub(super) fn hold_ended(&self) {
         if !self.engine.is_local {
-            // Those who waited behind the hold know why.
+            // The hold proves contention to the tasks that waited for it.
             self.note_contended();
         }
         self.contention.live_holds.fetch_sub(1, Ordering::AcqRel);
@@ -58,12 +58,12 @@ impl LockQueue {
         );
     }
 
-    /// Whether somebody was known to have the lock at any time since then.
+    /// Returns whether the lock has been seen taken at or after `since`.
     pub(crate) fn was_contended_since(&self, since: Time) -> bool {
         self.contention.known_at.load(Ordering::Acquire) > since.as_nanos()
     }
 
-    /// As [`Self::was_contended_since`]; a hold of this process counts as an answer of the server.
+    /// Returns whether the lock has been seen taken at or after `since`, or is held by this process now.
     pub(super) fn is_contended_since(&self, since: Time) -> bool {
         let was_contended = self.was_contended_since(since);
         if !was_contended && self.is_held_here() {
@@ -80,25 +80,25 @@ impl LockQueue {
             || self.engine.has_obstacle(&self.spec.target)
     }
 
-    /// Whether waits go on after this error until their time is over, because their options say so.
+    /// Returns whether the options ask waiters to retry after this error until their timeout.
     pub(crate) fn waits_out(&self, error: &Error) -> bool {
         self.spec.options.retry_unreachable && error.is_outage()
     }
 
-    /// Asks the backend once whether others have the lock, unless that is being asked: where waiting is a series of attempts, these
-    /// tell.
-    pub(super) fn ask_in_background(self: &Arc<Self>) {
-        let tells = self.engine.capabilities.waiting != Waiting::Queue && self.queue().has_task();
-        if tells || self.contention.is_asking.swap(true, Ordering::AcqRel) {
+    /// Probes the backend to find out whether the lock is taken. Does nothing if a probe is in flight, or if the
+    /// acquire task finds out through its own attempts.
+    pub(super) fn probe_in_background(self: &Arc<Self>) {
+        let task_retries = self.engine.capabilities.waiting != Waiting::Queue && self.queue().has_task();
+        if task_retries || self.contention.is_probing.swap(true, Ordering::AcqRel) {
             return;
         }
-        let question = Question(self.clone());
+        let probe = ProbeGuard(self.clone());
         let spawned = self.engine.spawn(async move {
-            let lock_queue = &question.0;
+            let lock_queue = &probe.0;
             let asked = lock_queue.engine.clock.now();
             match acquire_task::attempt_behind(lock_queue).await {
                 Ok(None) if lock_queue.was_contended_since(asked) => lock_queue.log_waiting(),
-                // It gives itself back: those who wanted the lock have left.
+                // A hold is only returned if no waiter took it. Dropping it releases it.
                 Ok(unwanted) => drop(unwanted),
                 Err(error) => lock_queue.note_failure(error),
             }
@@ -112,7 +112,7 @@ impl LockQueue {
         *lock(&self.contention.failure) = Some((self.engine.clock.now(), error));
     }
 
-    /// Why a wait ended of which nobody knows whether others had the lock.
+    /// Returns the error for a wait that timed out with no evidence of contention.
     pub(super) fn no_answer(&self, since: Time, limit: Duration) -> Error {
         match &*lock(&self.contention.failure) {
             Some((at, error)) if *at >= since => error.clone(),
@@ -127,11 +127,11 @@ impl LockQueue {
 /// An attempt in the backend's queue, whose reports reach the lock queue.
 pub(super) struct Enqueued {
     lock_queue: Weak<LockQueue>,
-    /// Others were reported to have the lock.
+    /// Whether the backend has already reported contention.
     is_contended: bool,
 }
 
-/// Lets the backend's reports about an attempt reach the lock queue, for as long as it lives.
+/// Forwards the backend's reports about an attempt to its lock queue until dropped.
 pub(super) struct Reports<'a>(&'a Engine, AttemptId);
 
 impl Drop for Reports<'_> {
@@ -146,7 +146,7 @@ impl Engine {
         Reports(self, id)
     }
 
-    /// The backend reports that others have the lock for which an attempt waits.
+    /// Handles the backend's report that an enqueued attempt found the lock taken.
     pub(super) fn contention_reported(&self, id: AttemptId) {
         let reported = lock(&self.enqueued)
             .get_mut(&id)
@@ -160,12 +160,12 @@ impl Engine {
     }
 }
 
-/// A question that is under way.
-struct Question(Arc<LockQueue>);
+/// Clears `is_probing` on drop.
+struct ProbeGuard(Arc<LockQueue>);
 
-impl Drop for Question {
+impl Drop for ProbeGuard {
     fn drop(&mut self) {
-        self.0.contention.is_asking.store(false, Ordering::Release);
+        self.0.contention.is_probing.store(false, Ordering::Release);
     }
 }
 
@@ -183,7 +183,7 @@ impl Engine {
     }
 }
 
-/// Whether a hold of one primitive may keep out another one of the same name.
+/// Returns whether a hold of `held` can block an acquire of `wanted` under the same name.
 fn excludes(held: Primitive, wanted: Primitive) -> bool {
     use Primitive::{Mutex, Permit, Read, UpgradeableRead, Write};
     match (held, wanted) {

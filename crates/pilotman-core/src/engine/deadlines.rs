@@ -1,5 +1,5 @@
-//! Ends what has a deadline: leases, so that their loss is told in time, and requests that nobody polls any more. It runs on
-//! the clock's own thread and waits for nothing: no renewal, no runtime and no caller can hold it up.
+//! Expires leases, and requests whose futures are no longer polled. Expiry runs on the clock's own thread and never
+//! blocks, so no renewal, runtime or caller can delay the report of a loss.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -11,21 +11,21 @@ use crate::sync::lock;
 
 /// Something with a deadline.
 pub(super) trait Timed: Send + Sync {
-    /// It may have moved since it was last asked for, to a later time only.
+    /// Returns the current deadline, which can only move forward.
     fn deadline(&self) -> Time;
 
-    /// The deadline has passed.
+    /// Called when the deadline has passed.
     fn expire(self: Arc<Self>);
 }
 
-/// See the [module](self).
+/// A set of deadlines, served by an alarm for the earliest one.
 pub(super) struct Deadlines {
     clock: Arc<dyn Clock>,
     watched: Mutex<Watched>,
 }
 
 struct Watched {
-    /// By the time at which to look at it, which is its deadline when it was last looked at.
+    /// Entries ordered by their last known deadline.
     by_time: BTreeMap<(Time, AttemptId), Weak<dyn Timed>>,
     times: foldhash::HashMap<AttemptId, Time>,
     /// The earliest alarm that is set.
@@ -55,7 +55,7 @@ impl Deadlines {
         }
     }
 
-    /// Ends everything now.
+    /// Calls `expire` on every entry now.
     pub(super) fn end_all(&self) {
         let by_time = {
             let mut watched = lock(&self.watched);
@@ -73,7 +73,7 @@ impl Deadlines {
 }
 
 impl Watched {
-    /// When to set an alarm, if none is set that is early enough.
+    /// Returns the time for a new alarm, or `None` if the current one is early enough.
     fn rearm(&mut self) -> Option<Time> {
         let ((first, _), _) = self.by_time.first_key_value()?;
         (*first < self.armed).then(|| {
@@ -90,7 +90,7 @@ impl Wake for Deadlines {
             let now = self.clock.now();
             let mut watched = lock(&self.watched);
             if now < watched.armed && watched.armed != Time::NEVER {
-                // An alarm that was overtaken by an earlier one. To set another would be to have ever more of them.
+                // This alarm was superseded. Re-arming here would make alarms pile up.
                 return;
             }
             watched.armed = Time::NEVER;

@@ -1,4 +1,4 @@
-//! A hold: its lease, its state, its loss.
+//! The state of a hold, from grant to release or loss.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -13,39 +13,38 @@ use crate::clock::{Alarm, Time};
 use crate::primitives::HoldState;
 use crate::sync::{Wakers, lock, wake_all};
 
-/// A hold of this process. It may have several tenants one after the other: each local hand-off begins a new ownership.
+/// A hold of this process. Each local hand-off passes it to a new owner.
 pub(crate) struct Hold {
     lock_queue: Arc<LockQueue>,
     pub(super) holding: Arc<Holding>,
-    /// The number of the ownership that is current; a tenant with another number holds nothing any longer.
+    /// Identifies the current owner. An owner with any other epoch has released the hold.
     pub(super) epoch: AtomicU32,
     /// The end of the lease less drift, as a [`Time`].
     deadline: AtomicU64,
     pub(super) at_risk: AtomicBool,
-    /// How often the lease was renewed.
     renewals: AtomicU64,
     /// A caller has waited for the loss, so the backend watches the hold.
     pub(super) observed: AtomicBool,
     /// Each local hand-off needs a new token from the backend.
     pub(super) needs_token: bool,
-    /// The next holder would not get what it asked for: an upgrade was asked for, or no token could be made.
+    /// Rules out a hand-off, because an upgrade was requested or creating a token failed.
     pub(super) is_unfit: AtomicBool,
-    /// Others are due a turn.
+    /// The hand-off limit was reached, so other processes are due a turn.
     pub(super) exhausted: AtomicBool,
-    /// Its tenant has received it and still has it, for the gauge of holds.
+    /// Whether the hold is currently included in the `holds` gauge.
     pub(super) counted: AtomicBool,
     status: Mutex<HoldStatus>,
 }
 
-/// What happened to a hold so far.
+/// The part of a hold's state that the mutex protects.
 #[derive(Default)]
 pub(super) struct HoldStatus {
     pub(super) loss: Option<LossReason>,
-    /// Given back to the backend, or on the way there.
+    /// Whether the release at the backend has started.
     pub(super) released: bool,
-    /// Those who want to be told of a loss.
+    /// Tasks to wake when the hold is lost.
     pub(super) wakers: Wakers,
-    /// The end of the ownership, where the options limit it.
+    /// The alarm that enforces `hold_at_most`.
     pub(super) limit: Option<Alarm>,
 }
 
@@ -87,7 +86,7 @@ impl Hold {
         lock(&self.status)
     }
 
-    /// Whether it still has to be renewed and watched.
+    /// Returns whether the hold is neither released nor lost.
     pub(super) fn is_live(&self) -> bool {
         let status = self.status();
         !status.released && status.loss.is_none()
@@ -113,12 +112,12 @@ impl Hold {
         }
     }
 
-    /// The lease was renewed; it counts from `valid_from`.
+    /// Moves the deadline after a renewal. The new lease starts at `valid_from`.
     pub(super) fn extend(&self, valid_from: Time) {
         let Some(lease) = self.lock_queue.spec.lease else { return };
         let now = self.lock_queue.engine.clock.now();
         let old = self.deadline();
-        // What has ended stays ended, however late a good answer comes.
+        // A late reply must not revive an expired hold.
         if now >= old {
             return;
         }
@@ -129,19 +128,19 @@ impl Hold {
         }
     }
 
-    /// How often the lease was renewed.
+    /// Returns how many times the lease has been renewed.
     pub(crate) fn renewals(&self) -> u64 {
         self.renewals.load(Ordering::Relaxed)
     }
 
-    /// How long the hold lasts at least; `None`: it doesn't expire.
+    /// Returns the guaranteed time left, or `None` if the hold doesn't expire.
     pub(crate) fn remaining(&self) -> Option<Duration> {
         let limit = self.status().limit.map_or(Time::NEVER, |alarm| alarm.at);
         let deadline = self.deadline().min(limit);
         (deadline != Time::NEVER).then(|| deadline.since(self.lock_queue.engine.clock.now()))
     }
 
-    /// The state as the tenant of number `epoch` sees it.
+    /// Returns the state as seen by the owner with this `epoch`.
     pub(crate) fn state(self: &Arc<Self>, epoch: u32) -> (HoldState, Option<LossReason>) {
         self.expire_if_due();
         {
@@ -149,7 +148,7 @@ impl Hold {
             if self.epoch.load(Ordering::Acquire) != epoch {
                 return (HoldState::Released, None);
             }
-            // A loss stays one when the guard is dropped: others who look need to know.
+            // Other handles must still see the loss after the guard is dropped.
             if let Some(reason) = &status.loss {
                 return (HoldState::Lost, Some(reason.clone()));
             }
@@ -164,7 +163,7 @@ impl Hold {
         }
     }
 
-    /// Marks the hold lost if its deadline has passed. Timers do this too; who asks need not wait for them.
+    /// Marks the hold lost if its deadline has passed, even if the timer hasn't fired yet.
     pub(super) fn expire_if_due(self: &Arc<Self>) {
         let deadline = self.deadline();
         if deadline != Time::NEVER && self.lock_queue.engine.clock.now() >= deadline {
@@ -172,7 +171,7 @@ impl Hold {
         }
     }
 
-    /// The hold is lost, for the tenant of this number only if one is given. Lost is final; so is released.
+    /// Marks the hold lost. Does nothing if it is already lost or released, or if `epoch` is stale.
     pub(super) fn lose(self: &Arc<Self>, reason: LossReason, epoch: Option<u32>) {
         let wakers = {
             let mut status = self.status();
@@ -197,7 +196,8 @@ impl Hold {
         self.lock_queue.after_loss(self, &reason);
     }
 
-    /// Waits for the loss, for the tenant of this number. After a release it waits for ever. `id` is the waiter's own.
+    /// Polls for a loss on behalf of the owner with this `epoch`. Stays pending forever after a release. `id` stores
+    /// the key of the caller's waker.
     pub(crate) fn poll_lost(
         self: &Arc<Self>,
         epoch: u32,
@@ -226,13 +226,13 @@ impl Hold {
         Poll::Pending
     }
 
-    /// Whoever polled for the loss no longer waits.
+    /// Removes a waker that `poll_lost` registered.
     pub(crate) fn forget_waker(&self, id: u64) {
         let waker = self.status().wakers.remove(id);
         drop(waker);
     }
 
-    /// From now on the hold is not what others would acquire.
+    /// Excludes the hold from local hand-offs.
     pub(crate) fn set_unfit(&self) {
         self.is_unfit.store(true, Ordering::Release);
     }

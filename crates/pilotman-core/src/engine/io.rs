@@ -1,5 +1,5 @@
-//! The I/O thread of this process: it drives connections, waits, renewals and releases, whatever the caller's runtime
-//! does or doesn't do.
+//! The process-wide I/O thread. It drives connections, waits, renewals and releases independently of the caller's
+//! runtime.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,8 +12,7 @@ use crate::{Error, Result};
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// The I/O thread, and what is on its way there. To wake a thread costs a system call, so it is woken for the first of
-/// what gathers and not for each.
+/// The inbox of the I/O thread. A wakeup costs a system call, so only the first task of a batch triggers one.
 pub(super) struct IoThread {
     queued: Mutex<Vec<Task>>,
     arrived: Notify,
@@ -35,14 +34,14 @@ impl IoThread {
         loop {
             self.arrived.notified().await;
             for task in std::mem::take(&mut *lock(&self.queued)) {
-                // The task reports what it finds itself; nobody waits for its end.
+                // Detach the task: it reports its own result.
                 drop(tokio::spawn(task));
             }
         }
     }
 }
 
-/// The I/O thread, which starts with the first call and lives as long as the process.
+/// Returns the I/O thread, starting it on first use. The thread runs until the process exits.
 pub(super) fn thread() -> Result<Arc<IoThread>> {
     static THREAD: Mutex<Option<(u32, Arc<IoThread>)>> = Mutex::new(None);
     let generation = crate::fork::generation();
@@ -52,16 +51,16 @@ pub(super) fn thread() -> Result<Arc<IoThread>> {
     {
         return Ok(thread.clone());
     }
-    // Not remembered: what the system refuses now it may grant later.
+    // Don't cache a failure: resources may become available later.
     let thread =
         start().map_err(|error| Error::unavailable("can't start the I/O thread").with_source(error).no_effect(true))?;
-    // In a forked child, the parent's runtime is not there to be taken down.
+    // A forked child must not drop the parent's runtime.
     std::mem::forget(current.replace((generation, thread.clone())));
     Ok(thread)
 }
 
 fn start() -> std::io::Result<Arc<IoThread>> {
-    // It panics if the system refuses the socket that signals would need.
+    // Tokio panics if it can't create the socket pair for its signal driver.
     let build = || tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = std::panic::catch_unwind(build).map_err(|_| std::io::Error::other("too few descriptors"))??;
     let thread = Arc::new(IoThread { queued: Mutex::default(), arrived: Notify::new() });

@@ -1,4 +1,4 @@
-//! One lock of this process: its queue, and what the backend prepared for it.
+//! The per-process state of one lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -15,36 +15,36 @@ use crate::clock::{Clock, Time};
 use crate::metrics::Labels;
 use crate::{Error, Result, Waiting};
 
-/// Where a waiter gets what it waits for.
+/// A task that is waiting for the lock.
 pub(super) struct Waiter {
     pub(super) answer: oneshot::Sender<Result<Option<Ownership>>>,
-    /// When it came.
+    /// When the task joined the queue.
     pub(super) since: Time,
 }
 
 impl Waiter {
-    /// Whoever has left gets nothing: a ownership gives itself back, and an error is of no use to it.
+    /// Sends the result. If the waiter has left, the result is dropped, which releases any hold in it.
     pub(super) fn send(self, answer: Result<Option<Ownership>>) {
         drop(self.answer.send(answer));
     }
 }
 
-/// How long this process stands back when others were seen waiting for what it gave back. A waiter that is woken needs a
-/// tenth of that; without the pause, who releases and comes again at once would always be faster.
+/// How long this process pauses after releasing a lock that other processes are waiting for. A waiter wakes in about a
+/// tenth of this time. Without the pause, a holder that re-acquires immediately would always win.
 const YIELD: Duration = Duration::from_millis(1);
 
-/// Where waiting is polling, the longest pause unless the options say otherwise.
-const POLL_LONGEST: Duration = Duration::from_millis(500);
+/// The default upper bound of the poll interval.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// See the [module](self). Shared by all handles of one name with equal options; forgotten with the last of them.
+/// The spec and the local waiters of a lock. All handles with the same target and options share one `LockQueue`.
 pub(crate) struct LockQueue {
     pub(crate) spec: Arc<Spec>,
     pub(crate) labels: Labels,
     queue: Mutex<Queue<Waiter>>,
     pub(super) contention: Contention,
-    /// Until when others go first, as a [`Time`]; zero: they don't.
+    /// The [`Time`] until which this process yields to others, or zero if it isn't yielding.
     yield_until: AtomicU64,
-    /// Attempts whose outcome is open, and what they were granted in vain until that is given back.
+    /// Counts attempts that are in flight or still being abandoned.
     attempts: OnceLock<Arc<UnderWay>>,
     /// Tells the acquire task that the queue has changed.
     pub(super) changed: Notify,
@@ -66,7 +66,7 @@ impl LockQueue {
     }
 
     pub(super) fn queue(&self) -> MutexGuard<'_, Queue<Waiter>> {
-        // The queue's methods don't panic half-way, so a poisoned mutex means no broken queue.
+        // The queue's methods never panic midway, so poisoning can be ignored.
         self.queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
@@ -83,36 +83,36 @@ impl LockQueue {
         }
     }
 
-    /// Others were seen waiting when a hold was given back: they go first.
+    /// Delays the next acquire so that waiters in other processes get a turn.
     pub(super) fn let_others_go_first(&self, clock: &dyn Clock) {
         let pause = match self.engine.capabilities.waiting {
-            // They look again after this time at the latest.
+            // Every waiter polls at least once in this time.
             Waiting::Poll => self.longest_pause(),
             Waiting::Queue | Waiting::Watch => YIELD,
         };
         self.yield_until.store(clock.now().after(pause).as_nanos(), Ordering::Relaxed);
     }
 
-    /// Counts an attempt whose outcome is open.
+    /// Counts an attempt as open until the returned guard is dropped.
     pub(super) fn begin_attempt(&self) -> Pending {
-        // Most locks of local backends never have one.
+        // Allocate lazily: most locks on local backends never need the counter.
         self.attempts.get_or_init(Arc::default).begin()
     }
 
-    /// How many attempts have an open outcome.
+    /// Returns the number of attempts whose outcome is unknown.
     pub(super) fn open_attempts(&self) -> usize {
         self.attempts.get().map_or(0, |attempts| attempts.pending())
     }
 
-    /// Waits until no attempt has an open outcome.
+    /// Waits until all open attempts have been resolved.
     pub(super) async fn attempts_settled(&self) {
         if let Some(attempts) = self.attempts.get() {
             attempts.idle().await;
         }
     }
 
-    /// Whether what others seem to have may be something that was granted to an attempt of ours that nobody wants any more.
-    /// `had_strays`: there were attempts before the question.
+    /// Returns whether the apparent holder may be one of this process's own abandoned attempts. `had_strays` says
+    /// whether any attempts were open before the request.
     pub(super) fn is_in_its_own_way(&self, had_strays: bool) -> bool {
         (had_strays || self.open_attempts() > 0) && {
             let queue = self.queue();
@@ -120,12 +120,12 @@ impl LockQueue {
         }
     }
 
-    /// The longest pause between two attempts where waiting is polling.
+    /// Returns the upper bound of the poll interval.
     pub(super) fn longest_pause(&self) -> Duration {
-        self.spec.options.retry.unwrap_or(POLL_LONGEST)
+        self.spec.options.retry.unwrap_or(MAX_POLL_INTERVAL)
     }
 
-    /// Until when others go first, if they do.
+    /// Returns the time until which this process yields to others, if it is yielding.
     pub(super) fn yields_until(&self, clock: &dyn Clock) -> Option<Time> {
         let until = Time::from_nanos(self.yield_until.load(Ordering::Relaxed));
         if until == Time::ZERO {
@@ -150,7 +150,7 @@ impl LockQueue {
         self.answer(waiters, error);
     }
 
-    /// Tells an error to those who have waited.
+    /// Sends `error` to each of `waiters`.
     pub(super) fn answer(&self, waiters: Vec<Waiter>, error: &Error) {
         for waiter in waiters {
             waiter.send(Err(self.about(error.clone())));

@@ -85,7 +85,7 @@ pub(crate) use ownership::Ownership;
 /// `close` waits this long for background releases, and as long again for the backend.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 
-/// See the [module](self).
+/// The state shared by a `Locks` and all of its locks and guards.
 pub(crate) struct Engine {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) kind: &'static str,
@@ -93,7 +93,7 @@ pub(crate) struct Engine {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) random: Arc<dyn Random>,
     runtime: Option<Handle>,
-    /// What this program says of itself.
+    /// The labels that identify this program as a holder.
     pub(crate) labels: Labels,
     /// The backend consists of system calls, so it has no outages and needs no requests.
     is_local: bool,
@@ -102,9 +102,9 @@ pub(crate) struct Engine {
     reported: Mutex<HashMap<AttemptId, Weak<Hold>>>,
     /// Attempts that wait in the backend's queue.
     enqueued: Mutex<HashMap<AttemptId, contention::Enqueued>>,
-    /// Of leases.
+    /// Lease deadlines.
     deadlines: Arc<deadlines::Deadlines>,
-    /// Of requests that callers make themselves.
+    /// Deadlines of requests that run in callers' futures.
     requests: Arc<deadlines::Deadlines>,
     renewer: Arc<renewer::Renewer>,
     releaser: releaser::Releaser,
@@ -157,7 +157,7 @@ impl Engine {
         engine
     }
 
-    /// The lock queue of a target with these options, new or shared.
+    /// Returns the lock queue for this target and these options, creating it if necessary.
     pub(crate) fn lock_queue(self: &Arc<Self>, target: Target, options: LockOptions) -> Result<Arc<LockQueue>> {
         let key = (target, options);
         if let Some(lock_queue) = self.registry.get(self, &key) {
@@ -192,7 +192,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Refuses work where the system refuses the threads and descriptors without which nobody would wait, renew or tell a loss.
+    /// Fails if the timer or the I/O thread can't start. Waits, renewals and loss detection depend on both.
     fn check_system(&self) -> Result<()> {
         self.clock.check()?;
         match self.runtime {
@@ -216,30 +216,30 @@ impl Engine {
         Attempt { id, spec: lock_queue.spec.clone(), waits }
     }
 
-    /// Runs a task on the I/O thread, or on the runtime that was handed in.
+    /// Spawns a task on the user's runtime if one was provided, otherwise on the I/O thread.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<()> {
         match &self.runtime {
-            // The task reports what it finds itself; nobody waits for its end.
+            // Detach the task: it reports its own result.
             Some(handle) => drop(handle.spawn(task)),
             None => io::thread()?.spawn(task),
         }
         Ok(())
     }
 
-    /// Runs a future that needs the I/O runtime to its end, wherever it is polled from.
+    /// Runs `work` to completion on the I/O runtime. Any executor can await the result.
     pub(crate) async fn on_io<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         self.spawn(async move {
-            // A receiver that is gone no longer wants to know.
+            // The caller may have been cancelled.
             let _ = sender.send(work.await);
         })?;
         receiver.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed, "the I/O runtime has ended")))
     }
 
-    /// Whether the backend reports about holds that nobody has asked it to watch.
+    /// Returns whether the backend sends events for holds without a call to `observe`.
     fn reports(&self) -> bool {
         !self.is_local || self.capabilities.lease.is_some()
     }
@@ -248,7 +248,7 @@ impl Engine {
         lock(&self.reported).remove(&hold.id());
     }
 
-    /// Lets the backend's reports about this hold reach it.
+    /// Subscribes the hold to the backend's events.
     fn report_to(&self, hold: &Arc<Hold>) {
         lock(&self.reported).insert(hold.id(), Arc::downgrade(hold));
     }
@@ -257,7 +257,7 @@ impl Engine {
         lock(&self.reported).get(&id)?.upgrade()
     }
 
-    /// See [`Locks::close`](crate::Locks::close).
+    /// Implements [`Locks::close`](crate::Locks::close).
     pub(crate) async fn close(self: &Arc<Self>) {
         if self.is_forked() {
             return;
@@ -278,7 +278,7 @@ impl Engine {
         }
     }
 
-    /// Waits for what is under way, then closes the backend unless holds are out, with the last of which it goes.
+    /// Waits for pending work, then closes the backend. If holds remain, the last one to end closes it instead.
     async fn drain(&self) {
         if select::within(&self.clock, CLOSE_LIMIT, self.releaser.idle()).await.is_none() {
             tracing::warn!(
@@ -292,12 +292,12 @@ impl Engine {
         }
     }
 
-    /// Whether any hold of this process is out.
+    /// Returns whether any lock has a hold or a reservation.
     fn has_holds(&self) -> bool {
         self.registry.in_use(|_| true).iter().any(|lock_queue| lock_queue.queue().out() > 0)
     }
 
-    /// The backend of closed locks is closed with the last hold.
+    /// Closes the backend if `close` has been called and this was the last hold.
     fn hold_ended(self: &Arc<Self>) {
         let last = self.is_closed() && !self.has_holds();
         if last && !self.backend_closed.swap(true, Ordering::AcqRel) {

@@ -1,5 +1,4 @@
-//! The right of one caller to a hold, and what becomes of the hold when that ends: the next waiter of this process gets it, or
-//! the backend.
+//! One caller's right to a hold. When it ends, the hold is handed off to the next local waiter or released.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,27 +12,27 @@ use crate::metrics::Stopwatch;
 use crate::primitives::Release;
 use crate::{Error, ErrorKind, LossReason, Result};
 
-/// The right to a hold. Dropping it gives the hold back.
+/// The right to a hold. Dropping it hands off or releases the hold.
 pub(crate) struct Ownership {
-    /// Always there but in the moment of being given back.
+    /// `None` only once the release has started.
     hold: Option<Arc<Hold>>,
     epoch: u32,
     token: Option<u64>,
     since: Stopwatch,
     /// The hold came from another holder of this process.
     is_handed_off: bool,
-    /// It has reached the caller that asked for it.
+    /// Whether the acquiring caller has received this value.
     is_received: bool,
 }
 
 impl Ownership {
-    /// Of a hold that the backend has just granted.
+    /// Creates the first ownership of a newly granted hold.
     pub(super) fn first(hold: Arc<Hold>, token: Option<u64>, since: Stopwatch) -> Self {
         Self { hold: Some(hold), epoch: 0, token, since, is_handed_off: false, is_received: false }
     }
 
     pub(crate) fn hold(&self) -> &Arc<Hold> {
-        self.hold.as_ref().expect("a ownership has its hold until it ends")
+        self.hold.as_ref().expect("the hold is present until the ownership ends")
     }
 
     pub(crate) fn epoch(&self) -> u32 {
@@ -49,18 +48,18 @@ impl Ownership {
         self.token = Some(token);
     }
 
-    /// Starts what is counted per tenant.
+    /// Starts the `hold_at_most` timer, which applies to each owner separately.
     pub(super) fn begin(&self) {
         let hold = self.hold();
         let spec = &hold.lock_queue().spec;
         if let Some(limit) = spec.options.hold_at_most {
-            let waker = Waker::from(Arc::new(Limit { hold: Arc::downgrade(hold), epoch: self.epoch }));
+            let waker = Waker::from(Arc::new(HoldLimitWaker { hold: Arc::downgrade(hold), epoch: self.epoch }));
             let alarm = hold.lock_queue().engine.clock.arm(hold.lock_queue().engine.clock.now().after(limit), waker);
             hold.status().limit = Some(alarm);
         }
     }
 
-    /// It has reached the caller that asked for it, with its final token.
+    /// Records metrics and logs the acquire once the caller has the hold and its final token.
     pub(crate) fn received(&mut self) {
         self.is_received = true;
         let hold = self.hold();
@@ -103,8 +102,8 @@ impl Ownership {
         }
         hold.expire_if_due();
         let mut healthy = !hold.at_risk.load(Ordering::Acquire) && !hold.is_unfit.load(Ordering::Acquire);
-        // Since when somebody waits for it, who is only handed what was verified.
-        let mut begun = None;
+        // The start of the hand-off. Set once the hold has been verified for a waiter.
+        let mut hand_off_start = None;
         let (mut status, mut queue) = loop {
             let mut status = hold.status();
             if let Some(reason) = status.loss.clone() {
@@ -117,19 +116,18 @@ impl Ownership {
                 }
                 tracing::debug!(lock.name = lock_queue.spec.target.name.as_str(), "released after its loss");
                 if !released && reason != LossReason::HoldLimit {
-                    // Harmless if nothing is there any longer, and it frees what is: a release removes only its own
-                    // hold.
+                    // Remove any remains. This is safe because a release only ever removes its own hold.
                     engine.releaser.clean_up(&hold);
                 }
                 return Ended::Now(Ok(Release::AlreadyLost(reason)));
             }
             let queue = lock_queue.queue();
-            if begun.is_some() || queue.len() == 0 {
+            if hand_off_start.is_some() || queue.len() == 0 {
                 break (status, queue);
             }
             drop((queue, status));
-            // What is gone must not be handed on. Where nobody waits, that is for the release to find out.
-            begun = Some(Stopwatch::start(&*engine.clock));
+            // Never hand off a lost hold. Without waiters, the release itself detects the loss.
+            hand_off_start = Some(Stopwatch::start(&*engine.clock));
             if let Some(reason) = engine.backend.verify(&hold.holding) {
                 hold.lose(reason, None);
             }
@@ -139,23 +137,23 @@ impl Ownership {
         if queue.is_exhausted() {
             hold.exhausted.store(true, Ordering::Relaxed);
         }
-        let back = match (healthy, engine.is_local) {
+        let step = match (healthy, engine.is_local) {
             (false, _) => ReleaseStep::Backend,
             (true, true) => queue.hand_off_or_return(),
             (true, false) => queue.hand_off().map_or(ReleaseStep::Backend, ReleaseStep::Next),
         };
-        if matches!(back, ReleaseStep::Next(_)) && !queue.wanted() {
+        if matches!(step, ReleaseStep::Next(_)) && !queue.wanted() {
             lock_queue.changed.notify_one();
         }
         drop(queue);
         let (limit, wakers) = (status.limit.take(), status.wakers.take());
         hold.epoch.store(epoch, Ordering::Release);
-        status.released = !matches!(back, ReleaseStep::Next(_));
+        status.released = !matches!(step, ReleaseStep::Next(_));
         drop(status);
-        if !matches!(back, ReleaseStep::Next(_)) {
+        if !matches!(step, ReleaseStep::Next(_)) {
             lock_queue.hold_ended();
         }
-        // Wakers are foreign code, and so is whoever listens to events: no mutex is held.
+        // Wakers and tracing subscribers run arbitrary code, so no mutex may be held here.
         drop(wakers);
         if let Some(alarm) = limit {
             engine.clock.disarm(alarm);
@@ -163,17 +161,17 @@ impl Ownership {
         tracing::debug!(
             lock.name = lock_queue.spec.target.name.as_str(),
             lock.backend = engine.kind,
-            lock.local_hand_off = matches!(back, ReleaseStep::Next(_)),
+            lock.local_hand_off = matches!(step, ReleaseStep::Next(_)),
             "released"
         );
-        let waiter = match back {
+        let waiter = match step {
             ReleaseStep::Next(waiter) => waiter,
             ReleaseStep::Backend | ReleaseStep::BackendCounted => {
-                return lock_queue.release(&hold, matches!(back, ReleaseStep::BackendCounted));
+                return lock_queue.release(&hold, matches!(step, ReleaseStep::BackendCounted));
             }
         };
-        let since = begun.unwrap_or_else(|| Stopwatch::start(&*engine.clock));
-        // Until it has a token of its own it has none: the last one is the last holder's.
+        let since = hand_off_start.unwrap_or_else(|| Stopwatch::start(&*engine.clock));
+        // The new owner must not inherit the previous owner's token.
         let ownership =
             Ownership { hold: Some(hold), epoch, token: None, since, is_handed_off: true, is_received: false };
         ownership.begin();
@@ -188,13 +186,13 @@ impl Drop for Ownership {
     }
 }
 
-/// Ends a ownership that has lasted for as long as its options allow.
-struct Limit {
+/// A waker that ends an ownership when `hold_at_most` elapses.
+struct HoldLimitWaker {
     hold: std::sync::Weak<Hold>,
     epoch: u32,
 }
 
-impl Wake for Limit {
+impl Wake for HoldLimitWaker {
     fn wake(self: Arc<Self>) {
         if let Some(hold) = self.hold.upgrade() {
             hold.lose(LossReason::HoldLimit, Some(self.epoch));
@@ -202,8 +200,8 @@ impl Wake for Limit {
     }
 }
 
-/// Gives a hold that comes back to the next waiter of this process, with a token of its own where there are tokens. If none can be
-/// made, the hold is released, and the waiter goes on waiting: its next attempt gets lock and token, or the error.
+/// Passes a hold to the next local waiter, with a fresh token if it needs one. If creating the token fails, the hold is
+/// released and the waiter rejoins the queue for a regular attempt.
 fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
     let hold = ownership.hold().clone();
     if !hold.needs_token {
@@ -229,7 +227,7 @@ fn deliver(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>)
         Some(reason) => hold.lose(reason.clone(), None),
         None => hold.set_unfit(),
     }
-    // First, since whoever is first in the queue when the hold has come back asks next.
+    // Requeue before releasing, so that the waiter keeps its turn.
     if !next.1.answer.is_closed() {
         lock_queue.update(|queue| queue.put_back(next));
     }

@@ -1,20 +1,20 @@
-//! The queue of this process for one lock: who may ask the backend, who waits, who gets a hold that comes back.
+//! Decides which task may call the backend, which tasks wait, and which one gets a released hold.
 //!
-//! It is a plain state machine, catch_panic by a mutex outside, so that a model checker can run it against every
-//! interleaving of its callers. `W` is whatever stands for a waiter.
+//! The queue is a plain state machine behind an external mutex, so a model checker can explore every interleaving of
+//! its callers.
 
 use std::collections::VecDeque;
 
-/// How many times in a row a hold may go from one holder of this process to the next, before others get a turn.
+/// The maximum number of consecutive local hand-offs before other processes get a turn.
 pub(crate) const MAX_HAND_OFFS: u32 = 16;
 
-/// See the [module](self).
+/// The first-in, first-out queue of one lock, with waiters of type `W`.
 #[derive(Debug)]
 pub(crate) struct Queue<W> {
-    /// Waiters in the order in which they came, with their tickets.
+    /// Waiters in ticket order.
     waiting: VecDeque<Ticketed<W>>,
     next_ticket: u64,
-    /// Holds of this process, and attempts that are under way outside the acquire task.
+    /// The number of holds plus the number of reservations.
     out: u32,
     /// How many holds this process can have at once.
     limit: u32,
@@ -22,9 +22,9 @@ pub(crate) struct Queue<W> {
     has_task: bool,
     /// Local hand-offs since the backend last granted.
     hand_offs: u32,
-    /// How many there may be until others get a turn.
+    /// The hand-off limit for the current turn.
     turn: u32,
-    /// Whether those who come during a turn wait for the next one, because other processes stand in a queue too.
+    /// Whether tasks that arrive during a turn must wait for the next one, because other processes queue too.
     fair: bool,
 }
 
@@ -36,22 +36,22 @@ pub(crate) enum TaskAction {
     None,
 }
 
-/// A waiter with the ticket that says since when it waits.
+/// A waiter and its ticket. Tickets increase in arrival order.
 pub(crate) type Ticketed<W> = (u64, W);
 
-/// What becomes of a hold that comes back.
+/// What to do with a hold that its owner has released.
 #[derive(Debug)]
 pub(crate) enum ReleaseStep<W> {
-    /// This waiter gets it.
+    /// Hand it off to this waiter.
     Next(Ticketed<W>),
-    /// The backend gets it, and [`Queue::returned`] has to be called then.
+    /// Release it at the backend, then call [`Queue::returned`].
     Backend,
-    /// The backend gets it, and that is accounted for.
+    /// Release it at the backend. The queue has already counted the release.
     BackendCounted,
 }
 
 impl<W> Queue<W> {
-    /// `limit`: how many holds there can be at once. `fair`: the backend has a queue in which other processes may stand.
+    /// Creates a queue that allows `limit` concurrent holds. Set `fair` if the backend queues waiting processes.
     pub(crate) fn new(limit: Option<u32>, fair: bool) -> Self {
         Self {
             waiting: VecDeque::new(),
@@ -65,9 +65,8 @@ impl<W> Queue<W> {
         }
     }
 
-    /// Lets the caller make an attempt of its own, past the acquire_task, if nobody is before it and this process could have another
-    /// hold. If the attempt leads to none, [`Self::unreserve`] must be called. The ticket keeps the caller's place in the
-    /// queue, should it have to wait.
+    /// Lets the caller bypass the acquire task if no task is waiting and there is room for another hold. Returns a
+    /// ticket that keeps the caller's position in case it has to wait. Call [`Self::unreserve`] if the attempt fails.
     pub(crate) fn reserve(&mut self) -> Option<u64> {
         // An acquire task without a waiter is about to end.
         if !self.waiting.is_empty() || self.out >= self.limit {
@@ -80,7 +79,7 @@ impl<W> Queue<W> {
         Some(self.next_ticket)
     }
 
-    /// As [`Self::reserve`], for a single attempt while those who wait stand back.
+    /// Reserves ahead of the waiters, for a single attempt while they are leaving the lock free.
     pub(crate) fn reserve_past(&mut self) -> Option<u64> {
         if self.out >= self.limit {
             return None;
@@ -90,7 +89,7 @@ impl<W> Queue<W> {
         Some(self.next_ticket)
     }
 
-    /// The attempt for which [`Self::reserve`] was called led to nothing.
+    /// Cancels a reservation after an unsuccessful attempt.
     pub(crate) fn unreserve(&mut self) -> TaskAction {
         self.out -= 1;
         self.next_action()
@@ -103,13 +102,13 @@ impl<W> Queue<W> {
         (self.next_ticket, self.next_action())
     }
 
-    /// Takes a waiter out, if it is still in.
+    /// Removes a waiter if it is still queued.
     pub(crate) fn cancel(&mut self, ticket: u64) -> Option<W> {
         let at = self.waiting.binary_search_by_key(&ticket, |(ticket, _)| *ticket).ok()?;
         self.waiting.remove(at).map(|(_, waiter)| waiter)
     }
 
-    /// Whether somebody waits and this process could have another hold.
+    /// Returns whether a task is waiting and there is room for another hold.
     pub(crate) fn wanted(&self) -> bool {
         !self.waiting.is_empty() && self.out < self.limit
     }
@@ -123,33 +122,32 @@ impl<W> Queue<W> {
         }
     }
 
-    /// The acquire task asks whether it is still wanted. If not, it has to end: it counts as ended from here on.
+    /// Returns whether the acquire task is still needed. On `false` the task must exit: the queue considers it ended.
     pub(crate) fn needs_task(&mut self) -> bool {
         self.has_task = self.wanted();
         self.has_task
     }
 
-    /// The backend granted a hold to the acquire task. `None`: nobody waits any longer, and the hold has to be given back
-    /// like any other.
+    /// Counts a grant and returns the waiter that gets it. If no waiter is left, the caller must release the hold.
     pub(crate) fn grant(&mut self) -> Option<W> {
         self.out += 1;
         self.hand_offs = 0;
         let next = self.waiting.pop_front().map(|(_, waiter)| waiter);
         self.turn = match self.fair {
-            // One at least: who comes next in this process may have come before those of others.
+            // Allow at least one: the next local task may still arrive before the waiters of other processes.
             true => u32::try_from(self.waiting.len()).unwrap_or(u32::MAX).clamp(1, MAX_HAND_OFFS),
             false => MAX_HAND_OFFS,
         };
         next
     }
 
-    /// The backend granted a hold to a single attempt, which keeps it: those who wait stand back. Then others have their turn.
+    /// Counts a grant to a single attempt that bypassed the waiters. The hold can't be handed off locally.
     pub(crate) fn grant_past(&mut self) {
         self.out += 1;
         (self.hand_offs, self.turn) = (0, 0);
     }
 
-    /// A hold comes back in good order: who gets it without the backend being asked?
+    /// Returns the waiter that takes over a valid hold, unless other processes are due a turn.
     pub(crate) fn hand_off(&mut self) -> Option<Ticketed<W>> {
         if self.hand_offs >= self.turn {
             return None;
@@ -159,22 +157,21 @@ impl<W> Queue<W> {
         Some(next)
     }
 
-    /// Whether others are due a turn although waiters of this process are left.
+    /// Returns whether the hand-off limit has been reached while local waiters remain.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.hand_offs >= self.turn && !self.waiting.is_empty()
     }
 
-    /// Puts a waiter where its ticket belongs: one whose attempt found the lock taken, or that was to get a hold which turned
-    /// out to be none.
+    /// Inserts a waiter in ticket order, after its own attempt found the lock taken or its hand-off failed.
     pub(crate) fn put_back(&mut self, (ticket, waiter): Ticketed<W>) -> TaskAction {
         let at = self.waiting.partition_point(|(other, _)| *other < ticket);
         self.waiting.insert(at, (ticket, waiter));
         self.next_action()
     }
 
-    /// As [`Self::hand_off`]; if nobody waits at all, the hold counts as no longer this process's at once, and
-    /// [`Self::returned`] must not be called for it. For backends where giving back is a matter of microseconds, during
-    /// which an attempt of this process may find the lock taken.
+    /// Tries a hand-off. If the queue is empty, counts the release immediately, and the caller must not call
+    /// [`Self::returned`]. Only for backends that release in microseconds, since a new attempt may find the lock still
+    /// taken.
     pub(crate) fn hand_off_or_return(&mut self) -> ReleaseStep<W> {
         if self.waiting.is_empty() {
             self.out -= 1;
@@ -183,39 +180,39 @@ impl<W> Queue<W> {
         self.hand_off().map_or(ReleaseStep::Backend, ReleaseStep::Next)
     }
 
-    /// A hold is no longer this process's.
+    /// Counts a hold as released or lost.
     pub(crate) fn returned(&mut self) -> TaskAction {
         self.out -= 1;
         self.next_action()
     }
 
-    /// The acquire task ended out of turn.
+    /// Records that the acquire task ended unexpectedly.
     pub(crate) fn task_died(&mut self) {
         self.has_task = false;
     }
 
-    /// Takes all waiters out.
+    /// Removes all waiters.
     pub(crate) fn drain(&mut self) -> Vec<W> {
         self.waiting.drain(..).map(|(_, waiter)| waiter).collect()
     }
 
-    /// Takes out the first waiters, up to one that is not meant.
-    pub(crate) fn drain_while(&mut self, is_meant: impl Fn(&W) -> bool) -> Vec<W> {
-        let count = self.waiting.iter().take_while(|(_, waiter)| is_meant(waiter)).count();
+    /// Removes waiters from the front while they match `predicate`.
+    pub(crate) fn drain_while(&mut self, predicate: impl Fn(&W) -> bool) -> Vec<W> {
+        let count = self.waiting.iter().take_while(|(_, waiter)| predicate(waiter)).count();
         self.waiting.drain(..count).map(|(_, waiter)| waiter).collect()
     }
 
-    /// Whether somebody asks the backend on behalf of the first waiter.
+    /// Returns whether an acquire task is running.
     pub(crate) fn has_task(&self) -> bool {
         self.has_task
     }
 
-    /// How many wait.
+    /// Returns the number of waiters.
     pub(crate) fn len(&self) -> usize {
         self.waiting.len()
     }
 
-    /// How many holds and attempts are out.
+    /// Returns the number of holds and reservations.
     pub(crate) fn out(&self) -> u32 {
         self.out
     }
@@ -230,7 +227,7 @@ mod tests {
         let mut queue = Queue::new(Some(1), false);
         assert_eq!(queue.reserve(), Some(1));
         for waiter in 0..40 {
-            assert_eq!(queue.push(waiter).1, TaskAction::None, "a hold is out, so nobody may ask the backend");
+            assert_eq!(queue.push(waiter).1, TaskAction::None, "no task should start while the lock is held");
         }
         for waiter in 0..MAX_HAND_OFFS {
             assert_eq!(queue.hand_off(), Some((u64::from(waiter) + 2, waiter)));
@@ -247,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_during_a_turn_waits_for_the_next_one() {
+    fn waiter_arriving_during_a_turn_waits_for_the_next_turn() {
         let mut queue = Queue::new(Some(1), true);
         for waiter in 0..3 {
             let _ = queue.push(waiter);
@@ -256,12 +253,16 @@ mod tests {
         assert!(!queue.needs_task());
         let _ = queue.push(3);
         assert_eq!((queue.hand_off(), queue.hand_off()), (Some((2, 1)), Some((3, 2))));
-        assert_eq!(queue.hand_off(), None, "others may wait longer");
+        assert_eq!(queue.hand_off(), None, "other processes may have waited longer");
         assert!(queue.is_exhausted());
         assert_eq!(queue.returned(), TaskAction::Start);
         assert_eq!(queue.grant(), Some(3));
         let _ = (queue.push(4), queue.push(5));
-        assert_eq!((queue.hand_off(), queue.hand_off()), (Some((5, 4)), None), "one at least");
+        assert_eq!(
+            (queue.hand_off(), queue.hand_off()),
+            (Some((5, 4)), None),
+            "each turn allows at least one hand-off"
+        );
     }
 
     #[test]
@@ -273,7 +274,7 @@ mod tests {
         assert_eq!(queue.unreserve(), TaskAction::Start);
         assert_eq!(queue.reserve(), None);
         assert_eq!(queue.put_back((first, "first")), TaskAction::None);
-        assert_eq!(queue.grant(), Some("first"), "it came before the other one");
+        assert_eq!(queue.grant(), Some("first"), "the earlier ticket should win");
         assert_eq!(queue.returned(), TaskAction::None);
         assert_eq!(queue.cancel(ticket), Some("second"));
         assert_eq!(queue.cancel(ticket), None);
@@ -294,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_that_nobody_waits_for_comes_back() {
+    fn grant_without_a_waiter_is_counted_until_released() {
         let mut queue = Queue::<()>::new(Some(1), false);
         let (ticket, task) = queue.push(());
         assert_eq!(task, TaskAction::Start);

@@ -1,4 +1,4 @@
-//! The release of a hold at the backend: in the caller's own future where the backend allows that, in the background otherwise.
+//! Releases a hold at the backend, in the caller's future if possible and in the background otherwise.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -73,11 +73,11 @@ impl LockQueue {
     }
 }
 
-/// How a ownership ended.
+/// The result of ending an ownership.
 pub(crate) enum Ended {
-    /// It is known already.
+    /// The release has completed.
     Now(Result<Release>),
-    /// The backend is still to be told; dropping this does it in the background.
+    /// The release still needs a request. Dropping this value sends it in the background.
     Pending(Unreleased),
 }
 
@@ -91,11 +91,11 @@ impl Ended {
     }
 }
 
-/// A hold that is no longer needed. Dropping it has it released in the background.
+/// A hold that awaits its release. Dropping it releases the hold in the background.
 pub(crate) struct Unreleased {
     hold: Option<Arc<Hold>>,
     reply: Option<oneshot::Sender<Result<Release>>>,
-    /// `close` waits for it.
+    /// Makes `close` wait for the release.
     _pending: Pending,
 }
 
@@ -117,7 +117,7 @@ impl Unreleased {
                 let limit = operation_limit(hold.lock_queue().spec.lease);
                 let until = engine.clock.now().after(limit);
                 match engine.request(hold.id(), until, self, direct.release(hold.holding())).await {
-                    // The caller is told now; giving back goes on behind it.
+                    // Return the error now, and retry in the background.
                     Answer::Received(_, Err(error)) if error.is_retryable() => {
                         return Err(hold.lock_queue().about(error));
                     }
@@ -126,13 +126,13 @@ impl Unreleased {
                         return hold.lock_queue().after_release(&hold, released, false);
                     }
                     Answer::None if !engine.is_closed() => return Err(hold.lock_queue().about(no_answer(limit))),
-                    // It is made once more, in the background.
+                    // The releaser repeats the request.
                     Answer::None | Answer::Missed => is_repeated = true,
                 }
             }
         }
         match answer.await {
-            // The first request may be what took it away.
+            // The first request may have released the hold.
             Ok(Ok(Release::AlreadyLost(LossReason::Gone))) if is_repeated => Ok(Release::Released),
             Ok(answer) => answer,
             Err(_) => Err(Error::new(ErrorKind::Closed, "the runtime that should have released the lock has ended")),
@@ -144,7 +144,7 @@ impl Drop for Unreleased {
     fn drop(&mut self) {
         if let Some(hold) = self.hold.take() {
             if hold.engine().is_forked() {
-                // It is the parent's, as in `Ownership`.
+                // The hold belongs to the parent process.
                 std::mem::forget(hold);
                 return;
             }

@@ -1,5 +1,5 @@
-//! Gives back in the background: holds whose guards were dropped, and whatever abandoned attempts were granted. What
-//! gathers while the I/O thread is busy goes out together.
+//! Releases dropped guards and abandons cancelled attempts in the background. Jobs that pile up while the I/O thread is
+//! busy are sent as a batch.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -19,17 +19,17 @@ use crate::primitives::Release;
 use crate::sync::lock;
 use crate::{Error, ErrorKind, Result};
 
-/// How long giving back is tried where no lease bounds it.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// How long it is tried at most.
-const LONGEST_PATIENCE: Duration = Duration::from_secs(60);
+/// How long to retry the release of a hold that has no lease.
+const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(10);
+/// The upper bound on the retry period, however long the lease is.
+const MAX_RETRY_PERIOD: Duration = Duration::from_secs(60);
 /// The pause after the first failure; it doubles up to [`LONGEST_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 type Reply = Option<oneshot::Sender<Result<Release>>>;
 
-/// See the [module](self).
+/// The queue of background releases. Also counts the work that `close` waits for.
 pub(super) struct Releaser {
     engine: Weak<Engine>,
     queued: Mutex<Jobs>,
@@ -39,7 +39,7 @@ pub(super) struct Releaser {
 #[derive(Default)]
 struct Jobs {
     releases: Vec<PendingRelease>,
-    /// Holds that are lost and accounted for.
+    /// Lost holds, which their lock queues no longer count.
     clean_ups: Vec<(Arc<Holding>, Pending)>,
     abandons: Vec<Stray>,
 }
@@ -50,15 +50,15 @@ impl Jobs {
     }
 }
 
-/// An attempt that may have been granted something that nobody wants.
+/// A cancelled or failed attempt that the backend may have granted.
 pub(super) struct Stray {
     pub(super) attempt: Attempt,
-    /// The lock knows that this may be in its way.
+    /// Keeps the attempt counted as open, because it may block new attempts.
     pub(super) _lock_queue: (Arc<LockQueue>, Pending),
     pub(super) _pending: Pending,
 }
 
-/// A hold that is to be released. If nobody does so, because a task was dropped, it is accounted for all the same.
+/// A queued release. Updates the lock queue even if its task is dropped before it runs.
 struct PendingRelease {
     hold: Option<Arc<Hold>>,
     reply: Reply,
@@ -70,7 +70,7 @@ impl PendingRelease {
         let Some(hold) = self.hold.take() else { return };
         let answer = hold.lock_queue().after_release(&hold, released, false);
         if let Some(reply) = self.reply.take() {
-            // Whoever dropped the release future doesn't want to know.
+            // The caller may have dropped the release future.
             let _ = reply.send(answer);
         }
     }
@@ -94,8 +94,8 @@ impl Releaser {
     }
 
     pub(super) fn release(&self, hold: Arc<Hold>, reply: Reply) {
-        let owed = PendingRelease { hold: Some(hold), reply, _pending: self.begin() };
-        self.push(|jobs| jobs.releases.push(owed));
+        let pending_release = PendingRelease { hold: Some(hold), reply, _pending: self.begin() };
+        self.push(|jobs| jobs.releases.push(pending_release));
     }
 
     pub(super) fn clean_up(&self, hold: &Hold) {
@@ -107,17 +107,17 @@ impl Releaser {
         self.push(|jobs| jobs.abandons.push(stray));
     }
 
-    /// Counts something as under way, for [`Self::idle`].
+    /// Registers an operation that [`Self::idle`] waits for.
     pub(super) fn begin(&self) -> Pending {
         self.under_way.begin()
     }
 
-    /// How much is under way.
+    /// Returns the number of pending operations.
     pub(super) fn pending(&self) -> usize {
         self.under_way.pending()
     }
 
-    /// Waits until nothing is under way.
+    /// Waits until no operation is pending.
     pub(super) async fn idle(&self) {
         self.under_way.idle().await;
     }
@@ -139,7 +139,7 @@ impl Releaser {
     }
 }
 
-/// Sends out what is queued. If it never runs, what is queued is dropped with it and so accounted for.
+/// The task that sends the queued jobs. If it never runs, it drops them so that their destructors do the bookkeeping.
 struct Flush {
     engine: Arc<Engine>,
     ran: bool,
@@ -152,14 +152,14 @@ impl Flush {
         let Jobs { releases, clean_ups, abandons } = std::mem::take(&mut *lock(&engine.releaser.queued));
         drop(self);
         let engine = &engine;
-        // By far the most often there is but one release, which needs no task of its own.
+        // Fast path: a single release needs no task of its own.
         if releases.len() == 1 && clean_ups.is_empty() && abandons.is_empty() {
             let lease = releases[0].lease();
             let span =
                 tracing::debug_span!("give_back", lock.backend = engine.kind, lock.count = 1, operation = "release");
             return release_all(engine.clone(), lease, releases).instrument(span).await;
         }
-        // Apart by lease and kind: none of them is held up by another, or given less time than it has.
+        // Group by kind and lease, so that each group runs independently and with its own timeout.
         for (lease, jobs) in grouped(releases, PendingRelease::lease) {
             spawn(engine, "release", jobs.len(), release_all(engine.clone(), lease, jobs));
         }
@@ -207,7 +207,7 @@ async fn release_all(engine: Arc<Engine>, lease: Option<Duration>, mut jobs: Vec
         for mut job in jobs {
             match answers.next().unwrap_or_else(|| Err(no_answer(budget.limit))) {
                 Err(error) if error.is_retryable() && !budget.is_over(&engine) => {
-                    // Who waits for the release is told now; giving back goes on behind it.
+                    // Answer the caller now, and retry in the background.
                     if let (Some(reply), Some(hold)) = (job.reply.take(), &job.hold) {
                         let _ = reply.send(Err(hold.lock_queue().about(error)));
                     }
@@ -224,7 +224,7 @@ async fn release_all(engine: Arc<Engine>, lease: Option<Duration>, mut jobs: Vec
     }
 }
 
-/// Once is enough here: what is left, if anything, ends with its lease.
+/// Removes the remains of lost holds. Doesn't retry, because any leftovers expire with their lease.
 async fn clean_up_all(engine: Arc<Engine>, lease: Option<Duration>, jobs: Vec<(Arc<Holding>, Pending)>) {
     let (holds, _pending): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
     let needs_request = |hold: &Arc<Holding>| {
@@ -267,7 +267,7 @@ async fn abandon_all(engine: Arc<Engine>, lease: Option<Duration>, mut strays: V
     }
 }
 
-/// How long and how often something is tried.
+/// The request timeout, overall deadline and backoff of a retry loop.
 struct RetryBudget {
     limit: Duration,
     until: Time,
@@ -278,7 +278,7 @@ impl RetryBudget {
     fn new(engine: &Engine, lease: Option<Duration>) -> Self {
         Self {
             limit: operation_limit(lease),
-            until: engine.clock.now().after(lease.unwrap_or(PATIENCE).min(LONGEST_PATIENCE)),
+            until: engine.clock.now().after(lease.unwrap_or(DEFAULT_RETRY_PERIOD).min(MAX_RETRY_PERIOD)),
             pause: FIRST_PAUSE,
         }
     }

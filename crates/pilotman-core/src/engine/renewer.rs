@@ -1,4 +1,4 @@
-//! Renews leases: one loop per `Locks`, due ones together, from a third of the lease until its end.
+//! Renews leases in batches. A renewal is due after a third of the lease and is retried until the deadline.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
@@ -17,27 +17,27 @@ use crate::clock::{Sleep, Time};
 use crate::sync::lock;
 use crate::{Error, Result};
 
-/// So many holds are renewed at once at most, and the next ones after [`APART`]: a server that has just started must not drown.
-const AT_ONCE: usize = 1000;
-const APART: Duration = Duration::from_millis(20);
+/// The most holds to renew per [`BATCH_INTERVAL`], to avoid flooding a server that has just restarted.
+const MAX_BATCH_SIZE: usize = 1000;
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The longest pause after a failed renewal.
 const LONGEST_RETRY: Duration = Duration::from_secs(1);
 
-/// See the [module](self).
+/// The renewal schedule of one `Locks`, served by a single loop.
 pub(super) struct Renewer {
     engine: Weak<Engine>,
-    due: Mutex<Due>,
+    due: Mutex<Schedule>,
     earlier: Notify,
     running: AtomicBool,
-    /// The engine is gone.
+    /// Set when the engine is dropped.
     ended: AtomicBool,
 }
 
-struct Due {
+struct Schedule {
     holds: BTreeMap<(Time, AttemptId), Weak<Hold>>,
     times: foldhash::HashMap<AttemptId, Time>,
-    /// Until when the loop sleeps.
+    /// When the loop wakes next.
     asleep_until: Time,
 }
 
@@ -45,14 +45,14 @@ impl Renewer {
     pub(super) fn new(engine: Weak<Engine>) -> Arc<Self> {
         Arc::new(Self {
             engine,
-            due: Mutex::new(Due { holds: BTreeMap::new(), times: Default::default(), asleep_until: Time::ZERO }),
+            due: Mutex::new(Schedule { holds: BTreeMap::new(), times: Default::default(), asleep_until: Time::ZERO }),
             earlier: Notify::new(),
             running: AtomicBool::new(false),
             ended: AtomicBool::new(false),
         })
     }
 
-    /// Has a hold renewed at `at`.
+    /// Schedules the next renewal of a hold.
     pub(super) fn schedule(self: &Arc<Self>, hold: &Arc<Hold>, at: Time) {
         {
             let mut due = lock(&self.due);
@@ -67,7 +67,7 @@ impl Renewer {
         if !self.running.swap(true, Ordering::AcqRel) {
             let renewer = self.clone();
             let clock = hold.engine().clock.clone();
-            let running = Running(self.clone());
+            let running = RunningGuard(self.clone());
             let spawned = hold.engine().spawn(async move {
                 let _running = running;
                 while !renewer.ended.load(Ordering::Acquire) {
@@ -80,14 +80,14 @@ impl Renewer {
         }
     }
 
-    /// Has all holds renewed now, those with the least time left first.
+    /// Makes all renewals due now, earliest deadline first.
     pub(super) fn hasten(&self, now: Time) {
         let mut due = lock(&self.due);
         let mut holds: Vec<_> = std::mem::take(&mut due.holds).into_iter().collect();
         let deadline = |hold: &Weak<Hold>| hold.upgrade().map_or(Time::NEVER, |hold| hold.deadline());
         holds.sort_by_cached_key(|(_, hold)| deadline(hold));
         for (rank, ((before, id), hold)) in holds.into_iter().enumerate() {
-            // The order is kept by nanoseconds.
+            // Nanosecond offsets preserve the order.
             let at = before.min(now.after(Duration::from_nanos(rank as u64)));
             due.times.insert(id, at);
             due.holds.insert((at, id), hold);
@@ -106,7 +106,7 @@ impl Renewer {
         let (batches, next) = self.take_due(clock.now());
         if let Some(engine) = self.engine.upgrade() {
             for (lease, batch) in batches {
-                // A task each: a renewal that hangs holds up no other.
+                // One task per batch, so that a hung renewal can't delay the others.
                 let span = tracing::debug_span!("renew", lock.backend = engine.kind, lock.count = batch.len(), lock.lease = ?lease);
                 if let Err(error) = engine.spawn(renew(engine.clone(), lease, batch).instrument(span)) {
                     tracing::error!(%error, "leases can't be renewed");
@@ -116,8 +116,8 @@ impl Renewer {
         either(pin!(Sleep::until(clock.clone(), next)), pin!(self.earlier.notified())).await;
     }
 
-    /// What is to be renewed now, by lease, and when to look again. What is due within a thirtieth of its lease goes
-    /// along, so that renewals come in batches.
+    /// Returns the due holds, grouped by lease, and the next wakeup time. To form larger batches, includes holds that
+    /// are due within a thirtieth of their lease.
     fn take_due(&self, now: Time) -> (HashMap<Duration, Vec<Arc<Hold>>>, Time) {
         let mut batches: HashMap<Duration, Vec<Arc<Hold>>> = HashMap::new();
         let mut due = lock(&self.due);
@@ -130,7 +130,7 @@ impl Renewer {
                     continue;
                 };
                 let Some(lease) = hold.lock_queue().spec.lease else { continue };
-                if at > now.after(lease / 30) || taken.len() >= AT_ONCE {
+                if at > now.after(lease / 30) || taken.len() >= MAX_BATCH_SIZE {
                     break;
                 }
                 taken.push((at, id));
@@ -139,22 +139,22 @@ impl Renewer {
                 }
             }
         }
-        let is_full = taken.len() >= AT_ONCE;
+        let is_full = taken.len() >= MAX_BATCH_SIZE;
         for (at, id) in taken {
             due.holds.remove(&(at, id));
             due.times.remove(&id);
         }
         let next = due.holds.first_key_value().map_or(Time::NEVER, |((at, _), _)| *at);
-        let next = if is_full { next.max(now.after(APART)) } else { next };
+        let next = if is_full { next.max(now.after(BATCH_INTERVAL)) } else { next };
         due.asleep_until = next;
         (batches, next)
     }
 }
 
-/// Lets the loop be started again if its runtime is shut down under it.
-struct Running(Arc<Renewer>);
+/// Clears `running` on drop, so that the loop can restart after its runtime shuts down.
+struct RunningGuard(Arc<Renewer>);
 
-impl Drop for Running {
+impl Drop for RunningGuard {
     fn drop(&mut self) {
         self.0.running.store(false, Ordering::Release);
     }
@@ -167,7 +167,7 @@ impl Drop for Engine {
     }
 }
 
-/// Renews holds that have the same lease, and applies what was found.
+/// Renews holds that have the same lease, and applies the replies.
 async fn renew(engine: Arc<Engine>, lease: Duration, holds: Vec<Arc<Hold>>) {
     let holdings: Vec<_> = holds.iter().map(|hold| hold.holding().clone()).collect();
     let limit = operation_limit(Some(lease));
@@ -202,13 +202,13 @@ fn apply(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: Time, an
             labels.renewal("failed", None);
             tracing::warn!(error = %hold.lock_queue().about(error), "a renewal failed and will be repeated");
             hold.set_at_risk(true);
-            // Up to half as much again, so that many holds don't come back at the same moment.
+            // Add up to 50% jitter to spread out the retries.
             let pause = (lease / 12).min(LONGEST_RETRY);
             let jitter = Duration::from_nanos(engine.random.next() % (pause.as_nanos() as u64 / 2).max(1));
             engine.renewer.schedule(hold, engine.clock.now().after(pause + jitter));
         }
     }
-    // Released or lost meanwhile: what was just scheduled is not wanted.
+    // Cancel the new renewal if the hold was released or lost in the meantime.
     if !hold.is_live() {
         engine.renewer.forget(hold);
     }

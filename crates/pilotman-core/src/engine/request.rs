@@ -1,7 +1,7 @@
-//! Requests that the caller's own future makes.
+//! Requests that run in the caller's own future.
 //!
-//! A future that is dropped accounts for what it asked for. One that is neither polled nor dropped, kept in a `select!` loop
-//! say, must not keep others waiting: after the time that one operation has, its request is given up for it.
+//! A dropped future cleans up after its request. But a future can also sit unpolled, for example in a `select!` loop.
+//! To keep it from blocking others, a timer cancels its request after the operation timeout.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -19,68 +19,68 @@ use crate::sync::{lock, wake_all};
 
 /// How a request has ended.
 pub(super) enum Answer<C, T> {
-    /// With what was in custody meanwhile.
+    /// The backend replied. Returns the cleanup guard along with the reply.
     Received(C, T),
     /// The backend gave no answer in time.
     None,
-    /// The caller was not there in time. It may ask again.
+    /// The future was woken but not polled in time. The caller may retry.
     Missed,
 }
 
-/// A request that is under way.
+/// The state shared by an in-flight request, its waker and its timer.
 struct Request<C> {
     until: Time,
-    custody: Mutex<Custody<C>>,
-    /// Who polls.
+    cleanup: Mutex<CleanupSlot<C>>,
+    /// The waker of the caller's task.
     task: Mutex<Option<Waker>>,
-    /// There is something to poll for.
+    /// Whether the backend has woken the request since the last poll.
     is_answered: AtomicBool,
-    /// It was given up although there was.
+    /// Whether the request expired between a wakeup and the next poll.
     is_missed: AtomicBool,
 }
 
-/// What has to be accounted for if nobody receives the answer; dropping it does that.
-struct Custody<C> {
-    /// `None` while the request is polled: what is being sent must not be undone before it.
+/// Stores the guard whose destructor cleans up if the reply is never received.
+struct CleanupSlot<C> {
+    /// `None` during a poll, so that the cleanup can't overtake a request that is still being sent.
     kept: Option<C>,
-    /// Nobody receives the answer any more.
+    /// Whether the request has expired or been dropped.
     is_given_up: bool,
 }
 
 impl Engine {
-    /// Makes a request until `until` at most. If its answer isn't received, for whatever reason, `custody` is dropped.
+    /// Runs a request with the deadline `until`. Drops `cleanup` unless the reply is received.
     pub(super) async fn request<C: Send + 'static, T>(
         &self,
         id: AttemptId,
         until: Time,
-        custody: C,
+        cleanup: C,
         work: BoxFuture<'_, Result<T>>,
     ) -> Answer<C, Result<T>> {
         let request = Arc::new(Request {
             until,
-            custody: Mutex::new(Custody { kept: Some(custody), is_given_up: false }),
+            cleanup: Mutex::new(CleanupSlot { kept: Some(cleanup), is_given_up: false }),
             task: Mutex::default(),
             is_answered: AtomicBool::new(false),
             is_missed: AtomicBool::new(false),
         });
         let timed: Weak<Request<C>> = Arc::downgrade(&request);
         self.requests.watch(id, timed, until);
-        let _caller = Caller(self, id, &request);
+        let _caller = CancelOnDrop(self, id, &request);
         let waker = Waker::from(request.clone());
         let mut work = pin!(work);
         poll_fn(|cx| {
             request.polled_by(cx.waker());
-            let Some(custody) = lock(&request.custody).kept.take() else { return Poll::Ready(request.given_up()) };
+            let Some(cleanup) = lock(&request.cleanup).kept.take() else { return Poll::Ready(request.given_up()) };
             match catch_panic(|| Ok(work.as_mut().poll(&mut Context::from_waker(&waker)))) {
-                Ok(Poll::Ready(answer)) => Poll::Ready(Answer::Received(custody, answer)),
-                Ok(Poll::Pending) => match request.keep(custody) {
+                Ok(Poll::Ready(answer)) => Poll::Ready(Answer::Received(cleanup, answer)),
+                Ok(Poll::Pending) => match request.keep(cleanup) {
                     None => Poll::Pending,
                     Some(late) => {
                         drop(late);
                         Poll::Ready(request.given_up())
                     }
                 },
-                Err(panicked) => Poll::Ready(Answer::Received(custody, Err(panicked))),
+                Err(panicked) => Poll::Ready(Answer::Received(cleanup, Err(panicked))),
             }
         })
         .await
@@ -91,7 +91,7 @@ impl<C> Request<C> {
     fn polled_by(&self, waker: &Waker) {
         let is_known = lock(&self.task).as_ref().is_some_and(|task| task.will_wake(waker));
         if !is_known {
-            // Wakers are foreign code, so none is cloned or dropped under the mutex.
+            // Wakers run arbitrary code, so never clone or drop one under the mutex.
             let waker = waker.clone();
             let other = lock(&self.task).replace(waker);
             drop(other);
@@ -99,22 +99,22 @@ impl<C> Request<C> {
         self.is_answered.store(false, Ordering::Release);
     }
 
-    /// Keeps it until the next poll. Returns it if the request was given up meanwhile.
+    /// Stores the guard until the next poll, or returns it if the request expired during this one.
     fn keep(&self, kept: C) -> Option<C> {
-        let mut custody = lock(&self.custody);
-        if custody.is_given_up {
+        let mut cleanup = lock(&self.cleanup);
+        if cleanup.is_given_up {
             return Some(kept);
         }
-        custody.kept = Some(kept);
+        cleanup.kept = Some(kept);
         None
     }
 
-    /// Nobody receives the answer any more.
+    /// Cancels the request and drops its cleanup guard.
     fn give_up(&self) {
         let kept = {
-            let mut custody = lock(&self.custody);
-            custody.is_given_up = true;
-            custody.kept.take()
+            let mut cleanup = lock(&self.cleanup);
+            cleanup.is_given_up = true;
+            cleanup.kept.take()
         };
         drop(kept);
     }
@@ -155,10 +155,10 @@ impl<C: Send> Timed for Request<C> {
     }
 }
 
-/// Who waits for the answer.
-struct Caller<'a, C>(&'a Engine, AttemptId, &'a Request<C>);
+/// Cancels the request when the caller's future is dropped.
+struct CancelOnDrop<'a, C>(&'a Engine, AttemptId, &'a Request<C>);
 
-impl<C> Drop for Caller<'_, C> {
+impl<C> Drop for CancelOnDrop<'_, C> {
     fn drop(&mut self) {
         self.0.requests.forget(self.1);
         // Backends may keep the waker, and the request with it, until the server answers.
@@ -195,23 +195,23 @@ mod tests {
         )
     }
 
-    /// What is in custody: there is one more of these for as long as it is.
-    fn custody() -> (Arc<()>, Weak<()>) {
-        let custody = Arc::new(());
-        let weak = Arc::downgrade(&custody);
-        (custody, weak)
+    /// Returns a fake cleanup guard, and a weak reference that shows whether it has been dropped.
+    fn cleanup() -> (Arc<()>, Weak<()>) {
+        let cleanup = Arc::new(());
+        let weak = Arc::downgrade(&cleanup);
+        (cleanup, weak)
     }
 
     #[test]
     fn dropped_request_gives_up_although_the_backend_keeps_its_waker() {
         let (clock, engine) = engine();
-        let (custody, is_kept) = custody();
+        let (cleanup, is_kept) = cleanup();
         let mut kept = None;
         let work = poll_fn(|cx| {
             kept = Some(cx.waker().clone());
             Poll::<Result<()>>::Pending
         });
-        let mut request = Box::pin(engine.request(AttemptId(1), clock.now().after(LIMIT), custody, Box::pin(work)));
+        let mut request = Box::pin(engine.request(AttemptId(1), clock.now().after(LIMIT), cleanup, Box::pin(work)));
         assert!(request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         assert!(is_kept.upgrade().is_some());
         drop(request);
@@ -222,13 +222,13 @@ mod tests {
     #[test]
     fn request_is_not_given_up_while_it_is_sent() {
         let (clock, engine) = engine();
-        let (custody, is_kept) = custody();
+        let (cleanup, is_kept) = cleanup();
         let work = poll_fn(|_| {
             clock.advance(2 * LIMIT);
-            assert!(is_kept.upgrade().is_some(), "what undoes it would overtake it");
+            assert!(is_kept.upgrade().is_some(), "the cleanup must not overtake the request");
             Poll::<Result<()>>::Pending
         });
-        let mut request = Box::pin(engine.request(AttemptId(1), clock.now().after(LIMIT), custody, Box::pin(work)));
+        let mut request = Box::pin(engine.request(AttemptId(1), clock.now().after(LIMIT), cleanup, Box::pin(work)));
         let answer = request.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert!(matches!(answer, Poll::Ready(Answer::None)));
         assert!(is_kept.upgrade().is_none());
@@ -244,7 +244,7 @@ mod tests {
             pending::<Result<()>>().await
         });
         let answer = pollster::block_on(engine.request(AttemptId(1), clock.now().after(LIMIT), (), work));
-        let Answer::Received((), Err(error)) = answer else { panic!("it is received") };
+        let Answer::Received((), Err(error)) = answer else { panic!("expected an error reply") };
         assert_eq!(error.kind(), ErrorKind::Internal);
     }
 }

@@ -1,4 +1,4 @@
-//! The few combinators that the engine needs, so that it needs no executor's macros.
+//! Future combinators that work on any executor.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use crate::clock::{Clock, Sleep};
 
-/// Which of two futures came first. The first is looked at first.
+/// The output of whichever future finished first.
 pub(crate) enum Either<A, B> {
     First(A),
     Second(B),
 }
 
-/// Waits for the first of two futures; the other one stays as it is.
+/// Waits for one of two futures without dropping the other. Polls `a` first.
 pub(crate) async fn either<A: Future, B: Future>(
     mut a: Pin<&mut A>,
     mut b: Pin<&mut B>,
@@ -28,7 +28,7 @@ pub(crate) async fn either<A: Future, B: Future>(
     .await
 }
 
-/// Waits for `work`, at most for `limit`. `None`: it took longer and was dropped.
+/// Runs `work` with a timeout. Drops it and returns `None` if it takes longer than `limit`.
 pub async fn within<F: Future>(clock: &Arc<dyn Clock>, limit: Duration, work: F) -> Option<F::Output> {
     let (work, limit) = (pin!(work), pin!(Sleep::new(clock.clone(), limit)));
     match either(work, limit).await {

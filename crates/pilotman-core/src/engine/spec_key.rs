@@ -1,4 +1,4 @@
-//! What tells locks apart: name, primitive and options. Maps by it keep the spec that has them, not copies of them.
+//! Map keys for locks. A key consists of name, primitive and options, and shares the spec instead of copying them.
 
 use std::borrow::Borrow;
 use std::hash::{Hash, Hasher};
@@ -7,11 +7,11 @@ use std::sync::Arc;
 use crate::backend::Spec;
 use crate::{LockOptions, Target};
 
-/// A spec as the key of a map. What the backend prepared for it plays no part.
+/// A spec used as a map key. Comparison ignores the backend's prepared state.
 #[derive(Clone)]
 pub(super) struct SpecKey(pub(super) Arc<Spec>);
 
-/// What a lock is asked for by, before there is a spec.
+/// The borrowed form of a key, which allows a lookup before a spec exists.
 pub(super) trait LockKey {
     fn key(&self) -> (&Target, &LockOptions);
 }

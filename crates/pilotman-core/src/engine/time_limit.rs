@@ -1,4 +1,4 @@
-//! The end of a wait, and the questions on the way there.
+//! Times out a wait, and probes the backend beforehand to distinguish contention from an outage.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,40 +9,40 @@ use super::{LockQueue, Wait};
 use crate::Result;
 use crate::clock::{Sleep, Time};
 
-/// The backend is asked whether others have the lock after a quarter of the limit, but after this time at the latest. The
-/// question is an attempt and can take a permit for a moment, so a server that is only slow is given time to answer.
-const FIRST_QUESTION: Duration = Duration::from_secs(1);
-/// An answer may come this late. Whoever waits for a few milliseconds only, on a busy machine, is to hear of others who
-/// have the lock, and not of an outage.
+/// The first probe is sent after a quarter of the timeout or after this delay, whichever is shorter. A probe is a real
+/// attempt and can briefly take a permit, so a slow server gets time to reply first.
+const MAX_FIRST_PROBE_DELAY: Duration = Duration::from_secs(1);
+/// Extra time for a late reply. Without it, a very short wait on a busy machine would report an outage instead of
+/// contention.
 pub(super) const GRACE: Duration = Duration::from_millis(20);
 
-/// See the [module](self).
+/// The timer of one wait.
 pub(super) struct TimeLimit {
     limit: Duration,
     since: Time,
     ends: Time,
-    /// Rings at the end, and before it whenever the backend is to be asked.
+    /// Fires for each probe and at the timeout.
     timer: Sleep,
     pause: Duration,
-    /// Others are known to have had the lock during this wait.
+    /// Whether the lock has been seen taken during this wait.
     is_contended: bool,
 }
 
 impl TimeLimit {
-    /// Of a wait whose limit counts from `came`. Also one without an end asks: it outlasts an outage only if others had the
-    /// lock.
-    pub(super) fn new(lock_queue: &LockQueue, wait: Wait, came: Time, is_contended: bool) -> Self {
+    /// Creates a timer that counts from `started`. Unlimited waits probe too, because a wait only survives an outage
+    /// once it has seen contention.
+    pub(super) fn new(lock_queue: &LockQueue, wait: Wait, started: Time, is_contended: bool) -> Self {
         let clock = lock_queue.engine.clock.clone();
         let (limit, since) = match wait {
-            Wait::For(limit) => (limit, came),
+            Wait::For(limit) => (limit, started),
             Wait::No | Wait::Forever => (Duration::MAX, clock.now()),
         };
-        let (ends, pause) = (since.after(limit), (limit / 4).min(FIRST_QUESTION));
+        let (ends, pause) = (since.after(limit), (limit / 4).min(MAX_FIRST_PROBE_DELAY));
         let first = if is_contended { ends } else { since.after(pause) };
         Self { limit, since, ends, timer: Sleep::until(clock, first), pause, is_contended }
     }
 
-    /// Completes when the time is over: successfully if others had the lock.
+    /// Resolves at the timeout: to `Ok` if the lock was seen taken, and to an error otherwise.
     pub(super) fn poll(&mut self, lock_queue: &Arc<LockQueue>, cx: &mut Context<'_>) -> Poll<Result<()>> {
         let clock = &lock_queue.engine.clock;
         loop {
@@ -55,7 +55,7 @@ impl TimeLimit {
                 false if now >= last => return Poll::Ready(Err(lock_queue.no_answer(self.since, self.limit))),
                 false if now >= self.ends => last,
                 false => {
-                    lock_queue.ask_in_background();
+                    lock_queue.probe_in_background();
                     self.pause *= 2;
                     now.after(self.pause).min(self.ends)
                 }

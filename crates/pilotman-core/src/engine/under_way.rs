@@ -1,4 +1,4 @@
-//! What is under way, counted, so that one can wait until nothing is.
+//! A wait group for in-flight operations.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// See the [module](self).
+/// Counts in-flight operations and wakes waiters when the count reaches zero.
 #[derive(Debug, Default)]
 pub(super) struct UnderWay {
     count: AtomicUsize,
     none: Notify,
 }
 
-/// Counts as something under way for as long as it lives.
+/// Counts as one in-flight operation until dropped.
 pub(super) struct Pending(Arc<UnderWay>);
 
 impl Drop for Pending {
@@ -34,7 +34,7 @@ impl UnderWay {
         self.count.load(Ordering::Acquire)
     }
 
-    /// Waits until nothing is under way.
+    /// Waits until the count is zero.
     pub(super) async fn idle(&self) {
         loop {
             let mut none = pin!(self.none.notified());
