@@ -69,13 +69,13 @@ pub struct Capabilities {
     pub semaphore: bool,
     /// A waiting writer keeps new readers out.
     pub writer_preference: bool,
-    /// Waiters of different processes get the lock in the order in which they came.
+    /// Waiters in different processes get the lock in arrival order.
     pub fifo: bool,
     /// Fencing tokens.
     pub fencing: Fencing,
-    /// What the order of tokens survives, in one sentence for the docs.
+    /// One sentence for the docs on which events the token order survives, such as a restart.
     pub fencing_scope: &'static str,
-    /// How waiting is done.
+    /// How the backend waits for a lock.
     pub waiting: Waiting,
     /// Holds are leases with these bounds; `None`: holds don't expire.
     pub lease: Option<LeaseBounds>,
@@ -85,7 +85,7 @@ pub struct Capabilities {
     pub cross_process: bool,
     /// How long after the end of the lease, or of the process if there is no lease, a dead holder's lock becomes free.
     pub frees_dead_holder_within: Duration,
-    /// [`Backend::inspect`](crate::backend::Backend::inspect) tells holders.
+    /// [`Backend::inspect`](crate::backend::Backend::inspect) returns holders.
     pub inspect: bool,
     /// [`Backend::list`](crate::backend::Backend::list) lists locks.
     pub list: bool,
@@ -95,7 +95,7 @@ pub struct Capabilities {
     pub records: bool,
     /// Locks can be named by their [physical names](crate::Name::physical).
     pub physical_names: bool,
-    /// What was not verified against a real server, in a sentence. `None`: nothing.
+    /// One sentence on anything that has not been verified against a real server.
     pub unverified: Option<&'static str>,
 }
 
@@ -131,7 +131,7 @@ impl Capabilities {
         ]
     }
 
-    /// Checks that a lock can be named like this.
+    /// Rejects a physical name if the backend doesn't support them.
     pub(crate) fn check_name(&self, name: &crate::Name) -> crate::Result<()> {
         match name.is_physical() && !self.physical_names {
             true => Err(crate::Error::unsupported("this backend doesn't take physical names")

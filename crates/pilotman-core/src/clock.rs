@@ -1,4 +1,4 @@
-//! Time, injected: every deadline of the engine is read from and waited for on a [`Clock`].
+//! An injectable time source. The engine uses a [`Clock`] for all deadlines and timers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,7 +18,7 @@ pub struct Time(u64);
 impl Time {
     /// The clock's start.
     pub const ZERO: Self = Self(0);
-    /// Later than every point in time that is ever reached; as a deadline: none.
+    /// A time that is never reached. Stands for "no deadline".
     pub const NEVER: Self = Self(u64::MAX);
 
     /// The point `nanos` nanoseconds after the clock's start.
@@ -37,13 +37,13 @@ impl Time {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// This point, `by` later; [`Time::NEVER`] if that can't be expressed.
+    /// Adds a duration, saturating at [`Time::NEVER`].
     #[must_use]
     pub fn after(self, by: Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(by.as_nanos()).unwrap_or(u64::MAX)))
     }
 
-    /// This point, `by` earlier; the clock's start if that is later, and [`Time::NEVER`] if it is that.
+    /// Subtracts a duration, saturating at [`Time::ZERO`]. [`Time::NEVER`] stays unchanged.
     #[must_use]
     pub fn before(self, by: Duration) -> Self {
         if self == Self::NEVER {
@@ -56,28 +56,28 @@ impl Time {
 /// A request to be woken, as returned by [`Clock::arm`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Alarm {
-    /// When it rings.
+    /// When the alarm fires.
     pub at: Time,
-    /// Tells apart alarms of the same time.
+    /// Distinguishes alarms that fire at the same time.
     pub id: u64,
 }
 
-/// A monotonic clock with alarms. It must run on while the machine is suspended: leases do.
+/// A monotonic clock with alarms. It must keep running during system suspend, because leases do.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
-    /// The time now. Never earlier than a time that it returned before.
+    /// Returns the current time, which never decreases.
     fn now(&self) -> Time;
 
-    /// Has `waker` woken once `at` has come, on a thread that does nothing else.
+    /// Schedules `waker` to be woken at `at`, from a dedicated thread.
     fn arm(&self, at: Time, waker: Waker) -> Alarm;
 
-    /// Takes back an alarm; a no-op if it has rung.
+    /// Cancels an alarm. Does nothing if it has already fired.
     fn disarm(&self, alarm: Alarm);
 
-    /// Makes sure that alarms can ring. The engine calls it before it takes anything that depends on them.
+    /// Checks that alarms work. The engine calls this before an acquire that depends on them.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if the system refuses what that needs: a thread, a timer.
+    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if a thread or a timer can't be created.
     fn check(&self) -> crate::Result<()> {
         Ok(())
     }
@@ -108,19 +108,19 @@ impl Alarms {
     }
 }
 
-/// A clock that moves only when told to, for tests under simulated time.
+/// A clock that tests advance by hand.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     state: Mutex<(u64, Alarms)>,
 }
 
 impl ManualClock {
-    /// A clock that stands at its start.
+    /// Creates a clock at [`Time::ZERO`].
     pub fn new() -> Arc<Self> {
         Arc::new(Self::default())
     }
 
-    /// Moves the clock on and rings every alarm on the way, in order.
+    /// Advances the clock and fires the due alarms in order.
     pub fn advance(&self, by: Duration) {
         let target = self.now().after(by);
         loop {
@@ -140,7 +140,7 @@ impl ManualClock {
         }
     }
 
-    /// When the next alarm rings.
+    /// Returns the time of the next alarm.
     pub fn next_alarm(&self) -> Option<Time> {
         self.state.lock().unwrap().1.earliest()
     }
@@ -168,7 +168,7 @@ impl Clock for ManualClock {
     }
 }
 
-/// A future that completes once a clock has reached a point in time. Dropping it takes the alarm back.
+/// A future that completes when a clock reaches a deadline. Dropping it cancels its alarm.
 pub struct Sleep {
     clock: Arc<dyn Clock>,
     at: Time,
@@ -187,7 +187,7 @@ impl Sleep {
         Self::until(clock, at)
     }
 
-    /// When it ends.
+    /// Returns the time at which the future completes.
     pub fn deadline(&self) -> Time {
         self.at
     }
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manual_clock_rings_in_order_and_forgets_dropped_sleeps() {
+    fn manual_clock_fires_alarms_and_forgets_dropped_sleeps() {
         let clock = ManualClock::new();
         let mut sleep = Box::pin(Sleep::new(clock.clone(), Duration::from_secs(2)));
         let mut cx = Context::from_waker(Waker::noop());
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn the_system_clock_wakes() {
+    fn system_clock_wakes_a_sleeping_task() {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
         let start = clock.now();
         pollster::block_on(Sleep::new(clock.clone(), Duration::from_millis(20)));

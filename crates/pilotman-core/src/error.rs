@@ -223,7 +223,7 @@ impl Error {
         self.0.retryable
     }
 
-    /// Returns whether the backend, or the way to it, does not work now.
+    /// Returns whether the backend is temporarily down or unreachable.
     pub(crate) fn is_outage(&self) -> bool {
         self.is_retryable() && matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::NoQuorum)
     }
@@ -316,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_names_lock_backend_cause_and_way_out() {
+    fn message_includes_lock_backend_cause_and_advice() {
         let error = Error::unavailable("can't create the lock file")
             .with_source(std::io::Error::other("disk full"))
             .with_advice("free some space")

@@ -1,15 +1,15 @@
-//! Notices that this process is the child of a `fork`, where threads, connections and holds of the parent are not.
+//! Fork detection. A forked child must not use the parent's threads, connections or holds.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 static GENERATION: AtomicU32 = AtomicU32::new(0);
 
-/// How many forks lie between the process that loaded this library and this one.
+/// Returns a counter that is incremented in the child after each fork.
 pub(crate) fn generation() -> u32 {
     GENERATION.load(Ordering::Relaxed)
 }
 
-/// Has forks counted from now on. A child made by a bare `clone` system call goes unnoticed.
+/// Starts counting forks. A raw `clone` system call goes unnoticed.
 #[cfg(unix)]
 pub(crate) fn count() {
     use std::sync::Once;

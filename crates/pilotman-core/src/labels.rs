@@ -1,9 +1,9 @@
-//! What a program says of itself to those who look at its locks.
+//! Labels that identify a program as the holder of a lock.
 
 use crate::backend::host_name;
 use crate::{Error, Result};
 
-/// Labels of a program, such as `deploy=blue`: whoever looks at a lock sees them beside its holder. They are no place for secrets.
+/// Key-value pairs, such as `deploy=blue`, that are shown next to the holder of a lock. Don't put secrets in them.
 ///
 /// ```
 /// let labels = pilotman_core::Labels::of([("deploy", "blue"), ("ticket", "OPS-7, second try")])?;
@@ -14,17 +14,17 @@ use crate::{Error, Result};
 pub struct Labels(String);
 
 impl Labels {
-    /// All labels of a program together have this many characters at most. Some servers keep fewer: see
+    /// The maximum combined length of all labels. Some servers store less: see
     /// [`Environment::labelled`](crate::backend::Environment::labelled).
     pub const MAX_LENGTH: usize = 128;
 
-    /// No labels.
+    /// Creates an empty set of labels.
     pub const fn new() -> Self {
         Self(String::new())
     }
 
-    /// Labels by key and value. A key has letters, digits and `-._/`, a value printable ASCII characters, since some servers keep
-    /// no others. Several spaces in a row become one.
+    /// Creates labels from key-value pairs. Keys may contain letters, digits and `-._/`. Values must be printable
+    /// ASCII, because some servers store nothing else. Runs of spaces are collapsed.
     ///
     /// # Errors
     ///
@@ -42,7 +42,7 @@ impl Labels {
         Ok(Self(text))
     }
 
-    /// The labels as people are shown them; empty without any.
+    /// Returns the labels in display form, or an empty string if there are none.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -64,19 +64,19 @@ fn label(key: &str, value: &str) -> Result<String> {
     Ok(format!("{key}={quote}{}{quote}", words.join(" ")))
 }
 
-/// This process and its labels, for people: `pid 4711 on web-1 deploy=blue`.
+/// Describes this process and its labels: `pid 4711 on web-1 deploy=blue`.
 pub(crate) fn process(labels: &str) -> String {
     join(&format!("pid {} on {}", std::process::id(), host_name()), labels, usize::MAX)
 }
 
-/// Puts labels behind a name. What is longer than `limit` bytes is cut, which dots show.
+/// Appends labels to a name, truncating them with `...` to fit into `limit` bytes.
 pub(crate) fn join(name: &str, labels: &str, limit: usize) -> String {
     const CUT: &str = "...";
     let room = limit.saturating_sub(name.len() + 1);
     match labels.len() {
         0 => name.to_owned(),
         length if length <= room => format!("{name} {labels}"),
-        // They are ASCII, so any place will do.
+        // Labels are ASCII, so every index is a character boundary.
         _ if room > 2 * CUT.len() => format!("{name} {}{CUT}", &labels[..room - CUT.len()]),
         _ => name.to_owned(),
     }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_have_nothing_that_servers_or_terminals_mistake() {
+    fn invalid_labels_are_rejected() {
         let long = "x".repeat(Labels::MAX_LENGTH);
         for (key, value) in
             [("", "a"), ("a b", "c"), ("a=b", "c"), ("a", ""), ("a", " "), ("a", "\x1b[2J"), ("a", "ü"), ("a", &long)]
@@ -99,10 +99,14 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_cut_visibly_where_server_keeps_less() {
+    fn long_labels_are_truncated_with_dots() {
         assert_eq!(join("pilotman", "", 4), "pilotman");
         assert_eq!(join("pilotman", "deploy=blue", 20), "pilotman deploy=blue");
         assert_eq!(join("pilotman", "deploy=green", 20), "pilotman deploy=g...");
-        assert_eq!(join("pilotman", "deploy=blue", 15), "pilotman", "nothing of use fits");
+        assert_eq!(
+            join("pilotman", "deploy=blue", 15),
+            "pilotman",
+            "labels should be omitted if too little would remain"
+        );
     }
 }

@@ -1,8 +1,7 @@
 //! Primitives, engine and backend interface of `pilotman`.
 //!
-//! Applications use the crate `pilotman`, which adds the backends and their addresses. This crate is for those who
-//! write a backend: implement [`backend::Backend`], hand it to [`Locks::new`], and prove it with the conformance suite
-//! `pilotman-conformance`.
+//! Applications should use the `pilotman` crate, which adds the backends and their URLs. This crate is for backend
+//! authors: implement [`backend::Backend`], pass it to [`Locks::new`], and test it with `pilotman-conformance`.
 //!
 //! ```
 //! # async fn example() -> pilotman_core::Result<()> {
@@ -20,9 +19,9 @@
 //! Events go to [`tracing`] with these fields: `lock.name`, `lock.backend`, `lock.primitive`, `lock.token`, `lock.queue`,
 //! `lock.loss`, `lock.remaining_ms`, `lock.local_hand_off`, `lock.count`, `lock.lease`, `error`; an acquire runs in the
 //! span `acquire`, a batch of renewals in `renew`, background work in `give_back`. Waiting, acquiring and releasing are `DEBUG`; a
-//! failed renewal, a loss and whatever goes wrong in the background are `WARN`.
+//! failed renewal, a loss and background errors are `WARN`.
 //!
-//! # Figures
+//! # Metrics
 //!
 //! With the feature `metrics`:
 #![doc = include_str!("metrics.md")]

@@ -63,7 +63,7 @@ impl LocksBuilder {
         self
     }
 
-    /// The default options of the locks.
+    /// Sets the default options of the locks.
     pub fn options(mut self, options: LockOptions) -> Self {
         self.options = options;
         self
@@ -79,7 +79,7 @@ impl LocksBuilder {
         self
     }
 
-    /// What this program says of itself, such as `deploy=blue`, to those who look at who holds its locks. Default: nothing.
+    /// Sets the labels, such as `deploy=blue`, that are shown next to this program's holds. There are none by default.
     pub fn labels(mut self, labels: Labels) -> Self {
         self.labels = labels;
         self
@@ -112,7 +112,7 @@ impl Locks {
         Self::builder_shared(Arc::new(backend))
     }
 
-    /// As [`Self::builder`], for a backend that is chosen at run time.
+    /// Returns a builder for a backend that is chosen at run time.
     pub fn builder_shared(backend: Arc<dyn Backend>) -> LocksBuilder {
         LocksBuilder {
             backend,
@@ -124,8 +124,8 @@ impl Locks {
         }
     }
 
-    /// Creates locks between the threads and tasks of this process that use these `Locks`. Use them in tests and in
-    /// programs of one process.
+    /// Creates in-process locks, shared by the clones of the returned value. Useful in tests and single-process
+    /// programs.
     pub fn memory() -> Self {
         Self::new(MemoryBackend::new())
     }
@@ -184,7 +184,7 @@ impl Locks {
     ///
     /// # Errors
     ///
-    /// As [`Lock::acquire`](crate::Lock::acquire), for any of the locks. `Misconfigured` if there are no names.
+    /// Any error of [`Lock::acquire`](crate::Lock::acquire), or `Misconfigured` if `names` is empty.
     ///
     /// # Cancel safety
     ///
@@ -192,7 +192,7 @@ impl Locks {
     ///
     /// # Cost
     ///
-    /// That of each lock, one after the other.
+    /// One acquire per lock, in sequence.
     pub async fn acquire_all<I>(&self, names: I) -> Result<MultiGuard>
     where
         I: IntoIterator + Send,
@@ -211,8 +211,7 @@ impl Locks {
         crate::primitives::acquire_all(self, names, Wait::No).await
     }
 
-    /// Waits for several mutexes, for all of them together at most for `limit`. `None`: the time is over, and nothing
-    /// is acquired.
+    /// Waits up to `limit` in total for several mutexes. On timeout, returns `None` and holds none of them.
     pub async fn try_acquire_all_for<I>(&self, names: I, limit: Duration) -> Result<Option<MultiGuard>>
     where
         I: IntoIterator + Send,
@@ -231,7 +230,7 @@ impl Locks {
         self.engine.capabilities.clone()
     }
 
-    /// The default options of the locks.
+    /// Returns the default options of the locks.
     pub fn default_options(&self) -> LockOptions {
         self.options.clone()
     }
@@ -279,7 +278,7 @@ impl Locks {
     ///
     /// # Errors
     ///
-    /// `Unsupported`, or whatever keeps the backend from answering.
+    /// `Unsupported`, or another error of the backend.
     ///
     /// # Cost
     ///
@@ -302,7 +301,7 @@ impl Locks {
     ///
     /// # Errors
     ///
-    /// `Unsupported`, or whatever keeps the backend from answering.
+    /// `Unsupported`, or another error of the backend.
     ///
     /// # Cost
     ///
@@ -332,8 +331,7 @@ impl Locks {
         broken.map_err(|error| self.about(error, name))
     }
 
-    /// As [`Self::force_release`], but ends only these holds, as [`Self::inspect`] has returned them. Holders that came
-    /// later keep the lock.
+    /// Breaks only the given holds, which come from [`Self::inspect`], and returns them. Later holders keep the lock.
     ///
     /// # Cancel safety
     ///
@@ -349,8 +347,8 @@ impl Locks {
         broken.map_err(|error| self.about(error, name))
     }
 
-    /// Checks that the backend is configured safely, and returns findings with advice, the worst first. It changes
-    /// nothing. What it may not check is a note among the findings.
+    /// Checks that the backend is configured safely, and returns the findings, most severe first. Changes nothing. A
+    /// check that isn't permitted yields a note.
     ///
     /// # Errors
     ///
@@ -372,7 +370,7 @@ impl Locks {
     ///
     /// # Errors
     ///
-    /// None. What could not be released is logged, and ends with its lease or session.
+    /// None. A hold that could not be released is logged, and ends with its lease or session.
     ///
     /// # Cancel safety
     ///

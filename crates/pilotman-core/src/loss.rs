@@ -22,7 +22,7 @@ pub enum LossReason {
 }
 
 impl LossReason {
-    /// The stable lower-case name, as it stands in logs and metrics.
+    /// Returns the stable lower-case name used in logs and metrics.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Expired => "expired",

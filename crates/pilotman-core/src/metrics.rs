@@ -1,5 +1,5 @@
-//! What can be counted and measured, through the [`metrics`](https://docs.rs/metrics) facade; nothing without the
-//! feature `metrics`. `metrics.md` lists the names.
+//! Metrics, reported through the [`metrics`](https://docs.rs/metrics) facade. Everything here is a no-op without the
+//! `metrics` feature. `metrics.md` lists the names.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::backend::Spec;
 use crate::clock::{Clock, Time};
 use crate::{ErrorKind, Result};
 
-/// Where a figure belongs.
+/// The labels attached to every metric of a lock.
 #[derive(Clone, Copy)]
 #[cfg_attr(not(feature = "metrics"), expect(dead_code))]
 pub(crate) struct Labels {
@@ -15,7 +15,7 @@ pub(crate) struct Labels {
     primitive: &'static str,
 }
 
-/// The start of something that is measured; reads no clock without the feature.
+/// The start of a measured interval. Doesn't read the clock if metrics are disabled.
 #[derive(Clone, Copy)]
 pub(crate) struct Stopwatch(#[cfg_attr(not(feature = "metrics"), expect(dead_code))] Time);
 
@@ -38,7 +38,7 @@ impl Labels {
     }
 }
 
-/// One call of an acquire. It is counted when it ends, in whatever way.
+/// Counts one acquire call and its outcome on drop.
 pub(crate) struct Call {
     labels: Labels,
     outcome: &'static str,
@@ -61,7 +61,7 @@ impl Drop for Call {
 }
 
 impl Labels {
-    /// A call begins. If its future is dropped, it counts as cancelled.
+    /// Starts tracking a call, which counts as cancelled until an outcome is set.
     pub(crate) fn call(self) -> Call {
         Call { labels: self, outcome: ErrorKind::Cancelled.as_str() }
     }
@@ -145,7 +145,7 @@ mod off {
     }
 }
 
-/// Tells the recorder what the figures mean. A recorder that is installed later is not told.
+/// Registers the metric descriptions. A recorder that is installed later doesn't get them.
 pub(crate) fn describe() {
     #[cfg(feature = "metrics")]
     {

@@ -17,7 +17,7 @@ pub struct Name {
 }
 
 impl Name {
-    /// The longest name, in bytes of UTF-8: 64 KiB. The limit finds mistakes of callers.
+    /// The maximum length in UTF-8 bytes: 64 KiB. The limit exists to catch mistakes.
     pub const MAX_BYTES: usize = 64 * 1024;
 
     /// Creates a name.

@@ -1,4 +1,4 @@
-//! Randomness, injected: owner ids must be unguessable, jitter must be repeatable in a simulation.
+//! An injectable random source. Owner ids must be unguessable, but simulations need repeatable jitter.
 
 use std::fmt;
 use std::sync::Mutex;
@@ -9,32 +9,32 @@ use crate::{Error, Result};
 
 /// A source of randomness.
 pub trait Random: fmt::Debug + Send + Sync + 'static {
-    /// Sixty-four random bits.
+    /// Returns 64 random bits.
     fn next(&self) -> u64;
 
-    /// Makes sure that there are random bits. The engine calls it before it takes anything that must not be guessed.
+    /// Checks that the source works. The engine calls this before it creates an id that must be unguessable.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if the system gives none.
+    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if the system provides no randomness.
     fn check(&self) -> Result<()> {
         Ok(())
     }
 }
 
-/// The operating system's generator. If that gives nothing, [`check`](Random::check) fails, and [`next`](Random::next) returns
-/// numbers that differ but can be guessed.
+/// The operating system's generator. If it is unavailable, [`check`](Random::check) fails, and [`next`](Random::next)
+/// returns distinct but guessable numbers.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct SystemRandom(());
 
 impl SystemRandom {
-    /// The generator; all values are alike.
+    /// Returns a handle to the generator. All handles are equivalent.
     pub fn new() -> Self {
         Self::default()
     }
 }
 
-/// The system has given random numbers. It goes on doing so then.
+/// Caches a successful check: once the system generator works, it keeps working.
 static IS_AVAILABLE: AtomicBool = AtomicBool::new(false);
 
 impl Random for SystemRandom {
@@ -56,7 +56,7 @@ impl Random for SystemRandom {
     }
 }
 
-/// A number that no other call returns, here or in another process of this machine.
+/// Returns a fallback number derived from the time, the process id and a counter.
 fn distinct() -> u64 {
     static CALLS: AtomicU64 = AtomicU64::new(0);
     let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64;
@@ -71,12 +71,12 @@ fn mix(number: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// A generator that repeats itself for the same seed (SplitMix64). For tests only: its output can be guessed.
+/// A deterministic generator (SplitMix64). For tests only: its output is predictable.
 #[derive(Debug)]
 pub struct SeededRandom(Mutex<u64>);
 
 impl SeededRandom {
-    /// The sequence of `seed`.
+    /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Self {
         Self(Mutex::new(seed))
     }
@@ -97,9 +97,9 @@ mod tests {
     use std::sync::Arc;
 
     #[derive(Debug)]
-    struct Refused;
+    struct FailingRandom;
 
-    impl Random for Refused {
+    impl Random for FailingRandom {
         fn next(&self) -> u64 {
             distinct()
         }
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn acquire_without_randomness_is_an_error() {
-        let locks = Locks::builder(crate::memory::MemoryBackend::new()).random(Arc::new(Refused)).build();
+        let locks = Locks::builder(crate::memory::MemoryBackend::new()).random(Arc::new(FailingRandom)).build();
         for acquire in [
             pollster::block_on(locks.mutex("a").acquire()).map(Some),
             pollster::block_on(locks.mutex("a").try_acquire()),
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_differ_without_the_system() {
+    fn fallback_numbers_are_distinct() {
         SystemRandom::new().check().unwrap();
         let numbers: std::collections::HashSet<_> = (0..1000).map(|_| distinct()).collect();
         assert_eq!(numbers.len(), 1000);

@@ -1,4 +1,4 @@
-//! Mutexes whose holders leave nothing half done: a panic elsewhere is no reason to fail here too.
+//! Helpers for mutexes and wakers. Poisoning is ignored, because no critical section leaves its data inconsistent.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
@@ -7,7 +7,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Wakes foreign code. If some of it panics, the others are woken all the same. No mutex may be held meanwhile.
+/// Wakes all wakers, even if some of them panic. The caller must not hold a mutex.
 pub(crate) fn wake_all(wakers: impl IntoIterator<Item = Waker>) {
     for waker in wakers {
         if std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| waker.wake())).is_err() {
@@ -16,7 +16,7 @@ pub(crate) fn wake_all(wakers: impl IntoIterator<Item = Waker>) {
     }
 }
 
-/// Those who wait for something that happens once. Each takes itself out when it no longer waits.
+/// The tasks waiting for a one-time event. Each task removes its own waker when it stops waiting.
 #[derive(Debug, Default)]
 pub(crate) struct Wakers {
     waiting: Vec<(u64, Waker)>,
@@ -24,8 +24,8 @@ pub(crate) struct Wakers {
 }
 
 impl Wakers {
-    /// Notes or renews a waker. `id` is the waiter's own, made with the first call. What is returned must be dropped when no
-    /// mutex is held.
+    /// Registers or updates a waker. The first call stores the waiter's key in `id`. Drop the returned waker outside
+    /// any mutex.
     #[must_use]
     pub(crate) fn set(&mut self, id: &mut Option<u64>, waker: &Waker) -> Option<Waker> {
         let id = *id.get_or_insert_with(|| {
@@ -42,14 +42,14 @@ impl Wakers {
         }
     }
 
-    /// Takes out a waiter. What is returned must be dropped when no mutex is held: wakers are foreign code.
+    /// Removes a waker. Drop it outside any mutex, because wakers run arbitrary code.
     #[must_use]
     pub(crate) fn remove(&mut self, id: u64) -> Option<Waker> {
         let at = self.waiting.iter().position(|(known, _)| *known == id)?;
         Some(self.waiting.swap_remove(at).1)
     }
 
-    /// Takes out all.
+    /// Removes all wakers.
     #[must_use]
     pub(crate) fn take(&mut self) -> Vec<Waker> {
         std::mem::take(&mut self.waiting).into_iter().map(|(_, waker)| waker).collect()

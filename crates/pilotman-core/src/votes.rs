@@ -48,9 +48,9 @@ pub enum Vote {
 pub enum Verdict {
     /// Enough nodes granted the lock.
     Acquired,
-    /// Others hold the lock on too many nodes. Votes that could not have changed that are not waited for.
+    /// The lock is taken on too many nodes. The acquire doesn't wait for votes that can't change this.
     Conflicted,
-    /// Too few nodes answered, or too few of those whose votes count.
+    /// Too few nodes answered, not counting quarantined ones.
     NoQuorum,
 }
 
@@ -83,7 +83,7 @@ impl Votes {
     pub fn verdict(&self) -> Verdict {
         let (granted, conflicted) = (self.granted(), self.conflicted());
         let open = self.count(|vote| matches!(vote, Vote::Open));
-        // The holders of these nodes alone stand in the way, whatever those say that have not answered yet.
+        // The conflicts alone rule out a quorum, however the pending nodes vote.
         let barred = conflicted + self.needed > self.nodes.len();
         match granted + conflicted {
             _ if granted >= self.needed => Verdict::Acquired,
@@ -94,7 +94,7 @@ impl Votes {
 }
 
 impl Verdict {
-    /// The stable lower-case name, as it stands in logs.
+    /// Returns the stable lower-case name used in logs.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Acquired => "acquired",
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_come_to_what_redlock_says() {
+    fn verdict_follows_redlock() {
         let failed = || Vote::Failed(Error::unavailable("down"));
         let of = |nodes: &[Vote]| votes(nodes).verdict();
         assert_eq!(of(&[Vote::Granted, Vote::Granted, failed()]), Verdict::Acquired);
@@ -147,9 +147,13 @@ mod tests {
     }
 
     #[test]
-    fn who_has_not_answered_counts_only_where_it_would_matter() {
+    fn pending_votes_matter_only_if_they_can_change_the_verdict() {
         let of = |nodes: &[Vote]| votes(nodes).verdict();
-        assert_eq!(of(&[Vote::Conflicted, Vote::Open]), Verdict::Conflicted, "the open one could not have helped");
+        assert_eq!(
+            of(&[Vote::Conflicted, Vote::Open]),
+            Verdict::Conflicted,
+            "the pending vote can't change the result"
+        );
         assert_eq!(of(&[Vote::Conflicted, Vote::Open, Vote::Open]), Verdict::NoQuorum);
         assert_eq!(of(&[Vote::Conflicted, Vote::Conflicted, Vote::Open, Vote::Open]), Verdict::Conflicted);
         let failed = Vote::Failed(Error::unavailable("down"));

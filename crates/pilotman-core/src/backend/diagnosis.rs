@@ -1,4 +1,4 @@
-//! What a look at a backend's set-up found.
+//! The results of checking a backend's configuration.
 
 use std::fmt;
 
@@ -6,13 +6,13 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Severity {
-    /// It is as it should be.
+    /// The check passed.
     Fine,
-    /// Worth knowing: what this set-up doesn't promise, or what could not be looked at.
+    /// A limitation of this setup, or a check that could not run.
     Note,
-    /// It works, but something that happens in operation can cost locks.
+    /// Locks work, but a routine event such as a restart can lose them.
     Warning,
-    /// Locks fail or are not safe until this is put right.
+    /// Locks fail or are unsafe until this is fixed.
     Problem,
 }
 
@@ -34,7 +34,7 @@ impl fmt::Display for Severity {
     }
 }
 
-/// One thing that a backend found out about its own set-up.
+/// The result of one configuration check.
 ///
 /// ```
 /// use pilotman_core::backend::{Finding, Severity};
@@ -46,57 +46,57 @@ impl fmt::Display for Severity {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Finding {
-    /// How much it matters.
+    /// The severity.
     pub severity: Severity,
-    /// The server that it concerns; `None` if it concerns all of them together.
+    /// The affected server, or `None` if the finding applies to the backend as a whole.
     pub node: Option<String>,
-    /// What it is about: a stable lower-case word for programs, such as `eviction`.
+    /// A stable lower-case code for programs, such as `eviction`.
     pub about: &'static str,
-    /// What was found, for people. It holds no secret.
+    /// A human-readable message. Never contains a secret.
     pub what: String,
-    /// What to do about it.
+    /// The recommended fix.
     pub advice: Option<String>,
 }
 
 impl Finding {
-    /// A finding.
+    /// Creates a finding with the code `about` and the message `what`.
     #[must_use]
     pub fn new(severity: Severity, about: &'static str, what: impl Into<String>) -> Self {
         Self { severity, node: None, about, what: what.into(), advice: None }
     }
 
-    /// It is as it should be.
+    /// Creates a finding for a check that passed.
     #[must_use]
     pub fn fine(about: &'static str, what: impl Into<String>) -> Self {
         Self::new(Severity::Fine, about, what)
     }
 
-    /// Something worth knowing.
+    /// Creates an informational finding.
     #[must_use]
     pub fn note(about: &'static str, what: impl Into<String>) -> Self {
         Self::new(Severity::Note, about, what)
     }
 
-    /// Something that can cost locks.
+    /// Creates a finding for a setting that can lose locks.
     #[must_use]
     pub fn warning(about: &'static str, what: impl Into<String>) -> Self {
         Self::new(Severity::Warning, about, what)
     }
 
-    /// Something that must be put right.
+    /// Creates a finding that must be fixed.
     #[must_use]
     pub fn problem(about: &'static str, what: impl Into<String>) -> Self {
         Self::new(Severity::Problem, about, what)
     }
 
-    /// Says which server it concerns.
+    /// Sets the affected server.
     #[must_use]
     pub fn at(mut self, node: impl Into<String>) -> Self {
         self.node = Some(node.into());
         self
     }
 
-    /// Says what to do about it.
+    /// Sets the recommended fix.
     #[must_use]
     pub fn advice(mut self, advice: impl Into<String>) -> Self {
         self.advice = Some(advice.into());
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_matters_more_is_more() {
+    fn severities_are_ordered_and_have_stable_names() {
         use Severity::{Fine, Note, Problem, Warning};
         assert!(Fine < Note && Note < Warning && Warning < Problem);
         assert_eq!([Fine, Note, Warning, Problem].map(Severity::as_str), ["fine", "note", "warning", "problem"]);

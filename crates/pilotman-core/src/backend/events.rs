@@ -1,4 +1,4 @@
-//! What a backend tells the engine without being asked.
+//! Notifications from a backend to the engine.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -7,12 +7,12 @@ use super::AttemptId;
 use crate::LossReason;
 use crate::clock::Time;
 
-/// Takes reports about holds. Cheap to clone. No call waits for anything; but [`Self::lost`] calls the `release` of a
-/// [local](super::LocalBackend) backend before it returns, so make it while you hold no mutex.
+/// A handle through which a backend reports on its holds. Cheap to clone. No method blocks, but [`Self::lost`] calls a
+/// [local](super::LocalBackend) backend's `release` synchronously, so don't call it while holding a mutex.
 #[derive(Clone)]
 pub struct Events {
     sink: Weak<dyn Sink>,
-    /// They are for the [`Environment`](super::Environment), whose own fields others may write out.
+    /// Stored here because a new field in [`Environment`](super::Environment) would break users' struct literals.
     labels: Arc<str>,
 }
 
@@ -33,38 +33,38 @@ impl Events {
         &self.labels
     }
 
-    /// The hold is gone.
+    /// Reports that the hold is lost.
     pub fn lost(&self, id: AttemptId, reason: LossReason) {
         if let Some(sink) = self.sink.upgrade() {
             sink.lost(id, reason);
         }
     }
 
-    /// The hold stands, but what keeps it does not work at the moment.
+    /// Reports that the hold is still valid but can't be kept alive at the moment.
     pub fn at_risk(&self, id: AttemptId) {
         if let Some(sink) = self.sink.upgrade() {
             sink.at_risk(id);
         }
     }
 
-    /// The hold was renewed by the backend itself; its lease counts from `valid_from`.
+    /// Reports that the backend has renewed the hold by itself. The new lease starts at `valid_from`.
     pub fn extended(&self, id: AttemptId, valid_from: Time) {
         if let Some(sink) = self.sink.upgrade() {
             sink.extended(id, valid_from);
         }
     }
 
-    /// Others have the lock for which this attempt waits in [`Backend::enqueue`](super::Backend::enqueue). The engine
-    /// needs to know: a wait that times out without such a report, or the answer to a question of the engine's own, ends
-    /// as *unavailable*. Report it whenever the server says so; it costs nothing.
+    /// Reports that an attempt in [`Backend::enqueue`](super::Backend::enqueue) found the lock taken. Without this
+    /// report or a reply to one of the engine's own probes, a wait that times out ends as *unavailable*. The call is
+    /// cheap, so make it whenever the server reports contention.
     pub fn contended(&self, id: AttemptId) {
         if let Some(sink) = self.sink.upgrade() {
             sink.contended(id);
         }
     }
 
-    /// The server, or the connection to it, is another one than before: it may know less than the last one did, or have given the
-    /// locks less time. The engine renews all holds now, those with the least time left first.
+    /// Reports a new connection or a new server, which may have lost holds or shortened their leases. The engine renews
+    /// all holds immediately, earliest deadline first.
     pub fn reconnected(&self) {
         if let Some(sink) = self.sink.upgrade() {
             sink.reconnected();

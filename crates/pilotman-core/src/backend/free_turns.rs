@@ -4,23 +4,23 @@ use std::time::Duration;
 
 use crate::{Error, Result};
 
-/// When a contended lock is left free, so that programs which poll for it get it too.
+/// The schedule on which a contended lock is left free, so that programs that poll for it don't starve.
 ///
-/// In a turn, those who wait stand back, and whoever makes a single attempt gets the lock. A turn begins with the release of a hold
-/// that somebody waits for, if the end of a period fell into the hold. So the share of the time that is left free does not
-/// depend on how often or how long anybody waits, nothing has to be counted, and all who know the time agree.
+/// During a turn, waiters hold off and only single attempts can get the lock. A turn starts when a contended hold that
+/// spanned the end of a period is released. The free share is therefore independent of how often or how long clients
+/// wait, and clients need only a clock to agree on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreeTurns {
     period: Duration,
 }
 
 impl FreeTurns {
-    /// How long a turn lasts: long enough for who sleeps up to 800 ms between two attempts.
+    /// The length of a turn. Long enough for a client that sleeps up to 800 ms between attempts.
     pub const LENGTH: Duration = Duration::from_millis(1100);
     /// The largest share, in percent.
     pub const LARGEST_SHARE: u32 = 90;
 
-    /// Turns that take `percent` of the time in which somebody waits. `None` for 0: there are no turns.
+    /// Creates a schedule that leaves a contended lock free for `percent` of the time. Returns `None` for 0.
     ///
     /// # Errors
     ///
@@ -34,7 +34,7 @@ impl FreeTurns {
         }
     }
 
-    /// The time from the beginning of one turn to that of the next, while somebody always waits.
+    /// Returns the time from the start of one turn to the start of the next, under constant contention.
     pub fn period(self) -> Duration {
         self.period
     }

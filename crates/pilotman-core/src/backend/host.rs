@@ -1,18 +1,17 @@
-//! What this machine is called.
+//! The host name, as shown in descriptions of holders.
 
-/// At most so many characters of it are kept.
-const LONGEST: usize = 64;
+const MAX_LENGTH: usize = 64;
 
-/// The machine's name, for people who look at who holds a lock: at most 64 of ASCII letters, digits and `-._`, which stand for
-/// nothing in keys, paths and headers; `host` if it has none of these.
+/// Returns the host name in a form that is safe in keys, paths and headers. Keeps up to 64 ASCII letters, digits and
+/// `-._`, and falls back to `host` if nothing is left.
 pub fn host_name() -> String {
-    plain(&system_name())
+    sanitized(&system_name())
 }
 
-fn plain(name: &str) -> String {
-    let plain = name.chars().filter(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_'));
-    let plain: String = plain.take(LONGEST).collect();
-    if plain.is_empty() { "host".to_owned() } else { plain }
+fn sanitized(name: &str) -> String {
+    let sanitized = name.chars().filter(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_'));
+    let sanitized: String = sanitized.take(MAX_LENGTH).collect();
+    if sanitized.is_empty() { "host".to_owned() } else { sanitized }
 }
 
 #[cfg(unix)]
@@ -30,11 +29,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_has_nothing_that_stands_for_something() {
-        assert_eq!(plain("web-1.example_a"), "web-1.example_a");
-        assert_eq!(plain("a b:c|d/\u{e9}\n"), "abcd");
-        assert_eq!(plain("::"), "host");
-        assert_eq!(plain(&"x".repeat(100)).len(), LONGEST);
+    fn host_name_has_no_special_characters() {
+        assert_eq!(sanitized("web-1.example_a"), "web-1.example_a");
+        assert_eq!(sanitized("a b:c|d/\u{e9}\n"), "abcd");
+        assert_eq!(sanitized("::"), "host");
+        assert_eq!(sanitized(&"x".repeat(100)).len(), MAX_LENGTH);
         assert!(!host_name().is_empty());
     }
 }

@@ -4,21 +4,21 @@
 //! queue of the process, timeouts, cancelled futures, deadlines, renewals, background releases and metrics. These are
 //! the rules:
 //!
-//! - **An attempt has an id**, unguessable and never used twice. What an attempt was granted is released under that
-//!   id only. [`Backend::try_acquire`] twice under one id is one attempt.
+//! - **Each attempt has a unique, unguessable id.** Only this id can release its hold. Two calls of
+//!   [`Backend::try_acquire`] with the same id are one attempt.
 //! - **Futures may be dropped at any point.** When the outcome of an attempt is not known (its future was dropped or
 //!   failed with an error that is not [`has_no_effect`](crate::Error::has_no_effect)), the engine calls
-//!   [`Backend::abandon`] with the id: whatever was granted, or is granted later, must be given back.
+//!   [`Backend::abandon`] with the id: the backend must release any grant, even one that arrives later.
 //! - **A renewal never re-creates a hold**, and a release removes only the hold of its own id.
-//! - **An outage is not contention.** A backend says that others have a lock only if the server said so:
-//!   [`Outcome::Contended`], [`Events::contended`]. What fails for the moment is a retryable `Unavailable` error, also a wait
-//!   that the server has ended. The engine begins such a wait anew, with another attempt.
-//! - All futures run on the engine's I/O thread, inside its runtime, and must not block it. Two kinds of backend are different.
-//!   One whose attempts are but system calls ([`Backend::local`]) has all of its methods called on the caller's thread, where
-//!   there may be no runtime. One that offers [`Backend::direct`] has some of its requests made in the caller's own task.
+//! - **An outage is not contention.** Report [`Outcome::Contended`] or [`Events::contended`] only if the server said
+//!   that the lock is taken. Report a transient failure, including a wait that the server cancelled, as a retryable
+//!   `Unavailable` error. The engine restarts such a wait with a new attempt.
+//! - Futures run in the runtime of the engine's I/O thread and must not block it. There are two exceptions. A backend
+//!   that only makes system calls ([`Backend::local`]) is called on the caller's thread, possibly without a runtime.
+//!   With [`Backend::direct`], some requests run in the caller's own task.
 //! - [`Backend::prepare`] does no I/O and refuses bad names and options.
 //!
-//! The methods stand in this order: what takes and keeps locks, which each backend has; administration; what only some have.
+//! The trait lists the locking methods first, then administration, then optional features.
 
 use std::any::Any;
 use std::fmt;
@@ -50,10 +50,10 @@ pub use timing::{OPERATION_LIMIT, drift, next_pause, operation_limit};
 #[doc(no_inline)]
 pub use self::{Holding as BackendHold, Inspection as LockInfo, Outcome as AcquireOutcome, Released as ReleaseReply};
 
-/// A boxed future, as the methods of [`Backend`] return.
+/// The boxed future that the methods of [`Backend`] return.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// What a backend keeps for one target and its options, made once by [`Backend::prepare`]: the physical name, say.
+/// A backend's state for one target and its options, such as the physical name. Created by [`Backend::prepare`].
 pub type Prepared = Arc<dyn Any + Send + Sync>;
 
 /// The identity of one attempt and of the hold that it leads to.
@@ -67,7 +67,7 @@ impl fmt::Display for AttemptId {
 }
 
 impl AttemptId {
-    /// Returns a public id of the attempt, which gives no access. Whoever knows the whole id could release the hold.
+    /// Returns an id that is safe to log. The full id is secret, because it is enough to release the hold.
     pub fn public(self) -> String {
         use std::hash::{DefaultHasher, Hash, Hasher};
         let mut hasher = DefaultHasher::new();
@@ -130,21 +130,19 @@ pub enum Outcome {
     Granted(Grant),
     /// Others hold the lock.
     Contended {
-        /// When another attempt is worthwhile at the latest, if the backend knows that: the remaining lease of the
-        /// holder.
+        /// The longest time to wait before retrying, if known. This is the holder's remaining lease.
         retry_after: Option<Duration>,
     },
 }
 
-/// A hold that a backend has given.
+/// A successful acquire.
 #[derive(Default)]
 pub struct Grant {
     /// The fencing token. It is required if the options ask for one. A backend that gives one with every hold may omit it
     /// if the options [decline it](LockOptions::declines_token); the engine then never calls [`Backend::mint`] for the hold.
     pub token: Option<u64>,
-    /// The start of the lease. `None`: the time of the engine's call, which is right for [`Backend::try_acquire`]. The
-    /// lease of a grant that the server pushed starts when the last request was sent that the server answered with "not
-    /// yours".
+    /// The start of the lease. `None` means the time of the engine's call, which is right for [`Backend::try_acquire`].
+    /// If the server pushed the grant, use the send time of the last request that still found the lock taken.
     pub valid_from: Option<Time>,
     /// The first lease, if it is shorter than the requested one. `None`: the requested one. A server should not hand a
     /// lock to a waiter, who may have died, for a whole lease. The engine renews such a hold at once.
@@ -234,7 +232,7 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Returns whether this holder is among others that were read at another time.
+    /// Returns whether `holders` contains one with the same owner and token.
     pub fn is_among(&self, holders: &[Self]) -> bool {
         holders.iter().any(|other| (&other.owner, other.token) == (&self.owner, self.token))
     }
@@ -273,13 +271,13 @@ impl Environment {
         self.events.labels()
     }
 
-    /// What a server calls this program, with its labels behind it: `pilotman deploy=blue`. Labels that don't fit into `limit`
-    /// bytes are cut, and end in dots.
+    /// Returns `name` followed by the labels, for use as a client name: `pilotman deploy=blue`. Labels that exceed
+    /// `limit` bytes are truncated with `...`.
     pub fn labelled(&self, name: &str, limit: usize) -> String {
         crate::labels::join(name, self.labels(), limit)
     }
 
-    /// This process, for people who look at who holds a lock: `pid 4711 on web-1 deploy=blue`, in ASCII characters.
+    /// Returns an ASCII description of this process, such as `pid 4711 on web-1 deploy=blue`.
     pub fn process(&self) -> String {
         crate::labels::process(self.labels())
     }
@@ -287,7 +285,7 @@ impl Environment {
 
 /// A coordination service. See the [module](self) for the rules.
 pub trait Backend: fmt::Debug + Send + Sync + 'static {
-    // Taking and keeping locks.
+    // Locking.
 
     /// The stable lower-case name of the technology, such as `"redis"`.
     fn kind(&self) -> &'static str;
@@ -354,7 +352,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(Error::unsupported("this backend gives no fencing tokens")) })
     }
 
-    /// Closes connections and ends background work. The engine has released its holds before.
+    /// Closes connections and ends background work. The engine releases its holds first.
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
@@ -381,8 +379,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(Error::unsupported("this backend can't break a lock")) })
     }
 
-    /// As [`Self::force_release`], but ends only these holds, as [`Self::inspect`] has returned them. Holders that came
-    /// later keep the lock. By default, nothing is ended if there is another holder.
+    /// Ends only the given holds, which come from [`Self::inspect`]. Later holders keep the lock. The default
+    /// implementation ends nothing if it finds any other holder.
     fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let now = self.inspect(target).await?.holders;
@@ -393,8 +391,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         })
     }
 
-    /// Checks that the backend is configured safely, and changes nothing. What it can't check is a note, not an error.
-    /// By default, it only checks that the backend can be used.
+    /// Checks that the backend is configured safely, without changing anything. A check that can't run yields a note,
+    /// not an error. The default implementation only calls [`Self::check`].
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         Box::pin(async {
             self.check().await?;
@@ -402,7 +400,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         })
     }
 
-    // What only some have.
+    // Optional features.
 
     /// Explains why a primitive is unsupported, if there is more to say. The engine asks only if the capabilities
     /// exclude it.
@@ -411,39 +409,40 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Set if attempts, releases and mints are but local system calls, which the engine then makes on the caller's
-    /// thread. The corresponding methods of this trait are never called then.
+    /// Returns `Some` if acquiring, releasing and creating tokens need only local system calls. The engine then makes
+    /// them on the caller's thread, and never calls the corresponding methods of this trait.
     fn local(&self) -> Option<&dyn LocalBackend> {
         None
     }
 
-    /// Set while attempts and releases may be made from any thread, by futures that need no runtime: the engine then polls them
-    /// in the caller's own task, which is faster. Asked before each request; `None` while there is no connection, say.
+    /// Returns `Some` while attempts and releases can run on any thread without a runtime. The engine then polls them
+    /// in the caller's own task, which is faster. Called before each request, so it can return `None` while
+    /// disconnected.
     fn direct(&self) -> Option<&dyn DirectBackend> {
         None
     }
 
-    /// Set if the backend keeps records beside its locks, which elections and scheduled jobs need. The capability
-    /// [`records`](Capabilities::records) says the same.
+    /// Returns the record store, which elections and scheduled jobs need. Must agree with the
+    /// [`records`](Capabilities::records) capability.
     fn records(&self) -> Option<&dyn RecordStore> {
         None
     }
 
-    /// Whether this lock is left to single attempts now, although tasks of this process wait for it ([`FreeTurns`]). A hold that
-    /// comes back is then released instead of handed off, and a single attempt keeps what it is granted. Must not block.
+    /// Returns whether the lock is in a [free turn](FreeTurns). During one, the engine skips local hand-offs and lets
+    /// single attempts overtake waiters. Must not block.
     fn is_left_free(&self, spec: &Spec) -> bool {
         let _ = spec;
         false
     }
 
-    /// Checks that a hold still exists, without leaving this machine. The engine calls it when somebody asks the guard.
+    /// Checks that a hold still exists, without network I/O. Called when a guard's state is read, and before a
+    /// hand-off.
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
         let _ = hold;
         None
     }
 
-    /// Starts to watch a hold, because somebody waits for its loss. The backend reports losses through
-    /// [`Environment::events`].
+    /// Starts watching a hold because a task is waiting for its loss. Report the loss through [`Environment::events`].
     fn observe(&self, hold: &Arc<Holding>) {
         let _ = hold;
     }
@@ -489,48 +488,47 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
 
 /// A backend, or a part of one, that consists of local system calls. They must not block for long.
 pub trait LocalBackend {
-    /// As [`Backend::try_acquire`].
+    /// Tries once to acquire the lock, without waiting for holders.
     ///
     /// # Errors
     ///
-    /// Whatever keeps the lock from being had, except that others have it.
+    /// Any failure other than contention.
     fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome>;
 
-    /// As [`Self::try_acquire`], for a caller who waits if others have the lock. While the lock is left to single attempts
-    /// ([`FreeTurns`]), it gets nothing.
+    /// Makes the first attempt for a caller that is willing to wait. Must not grant the lock during a [free
+    /// turn](FreeTurns).
     fn begin_wait(&self, attempt: &Attempt) -> Result<Outcome> {
         self.try_acquire(attempt)
     }
 
-    /// As [`Backend::release`], of one hold.
+    /// Releases one hold.
     ///
     /// # Errors
     ///
-    /// If the hold could not be given back.
+    /// If the hold could not be released.
     fn release(&self, hold: &Holding) -> Result<Released>;
 
-    /// As [`Backend::mint`].
+    /// Creates a fencing token for a local hand-off.
     ///
     /// # Errors
     ///
-    /// If no token could be made.
+    /// If the token could not be created.
     fn mint(&self, hold: &Holding) -> Result<u64>;
 }
 
-/// The part of a backend whose requests the caller's own task can make. Its futures are polled on any thread, inside any runtime
-/// or none, and may be kept without being polled: they must not wait for anything that only a certain runtime does, and a release
-/// must not overtake what it undoes.
+/// Requests that can run in the caller's own task. The futures may be polled on any thread, with or without a runtime,
+/// or left unpolled. They must not depend on a particular runtime, and a release must never overtake the acquire that
+/// it undoes.
 pub trait DirectBackend: Sync {
-    /// As [`Backend::try_acquire`]. `None`: it can't be said from here, and nothing was granted; the engine then asks in the usual
-    /// way.
+    /// Tries once to acquire the lock. `None` means that nothing was granted and the attempt needs the I/O thread.
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>>;
 
-    /// As [`Self::try_acquire`], for a caller who waits if others have the lock. While the lock is left to single attempts
-    /// ([`FreeTurns`]), it gets nothing.
+    /// Makes the first attempt for a caller that is willing to wait. Must not grant the lock during a [free
+    /// turn](FreeTurns).
     fn begin_wait<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>> {
         self.try_acquire(attempt)
     }
 
-    /// As [`Backend::release`], of one hold.
+    /// Releases one hold.
     fn release<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>>;
 }

@@ -1,22 +1,22 @@
-//! Records: what a backend keeps beside its locks, so that others can read it.
+//! Small values that the holder of a mutex publishes for other clients to read.
 
 use std::time::Duration;
 
 use super::BoxFuture;
 use crate::{Name, Result};
 
-/// What a record is about.
+/// The purpose of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RecordKind {
-    /// Who leads, as the leader has proclaimed it.
+    /// The value that the current leader has proclaimed.
     Election,
-    /// When a job ran last, and how that ended.
+    /// The time and outcome of a job's last run.
     Job,
 }
 
 impl RecordKind {
-    /// The stable lower-case name, as it stands in keys, files and tables.
+    /// Returns the stable lower-case name used in keys, files and tables.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Election => "election",
@@ -30,7 +30,7 @@ impl RecordKind {
 pub struct RecordKey {
     /// The name of the mutex whose holders write the record.
     pub name: Name,
-    /// What the record is about.
+    /// The purpose of the record.
     pub kind: RecordKind,
 }
 
@@ -43,7 +43,7 @@ pub struct RecordVersion {
     pub revision: u32,
 }
 
-/// A record as it was read.
+/// A stored record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// Its version.
@@ -54,7 +54,7 @@ pub struct Record {
     pub age: Duration,
 }
 
-/// A record that is to be written.
+/// A record to write.
 #[derive(Debug, Clone)]
 pub struct NewRecord {
     /// Its version.
@@ -70,13 +70,13 @@ impl NewRecord {
     pub const MAX_BYTES: usize = 2048;
 }
 
-/// The part of a backend that keeps records; see [`Backend::records`](super::Backend::records). The engine limits the time of each
-/// call.
+/// A backend's storage for records; see [`Backend::records`](super::Backend::records). The engine applies a timeout to
+/// each call.
 pub trait RecordStore: Sync {
     /// Returns the record, if there is one.
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>>;
 
-    /// Replaces the record in one atomic step, unless the one that is there has a later version. Returns whether it did. The same
-    /// record may be written twice.
+    /// Atomically replaces the record, unless the stored one has a later version. Returns whether it was written. Must
+    /// be idempotent.
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>>;
 }

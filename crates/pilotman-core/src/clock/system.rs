@@ -1,4 +1,4 @@
-//! The machine's clock: one that counts suspended time, and one thread that rings all alarms of the process.
+//! The system clock, and the thread that fires all alarms of the process.
 
 use std::sync::Mutex;
 use std::task::Waker;
@@ -8,20 +8,20 @@ use super::{Alarm, Alarms, Clock, Time};
 use crate::sync::{lock, wake_all};
 use crate::{Error, Result};
 
-/// The pause of a task whose alarm can't be set.
-const WITHOUT_RINGER: Duration = Duration::from_millis(1);
+/// How often tasks poll the clock if the timer thread can't start.
+const FALLBACK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The clock of the machine.
+/// The operating system's monotonic clock.
 ///
-/// On Linux it is `CLOCK_BOOTTIME`, with a timer on that same clock: both run on while the machine is suspended, as
-/// the server's clock does. Elsewhere it is [`std::time::Instant`], which may stand still during a suspend.
+/// On Linux, time and timers use `CLOCK_BOOTTIME`, which keeps running during suspend just as the server's clock does.
+/// Other systems use [`std::time::Instant`], which may stop during suspend.
 ///
-/// Alarms are rung by one thread per process, which starts with the first alarm and sleeps in between.
+/// One thread per process fires the alarms. It starts on first use.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct SystemClock(());
 
 impl SystemClock {
-    /// The clock; all values are alike.
+    /// Returns a handle to the clock. All handles are equivalent.
     pub fn new() -> Self {
         Self::default()
     }
@@ -33,54 +33,55 @@ impl Clock for SystemClock {
     }
 
     fn arm(&self, at: Time, waker: Waker) -> Alarm {
-        let Ok(ringer) = Ringer::get() else {
-            // Nobody would ring. Woken at once, the task looks at the clock and comes back; not too often.
-            std::thread::sleep(WITHOUT_RINGER);
+        let Ok(timer_thread) = TimerThread::get() else {
+            // Without a timer thread, fall back to polling: sleep briefly, then wake the task.
+            std::thread::sleep(FALLBACK_POLL_INTERVAL);
             wake_all([waker]);
             return Alarm { at, id: 0 };
         };
-        let mut set = lock(&ringer.set);
+        let mut set = lock(&timer_thread.set);
         let alarm = set.alarms.add(at, waker);
-        ringer.ring_by(&mut set, at);
+        timer_thread.fire_by(&mut set, at);
         alarm
     }
 
     fn disarm(&self, alarm: Alarm) {
-        // The timer stays set: ringing once for nothing is cheaper than setting it anew for every time-out not reached.
-        let waker = Ringer::get().ok().and_then(|ringer| lock(&ringer.set).alarms.wakers.remove(&alarm));
-        // Foreign code: not to be dropped under the mutex.
+        // Leave the timer set: one spurious wakeup is cheaper than a system call for every cancelled timeout.
+        let waker =
+            TimerThread::get().ok().and_then(|timer_thread| lock(&timer_thread.set).alarms.wakers.remove(&alarm));
+        // Wakers run arbitrary code, so drop this one outside the mutex.
         drop(waker);
     }
 
     fn check(&self) -> Result<()> {
-        Ringer::get().map(drop)
+        TimerThread::get().map(drop)
     }
 }
 
-/// The thread that rings alarms, and what it shares with those who set them.
-struct Ringer {
-    set: Mutex<Set>,
+/// The state shared between the timer thread and its callers.
+struct TimerThread {
+    set: Mutex<AlarmSet>,
     timer: platform::Timer,
 }
 
-struct Set {
+struct AlarmSet {
     alarms: Alarms,
-    /// When the timer rings, which may be before the first alarm.
-    rings: Time,
+    /// When the timer fires, which may be before the first alarm.
+    fires_at: Time,
 }
 
-impl Ringer {
-    /// The ringer of this process, which starts with the first call.
+impl TimerThread {
+    /// Returns the timer thread of this process, starting it on first use.
     fn get() -> Result<&'static Self> {
-        static RINGER: Mutex<Option<(u32, &'static Ringer)>> = Mutex::new(None);
+        static TIMER_THREAD: Mutex<Option<(u32, &'static TimerThread)>> = Mutex::new(None);
         crate::fork::count();
         let generation = crate::fork::generation();
-        let mut current = lock(&RINGER);
-        // A forked child has the parent's timer, which it must not touch, but not its thread.
-        if let Some((_, ringer)) = current.filter(|(made_in, _)| *made_in == generation) {
-            return Ok(ringer);
+        let mut current = lock(&TIMER_THREAD);
+        // A forked child inherits the timer but not the thread, and must not touch the parent's timer.
+        if let Some((_, timer_thread)) = current.filter(|(made_in, _)| *made_in == generation) {
+            return Ok(timer_thread);
         }
-        // Not remembered: what the system refuses now it may grant later.
+        // Don't cache a failure: resources may become available later.
         let refused = |what: &str, error: std::io::Error| {
             Error::unavailable(format!("the system refuses {what} for time limits"))
                 .with_source(error)
@@ -92,40 +93,42 @@ impl Ringer {
         std::thread::Builder::new()
             .name("pilotman-timer".into())
             .spawn(move || {
-                if let Ok(ringer) = receiver.recv() {
-                    ringer.ring();
+                if let Ok(timer_thread) = receiver.recv() {
+                    timer_thread.run();
                 }
             })
             .map_err(|error| refused("a thread", error))?;
-        let ringer: &'static Self =
-            Box::leak(Box::new(Self { set: Mutex::new(Set { alarms: Alarms::default(), rings: Time::NEVER }), timer }));
-        // The thread waits for it.
-        let _ = sender.send(ringer);
-        *current = Some((generation, ringer));
-        Ok(ringer)
+        let timer_thread: &'static Self = Box::leak(Box::new(Self {
+            set: Mutex::new(AlarmSet { alarms: Alarms::default(), fires_at: Time::NEVER }),
+            timer,
+        }));
+        // This can't fail: the thread keeps the receiver until the message arrives.
+        let _ = sender.send(timer_thread);
+        *current = Some((generation, timer_thread));
+        Ok(timer_thread)
     }
 
-    /// Has the timer ring at `at` at the latest. To set it is a system call, so it is left as it is where it rings earlier.
-    fn ring_by(&self, set: &mut Set, at: Time) {
-        if at < set.rings {
-            set.rings = at;
+    /// Makes the timer fire no later than `at`. Skips the system call if it already does.
+    fn fire_by(&self, set: &mut AlarmSet, at: Time) {
+        if at < set.fires_at {
+            set.fires_at = at;
             self.timer.set(at);
         }
     }
 
-    fn ring(&self) -> ! {
+    fn run(&self) -> ! {
         loop {
             self.timer.wait();
             let due = {
                 let mut set = lock(&self.set);
-                set.rings = Time::NEVER;
+                set.fires_at = Time::NEVER;
                 let due = set.alarms.take_due(platform::now());
                 if let Some(next) = set.alarms.earliest() {
-                    self.ring_by(&mut set, next);
+                    self.fire_by(&mut set, next);
                 }
                 due
             };
-            // A panic in there must not end the timers of the whole process.
+            // `wake_all` catches panics, so a bad waker can't stop this thread.
             wake_all(due);
         }
     }
@@ -154,7 +157,7 @@ mod platform {
         }
 
         pub(super) fn set(&self, at: Time) {
-            // Zero would switch the timer off; a time that has passed rings at once.
+            // Zero would disarm the timer. A time in the past fires immediately.
             let nanos = at.as_nanos().max(1);
             let it_value = Timespec { tv_sec: (nanos / 1_000_000_000) as i64, tv_nsec: (nanos % 1_000_000_000) as _ };
             let it_interval = Timespec { tv_sec: 0, tv_nsec: 0 };
@@ -181,7 +184,7 @@ mod platform {
         Time::ZERO.after(START.get_or_init(Instant::now).elapsed())
     }
 
-    /// The earliest time that was set, and a way to be told when it changes.
+    /// The next wakeup time, and a condition variable that signals changes to it.
     pub(super) struct Timer(Mutex<Option<Time>>, Condvar);
 
     impl Timer {

@@ -1,4 +1,4 @@
-//! What is held and awaited under one name.
+//! The holders and waiters of one lock.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,15 +14,15 @@ use crate::clock::Time;
 #[derive(Default)]
 pub(super) struct State {
     holders: Vec<Holding>,
-    /// Apart, since there may be many names that are held and few that are waited for.
-    line: Option<Box<Line>>,
+    /// Boxed to save memory: most held locks have no waiters.
+    queue: Option<Box<WaitQueue>>,
 }
 
-/// Those who wait.
+/// The waiters of a lock.
 #[derive(Default)]
-struct Line {
-    waiting: VecDeque<Waiting>,
-    /// The upgradeable reader that wants to write; it goes before everybody else.
+struct WaitQueue {
+    waiting: VecDeque<Waiter>,
+    /// A pending upgrade, which takes priority over all waiters.
     upgrading: Option<(AttemptId, oneshot::Sender<()>)>,
 }
 
@@ -35,26 +35,26 @@ struct Holding {
     events: Events,
 }
 
-struct Waiting {
+struct Waiter {
     attempt: Attempt,
     events: Events,
     granted: oneshot::Sender<Grant>,
 }
 
-impl Line {
+impl WaitQueue {
     fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.upgrading.is_none()
     }
 }
 
-/// What an entry needs of its surroundings.
+/// The token counter and the current time.
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
     pub(super) tokens: &'a AtomicU64,
     pub(super) now: Time,
 }
 
-/// A state that is being worked on.
+/// A lock's state, borrowed for one operation.
 pub(super) struct Entry<'a> {
     pub(super) state: &'a mut State,
     pub(super) context: Context<'a>,
@@ -62,26 +62,26 @@ pub(super) struct Entry<'a> {
 
 impl State {
     pub(super) fn is_idle(&self) -> bool {
-        self.holders.is_empty() && self.line.as_ref().is_none_or(|line| line.is_empty())
+        self.holders.is_empty() && self.queue.as_ref().is_none_or(|queue| queue.is_empty())
     }
 
     fn upgrading(&self) -> Option<AttemptId> {
-        self.line.as_ref()?.upgrading.as_ref().map(|(id, _)| *id)
+        self.queue.as_ref()?.upgrading.as_ref().map(|(id, _)| *id)
     }
 
     fn waiters(&self) -> usize {
-        self.line.as_ref().map_or(0, |line| line.waiting.len())
+        self.queue.as_ref().map_or(0, |queue| queue.waiting.len())
     }
 
-    fn line(&mut self) -> &mut Line {
-        self.line.get_or_insert_default()
+    fn queue(&mut self) -> &mut WaitQueue {
+        self.queue.get_or_insert_default()
     }
 
     fn holder(&mut self, id: AttemptId) -> Option<&mut Holding> {
         self.holders.iter_mut().find(|holder| holder.id == id)
     }
 
-    /// Whether a new holder of this kind can stand beside those that are there.
+    /// Returns whether a new hold of this primitive is compatible with the current ones.
     fn admits(&self, primitive: Primitive) -> bool {
         let all = |allowed: fn(Primitive) -> bool| self.holders.iter().all(|holder| allowed(holder.primitive));
         match primitive {
@@ -97,7 +97,7 @@ impl Entry<'_> {
     fn grant(&mut self, attempt: &Attempt, events: Events) -> Grant {
         let token = self.next_token();
         let expires = attempt.spec.lease.map_or(Time::NEVER, |lease| self.context.now.after(lease));
-        // Mostly there is one, and there may be many names.
+        // Most locks have a single holder, so don't over-allocate.
         if self.state.holders.is_empty() {
             self.state.holders.reserve_exact(1);
         }
@@ -116,45 +116,45 @@ impl Entry<'_> {
         self.context.tokens.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Takes out ended leases, and lets in whoever can come in.
+    /// Removes expired holds, then grants the lock to as many waiters as possible.
     pub(super) fn settle(&mut self) {
         let now = self.context.now;
         self.state.holders.retain(|holder| holder.expires > now);
         if let Some(id) = self.state.upgrading() {
             let alone = self.state.holders.iter().all(|holder| holder.id == id);
             if !self.holds(id) {
-                self.state.line().upgrading = None;
+                self.state.queue().upgrading = None;
             } else if alone {
                 self.become_writer(id);
-                if let Some((_, upgraded)) = self.state.line().upgrading.take() {
-                    // Who no longer listens withdraws, and holds the write until the release.
+                if let Some((_, upgraded)) = self.state.queue().upgrading.take() {
+                    // If the upgrade was just cancelled, the hold stays a write until its release.
                     let _ = upgraded.send(());
                 }
             }
         }
         while let Some(waiting) = self.next_admitted() {
-            let Waiting { attempt, events, granted } = waiting;
+            let Waiter { attempt, events, granted } = waiting;
             let grant = self.grant(&attempt, events);
             if granted.send(grant).is_err() {
                 self.state.holders.retain(|holder| holder.id != attempt.id);
             }
         }
-        if self.state.line.as_ref().is_some_and(|line| line.is_empty()) {
-            self.state.line = None;
+        if self.state.queue.as_ref().is_some_and(|queue| queue.is_empty()) {
+            self.state.queue = None;
         }
     }
 
-    /// Takes the first waiter out of the line, if it can come in.
-    fn next_admitted(&mut self) -> Option<Waiting> {
-        let line = self.state.line.as_mut()?;
-        while line.waiting.front().is_some_and(|first| first.granted.is_closed()) {
-            line.waiting.pop_front();
+    /// Removes and returns the first waiter if it can acquire the lock now.
+    fn next_admitted(&mut self) -> Option<Waiter> {
+        let queue = self.state.queue.as_mut()?;
+        while queue.waiting.front().is_some_and(|first| first.granted.is_closed()) {
+            queue.waiting.pop_front();
         }
-        let first = line.waiting.front()?.attempt.spec.target.primitive;
+        let first = queue.waiting.front()?.attempt.spec.target.primitive;
         if !self.state.admits(first) {
             return None;
         }
-        self.state.line().waiting.pop_front()
+        self.state.queue().waiting.pop_front()
     }
 
     fn become_writer(&mut self, id: AttemptId) {
@@ -163,7 +163,7 @@ impl Entry<'_> {
         }
     }
 
-    /// One attempt, which overtakes nobody.
+    /// Tries once to acquire the lock, without overtaking waiters.
     pub(super) fn try_acquire(&mut self, attempt: &Attempt, events: &Events) -> Outcome {
         if let Some(holder) = self.state.holder(attempt.id) {
             let grant = Grant { token: Some(holder.token), ..Grant::default() };
@@ -177,19 +177,19 @@ impl Entry<'_> {
         Outcome::Contended { retry_after }
     }
 
-    /// The lock, or a place in the queue.
+    /// Acquires the lock, or joins the queue and returns a receiver for the grant.
     pub(super) fn enqueue(&mut self, attempt: &Attempt, events: &Events) -> Result<Grant, oneshot::Receiver<Grant>> {
         if let Outcome::Granted(grant) = self.try_acquire(attempt, events) {
             return Ok(grant);
         }
         let (granted, receiver) = oneshot::channel();
-        self.state.line().waiting.push_back(Waiting { attempt: attempt.clone(), events: events.clone(), granted });
+        self.state.queue().waiting.push_back(Waiter { attempt: attempt.clone(), events: events.clone(), granted });
         Err(receiver)
     }
 
     pub(super) fn abandon(&mut self, id: AttemptId) {
-        if let Some(line) = &mut self.state.line {
-            line.waiting.retain(|waiting| waiting.attempt.id != id);
+        if let Some(queue) = &mut self.state.queue {
+            queue.waiting.retain(|waiting| waiting.attempt.id != id);
         }
         self.release(id);
     }
@@ -198,7 +198,7 @@ impl Entry<'_> {
         self.state.holders.iter().any(|holder| holder.id == id)
     }
 
-    /// Whether there was such a holder.
+    /// Removes a hold, and returns whether it existed.
     pub(super) fn release(&mut self, id: AttemptId) -> bool {
         let before = self.state.holders.len();
         self.state.holders.retain(|holder| holder.id != id);
@@ -221,7 +221,7 @@ impl Entry<'_> {
     pub(super) fn upgrade(&mut self, id: AttemptId) -> Option<oneshot::Receiver<()>> {
         self.state.holder(id)?;
         let (upgraded, receiver) = oneshot::channel();
-        self.state.line().upgrading = Some((id, upgraded));
+        self.state.queue().upgrading = Some((id, upgraded));
         Some(receiver)
     }
 
@@ -236,11 +236,11 @@ impl Entry<'_> {
 
     pub(super) fn withdraw_upgrade(&mut self, id: AttemptId) {
         if self.state.upgrading() == Some(id) {
-            self.state.line().upgrading = None;
+            self.state.queue().upgrading = None;
         }
     }
 
-    /// When the next lease ends.
+    /// Returns when the next lease expires.
     pub(super) fn next_expiry(&self) -> Time {
         self.state.holders.iter().map(|holder| holder.expires).min().unwrap_or(Time::NEVER)
     }
@@ -255,11 +255,11 @@ impl Entry<'_> {
         }
     }
 
-    /// Takes out all holders. Returns them, and whom to tell.
+    /// Removes all holders. Returns their descriptions and the handles needed to notify them.
     pub(super) fn break_all(&mut self, now: Time) -> (Vec<Holder>, Vec<(Events, AttemptId)>) {
         let broken = std::mem::take(&mut self.state.holders);
-        if let Some(line) = &mut self.state.line {
-            line.upgrading = None;
+        if let Some(queue) = &mut self.state.queue {
+            queue.upgrading = None;
         }
         let holders = broken.iter().map(|holder| holder.describe(now)).collect();
         (holders, broken.into_iter().map(|holder| (holder.events, holder.id)).collect())

@@ -1,4 +1,4 @@
-//! Locks inside one process, for tests and for programs of one process.
+//! In-process locks, for tests and single-process programs.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -35,17 +35,17 @@ pub struct MemoryBackend {
     space: Arc<Space>,
     default_lease: Option<Duration>,
     environment: OnceLock<Environment>,
-    /// Set by tests of applications.
+    /// Failures injected by a test.
     failures: Option<Failures>,
 }
 
 impl MemoryBackend {
-    /// Creates a space of its own, which only these `Locks` share.
+    /// Creates a backend with a private namespace.
     pub fn new() -> Self {
         Self::in_space(Arc::default())
     }
 
-    /// Returns the space with this name. Everybody in the process who uses the name shares it.
+    /// Creates a backend that shares its locks with all backends of the same `name` in this process.
     pub fn shared(name: &str) -> Self {
         static SPACES: OnceLock<Mutex<HashMap<String, Weak<Space>>>> = OnceLock::new();
         let mut spaces = SPACES.get_or_init(Mutex::default).lock().unwrap();
@@ -62,12 +62,12 @@ impl MemoryBackend {
         Self { space, default_lease: None, environment: OnceLock::new(), failures: None }
     }
 
-    /// A space of its own, in which acquires fail as a test says.
+    /// Creates a backend with a private namespace and injected failures.
     pub(crate) fn failing(failures: Failures) -> Self {
         Self { failures: Some(failures), ..Self::new() }
     }
 
-    /// Another backend of the same space.
+    /// Returns another backend that shares these locks.
     pub(crate) fn sibling(&self) -> Self {
         Self::in_space(self.space.clone())
     }
@@ -80,7 +80,7 @@ impl MemoryBackend {
     }
 
     fn environment(&self) -> &Environment {
-        // A backend that is driven without an engine, in a test say, has nobody to report to.
+        // Tests may use the backend without an engine. Events are then discarded.
         self.environment.get_or_init(|| Environment {
             clock: Arc::new(SystemClock::new()),
             random: Arc::new(SystemRandom::new()),
@@ -140,7 +140,7 @@ impl Backend for MemoryBackend {
     }
 
     fn start(&self, environment: Environment) {
-        // Only the first engine counts: a backend belongs to one.
+        // A backend belongs to one engine, so later calls are ignored.
         let _ = self.environment.set(environment);
     }
 
@@ -173,7 +173,7 @@ impl Backend for MemoryBackend {
                 Err(pushed) => pushed,
             };
             loop {
-                // Somebody has to look when a lease ends.
+                // Leases expire lazily, so the waiter has to wake up at the next expiry.
                 let expiry = self.space.with(&key, clock.now(), |entry| entry.next_expiry());
                 let expired = std::pin::pin!(Sleep::until(clock.clone(), expiry));
                 match crate::engine::select::either(std::pin::pin!(&mut pushed), expired).await {
@@ -225,7 +225,7 @@ impl Backend for MemoryBackend {
             let Environment { clock, .. } = self.environment();
             let key = Key::of(&hold.attempt.spec.target);
             let id = hold.attempt.id;
-            let _withdraw = Withdraw { backend: self, key: key.clone(), id };
+            let _withdraw = UpgradeGuard { backend: self, key: key.clone(), id };
             let mut pushed = match self.space.with(&key, clock.now(), |entry| entry.upgrade(id)) {
                 Some(pushed) => pushed,
                 None => return Err(Error::lost(LossReason::Gone)),
@@ -264,7 +264,7 @@ impl Backend for MemoryBackend {
     }
 
     fn observe(&self, hold: &Arc<Holding>) {
-        // From now on a loss is reported when it happens; one that has happened already is not.
+        // Report a loss that happened before the watch started.
         if let Some(reason) = self.verify(hold) {
             self.environment().events.lost(hold.attempt.id, reason);
         }
@@ -286,8 +286,8 @@ impl Backend for MemoryBackend {
         Box::pin(async move {
             let now = self.environment().clock.now();
             let key = Key::of(target);
-            let (holders, told) = self.space.with(&key, now, |entry| entry.break_all(now));
-            for (events, id) in told {
+            let (holders, to_notify) = self.space.with(&key, now, |entry| entry.break_all(now));
+            for (events, id) in to_notify {
                 events.lost(id, LossReason::Gone);
             }
             Ok(holders)
@@ -318,21 +318,21 @@ impl LocalBackend for MemoryBackend {
     }
 }
 
-/// Takes back the wish for an upgrade when its future is dropped.
-struct Withdraw<'a> {
+/// Cancels a pending upgrade when its future is dropped.
+struct UpgradeGuard<'a> {
     backend: &'a MemoryBackend,
     key: Key,
     id: crate::backend::AttemptId,
 }
 
-impl Drop for Withdraw<'_> {
+impl Drop for UpgradeGuard<'_> {
     fn drop(&mut self) {
         let now = self.backend.environment().clock.now();
         self.backend.space.with(&self.key, now, |entry| entry.withdraw_upgrade(self.id));
     }
 }
 
-/// The wall clock, for people.
+/// Returns the wall-clock time, for display only.
 fn wall_clock() -> SystemTime {
     SystemTime::now()
 }

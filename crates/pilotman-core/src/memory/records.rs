@@ -1,4 +1,4 @@
-//! Records beside the locks.
+//! The in-memory record store.
 
 use std::collections::HashMap;
 
@@ -9,9 +9,9 @@ use crate::clock::Time;
 use crate::sync::lock;
 
 /// The records of a space.
-pub(super) type Records = HashMap<RecordKey, Kept>;
+pub(super) type Records = HashMap<RecordKey, StoredRecord>;
 
-pub(super) struct Kept {
+pub(super) struct StoredRecord {
     version: RecordVersion,
     value: String,
     since: Time,
@@ -23,8 +23,12 @@ impl RecordStore for MemoryBackend {
         Box::pin(async move {
             let now = self.environment().clock.now();
             let records = lock(&self.space.records);
-            let kept = records.get(key).filter(|kept| kept.until > now);
-            Ok(kept.map(|kept| Record { version: kept.version, value: kept.value.clone(), age: now.since(kept.since) }))
+            let stored = records.get(key).filter(|stored| stored.until > now);
+            Ok(stored.map(|stored| Record {
+                version: stored.version,
+                value: stored.value.clone(),
+                age: now.since(stored.since),
+            }))
         })
     }
 
@@ -32,7 +36,7 @@ impl RecordStore for MemoryBackend {
         Box::pin(async move {
             let now = self.environment().clock.now();
             let mut records = lock(&self.space.records);
-            records.retain(|_, kept| kept.until > now);
+            records.retain(|_, stored| stored.until > now);
             let before = records.get(key);
             if before.is_some_and(|before| before.version > record.version) {
                 return Ok(false);
@@ -40,7 +44,10 @@ impl RecordStore for MemoryBackend {
             let same_holder = before.filter(|before| before.version.token == record.version.token);
             let since = same_holder.map_or(now, |before| before.since);
             let until = record.keep.map_or(Time::NEVER, |keep| now.after(keep));
-            records.insert(key.clone(), Kept { version: record.version, value: record.value.clone(), since, until });
+            records.insert(
+                key.clone(),
+                StoredRecord { version: record.version, value: record.value.clone(), since, until },
+            );
             Ok(true)
         })
     }

@@ -1,4 +1,4 @@
-//! All names of one space.
+//! A namespace of in-memory locks.
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
@@ -10,7 +10,7 @@ use crate::backend::Inspection;
 use crate::clock::Time;
 use crate::{Primitive, Target};
 
-/// Names, each with what is held and awaited under it.
+/// The locks, records and token counter of one namespace.
 #[derive(Default)]
 pub(super) struct Space {
     entries: Mutex<HashMap<Key, State>>,
@@ -18,7 +18,7 @@ pub(super) struct Space {
     pub(super) records: Mutex<Records>,
 }
 
-/// A name and a kind: kinds under one name don't disturb each other.
+/// Identifies a lock. Different kinds of lock with the same name are independent.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     name: Arc<str>,
@@ -44,8 +44,8 @@ impl Key {
 }
 
 impl Space {
-    /// Does something with an entry, which is made for it and forgotten afterwards unless it is in use. Leases that
-    /// have ended are taken out first, and whoever can have the lock then gets it.
+    /// Runs `work` on an entry, creating the entry if necessary and removing it afterwards if it is idle. Expires
+    /// leases and serves waiters both before and after.
     pub(super) fn with<T>(&self, key: &Key, now: Time, work: impl FnOnce(&mut Entry<'_>) -> T) -> T {
         let mut entries = self.entries.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let context = Context { tokens: &self.tokens, now };

@@ -1,9 +1,8 @@
 //! Acquires several mutexes within one time limit: all or none.
 //!
-//! They are acquired in the order of their names' bytes, so that two calls never wait for each other. That holds as long
-//! as each lock has one name. Some backends give a lock several: the hash or the number that others have it under, or a
-//! path with other slashes. A call with such a name never waits while it holds anything: it releases what it has, waits
-//! for the lock that was taken, and begins anew with that one.
+//! Acquiring in byte order of the names prevents deadlocks, provided that each lock has only one name. On some backends
+//! a lock has aliases: its hash, its number, or a path with different slashes. If a name may be an alias, the call
+//! never waits while holding a lock. It releases everything, waits for the contended lock, and starts over from there.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -18,14 +17,14 @@ use crate::engine::select::within;
 use crate::engine::{Engine, Wait};
 use crate::{Error, ErrorKind, Locks, Result};
 
-/// An attempt, or the release of what was acquired in vain, may end this much after the time limit.
+/// How far an attempt or a rollback may overrun the timeout.
 const GRACE: Duration = Duration::from_millis(20);
-/// The longest pause after the first attempt in vain, and after many.
+/// The initial and the maximum backoff between rounds.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
-/// A name with as many hexadecimal digits in a row may be the number of a lock.
+/// A run of this many hexadecimal digits may be the number of a lock.
 const HEX_DIGITS: usize = 16;
-/// A name with as many letters and digits in a row may end with a hash.
+/// A run of this many letters and digits may be a hash.
 const HASH_CHARS: usize = 32;
 
 pub(crate) async fn acquire_all<I>(locks: &Locks, names: I, wait: Wait) -> Result<Option<MultiGuard>>
@@ -42,7 +41,7 @@ where
         true => call.acquire_without_waiting_while_holding().await,
         false => call.acquire_in_order().await,
     };
-    // While one was waited for, another one may have been lost.
+    // An earlier lock may have been lost during the wait for a later one.
     let acquired = acquired.and_then(|all| call.held.ensure_held().map(|()| all));
     if let Ok(true) = acquired {
         return Ok(Some(call.held));
@@ -58,12 +57,12 @@ struct Call {
     since: Time,
     mutexes: Vec<Mutex>,
     held: MultiGuard,
-    /// Others were known to have one of the locks.
+    /// Whether any of the locks has been seen taken.
     is_contended: bool,
 }
 
 impl Call {
-    /// Makes one mutex of each lock, in the order of the names. Returns whether a lock may have other names, too.
+    /// Creates one mutex per distinct lock, in name order. Returns whether any name may be an alias.
     fn prepare(&mut self, from: &Locks, names: BTreeSet<String>) -> Result<bool> {
         if names.is_empty() {
             return Err(Error::misconfigured("no names were given, so there is nothing to acquire")
@@ -73,7 +72,7 @@ impl Call {
         let mut locks = HashSet::new();
         for name in names {
             let mutex = from.mutex(&name);
-            // A name that can't be locked is told before the first one is.
+            // Report invalid names before acquiring anything.
             mutex.prepare()?;
             if count == 1 || locks.insert(mutex.physical_name()?) {
                 self.mutexes.push(mutex);
@@ -82,7 +81,7 @@ impl Call {
         Ok(self.mutexes.len() > 1 && (has_alias || self.mutexes.len() < count))
     }
 
-    /// The time that is left of the limit; `None` if there is no limit.
+    /// Returns the remaining time, or `None` if there is no limit.
     fn rest(&self) -> Option<Duration> {
         self.rest_with(Duration::ZERO)
     }
@@ -94,11 +93,11 @@ impl Call {
         }
     }
 
-    /// Acquires one of the mutexes. `false`: others have it.
+    /// Acquires one of the mutexes. Returns `false` if it is taken.
     async fn acquire(&mut self, at: usize, wait: Wait) -> Result<bool> {
         let mutex = &self.mutexes[at];
         let acquired = match (self.rest(), wait) {
-            // Also when the time is over: whether others have the lock is to be heard, and a local backend tells at once.
+            // Try once even after the timeout, to learn whether the lock is taken. A local backend answers immediately.
             (Some(Duration::ZERO), _) | (Some(_), Wait::No) => {
                 let rest = self.rest_with(GRACE).unwrap_or_default();
                 match within(&self.engine.clock, rest, mutex.ownership(Wait::No)).await {
@@ -116,7 +115,7 @@ impl Call {
                 Ok(true)
             }
             Ok(None) => Ok(false),
-            // Too little time was left to hear of this one. The call has heard of others.
+            // There was no time left for a reply. If contention used up the time, don't report an outage.
             Err(error) if error.kind() == ErrorKind::Unavailable && self.rest() == Some(Duration::ZERO) => {
                 if self.is_contended { Ok(false) } else { Err(error) }
             }
@@ -144,7 +143,7 @@ impl Call {
 
     async fn acquire_without_waiting_while_holding(&mut self) -> Result<bool> {
         let (mut first, mut pause) = (0, FIRST_PAUSE);
-        'anew: loop {
+        'restart: loop {
             if !self.acquire(first, self.wait).await? {
                 return Ok(false);
             }
@@ -157,19 +156,19 @@ impl Call {
                 }
                 self.release().await;
                 first = at;
-                // Two calls that want the same locks must not take them from each other again and again.
+                // Back off with jitter to avoid a livelock between two calls.
                 let jitter = self.engine.random.next() % pause.as_nanos() as u64;
                 Sleep::new(self.engine.clock.clone(), Duration::from_nanos(jitter)).await;
                 pause = (pause * 2).min(LONGEST_PAUSE);
-                continue 'anew;
+                continue 'restart;
             }
             self.held.sort();
             return Ok(true);
         }
     }
 
-    /// Releases what was acquired, before the caller hears that it can't have all: who then ends the process leaves nothing
-    /// behind. A server that hangs holds up nobody.
+    /// Rolls back before the call returns, so that a program that then exits leaves nothing behind. Has a timeout in
+    /// case the server hangs.
     async fn release(&mut self) {
         let limit = operation_limit(None);
         let limit = self.rest().map_or(limit, |rest| limit.min(rest.max(GRACE)));
@@ -180,8 +179,7 @@ impl Call {
     }
 }
 
-/// Whether a lock may have this name beside another one: the name looks like what backends make of names, or has slashes
-/// that some of them read in another way.
+/// Returns whether `name` may be an alias: it looks like a physical name, or has slashes that some backends normalize.
 fn may_be_alias(name: &str) -> bool {
     let is_number = |part: &str| part.len() >= HEX_DIGITS;
     let is_hash = |part: &str| part.len() >= HASH_CHARS && part.contains(|c: char| c.is_ascii_digit());
@@ -197,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_backends_make_may_be_aliases() {
+    fn physical_names_may_be_aliases() {
         let hash = "56lltqosbt6ulghitls4kqeirremo53j";
         let base64 = "a__H_H9kmjf3WHGaL30_9h_RNn+GipsxwkovtbOR9nXFUa9lT++YHfmM7FomA2RoilE23u5yCsImr8ImvgukZ3lQ==";
         for alias in ["ABCDEF0123456789", "00000000,0000002a", "x\\y", "/x", hash, &format!("Job{hash}"), base64] {

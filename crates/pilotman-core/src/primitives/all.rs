@@ -81,7 +81,7 @@ impl MultiGuard {
     ///
     /// # Cost
     ///
-    /// As [`Guard::lost`], for each.
+    /// The cost of [`Guard::lost`] for each lock.
     pub fn lost(&self) -> impl Future<Output = (String, LossReason)> + Send + 'static {
         let mut all: Vec<_> =
             self.guards.iter().map(|guard| (guard.name().to_owned(), Box::pin(guard.lost()))).collect();
@@ -116,7 +116,7 @@ impl MultiGuard {
     ///
     /// # Cost
     ///
-    /// That of [`Guard::release`], for each.
+    /// One [`Guard::release`] per lock.
     pub async fn release(mut self) -> Result<Release> {
         let mut answer = Ok(Release::Released);
         while let Some(guard) = self.guards.pop() {

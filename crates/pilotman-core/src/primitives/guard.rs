@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::engine::{Hold, Ownership};
 use crate::{Error, Fence, LossReason, Result, Votes};
 
-/// Whether a hold is still there.
+/// The state of a hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum HoldState {
@@ -25,7 +25,7 @@ pub enum HoldState {
 }
 
 impl HoldState {
-    /// The stable lower-case name, as it stands in logs.
+    /// Returns the stable lower-case name used in logs.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Held => "held",
@@ -102,8 +102,7 @@ impl Guard {
         self.held().remaining()
     }
 
-    /// Returns how often the lease was renewed, by this holder and by those before it in this process that handed it
-    /// off.
+    /// Returns how many times the lease has been renewed, including renewals before a local hand-off.
     pub fn renewals(&self) -> u64 {
         self.hold().renewals()
     }
@@ -191,7 +190,7 @@ impl Guard {
 }
 
 impl Release {
-    /// An error if the lock had been lost.
+    /// Converts `AlreadyLost` into an error.
     pub(crate) fn finished(self, name: &str, backend: &'static str) -> Result<()> {
         match self {
             Self::Released => Ok(()),
@@ -320,7 +319,7 @@ impl fmt::Debug for Held {
 pub struct Lost {
     hold: Arc<Hold>,
     epoch: u32,
-    /// The number of the waker in the hold.
+    /// The key of the waker registered with the hold.
     waker: Option<u64>,
 }
 

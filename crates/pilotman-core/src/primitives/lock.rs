@@ -154,7 +154,7 @@ impl Lock {
         name.map_err(|error| error.with_lock(self.name()).with_backend(self.engine.kind))
     }
 
-    /// Returns whether others were known to hold the lock at any time since then.
+    /// Returns whether the lock has been seen taken at or after `since`.
     pub(crate) fn was_contended_since(&self, since: Time) -> bool {
         self.lock_queue().is_ok_and(|lock_queue| lock_queue.was_contended_since(since))
     }
@@ -190,19 +190,20 @@ impl Lock {
     ///
     /// # Cost
     ///
-    /// One round trip. It ends after 2 s, or a sixth of the lease if that is shorter. If you ask for a fencing token
-    /// where tokens are not free, one durable write more. On local backends, a few system calls on this thread.
+    /// One round trip, which times out after 2 s or a sixth of the lease, whichever is shorter. On backends that create
+    /// fencing tokens on request, a token adds one durable write. Local backends make a few system calls on this
+    /// thread.
     pub async fn try_acquire(&self) -> Result<Option<Guard>> {
         Ok(self.ownership(Wait::No).await?.map(Guard))
     }
 
-    /// Waits for the lock, at most for `limit`. `None`: others held it all the time. Zero makes one attempt;
+    /// Waits up to `limit` for the lock. Returns `None` if it stays taken. Zero makes one attempt, and
     /// [`Duration::MAX`] means no limit.
     ///
     /// # Errors
     ///
-    /// As [`Self::try_acquire`], and `Deadlock` if the server finds one. If no server has answered, the error is
-    /// `Unavailable`.
+    /// Any error of [`Self::try_acquire`], or `Deadlock` if the server detects one. `Unavailable` if no server has
+    /// answered.
     ///
     /// # Cancel safety
     ///
@@ -211,7 +212,7 @@ impl Lock {
     ///
     /// # Cost
     ///
-    /// As [`Self::acquire`]. The call returns at most 50 ms after `limit`, even if the server hangs.
+    /// The same as [`Self::acquire`]. The call returns at most 50 ms after `limit`, even if the server hangs.
     pub async fn try_acquire_for(&self, limit: Duration) -> Result<Option<Guard>> {
         Ok(self.ownership(limit.into()).await?.map(Guard))
     }
@@ -220,7 +221,7 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// As [`Self::try_acquire_for`]. If the server can't be reached, the call fails, unless [`Self::retry_unreachable`]
+    /// Any error of [`Self::try_acquire_for`]. If the server can't be reached, the call fails, unless [`Self::retry_unreachable`]
     /// is set. A wait that has begun survives an outage of 5 s.
     ///
     /// # Cost
@@ -231,11 +232,11 @@ impl Lock {
         self.ownership(Wait::Forever).await?.map(Guard).ok_or_else(|| self.timed_out(None))
     }
 
-    /// Waits for the lock, at most for `limit`.
+    /// Waits up to `limit` for the lock.
     ///
     /// # Errors
     ///
-    /// As [`Self::try_acquire_for`], and `TimedOut` if others held the lock all the time.
+    /// Any error of [`Self::try_acquire_for`], or `TimedOut` if the lock stays taken.
     pub async fn acquire_timeout(&self, limit: Duration) -> Result<Guard> {
         self.try_acquire_for(limit).await?.ok_or_else(|| self.timed_out(Some(limit)))
     }
@@ -257,12 +258,12 @@ impl Lock {
     /// Acquires the lock, runs `work`, and releases the lock. If the lock is lost, the future of the work is dropped.
     ///
     /// The work gets a [`Held`]. Its [`stopping`](Held::stopping) completes a sixth of the lease before the end, so
-    /// that the work can finish in order.
+    /// that the work can stop cleanly.
     ///
     /// # Errors
     ///
-    /// As [`Self::acquire`], and `Lost` if the lock was lost before the work was done. Errors of the work are part of
-    /// its result.
+    /// Any error of [`Self::acquire`], or `Lost` if the lock is lost before the work completes. The work's own errors
+    /// are part of `T`.
     ///
     /// # Cancel safety
     ///
@@ -270,7 +271,7 @@ impl Lock {
     ///
     /// # Cost
     ///
-    /// That of [`Self::acquire`] and [`Guard::release`].
+    /// One [`Self::acquire`] and one [`Guard::release`].
     pub async fn run<F, Fut, T>(&self, work: F) -> Result<T>
     where
         F: FnOnce(Held) -> Fut + Send,

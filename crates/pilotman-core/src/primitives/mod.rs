@@ -1,4 +1,4 @@
-//! What users hold in their hands: locks and guards.
+//! The public lock and guard types.
 
 mod acquire_all;
 mod all;

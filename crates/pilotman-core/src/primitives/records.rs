@@ -1,4 +1,4 @@
-//! The records of one mutex, as its holders write them.
+//! Access to the records of a mutex.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::engine::Engine;
 use crate::engine::select::within;
 use crate::{Error, Result};
 
-/// See the [module](self).
+/// Reads and writes one record, with a timeout on each request.
 #[derive(Clone)]
 pub(super) struct Records {
     pub(super) engine: Arc<Engine>,
@@ -29,20 +29,20 @@ impl Records {
         self.ask(async move { store(&engine)?.read(&key).await }).await
     }
 
-    /// `false`: a later holder has written.
+    /// Writes the record. Returns `false` if a later holder has already written it.
     pub(super) async fn write(&self, record: NewRecord) -> Result<bool> {
         let (engine, key) = (self.engine.clone(), self.key.clone());
         self.ask(async move { store(&engine)?.write(&key, &record).await }).await
     }
 
-    async fn ask<T: Send + 'static>(&self, question: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+    async fn ask<T: Send + 'static>(&self, request: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
         let engine = self.engine.clone();
         let limited = async move {
             if let Some(ready) = engine.backend.ready() {
                 ready.await?;
             }
             let limit = operation_limit(None);
-            within(&engine.clock, limit, question)
+            within(&engine.clock, limit, request)
                 .await
                 .unwrap_or_else(|| Err(Error::unavailable(format!("the backend gave no answer within {limit:?}"))))
         };

@@ -26,8 +26,7 @@ where
             Err(error)
         }
         Either::Second(done) => {
-            // The work is done and was done under the lock; that giving back takes longer is not its business, and
-            // the engine goes on with it.
+            // The work completed under the lock, so a failed release doesn't fail the call. The engine retries it.
             if let Err(error) = guard.release().await {
                 tracing::debug!(%error, "the release after the work goes on in the background");
             }
@@ -43,8 +42,8 @@ impl Guard {
 }
 
 impl Held {
-    /// Completes when it is time to wind up: the lock is at risk and less than a sixth of its lease remains, or it is
-    /// lost. Work that listens gets out before it is cancelled. Never completes after a release.
+    /// Completes when the work should stop: less than a sixth of the lease remains, or the lock is lost. Await it to
+    /// stop cleanly before being cancelled. Never completes after a release.
     ///
     /// # Cost
     ///

@@ -116,12 +116,12 @@ impl RwLock {
         self.read.try_acquire().await
     }
 
-    /// Waits for a read, at most for `limit`. `None`: the time is over.
+    /// Waits up to `limit` for a read. Returns `None` on timeout.
     pub async fn try_read_for(&self, limit: Duration) -> Result<Option<Guard>> {
         self.read.try_acquire_for(limit).await
     }
 
-    /// Waits for a read, at most for `limit`. Fails when the time is over.
+    /// Waits up to `limit` for a read. Fails on timeout.
     pub async fn read_timeout(&self, limit: Duration) -> Result<Guard> {
         self.read.acquire_timeout(limit).await
     }
@@ -136,22 +136,22 @@ impl RwLock {
         self.write.try_acquire().await
     }
 
-    /// Waits for a write, at most for `limit`. `None`: the time is over.
+    /// Waits up to `limit` for a write. Returns `None` on timeout.
     pub async fn try_write_for(&self, limit: Duration) -> Result<Option<Guard>> {
         self.write.try_acquire_for(limit).await
     }
 
-    /// Waits for a write, at most for `limit`. Fails when the time is over.
+    /// Waits up to `limit` for a write. Fails on timeout.
     pub async fn write_timeout(&self, limit: Duration) -> Result<Guard> {
         self.write.acquire_timeout(limit).await
     }
 
-    /// Waits for a read that can become a write, without a limit. It runs beside readers, but not beside a writer or
-    /// another read of this kind.
+    /// Waits for an upgradeable read, without a limit. The hold admits readers, but excludes writers and other
+    /// upgradeable reads.
     ///
     /// # Errors
     ///
-    /// As [`Lock::acquire`]; `Unsupported` on backends that have no such reads.
+    /// Any error of [`Lock::acquire`], including `Unsupported` if the backend has no upgradeable reads.
     pub async fn upgradeable_read(&self) -> Result<UpgradeableGuard> {
         Ok(UpgradeableGuard::new(self.upgradeable.acquire().await?))
     }
@@ -161,22 +161,22 @@ impl RwLock {
         Ok(self.upgradeable.try_acquire().await?.map(UpgradeableGuard::new))
     }
 
-    /// Acquires an upgradeable read, waiting at most this long; `None` if that was not enough.
+    /// Waits up to `limit` for an upgradeable read. Returns `None` on timeout.
     pub async fn try_upgradeable_read_for(&self, limit: Duration) -> Result<Option<UpgradeableGuard>> {
         Ok(self.upgradeable.try_acquire_for(limit).await?.map(UpgradeableGuard::new))
     }
 
-    /// Acquires an upgradeable read, waiting at most this long.
+    /// Waits up to `limit` for an upgradeable read.
     ///
     /// # Errors
     ///
-    /// As [`Self::upgradeable_read`], and `TimedOut`.
+    /// Any error of [`Self::upgradeable_read`], or `TimedOut`.
     pub async fn upgradeable_read_timeout(&self, limit: Duration) -> Result<UpgradeableGuard> {
         Ok(UpgradeableGuard::new(self.upgradeable.acquire_timeout(limit).await?))
     }
 }
 
-/// A read that can become a write. There is no way back but to release it.
+/// A read that can be upgraded to a write. It can't be downgraded again.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -203,21 +203,21 @@ impl UpgradeableGuard {
         Self { guard, upgraded: false }
     }
 
-    /// Whether it is a write by now.
+    /// Returns whether the hold has been upgraded to a write.
     pub fn is_upgraded(&self) -> bool {
         self.upgraded
     }
 
-    /// Makes it a write, waiting for the readers to leave as long as it takes.
+    /// Upgrades to a write, waiting without a limit for the readers to leave.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if it is a write already, `Lost`, or whatever the backend reports.
+    /// `Misconfigured` if the hold is already a write, `Lost`, or an error of the backend.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future leaves an upgradeable read. If the upgrade had just succeeded it stays in force unseen
-    /// until the guard is released: others are kept out longer than need be, never less.
+    /// Dropping the future leaves an upgradeable read. If the upgrade had just succeeded, the backend keeps the write
+    /// until the guard is released. That is safe, but excludes readers for longer than necessary.
     ///
     /// # Cost
     ///
@@ -226,7 +226,7 @@ impl UpgradeableGuard {
         self.upgrade_within(Wait::Forever).await.map(drop)
     }
 
-    /// Makes it a write if there are no readers now.
+    /// Upgrades to a write if there are no readers right now.
     ///
     /// # Cost
     ///
@@ -235,11 +235,11 @@ impl UpgradeableGuard {
         self.upgrade_within(Wait::No).await
     }
 
-    /// Makes it a write, waiting for the readers to leave at most this long. `false`: they did not.
+    /// Upgrades to a write, waiting up to `limit` for the readers to leave. Returns `false` on timeout.
     ///
     /// # Errors
     ///
-    /// As [`Self::upgrade`]; `Unavailable` if the backend did not say that there are readers.
+    /// Any error of [`Self::upgrade`], or `Unavailable` if the backend doesn't answer in time.
     ///
     /// # Cost
     ///
@@ -258,7 +258,7 @@ impl UpgradeableGuard {
         let engine = hold.engine().clone();
         let (backend, holding, since) = (engine.backend.clone(), hold.holding().clone(), engine.clock.now());
         if let Wait::For(limit) = wait {
-            // Only the backend can say that there are readers: one that is silent must not pass for them.
+            // Try once first, so that an unresponsive backend isn't mistaken for contention.
             match attempt_upgrade(&hold, Some(limit)).await {
                 Ok(false) => {}
                 upgraded => {
@@ -288,7 +288,7 @@ impl UpgradeableGuard {
                 match either(upgrade.as_mut(), pin!(limit)).await {
                     Either::First(upgraded) => upgraded,
                     Either::Second(()) => {
-                        // The answer to the cancellation says whether the upgrade came first after all.
+                        // The upgrade may still win the race against the cancellation.
                         cancel.0.notify_one();
                         upgrade.await
                     }
@@ -315,7 +315,7 @@ impl UpgradeableGuard {
     }
 }
 
-/// Makes one attempt to upgrade a hold, within the time that one operation has, and within `limit`.
+/// Tries once to upgrade a hold, within both the operation timeout and `limit`.
 async fn attempt_upgrade(hold: &Hold, limit: Option<Duration>) -> Result<bool> {
     let engine = hold.engine();
     let (clock, backend, holding) = (engine.clock.clone(), engine.backend.clone(), hold.holding().clone());
@@ -330,7 +330,7 @@ async fn attempt_upgrade(hold: &Hold, limit: Option<Duration>) -> Result<bool> {
 }
 
 fn hold_error(hold: &Hold, error: Error) -> Error {
-    debug_assert_ne!(error.kind(), ErrorKind::TimedOut, "waiting too long is an answer");
+    debug_assert_ne!(error.kind(), ErrorKind::TimedOut, "a timeout should be reported as Ok(false)");
     error.with_lock(hold.lock_queue().spec.target.name.as_str()).with_backend(hold.engine().kind)
 }
 
