@@ -4,10 +4,10 @@
 //! Meanwhile it waits on the server for one permit, and regularly tries the others, because the server can't wait for
 //! several locks at once.
 //!
-//! Clients that use one name with different numbers of permits share the permits that both count. With 2 and 5, there
-//! are never more than 5 holders, and never more than 2 from the clients that use 2. Counting permits beyond a client's
-//! own number would need a permission that few logins have.
-//!
+//! Clients may use one name with different numbers of permits. A caller gets a permit only while fewer permits are held
+//! than its own number.
+
+use std::time::Duration;
 
 use pilotman_core::Result;
 use pilotman_session::Stop;
@@ -17,14 +17,13 @@ use crate::failure::{self, Failure};
 use crate::names::Resource;
 use crate::request::{Cookie, Mode};
 use crate::session::{LockResult, Millis, MsSqlSession};
-use crate::statements::{ANY_PERMIT, ANY_PERMIT_INSIDE};
+use crate::statements::{NO_PERMIT, TOO_MANY_HOLDERS, any_permit};
 
 /// How long a waiter waits for one permit before it tries the others.
 const PERMIT_TIMEOUT: Millis = Millis(50);
+/// How often a waiter counts the holders while there are too many.
+const COUNT_INTERVAL: Duration = Duration::from_millis(50);
 
-fn start(session: &MsSqlSession, permits: u32) -> i64 {
-    (session.random() % u64::from(permits)) as i64
-}
 
 fn gate(resource: &Resource) -> &str {
     // Every semaphore has a gate.
@@ -33,19 +32,16 @@ fn gate(resource: &Resource) -> &str {
 
 /// Acquires one of `permits` without waiting.
 pub(crate) async fn attempt(session: &mut MsSqlSession, resource: &Resource, permits: u32) -> Result<Option<Cookie>> {
-    let start = start(session, permits);
-    let parameters =
-        [gate(resource).into(), (&*resource.name).into(), Value::Big(i64::from(permits)), Value::Big(start)];
-    let answer = session.value(ANY_PERMIT, &parameters).await;
-    number(session, answer, permits)
+    let permit = acquire(session, &any_permit(false), resource, permits, NO_PERMIT).await?;
+    Ok((permit >= 0).then_some(permit))
 }
 
-/// Returns the acquired permit. After any other response, it is unknown which permit was granted, so the session must
-/// end.
-fn number(session: &mut MsSqlSession, answer: Result<Option<Value>, Failure>, permits: u32) -> Result<Option<Cookie>> {
-    match answer {
-        Ok(Some(Value::Big(-1))) => Ok(None),
-        Ok(Some(Value::Big(number))) if (0..i64::from(permits)).contains(&number) => Ok(Some(number)),
+/// Runs [`any_permit`]. After an invalid response, it is unknown which permit was granted, so the session must end.
+async fn acquire(session: &mut MsSqlSession, sql: &str, resource: &Resource, permits: u32, granted: i64) -> Result<i64> {
+    let permits = i64::from(permits);
+    let parameters = [(&*resource.name).into(), Value::Big(permits), Value::Big(granted), gate(resource).into()];
+    match session.value(sql, &parameters).await {
+        Ok(Some(Value::Big(number))) if (TOO_MANY_HOLDERS..permits).contains(&number) => Ok(number),
         Ok(_) => {
             session.mark_lost();
             Err(failure::lost(Failure::unexpected_reply("the server returned an invalid permit")))
@@ -81,21 +77,26 @@ async fn wait_at_gate(
     permits: u32,
     stop: &mut Stop,
 ) -> Result<Option<Cookie>> {
-    while !stop.is_requested() {
-        let start = start(session, permits);
-        let parameters = [(&*resource.name).into(), Value::Big(i64::from(permits)), Value::Big(start)];
-        let answer = session.value(ANY_PERMIT_INSIDE, &parameters).await;
-        if let Some(permit) = number(session, answer, permits)? {
-            return Ok(Some(permit));
+    let (sql, mut granted) = (any_permit(true), NO_PERMIT);
+    while granted != NO_PERMIT || !stop.is_requested() {
+        match acquire(session, &sql, resource, permits, std::mem::replace(&mut granted, NO_PERMIT)).await? {
+            NO_PERMIT => {}
+            // A wait on the server would get the free permit at once.
+            TOO_MANY_HOLDERS => {
+                session.pause(COUNT_INTERVAL).await?;
+                continue;
+            }
+            permit => return Ok(Some(permit)),
         }
-        let waited = resource.permit(start);
+        let number = (session.random() % u64::from(permits)).cast_signed();
+        let waited = resource.permit(number);
         // A single permit needs no time limit. One of several is waited for only briefly, so that wait needs no `stop`.
         let asked = match permits {
             1 => session.ask(&waited, Mode::Exclusive.name(), Millis::FOREVER, Some(stop)).await?,
             _ => session.ask(&waited, Mode::Exclusive.name(), PERMIT_TIMEOUT, None).await?,
         };
         match asked {
-            LockResult::Granted => return Ok(Some(start)),
+            LockResult::Granted => granted = number,
             LockResult::Refused => {}
             LockResult::Stopped => session.undo(&waited).await,
         }

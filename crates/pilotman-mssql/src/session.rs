@@ -77,6 +77,11 @@ impl MsSqlSession {
         self.connector.environment.get().map_or(0, |environment| environment.random.next())
     }
 
+    pub(crate) async fn pause(&mut self, time: Duration) -> Result<()> {
+        Sleep::new(self.connector.environment()?.clock.clone(), time).await;
+        Ok(())
+    }
+
     /// Returns whether the sequence of the fencing tokens still has to be checked.
     pub(crate) fn needs_sequence(&self) -> bool {
         !self.connector.has_sequence.load(Ordering::Acquire)

@@ -24,21 +24,45 @@ pub(crate) const TEST: &str = "SELECT APPLOCK_TEST('public', @P1, 'Exclusive', '
 pub(crate) const TRANSACTION_STATE: &str = "IF XACT_STATE() = 0 SELECT 0, APPLOCK_MODE('public', @P1, 'Session') ELSE SELECT \
      CAST(XACT_STATE() AS int), APPLOCK_MODE('public', @P1, 'Session'), APPLOCK_MODE('public', @P1, 'Transaction')";
 
-/// Acquires any free permit, after passing the gate. Parameters: gate, start of the permits' resources, number of
-/// permits, first permit to try. Returns the number of the permit, or -1.
-pub(crate) const ANY_PERMIT: &str = "DECLARE @r int, @i bigint = 0, @n nvarchar(255), @p bigint = -1; EXEC @r = \
-     sys.sp_getapplock @Resource = @P1, @LockMode = 'Shared', @LockOwner = 'Session', @LockTimeout = 0; IF @r >= 0 BEGIN \
-     WHILE @i < @P3 AND @p < 0 BEGIN SET @n = @P2 + CAST((@P4 + @i) % @P3 AS nvarchar(20)); IF APPLOCK_MODE('public', @n, \
-     'Session') = 'NoLock' BEGIN EXEC @r = sys.sp_getapplock @Resource = @n, @LockMode = 'Exclusive', @LockOwner = \
-     'Session', @LockTimeout = 0; IF @r >= 0 SET @p = (@P4 + @i) % @P3; END; SET @i = @i + 1; END; EXEC \
-     sys.sp_releaseapplock @Resource = @P1, @LockOwner = 'Session'; END; SELECT @p";
+/// The result of [`any_permit`] if no permit is free.
+pub(crate) const NO_PERMIT: i64 = -1;
+/// The result of [`any_permit`] if a permit is free, but the semaphore already has as many holders as the caller allows.
+pub(crate) const TOO_MANY_HOLDERS: i64 = -2;
+/// The search for holders beyond the caller's own permits ends after this many free permits in a row.
+const LOOKAHEAD: u32 = 32;
 
-/// Acquires any free permit for a session that has the gate. Parameters: start of the permits' resources, number of
-/// permits, first permit to try.
-pub(crate) const ANY_PERMIT_INSIDE: &str = "DECLARE @r int, @i bigint = 0, @n nvarchar(255), @p bigint = -1; WHILE @i < @P2 \
-     AND @p < 0 BEGIN SET @n = @P1 + CAST((@P3 + @i) % @P2 AS nvarchar(20)); IF APPLOCK_MODE('public', @n, 'Session') = \
-     'NoLock' BEGIN EXEC @r = sys.sp_getapplock @Resource = @n, @LockMode = 'Exclusive', @LockOwner = 'Session', \
-     @LockTimeout = 0; IF @r >= 0 SET @p = (@P3 + @i) % @P2; END; SET @i = @i + 1; END; SELECT @p";
+/// Acquires the lowest free permit, and releases it again if that makes too many holders. Returns its number.
+///
+/// Parameters: start of the permits' resources, number of permits, the permit that a wait has just acquired or
+/// [`NO_PERMIT`], gate. The statement passes the gate unless the session has it.
+pub(crate) fn any_permit(has_gate: bool) -> String {
+    let get = |resource: &str, mode: &str| {
+        format!("EXEC @r = {GET} @Resource = {resource}, @LockMode = '{mode}', @LockOwner = 'Session', @LockTimeout = 0;")
+    };
+    let release = |resource: &str| format!("EXEC {RELEASE} @Resource = {resource}, @LockOwner = 'Session';");
+    let name = "SET @n = @P1 + CAST(@i AS nvarchar(20));";
+    let own_mode = "APPLOCK_MODE('public', @n, 'Session')";
+    // Neither function needs a permission. `APPLOCK_TEST` ignores the session's own holds.
+    let is_held = format!("{own_mode} <> 'NoLock' OR APPLOCK_TEST('public', @n, 'Shared', 'Session') = 0");
+    // Count after the acquire, so that concurrent callers see each other. Without holders beyond the caller's own
+    // permits, there can't be too many.
+    let mut body = format!(
+        "WHILE @i < @P2 AND @p < 0 BEGIN {name} IF {own_mode} = 'NoLock' BEGIN {} IF @r >= 0 SET @p = @i; END; \
+         SET @i = @i + 1; END; \
+         SET @i = @P2; SET @last = @P2 - 1; \
+         WHILE @p >= 0 AND @i <= @last + {LOOKAHEAD} BEGIN {name} IF {is_held} BEGIN SET @held = @held + 1; \
+         SET @last = @i; END; SET @i = @i + 1; END; \
+         SET @i = 0; \
+         WHILE @held > 0 AND @i < @P2 BEGIN {name} IF {is_held} SET @held = @held + 1; SET @i = @i + 1; END; \
+         IF @held > @P2 BEGIN SET @i = @p; {name} {} SET @p = {TOO_MANY_HOLDERS}; END;",
+        get("@n", "Exclusive"),
+        release("@n"),
+    );
+    if !has_gate {
+        body = format!("{} IF @r >= 0 BEGIN {body} {} END;", get("@P4", "Shared"), release("@P4"));
+    }
+    format!("DECLARE @r int, @i bigint = 0, @n nvarchar(255), @p bigint = @P3, @held bigint = 0, @last bigint; {body} SELECT @p")
+}
 
 /// Returns the server's time in milliseconds since 1970.
 pub(crate) const TIME: &str = "DECLARE @t datetime2 = SYSUTCDATETIME(); SELECT CAST(DATEDIFF(day, '19700101', @t) AS bigint) * \

@@ -194,6 +194,39 @@ async fn same_name_different_counts() {
     nothing_left(&server).await;
 }
 
+#[tokio::test]
+async fn caller_gets_no_permit_while_its_own_number_is_held() {
+    let server = server();
+    let (holders, other) = (locks(&server), locks(&server));
+    let mut held = Vec::new();
+    for _ in 0..5 {
+        let before: Vec<_> = server.locks().into_iter().map(|row| row.resource).collect();
+        let guard = holders.semaphore("s", 5).acquire().await.unwrap();
+        held.push((server.locks().into_iter().map(|row| row.resource).find(|new| !before.contains(new)), guard));
+    }
+    held.sort_by(|one, other| one.0.cmp(&other.0));
+    let mut held = held.into_iter().map(|(_, guard)| guard);
+    // This waiter is granted permit 0 in the server's queue, and must release it again.
+    let one = other.semaphore("s", 1);
+    let waiter = tokio::spawn(async move { one.try_acquire_for(Duration::from_secs(1)).await });
+    until("it waits", || waiter.is_finished() || server.locks().iter().any(|row| !row.granted)).await;
+    for guard in held.by_ref().take(3) {
+        guard.release().await.unwrap();
+    }
+    assert!(!matches!(waiter.await.unwrap(), Ok(Some(_))), "a caller with 1 permit got in beside other holders");
+    until("the waiter has left", || server.locks().len() == 2).await;
+    for locks in [&holders, &other] {
+        assert!(locks.semaphore("s", 2).try_acquire().await.unwrap().is_none());
+        locks.semaphore("s", 3).try_acquire().await.unwrap().unwrap().release().await.unwrap();
+    }
+    let two = other.semaphore("s", 2);
+    let waiter = tokio::spawn(async move { two.acquire().await });
+    until("it has the gate", || server.locks().len() > 2).await;
+    held.next().unwrap().release().await.unwrap();
+    drop((soon("one holder is left", waiter).await.unwrap().unwrap(), held));
+    nothing_left(&server).await;
+}
+
 /// The permits have the .NET library's resources.
 #[tokio::test]
 async fn permits_are_tickets_of_dotnet() {
