@@ -24,7 +24,6 @@ const PERMIT_TIMEOUT: Millis = Millis(50);
 /// How often a waiter counts the holders while there are too many.
 const COUNT_INTERVAL: Duration = Duration::from_millis(50);
 
-
 fn gate(resource: &Resource) -> &str {
     // Every semaphore has a gate.
     resource.gate.as_deref().unwrap_or_default()
@@ -37,7 +36,13 @@ pub(crate) async fn attempt(session: &mut MsSqlSession, resource: &Resource, per
 }
 
 /// Runs [`any_permit`]. After an invalid response, it is unknown which permit was granted, so the session must end.
-async fn acquire(session: &mut MsSqlSession, sql: &str, resource: &Resource, permits: u32, granted: i64) -> Result<i64> {
+async fn acquire(
+    session: &mut MsSqlSession,
+    sql: &str,
+    resource: &Resource,
+    permits: u32,
+    granted: i64,
+) -> Result<i64> {
     let permits = i64::from(permits);
     let parameters = [(&*resource.name).into(), Value::Big(permits), Value::Big(granted), gate(resource).into()];
     match session.value(sql, &parameters).await {

@@ -37,7 +37,9 @@ const LOOKAHEAD: u32 = 32;
 /// [`NO_PERMIT`], gate. The statement passes the gate unless the session has it.
 pub(crate) fn any_permit(has_gate: bool) -> String {
     let get = |resource: &str, mode: &str| {
-        format!("EXEC @r = {GET} @Resource = {resource}, @LockMode = '{mode}', @LockOwner = 'Session', @LockTimeout = 0;")
+        format!(
+            "EXEC @r = {GET} @Resource = {resource}, @LockMode = '{mode}', @LockOwner = 'Session', @LockTimeout = 0;"
+        )
     };
     let release = |resource: &str| format!("EXEC {RELEASE} @Resource = {resource}, @LockOwner = 'Session';");
     let name = "SET @n = @P1 + CAST(@i AS nvarchar(20));";
@@ -61,7 +63,9 @@ pub(crate) fn any_permit(has_gate: bool) -> String {
     if !has_gate {
         body = format!("{} IF @r >= 0 BEGIN {body} {} END;", get("@P4", "Shared"), release("@P4"));
     }
-    format!("DECLARE @r int, @i bigint = 0, @n nvarchar(255), @p bigint = @P3, @held bigint = 0, @last bigint; {body} SELECT @p")
+    format!(
+        "DECLARE @r int, @i bigint = 0, @n nvarchar(255), @p bigint = @P3, @held bigint = 0, @last bigint; {body} SELECT @p"
+    )
 }
 
 /// Returns the server's time in milliseconds since 1970.

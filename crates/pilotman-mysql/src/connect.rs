@@ -75,6 +75,10 @@ impl Driver for MySqlDriver {
     fn connect(&self) -> BoxFuture<'_, Result<MySqlSession>> {
         Box::pin(self.0.any_host())
     }
+
+    fn allows_inline(&self) -> bool {
+        true
+    }
 }
 
 impl Connector {

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Row};
+use mysql_async::{Conn, Row, Statement};
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
-use pilotman_session::{Attempted, Granted, Session, Stop};
+use pilotman_session::{Attempted, CachedStatement, Granted, Session, Stop, hex};
 
 use crate::connect::{Connector, Identity, Server};
 use crate::control::{self, Control};
@@ -35,6 +35,15 @@ pub(crate) struct MySqlSession {
     is_lost: bool,
     /// Whether this session has created a fencing token.
     gave_tokens: bool,
+    /// One statement for each [`Call`].
+    statements: [CachedStatement<Statement>; 2],
+}
+
+/// The statements that a session prepares.
+#[derive(Clone, Copy)]
+pub(crate) enum Call {
+    Attempt,
+    Release,
 }
 
 /// The result of a wait on the server.
@@ -46,7 +55,7 @@ struct WaitResult {
 
 impl MySqlSession {
     pub(crate) fn new(connector: Arc<Connector>, server: Server, conn: Conn, identity: Identity) -> Self {
-        Self { connector, server, conn, identity, is_lost: false, gave_tokens: false }
+        Self { connector, server, conn, identity, is_lost: false, gave_tokens: false, statements: Default::default() }
     }
 
     pub(crate) fn mysql(&self) -> &MySql {
@@ -88,6 +97,28 @@ impl MySqlSession {
     /// Runs a statement, and returns its first column as text.
     pub(crate) async fn value(&mut self, sql: &str) -> mysql_async::Result<Option<String>> {
         Ok(self.rows(sql).await?.first().and_then(|row| text(row, 0)))
+    }
+
+    /// Runs a statement for one lock, and returns its result as text.
+    pub(crate) async fn call(&mut self, call: Call, name: &str) -> mysql_async::Result<Option<String>> {
+        let sql = match call {
+            Call::Attempt => statements::attempt,
+            Call::Release => statements::release_one,
+        };
+        // A proxy may recognize `GET_LOCK` only in text.
+        if !self.mysql().trusts_proxy && self.statements[call as usize].is_due() {
+            let prepared = catch_panic(self.conn.prep(sql(statements::PARAMETER))).await;
+            match self.check_end(prepared) {
+                Err(error) if self.is_lost => return Err(error),
+                prepared => self.statements[call as usize].set(prepared),
+            }
+        }
+        let Some(statement) = self.statements[call as usize].get() else {
+            return self.value(&sql(&statements::literal(name))).await;
+        };
+        let names = vec![hex(name.as_bytes()); statement.num_params().into()];
+        let row = catch_panic(self.conn.exec_first::<Row, _, _>(statement, names)).await;
+        Ok(self.check_end(row)?.and_then(|row| text(&row, 0)))
     }
 
     /// Runs a statement, and returns the number that it generated.
@@ -221,7 +252,7 @@ impl Session for MySqlSession {
     /// whose name the server treats as equal. So the session is closed.
     async fn try_lock(&mut self, request: &MySqlRequest, _: &[()]) -> Result<Attempted<()>> {
         let name = self.name(request);
-        let answer = match self.value(&statements::attempt(name)).await {
+        let answer = match self.call(Call::Attempt, name).await {
             Ok(answer) => answer,
             Err(error) => {
                 self.is_lost |= failure::is_interrupted(&error);
@@ -251,6 +282,10 @@ impl Session for MySqlSession {
     }
 
     async fn unlock(&mut self, holds: &[(MySqlRequest, ())]) -> Result<Vec<bool>> {
+        if let [(request, ())] = holds {
+            let released = self.call(Call::Release, self.name(request)).await.map_err(failure::of_statement)?;
+            return Ok(vec![released.as_deref() == Some("1")]);
+        }
         let mut found = Vec::with_capacity(holds.len());
         for part in holds.chunks(MAX_RELEASES) {
             let sql = statements::release(part.iter().map(|(request, ())| self.name(request)));

@@ -1,6 +1,7 @@
 //! The SQL statements, and how their results are read.
 
 use mysql_async::{Row, Value};
+use pilotman_session::hex;
 
 /// The longest wait on the server, after which it starts again: a year, the longest that both servers accept.
 const MAX_WAIT_SECONDS: u32 = 31_536_000;
@@ -14,23 +15,20 @@ pub(crate) const READ_ONLY: &str = "3";
 /// Returns whether the server is read-only. Newer servers return a word instead of a number.
 const IS_READ_ONLY: &str = "CONCAT(@@global.read_only) NOT IN ('0','OFF')";
 
+/// A name in a prepared statement. It is sent in hexadecimal digits, which no character set of a connection changes.
+pub(crate) const PARAMETER: &str = "CONVERT(UNHEX(?) USING utf8mb4)";
+
 /// Returns a name as a literal that doesn't depend on the server's settings.
 pub(crate) fn literal(name: &str) -> String {
-    use std::fmt::Write;
-    name.bytes().fold("_utf8mb4 0x".to_owned(), |mut text, byte| {
-        // Writing to a string can't fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    format!("_utf8mb4 0x{}", hex(name.as_bytes()))
 }
 
 /// Makes an attempt that doesn't wait. It never grants a lock twice to a session, because MySQL treats some different
-/// names as equal.
+/// names as equal. `name` is a [`literal`] or [`PARAMETER`].
 pub(crate) fn attempt(name: &str) -> String {
-    let name = literal(name);
     format!(
         "SELECT CASE WHEN {IS_READ_ONLY} THEN {READ_ONLY} WHEN IS_USED_LOCK({name})=CONNECTION_ID() THEN {ALREADY_HELD} \
-         ELSE GET_LOCK({name},0) END"
+         ELSE GET_LOCK({name},0) END AS r"
     )
 }
 
@@ -43,6 +41,11 @@ pub(crate) fn wait(name: &str) -> String {
 pub(crate) fn undo(name: &str) -> String {
     let name = literal(name);
     format!("SELECT CASE WHEN IS_USED_LOCK({name})=CONNECTION_ID() THEN RELEASE_LOCK({name}) END")
+}
+
+/// Releases one lock. `name` is a [`literal`] or [`PARAMETER`].
+pub(crate) fn release_one(name: &str) -> String {
+    format!("SELECT RELEASE_LOCK({name}) AS r")
 }
 
 /// Releases several locks.

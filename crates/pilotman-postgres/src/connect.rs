@@ -10,7 +10,7 @@ use std::time::Duration;
 use pilotman_core::backend::{BoxFuture, Environment};
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::{Driver, calmly, first_success};
+use pilotman_session::{Driver, allow_inline, calmly, first_success};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio_postgres::config::SslMode;
@@ -117,6 +117,10 @@ impl Driver for PostgresDriver {
         Box::pin(self.0.any_host())
     }
 
+    fn allows_inline(&self) -> bool {
+        true
+    }
+
     fn shares_sessions(&self) -> bool {
         self.0.postgres.scope == Scope::Session
     }
@@ -194,7 +198,7 @@ impl Connector {
         let notified = Arc::new(Notify::new());
         let notify = notified.clone();
         // It lives as long as the session; its end is what tells that the connection has ended.
-        let driving = tokio::spawn(async move {
+        let driving = tokio::spawn(allow_inline(async move {
             loop {
                 match poll_fn(|cx| connection.poll_message(cx)).await {
                     Some(Ok(AsyncMessage::Notification(_))) => notify.notify_one(),
@@ -212,7 +216,7 @@ impl Connector {
                 }
             }
             let _ = closer.send(true);
-        });
+        }));
         let connection = Connection { client, driving: Driving(driving.abort_handle()), closed, notified, silence };
         Ok((connection, told.key(), address))
     }

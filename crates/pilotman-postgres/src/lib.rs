@@ -20,6 +20,7 @@
 mod backend;
 mod connect;
 mod doctor;
+mod exclusive;
 mod failure;
 pub mod fence;
 mod inspect;

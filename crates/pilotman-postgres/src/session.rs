@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::connect::{Connection, Connector, Identity, PostgresDriver};
+use crate::exclusive::{KeyFunction, MAX_CALLS};
 use crate::failure;
 use crate::key::PostgresKey;
 use crate::options::{Host, Scope};
@@ -37,6 +38,8 @@ pub(crate) struct PostgresSession {
     is_lost: AtomicBool,
     /// What the settings of the last wait are for.
     pub(crate) waits_for: Option<(PostgresKey, Mode)>,
+    try_lock: KeyFunction,
+    unlock: KeyFunction,
 }
 
 /// Why a statement that may wait has ended without success.
@@ -51,7 +54,16 @@ pub(crate) type Cookie = u32;
 
 impl PostgresSession {
     pub(crate) fn new(connector: Arc<Connector>, host: Host, connection: Connection, identity: Identity) -> Self {
-        Self { connector, host, connection, identity, is_lost: AtomicBool::new(false), waits_for: None }
+        Self {
+            connector,
+            host,
+            connection,
+            identity,
+            is_lost: AtomicBool::new(false),
+            waits_for: None,
+            try_lock: KeyFunction::new("pg_catalog.pg_try_advisory_lock"),
+            unlock: KeyFunction::new("pg_catalog.pg_advisory_unlock"),
+        }
     }
 
     /// Nothing can be said any more of what this session holds: it must end.
@@ -160,6 +172,32 @@ impl PostgresSession {
             self.give_up();
         }
         error
+    }
+
+    /// Returns whether a request needs only the server's own functions. Behind a pooler, each statement checks its session.
+    pub(crate) fn is_plain(&self, request: &PostgresRequest) -> bool {
+        matches!(request.mode, Mode::Exclusive | Mode::Write)
+            && self.scope() == Scope::Session
+            && !self.identity.is_pooled()
+    }
+
+    /// Tries to acquire exclusive locks that this session doesn't hold, in one statement.
+    pub(crate) async fn try_lock_plain(&mut self, keys: &[PostgresKey]) -> Result<Vec<bool>> {
+        match self.try_lock.call(&self.connection.client, keys).await {
+            Ok(granted) => granted.ok_or_else(|| self.unexpected_reply()),
+            Err(error) => Err(self.after(error, &self.unlock.sql(keys)).await),
+        }
+    }
+
+    /// Releases exclusive locks in one statement.
+    pub(crate) async fn unlock_plain(&mut self, keys: &[PostgresKey]) -> Result<Vec<bool>> {
+        let released = self.unlock.call(&self.connection.client, keys).await.map_err(failure::of_statement)?;
+        released.ok_or_else(|| self.unexpected_reply())
+    }
+
+    fn unexpected_reply(&self) -> Error {
+        self.give_up();
+        Error::unavailable("the server returned no result for a lock").no_effect(false)
     }
 
     async fn attempt(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
@@ -295,15 +333,32 @@ impl PostgresSession {
     }
 }
 
+fn plain_result(is_granted: bool) -> Attempted<Cookie> {
+    if is_granted { Attempted::Granted(Granted { cookie: 0, token: None }) } else { Attempted::Contended }
+}
+
 impl Session for PostgresSession {
     type Request = PostgresRequest;
     type Cookie = Cookie;
 
     async fn try_lock(&mut self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
-        self.attempt(request, held).await
+        match self.is_plain(request) && !request.token {
+            true => Ok(plain_result(self.try_lock_plain(&[request.key]).await? == [true])),
+            // The box keeps the future of the fast path small.
+            false => Box::pin(self.attempt(request, held)).await,
+        }
     }
 
     async fn try_lock_each(&mut self, requests: &[(PostgresRequest, Vec<Cookie>)]) -> Vec<Result<Attempted<Cookie>>> {
+        if requests.iter().all(|(request, _)| self.is_plain(request) && !request.token) {
+            let keys: Vec<_> = requests.iter().map(|(request, _)| request.key).collect();
+            // An error, such as a full lock table, may concern only some. Then each gets its own statement.
+            match self.try_lock_plain(&keys).await {
+                Ok(granted) => return granted.into_iter().map(plain_result).map(Ok).collect(),
+                Err(error) if !self.is_usable() => return keys.iter().map(|_| Err(error.clone())).collect(),
+                Err(error) => tracing::debug!(%error, "a statement with several attempts failed"),
+            }
+        }
         let session = &*self;
         // All are sent before the first is answered.
         join_all(requests.iter().map(|(request, held)| session.attempt(request, held))).await
@@ -344,7 +399,15 @@ impl Session for PostgresSession {
     }
 
     async fn unlock(&mut self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
-        self.give_back(holds).await
+        if !holds.iter().all(|(request, _)| self.is_plain(request)) {
+            return self.give_back(holds).await;
+        }
+        let keys: Vec<_> = holds.iter().map(|(request, _)| request.key).collect();
+        self.unlock_plain(&keys).await
+    }
+
+    fn releases_at_once(&self) -> usize {
+        MAX_CALLS
     }
 
     async fn mint(&mut self, _: &PostgresRequest) -> Result<u64> {

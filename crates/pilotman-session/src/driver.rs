@@ -26,6 +26,12 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
     fn shares_sessions(&self) -> bool {
         true
     }
+
+    /// Returns whether a caller's thread may poll the futures of a session, which saves a thread switch for each
+    /// statement. They must follow the rules of [`allow_inline`](crate::allow_inline).
+    fn allows_inline(&self) -> bool {
+        false
+    }
 }
 
 /// A request for a lock, in the server's terms.

@@ -20,9 +20,12 @@
 //! | `sessions` | the functions that a backend calls: attempts, releases, upgrades |
 //! | `waits` | waits on the server, and their restart after a failure |
 //! | `pool` | all sessions: choosing one, opening more |
+//! | `registry` | the open sessions, shared by the pool and their tasks |
 //! | `connect_gate` | opens sessions one at a time |
 //! | `session_handle` | the shared state of one session |
 //! | `task` | the task that runs a session's statements |
+//! | `inline` | lets a caller send its statement without waking the I/O thread |
+//! | `statement_cache` | decides when a session prepares a statement |
 //! | `records` | the keys of election and job records in a table |
 //! | `tokens` | keeps fencing tokens increasing if the server's counter goes back |
 //! | `calm` | turns a driver's panic into an error |
@@ -40,13 +43,16 @@ mod certificate;
 mod connect_gate;
 mod driver;
 mod host;
+mod inline;
 mod options;
 mod pool;
 mod records;
+mod registry;
 mod session_handle;
 mod sessions;
 mod source;
 mod stagger;
+mod statement_cache;
 mod task;
 #[cfg(feature = "tls")]
 mod tls;
@@ -57,11 +63,13 @@ mod waits;
 pub use calm::calmly;
 pub use driver::{Attempted, Driver, Driver as SessionFactory, Granted, Request, Session, Stop};
 pub use host::host_and_port;
+pub use inline::allow_inline;
 pub use options::SessionOptions;
 pub use records::{from_hex, hex, record_id};
 pub use sessions::{SessionHold, Sessions};
 pub use source::Source;
 pub use stagger::first_success;
+pub use statement_cache::CachedStatement;
 #[cfg(feature = "tls")]
 pub use tls::{CertificateCheck, Certificates, install_crypto_provider};
 pub use tokens::{TokenFloor, Tokens};

@@ -1,41 +1,38 @@
 //! All sessions of one [`Locks`](pilotman_core::Locks): chooses one for a request, and opens more.
 
-use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Environment};
+use pilotman_core::backend::Environment;
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::SessionOptions;
 use crate::connect_gate::ConnectGate;
 use crate::driver::{Driver, Request, Session};
+use crate::inline::allow_inline;
+use crate::registry::{Registry, SessionDropGuard};
 use crate::session_handle::{Command, Placement, SessionHandle};
-use crate::task::{SessionDropGuard, Task};
+use crate::task::Task;
 
 /// A queued wait also polls, after this time or up to twice as long.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a wait queues for a session without holds.
 const FREE_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The sessions and the state that their tasks share.
+/// The sessions of one backend.
 pub(crate) struct Pool<D: Driver> {
     pub(crate) driver: D,
     pub(crate) options: SessionOptions,
     pub(crate) environment: OnceLock<Environment>,
-    handles: Mutex<Vec<Arc<SessionHandle<D::Session>>>>,
-    /// The sessions of attempts that may hold something.
-    attempts: Mutex<HashMap<AttemptId, Arc<SessionHandle<D::Session>>>>,
+    pub(crate) registry: Arc<Registry<D::Session>>,
     pub(crate) waiting: Semaphore,
     connect_gate: ConnectGate,
-    /// Notified when a session has finished a command and may be free.
-    pub(crate) freed: Notify,
     pub(crate) closed: AtomicBool,
     /// Runs the sessions' tasks. Callers may use other runtimes, or none.
     runtime: OnceLock<Handle>,
@@ -70,7 +67,7 @@ impl<D: Driver> Drop for Reserved<D> {
     fn drop(&mut self) {
         if self.owned {
             self.handle.state().unreserve();
-            self.pool.freed.notify_waiters();
+            self.pool.registry.freed.notify_waiters();
         }
     }
 }
@@ -79,13 +76,11 @@ impl<D: Driver> Pool<D> {
     pub(crate) fn new(driver: D, options: SessionOptions) -> Self {
         Self {
             waiting: Semaphore::new(options.max_waiting.min(options.max_sessions)),
+            registry: Arc::new(Registry::new(options.warm)),
             driver,
             options,
             environment: OnceLock::new(),
-            handles: Mutex::default(),
-            attempts: Mutex::default(),
             connect_gate: ConnectGate::default(),
-            freed: Notify::new(),
             closed: AtomicBool::new(false),
             runtime: OnceLock::new(),
         }
@@ -98,15 +93,7 @@ impl<D: Driver> Pool<D> {
 
     /// Returns whether a session is open, so that any thread can make an attempt.
     pub(crate) fn serves_callers(&self) -> bool {
-        self.runtime.get().is_some() && self.handles().iter().any(|handle| !handle.is_over())
-    }
-
-    pub(crate) fn handles(&self) -> MutexGuard<'_, Vec<Arc<SessionHandle<D::Session>>>> {
-        self.handles.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn attempts(&self) -> MutexGuard<'_, HashMap<AttemptId, Arc<SessionHandle<D::Session>>>> {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.runtime.get().is_some() && self.registry.handles().iter().any(|handle| !handle.is_over())
     }
 
     pub(crate) fn environment(&self) -> Result<&Environment> {
@@ -154,7 +141,7 @@ impl<D: Driver> Pool<D> {
         tried: &[Arc<SessionHandle<D::Session>>],
     ) -> Option<Arc<SessionHandle<D::Session>>> {
         let shares = self.driver.shares_sessions();
-        let handles = self.handles();
+        let handles = self.registry.handles();
         let fitting = handles.iter().filter(|handle| tried.iter().all(|other| !Arc::ptr_eq(handle, other))).filter_map(
             |handle| {
                 let state = handle.state();
@@ -167,12 +154,12 @@ impl<D: Driver> Pool<D> {
 
     /// Returns whether a session holds this lock, or is trying to.
     pub(crate) fn is_held(&self, request: &<D::Session as Session>::Request) -> bool {
-        self.handles().iter().any(|handle| handle.state().has(request.key()))
+        self.registry.handles().iter().any(|handle| handle.state().has(request.key()))
     }
 
     /// Reserves a session without holds.
     fn reserve_idle(self: &Arc<Self>) -> Option<Reserved<D>> {
-        let handle = self.handles().iter().find(|handle| handle.state().reserve()).cloned()?;
+        let handle = self.registry.handles().iter().find(|handle| handle.state().reserve()).cloned()?;
         Some(Reserved { pool: self.clone(), handle, owned: true })
     }
 
@@ -216,7 +203,7 @@ impl<D: Driver> Pool<D> {
 
     /// Returns whether the limit of sessions is reached.
     pub(crate) fn is_full(&self) -> bool {
-        self.handles().iter().filter(|handle| !handle.is_over()).count() >= self.options.max_sessions
+        self.registry.handles().iter().filter(|handle| !handle.is_over()).count() >= self.options.max_sessions
     }
 
     pub(crate) fn full(&self) -> Error {
@@ -231,19 +218,24 @@ impl<D: Driver> Pool<D> {
         let task = Task {
             session,
             commands,
-            drop_guard: SessionDropGuard::new(handle.clone(), Arc::downgrade(self), self.environment()?.clone()),
+            drop_guard: SessionDropGuard::new(
+                handle.clone(),
+                Arc::downgrade(&self.registry),
+                self.environment()?.clone(),
+            ),
             heartbeat: self.options.heartbeat,
             idle: self.options.idle,
         };
-        self.handles().push(handle);
+        self.registry.handles().push(handle);
         // The task ends with its session.
-        drop(self.spawn(task.run()));
+        let run = Box::pin(task.run());
+        drop(if self.driver.allows_inline() { self.spawn(allow_inline(run)) } else { self.spawn(run) });
         // If `close` ran after the check above, it missed this session.
         if self.closed.load(Ordering::Acquire) {
             self.end_all();
             return Err(self.closed_error());
         }
-        self.freed.notify_waiters();
+        self.registry.freed.notify_waiters();
         Ok(())
     }
 
@@ -252,7 +244,7 @@ impl<D: Driver> Pool<D> {
         let clock = self.environment()?.clock.clone();
         let mut timeout = pin!(Sleep::new(clock, FREE_SESSION_TIMEOUT));
         loop {
-            let mut freed = pin!(self.freed.notified());
+            let mut freed = pin!(self.registry.freed.notified());
             freed.as_mut().enable();
             let found = match self.reserve_idle() {
                 Some(reserved) => Some(reserved),
@@ -275,23 +267,8 @@ impl<D: Driver> Pool<D> {
         }
     }
 
-    /// Removes a session that has ended.
-    pub(crate) fn forget(&self, handle: &Arc<SessionHandle<D::Session>>) {
-        self.handles().retain(|other| !Arc::ptr_eq(other, handle));
-        self.attempts().retain(|_, other| !Arc::ptr_eq(other, handle));
-        self.freed.notify_waiters();
-    }
-
-    /// Reserves an idle session that is to be closed, if enough others are idle. Returns whether it did.
-    pub(crate) fn reserve_surplus(&self, handle: &Arc<SessionHandle<D::Session>>) -> bool {
-        let handles = self.handles();
-        let idle = handles.iter().filter(|handle| handle.state().is_idle()).count();
-        // From now on nobody can choose it. If it was chosen before, it is busy and can't be reserved.
-        idle > self.options.warm && handle.state().reserve()
-    }
-
     pub(crate) fn end_all(&self) -> Vec<oneshot::Receiver<()>> {
-        let handles: Vec<_> = self.handles().clone();
+        let handles: Vec<_> = self.registry.handles().clone();
         let mut ended = Vec::new();
         for handle in handles {
             let (reply, answer) = oneshot::channel();

@@ -16,15 +16,14 @@ use tokio::sync::oneshot;
 
 use crate::SessionOptions;
 use crate::driver::{Attempted, Driver, Granted, Session};
+use crate::inline::run_inline;
 use crate::pool::Pool;
 use crate::session_handle::{Command, SessionHandle};
 
 /// A release reports after this time even if a session hangs. The engine's own timeout is a little longer.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// If all sessions are in use, an attempt checks again after this interval, until the timeout below. An attempt may
-/// take two seconds in all.
-const FULL_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// How long an attempt waits for a session if all are in use. An attempt may take two seconds in all.
 const FULL_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// The sessions of one [`Locks`](pilotman_core::Locks). Cheap to clone.
@@ -112,12 +111,13 @@ impl<D: Driver> Sessions<D> {
 
     /// Returns the number of open sessions.
     pub fn open_sessions(&self) -> usize {
-        self.0.handles().len()
+        self.0.registry.handles().len()
     }
 
     /// Implements [`Backend::ready`](pilotman_core::backend::Backend::ready): opens the first session.
     pub fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        let is_there = |pool: &Arc<Pool<D>>| pool.handles().iter().any(|handle| !handle.is_over()).then_some(());
+        let is_there =
+            |pool: &Arc<Pool<D>>| pool.registry.handles().iter().any(|handle| !handle.is_over()).then_some(());
         let open = async move { self.0.open(is_there).await.map(drop) };
         is_there(&self.0).is_none().then(|| Box::pin(open) as BoxFuture<'_, Result<()>>)
     }
@@ -149,6 +149,7 @@ impl<D: Driver> Sessions<D> {
         // All existing sessions may be broken, but newly opened ones are unlikely to be.
         let (mut silent, most) = (0, self.0.options.max_sessions + 2);
         loop {
+            let freed = self.0.registry.freed.notified();
             let Some(handle) = self.0.choose(request, &tried) else {
                 let (wanted, known) = (request.clone(), tried.clone());
                 if let Err(error) = self.0.open(move |pool| pool.choose(&wanted, &known).map(drop)).await {
@@ -164,7 +165,10 @@ impl<D: Driver> Sessions<D> {
                     if !attempt.waits || !self.0.is_full() || clock.now() >= until {
                         return Err(error);
                     }
-                    Sleep::new(clock.clone(), FULL_RETRY_INTERVAL).await;
+                    tokio::select! {
+                        () = freed => {}
+                        () = Sleep::until(clock.clone(), until) => {}
+                    }
                 }
                 continue;
             };
@@ -204,9 +208,11 @@ impl<D: Driver> Sessions<D> {
         let (reply, answer) = oneshot::channel();
         let id = attempt.id;
         let shares = self.0.driver.shares_sessions();
-        let reply = self.ask(handle, id, answer, |handle| handle.offer((id, request.clone()), shares, reply)).await;
+        let reply = self
+            .ask(handle, id, answer, |handle| run_inline(|| handle.offer((id, request.clone()), shares, reply)))
+            .await;
         if !matches!(reply, SessionReply::Answer(Ok(Attempted::Granted(_)))) {
-            self.0.attempts().remove(&id);
+            self.0.registry.attempts().remove(&id);
         }
         if let SessionReply::Answer(Ok(Attempted::Contended)) = &reply {
             self.contended(id);
@@ -230,9 +236,9 @@ impl<D: Driver> Sessions<D> {
         answer: oneshot::Receiver<Result<T>>,
         send: impl FnOnce(&SessionHandle<D::Session>) -> bool,
     ) -> SessionReply<T> {
-        self.0.attempts().insert(id, handle.clone());
+        self.0.registry.attempts().insert(id, handle.clone());
         if !send(handle) {
-            self.0.attempts().remove(&id);
+            self.0.registry.attempts().remove(&id);
             return SessionReply::Gone;
         }
         answer.await.map_or(SessionReply::Gone, SessionReply::Answer)
@@ -254,7 +260,7 @@ impl<D: Driver> Sessions<D> {
     pub async fn abandon(&self, attempts: &[Attempt]) -> Vec<Result<()>> {
         let mut answers = Vec::with_capacity(attempts.len());
         for attempt in attempts {
-            let handle = self.0.attempts().get(&attempt.id).cloned();
+            let handle = self.0.registry.attempts().get(&attempt.id).cloned();
             let (reply, answer) = oneshot::channel();
             answers
                 .push(handle.filter(|handle| handle.send(Command::Abandon { id: attempt.id, reply })).map(|_| answer));
@@ -264,7 +270,7 @@ impl<D: Driver> Sessions<D> {
                 // If the session ended without a reply, its holds ended too.
                 let _ = answer.await;
             }
-            self.0.attempts().remove(&attempt.id);
+            self.0.registry.attempts().remove(&attempt.id);
         }
         attempts.iter().map(|_| Ok(())).collect()
     }
@@ -299,7 +305,7 @@ impl<D: Driver> Sessions<D> {
         for (handle, positions) in handles {
             let ids = positions.iter().map(|at| holds[*at].attempt.id).collect();
             let (reply, answer) = oneshot::channel();
-            if handle.send(Command::Release { ids, reply }) {
+            if run_inline(|| handle.send(Command::Release { ids, reply })) {
                 asked.push((positions, answer));
             }
         }
@@ -332,7 +338,7 @@ impl<D: Driver> Sessions<D> {
                 );
             }
         }
-        let mut attempts = self.0.attempts();
+        let mut attempts = self.0.registry.attempts();
         holds.iter().for_each(|hold| drop(attempts.remove(&hold.attempt.id)));
         found.into_iter().map(|released| released.unwrap_or_else(gone)).collect()
     }
@@ -477,7 +483,7 @@ impl<D: Driver> Sessions<D> {
         match self.0.reserve().await {
             Ok(reserved) => Ok(reserved.hand_over()),
             Err(error) if self.0.driver.shares_sessions() && self.0.is_full() => {
-                let handles = self.0.handles().clone();
+                let handles = self.0.registry.handles().clone();
                 // Skip a session that may be waiting for an upgrade: a visit would end the wait.
                 let can_be_asked = |handle: &Arc<SessionHandle<D::Session>>| {
                     let state = handle.state();

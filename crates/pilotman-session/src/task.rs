@@ -2,60 +2,27 @@
 
 use std::collections::VecDeque;
 use std::pin::pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, BoxFuture, Environment, Released};
+use pilotman_core::backend::{AttemptId, BoxFuture, Released};
 use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::driver::{Attempted, Driver, Granted, Request, Session, Stop};
-use crate::pool::Pool;
-use crate::session_handle::{Command, SessionHandle};
+use crate::driver::{Attempted, Granted, Request, Session, Stop};
+use crate::registry::SessionDropGuard;
+use crate::session_handle::Command;
 
 /// The shortest interval between checks of a session without holds.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
-pub(crate) struct Task<D: Driver> {
-    pub(crate) session: D::Session,
-    pub(crate) commands: mpsc::UnboundedReceiver<Command<D::Session>>,
-    pub(crate) drop_guard: SessionDropGuard<D>,
+pub(crate) struct Task<S: Session> {
+    pub(crate) session: S,
+    pub(crate) commands: mpsc::UnboundedReceiver<Command<S>>,
+    pub(crate) drop_guard: SessionDropGuard<S>,
     pub(crate) heartbeat: Duration,
     pub(crate) idle: Duration,
-}
-
-/// Reports the holds of a session as lost when it ends, even if its task panics or is dropped with the runtime. The
-/// connection closes then, and the server grants the locks to others.
-pub(crate) struct SessionDropGuard<D: Driver> {
-    handle: Arc<SessionHandle<D::Session>>,
-    pool: Weak<Pool<D>>,
-    environment: Environment,
-}
-
-impl<D: Driver> SessionDropGuard<D> {
-    pub(crate) fn new(handle: Arc<SessionHandle<D::Session>>, pool: Weak<Pool<D>>, environment: Environment) -> Self {
-        Self { handle, pool, environment }
-    }
-
-    fn report_losses(&self) {
-        let lost = self.handle.state().end();
-        if let Some(pool) = self.pool.upgrade() {
-            pool.forget(&self.handle);
-        }
-        if !lost.is_empty() {
-            tracing::debug!(lock.count = lost.len(), "a session with holds has ended");
-        }
-        for id in lost {
-            self.environment.events.lost(id, LossReason::SessionEnded);
-        }
-    }
-}
-
-impl<D: Driver> Drop for SessionDropGuard<D> {
-    fn drop(&mut self) {
-        self.report_losses();
-    }
 }
 
 enum EndReason {
@@ -108,7 +75,7 @@ impl State {
     }
 }
 
-impl<D: Driver> Task<D> {
+impl<S: Session> Task<S> {
     pub(crate) async fn run(mut self) {
         let clock = self.drop_guard.environment.clock.clone();
         let closed = self.session.closed();
@@ -116,15 +83,14 @@ impl<D: Driver> Task<D> {
         let mut backlog = VecDeque::new();
         let mut ends = Vec::new();
         let reason = loop {
-            let command = match backlog.pop_front() {
-                Some(command) => command,
-                None => match self.next(&mut state).await {
-                    Ok(Some(command)) => command,
-                    Ok(None) => continue,
+            let Some(command) = backlog.pop_front() else {
+                match self.next(&mut state).await {
+                    Ok(first) => self.fill(&mut backlog, first),
                     Err(reason) => break reason,
-                },
+                }
+                continue;
             };
-            self.drop_guard.handle.state().begin(state.clock.now());
+            self.drop_guard.state().begin(state.clock.now());
             let reason = match command {
                 Command::End { reply } => {
                     ends.push(reply);
@@ -133,15 +99,15 @@ impl<D: Driver> Task<D> {
                 command => self.perform(command, &mut state, &mut backlog).await,
             };
             {
-                let mut handle = self.drop_guard.handle.state();
+                let mut handle = self.drop_guard.state();
                 handle.done();
                 if reason.is_some() || !self.session.is_usable() {
                     handle.close();
                 }
             }
             // Only now is the session idle again for callers that wait for one.
-            if let Some(pool) = self.drop_guard.pool.upgrade() {
-                pool.freed.notify_waiters();
+            if let Some(registry) = self.drop_guard.registry.upgrade() {
+                registry.freed.notify_waiters();
             }
             if let Some(reason) = reason {
                 break reason;
@@ -153,9 +119,21 @@ impl<D: Driver> Task<D> {
         self.end(reason, backlog, ends).await;
     }
 
+    /// Fills the empty backlog with the attempts and releases that have arrived, up to the first other command. Releases
+    /// go first, so that each kind needs one round trip. No release depends on an attempt that is still unanswered.
+    fn fill(&mut self, backlog: &mut VecDeque<Command<S>>, mut next: Option<Command<S>>) {
+        while let Some(command) = next {
+            // A wait must find the command that stops it in the channel.
+            let is_batched = matches!(command, Command::Try { .. } | Command::Release { .. });
+            backlog.push_back(command);
+            next = if is_batched { self.commands.try_recv().ok() } else { None };
+        }
+        backlog.make_contiguous().sort_by_key(|command| !matches!(command, Command::Release { .. }));
+    }
+
     /// Returns the next command, or `None` after a periodic check.
-    async fn next(&mut self, state: &mut State) -> Result<Option<Command<D::Session>>, EndReason> {
-        let has_holds = self.drop_guard.handle.state().has_holds();
+    async fn next(&mut self, state: &mut State) -> Result<Option<Command<S>>, EndReason> {
+        let has_holds = self.drop_guard.state().has_holds();
         let pause = match has_holds {
             // A check after half a heartbeat, with a whole one to answer, reports a loss within two.
             true => (self.heartbeat / 2).min(self.session.longest_silence().unwrap_or(Duration::MAX)),
@@ -171,7 +149,12 @@ impl<D: Driver> Task<D> {
     }
 
     async fn check(&mut self, state: &mut State, has_holds: bool) -> Result<(), EndReason> {
-        if !has_holds && self.drop_guard.pool.upgrade().is_none_or(|pool| pool.reserve_surplus(&self.drop_guard.handle))
+        if !has_holds
+            && self
+                .drop_guard
+                .registry
+                .upgrade()
+                .is_none_or(|registry| registry.reserve_surplus(&self.drop_guard.handle))
         {
             return Err(EndReason::Requested);
         }
@@ -187,15 +170,15 @@ impl<D: Driver> Task<D> {
 
     async fn perform(
         &mut self,
-        command: Command<D::Session>,
+        command: Command<S>,
         state: &mut State,
-        backlog: &mut VecDeque<Command<D::Session>>,
+        backlog: &mut VecDeque<Command<S>>,
     ) -> Option<EndReason> {
         match command {
             Command::Try { id, request, reply } => self.try_each((id, request, reply), state, backlog).await,
             Command::Wait { id, request, reply } => {
                 let reason = self.wait(id, request, reply, state, backlog).await;
-                self.drop_guard.handle.state().unreserve();
+                self.drop_guard.state().unreserve();
                 reason
             }
             Command::Release { ids, reply } => self.release_each((ids, reply), state, backlog).await,
@@ -205,7 +188,7 @@ impl<D: Driver> Task<D> {
                 released.err()
             }
             Command::Mint { id, reply } => {
-                let request = self.drop_guard.handle.state().held(id).map(|held| held.request.clone());
+                let request = self.drop_guard.state().held(id).map(|held| held.request.clone());
                 let Some(request) = request else {
                     let _ = reply.send(Err(Error::lost(LossReason::Gone)));
                     return None;
@@ -232,7 +215,7 @@ impl<D: Driver> Task<D> {
                     Step::Answered(_) => None,
                     Step::Ended(reason) => Some(reason),
                 };
-                self.drop_guard.handle.state().unreserve();
+                self.drop_guard.state().unreserve();
                 reason
             }
             Command::End { reply } => {
@@ -242,16 +225,16 @@ impl<D: Driver> Task<D> {
         }
     }
 
-    /// Takes the next command if it has arrived and `is_wanted` accepts it.
+    /// Takes the next command of the backlog if `is_wanted` accepts it.
     fn next_if(
-        &mut self,
-        backlog: &mut VecDeque<Command<D::Session>>,
-        is_wanted: impl FnOnce(&Command<D::Session>) -> bool,
-    ) -> Option<Command<D::Session>> {
-        let next = backlog.pop_front().or_else(|| self.commands.try_recv().ok())?;
+        &self,
+        backlog: &mut VecDeque<Command<S>>,
+        is_wanted: impl FnOnce(&Command<S>) -> bool,
+    ) -> Option<Command<S>> {
+        let next = backlog.pop_front()?;
         if is_wanted(&next) {
             // It is answered together with the previous command.
-            self.drop_guard.handle.state().busy -= 1;
+            self.drop_guard.state().busy -= 1;
             return Some(next);
         }
         backlog.push_front(next);
@@ -261,13 +244,13 @@ impl<D: Driver> Task<D> {
     /// Makes an attempt, together with attempts that arrived after it.
     async fn try_each(
         &mut self,
-        first: OpenAttempt<D::Session>,
+        first: OpenAttempt<S>,
         state: &mut State,
-        backlog: &mut VecDeque<Command<D::Session>>,
+        backlog: &mut VecDeque<Command<S>>,
     ) -> Option<EndReason> {
         let mut open = vec![first];
         while open.len() < self.session.attempts_at_once() {
-            let is_apart = |command: &Command<D::Session>| match command {
+            let is_apart = |command: &Command<S>| match command {
                 Command::Try { request, .. } => open.iter().all(|(_, other, _)| other.key() != request.key()),
                 _ => false,
             };
@@ -275,12 +258,11 @@ impl<D: Driver> Task<D> {
             open.push((id, request, reply));
         }
         let (open, refused, requests) = {
-            let mut handle = self.drop_guard.handle.state();
+            let mut handle = self.drop_guard.state();
             // The server would grant the lock twice, so requests that can't join are refused here.
             let (sent, refused) = open.into_iter().partition::<Vec<_>, _>(|(_, request, _)| handle.can_join(request));
             refused.iter().for_each(|(id, ..)| handle.answered(*id));
-            let with_cookies =
-                |(_, request, _): &OpenAttempt<D::Session>| (request.clone(), handle.cookies(request.key()));
+            let with_cookies = |(_, request, _): &OpenAttempt<S>| (request.clone(), handle.cookies(request.key()));
             let requests: Vec<_> = sent.iter().map(with_cookies).collect();
             (sent, refused, requests)
         };
@@ -299,7 +281,7 @@ impl<D: Driver> Task<D> {
         let answers = match answers {
             Step::Answered(answers) => answers.unwrap_or_default(),
             Step::Ended(reason) => {
-                self.drop_guard.handle.state().close();
+                self.drop_guard.state().close();
                 for (_, _, reply) in open {
                     let _ = reply.send(Err(ended()));
                 }
@@ -311,7 +293,7 @@ impl<D: Driver> Task<D> {
         for (id, request, reply) in open {
             let answer = answers.next().unwrap_or_else(|| Err(ended()));
             {
-                let mut handle = self.drop_guard.handle.state();
+                let mut handle = self.drop_guard.state();
                 handle.answered(id);
                 match &answer {
                     Ok(Attempted::Granted(granted)) => handle.add(id, request, granted.cookie.clone()),
@@ -331,7 +313,7 @@ impl<D: Driver> Task<D> {
         &mut self,
         (mut ids, reply): Releases,
         state: &mut State,
-        backlog: &mut VecDeque<Command<D::Session>>,
+        backlog: &mut VecDeque<Command<S>>,
     ) -> Option<EndReason> {
         let mut replies = vec![(ids.len(), reply)];
         while let Some(Command::Release { ids: more, reply }) =
@@ -356,10 +338,10 @@ impl<D: Driver> Task<D> {
     async fn wait(
         &mut self,
         id: AttemptId,
-        request: <D::Session as Session>::Request,
-        reply: oneshot::Sender<Result<Granted<<D::Session as Session>::Cookie>>>,
+        request: S::Request,
+        reply: oneshot::Sender<Result<Granted<S::Cookie>>>,
         state: &mut State,
-        backlog: &mut VecDeque<Command<D::Session>>,
+        backlog: &mut VecDeque<Command<S>>,
     ) -> Option<EndReason> {
         let (stopper, stop) = Stop::new();
         let mut abandoned: Vec<oneshot::Sender<()>> = Vec::new();
@@ -375,7 +357,7 @@ impl<D: Driver> Task<D> {
                         match command {
                             Some(Command::Abandon { id: other, reply }) => {
                                 // It is answered as part of the wait.
-                                self.drop_guard.handle.state().busy -= 1;
+                                self.drop_guard.state().busy -= 1;
                                 if other != id {
                                     // A session that waits has no other hold.
                                     let _ = reply.send(());
@@ -394,12 +376,12 @@ impl<D: Driver> Task<D> {
                         until = until.min(state.clock.now().after(state.limit));
                     }
                     () = &mut state.closed => {
-                        self.drop_guard.handle.state().close();
+                        self.drop_guard.state().close();
                         let _ = reply.send(Err(ended()));
                         return Some(EndReason::Closed);
                     }
                     () = late => {
-                        self.drop_guard.handle.state().close();
+                        self.drop_guard.state().close();
                         let _ = reply.send(Err(ended()));
                         return Some(EndReason::Unknown);
                     }
@@ -409,7 +391,7 @@ impl<D: Driver> Task<D> {
         state.heard = state.clock.now();
         match answer {
             Ok(Some(granted)) => {
-                self.drop_guard.handle.state().add(id, request, granted.cookie.clone());
+                self.drop_guard.state().add(id, request, granted.cookie.clone());
                 if !abandoned.is_empty() {
                     return self.release(&[id], state).await.err();
                 }
@@ -422,7 +404,7 @@ impl<D: Driver> Task<D> {
             Err(error) => {
                 if !self.session.is_usable() {
                     // Close it before the caller checks it.
-                    self.drop_guard.handle.state().close();
+                    self.drop_guard.state().close();
                 }
                 let _ = reply.send(Err(error));
             }
@@ -436,9 +418,9 @@ impl<D: Driver> Task<D> {
         (id, waits): (AttemptId, bool),
         mut reply: oneshot::Sender<Result<bool>>,
         state: &mut State,
-        backlog: &mut VecDeque<Command<D::Session>>,
+        backlog: &mut VecDeque<Command<S>>,
     ) -> Option<EndReason> {
-        let held = self.drop_guard.handle.state().held(id).map(|held| (held.request.clone(), held.cookie.clone()));
+        let held = self.drop_guard.state().held(id).map(|held| (held.request.clone(), held.cookie.clone()));
         let Some((request, cookie)) = held else {
             let _ = reply.send(Err(Error::lost(LossReason::Gone)));
             return None;
@@ -451,7 +433,7 @@ impl<D: Driver> Task<D> {
                     None
                 }
                 Step::Ended(reason) => {
-                    self.drop_guard.handle.state().close();
+                    self.drop_guard.state().close();
                     let _ = reply.send(lost());
                     Some(reason)
                 }
@@ -473,12 +455,12 @@ impl<D: Driver> Task<D> {
                         is_wanted = false;
                     }
                     () = &mut state.closed => {
-                        self.drop_guard.handle.state().close();
+                        self.drop_guard.state().close();
                         let _ = reply.send(lost());
                         return Some(EndReason::Closed);
                     }
                     () = late => {
-                        self.drop_guard.handle.state().close();
+                        self.drop_guard.state().close();
                         let _ = reply.send(lost());
                         return Some(EndReason::Unknown);
                     }
@@ -496,7 +478,7 @@ impl<D: Driver> Task<D> {
     fn is_over(&self) -> bool {
         let is_over = !self.session.is_usable();
         if is_over {
-            self.drop_guard.handle.state().close();
+            self.drop_guard.state().close();
         }
         is_over
     }
@@ -505,7 +487,7 @@ impl<D: Driver> Task<D> {
     async fn release(&mut self, ids: &[AttemptId], state: &mut State) -> Result<Vec<Result<Released>>, EndReason> {
         let (mut known, mut holds) = (Vec::new(), Vec::new());
         {
-            let mut handle = self.drop_guard.handle.state();
+            let mut handle = self.drop_guard.state();
             for id in ids {
                 let held = handle.remove(*id);
                 known.push(held.is_some());
@@ -534,12 +516,7 @@ impl<D: Driver> Task<D> {
             .collect())
     }
 
-    async fn end(
-        mut self,
-        reason: EndReason,
-        backlog: VecDeque<Command<D::Session>>,
-        mut ends: Vec<oneshot::Sender<()>>,
-    ) {
+    async fn end(mut self, reason: EndReason, backlog: VecDeque<Command<S>>, mut ends: Vec<oneshot::Sender<()>>) {
         self.drop_guard.report_losses();
         self.commands.close();
         let mut left = backlog;

@@ -139,7 +139,7 @@ impl<D: Driver> Sessions<D> {
             match reply {
                 SessionReply::Answer(Ok(granted)) => return Ok(grant(&handle, granted)),
                 SessionReply::Answer(Err(error)) => {
-                    self.0.attempts().remove(&id);
+                    self.0.registry.attempts().remove(&id);
                     at_server = true;
                     // The session may have been broken before; another one can wait.
                     if !is_session_failure(&error, &handle) || broken >= self.0.options.max_sessions + 2 {
@@ -149,7 +149,7 @@ impl<D: Driver> Sessions<D> {
                 }
                 // The session had ended before; use another one.
                 SessionReply::Gone => {
-                    self.0.attempts().remove(&id);
+                    self.0.registry.attempts().remove(&id);
                 }
             }
         }

@@ -11,6 +11,7 @@ mod fence;
 mod loss;
 mod names;
 mod physical;
+mod prepared;
 mod prototypes;
 mod regressions;
 mod tokens;

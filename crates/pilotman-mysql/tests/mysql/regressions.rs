@@ -76,7 +76,8 @@ async fn refused_name_loses_no_hold() {
 async fn primary_that_became_a_replica_grants_no_locks() {
     let server = Server::start(Flavour::MariaDb, &[]).unwrap();
     let (locks, other) = (locks(server.port()), locks(server.port()));
-    for locks in [&locks, &other] {
+    // `other` prepares its statements, and `locks` still sends text.
+    for locks in [&locks, &other, &other, &other] {
         locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     }
     let kept = other.mutex("kept").acquire().await.unwrap();

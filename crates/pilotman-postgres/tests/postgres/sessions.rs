@@ -1,6 +1,6 @@
 //! Many holds on few sessions.
 
-use crate::common::{LONG, Server, count, eventually, locked, locks, ms, sessions, unique, within};
+use crate::common::{LONG, Server, count, eventually, locked, locks, ms, sessions, unique, value, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_holds_need_at_most_two_sessions() {
@@ -89,4 +89,50 @@ async fn idle_sessions_are_closed_but_for_the_warm_ones() {
     eventually("one is left", || async { count(&admin, &name).await == 1 }).await;
     tokio::time::sleep(ms(700)).await;
     assert_eq!(count(&admin, &name).await, 1, "it stays warm");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prepared_and_batched_attempts_each_get_their_own_result() {
+    let (server, name) = (Server::get(), unique("batch"));
+    let (admin, ours) = (server.admin().await, locks(server.options(&name)));
+    let holder = locks(server.options("holder"));
+    // Both kinds of keys.
+    let name_of = |nth: u32| match nth % 2 {
+        0 => format!("{name}-{nth}"),
+        _ => format!("{:08x},{:08x}", std::process::id(), !nth),
+    };
+    let mut held = Vec::new();
+    for nth in (0..60).step_by(3) {
+        held.push(holder.mutex(name_of(nth)).acquire().await.unwrap());
+    }
+    let check = async |nth: u32| {
+        let guard = ours.mutex(name_of(nth)).try_acquire().await.unwrap();
+        assert_eq!(guard.is_none(), nth.is_multiple_of(3), "{nth}");
+        if let Some(guard) = guard {
+            assert_eq!(guard.release().await.unwrap(), pilotman_core::Release::Released);
+        }
+    };
+    for nth in 0..12 {
+        check(nth).await;
+    }
+    let sql = format!("select query from pg_stat_activity where application_name='{name}' and query like '%$1%'");
+    assert!(value(&admin, &sql).await.is_some(), "the release was not prepared");
+    futures_util::future::join_all((0..60).map(&check)).await;
+    assert_eq!(locked(&admin, &name).await, 0);
+}
+
+#[test]
+fn caller_that_blocks_after_sending_delays_nobody() {
+    let (server, name) = (Server::get(), unique("blocked"));
+    let locks = locks(server.options(&name).sessions(sessions(|options| options.max_sessions = 1)));
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (blocked, mutex) = (runtime(), locks.mutex(format!("{name}-sent")));
+    let held = blocked.block_on(locks.mutex(&name).acquire()).unwrap();
+    let mut attempt = Box::pin(mutex.acquire());
+    drop(blocked.block_on(async { futures_util::FutureExt::now_or_never(&mut attempt) }));
+    let pair = async || locks.mutex(format!("{name}-other")).acquire().await.unwrap().release().await.unwrap();
+    runtime().block_on(within("a runtime is blocked", LONG, pair()));
+    drop(blocked);
+    runtime().block_on(within("a runtime is gone", LONG, pair()));
+    assert_eq!(runtime().block_on(held.release()).unwrap(), pilotman_core::Release::Released);
 }

@@ -1,0 +1,86 @@
+//! The open sessions, shared by the pool and their tasks.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use pilotman_core::LossReason;
+use pilotman_core::backend::{AttemptId, Environment};
+use tokio::sync::Notify;
+
+use crate::driver::Session;
+use crate::session_handle::{SessionHandle, State};
+
+pub(crate) struct Registry<S: Session> {
+    handles: Mutex<Vec<Arc<SessionHandle<S>>>>,
+    /// The sessions of attempts that may hold something.
+    attempts: Mutex<HashMap<AttemptId, Arc<SessionHandle<S>>>>,
+    /// Notified when a session has finished a command and may be free.
+    pub(crate) freed: Notify,
+    min_idle: usize,
+}
+
+impl<S: Session> Registry<S> {
+    pub(crate) fn new(min_idle: usize) -> Self {
+        Self { handles: Mutex::default(), attempts: Mutex::default(), freed: Notify::new(), min_idle }
+    }
+
+    pub(crate) fn handles(&self) -> MutexGuard<'_, Vec<Arc<SessionHandle<S>>>> {
+        self.handles.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn attempts(&self) -> MutexGuard<'_, HashMap<AttemptId, Arc<SessionHandle<S>>>> {
+        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Removes a session that has ended.
+    pub(crate) fn forget(&self, handle: &Arc<SessionHandle<S>>) {
+        self.handles().retain(|other| !Arc::ptr_eq(other, handle));
+        self.attempts().retain(|_, other| !Arc::ptr_eq(other, handle));
+        self.freed.notify_waiters();
+    }
+
+    /// Reserves an idle session that is to be closed, if enough others are idle. Returns whether it did.
+    pub(crate) fn reserve_surplus(&self, handle: &Arc<SessionHandle<S>>) -> bool {
+        let handles = self.handles();
+        let idle = handles.iter().filter(|handle| handle.state().is_idle()).count();
+        // From now on nobody can choose it. If it was chosen before, it is busy and can't be reserved.
+        idle > self.min_idle && handle.state().reserve()
+    }
+}
+
+/// Reports the holds of a session as lost when it ends, even if its task panics or is dropped with the runtime. The
+/// connection closes then, and the server grants the locks to others.
+pub(crate) struct SessionDropGuard<S: Session> {
+    pub(crate) handle: Arc<SessionHandle<S>>,
+    pub(crate) registry: Weak<Registry<S>>,
+    pub(crate) environment: Environment,
+}
+
+impl<S: Session> SessionDropGuard<S> {
+    pub(crate) fn new(handle: Arc<SessionHandle<S>>, registry: Weak<Registry<S>>, environment: Environment) -> Self {
+        Self { handle, registry, environment }
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State<S>> {
+        self.handle.state()
+    }
+
+    pub(crate) fn report_losses(&self) {
+        let lost = self.handle.state().end();
+        if let Some(registry) = self.registry.upgrade() {
+            registry.forget(&self.handle);
+        }
+        if !lost.is_empty() {
+            tracing::debug!(lock.count = lost.len(), "a session with holds has ended");
+        }
+        for id in lost {
+            self.environment.events.lost(id, LossReason::SessionEnded);
+        }
+    }
+}
+
+impl<S: Session> Drop for SessionDropGuard<S> {
+    fn drop(&mut self) {
+        self.report_losses();
+    }
+}
