@@ -6,6 +6,18 @@ use pilotman_core::{Error, Result};
 
 use crate::options::{Host, MsSql, TlsMode};
 
+impl MsSql {
+    /// Returns the options of an [ADO.NET connection string](crate#connection-strings), such as
+    /// `Server=tcp:db.example,1433;Database=shop;User ID=app;Password=…`.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` if the connection string is invalid, or has an unknown keyword or an unsupported feature.
+    pub fn ado(text: impl AsRef<str>) -> Result<Self> {
+        read(text.as_ref())
+    }
+}
+
 /// The supported keywords in all their spellings, without spaces and in lower case.
 const KNOWN: &[(&str, Key)] = &[
     ("server", Key::Server),
@@ -319,7 +331,7 @@ mod tests {
             ("Server=h;Colour=red;Password=hun;zqx=1", "the unknown keyword colour"),
             ("Server=h;Encrypt=perhaps", "strict, mandatory or optional"),
             ("Server=h;Integrated Security=SSPI", "not supported"),
-            ("Server=h,x", "port is invalid"),
+            ("Server=h,x", "invalid port"),
             ("Server=h;Connect Timeout=soon", "seconds"),
         ] {
             let error = read(text).unwrap_err();

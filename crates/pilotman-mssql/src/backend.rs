@@ -8,7 +8,8 @@ use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Holder, I
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Result, Target, Waiting};
 use pilotman_session::{Session, Sessions, holds_on_sessions};
 
-use crate::connect::{Connector, MsSqlDriver};
+use crate::connect::Connector;
+use crate::locking::MsSqlDriver;
 use crate::options::MsSql;
 use crate::request::MsSqlRequest;
 use crate::{doctor, inspect};
@@ -83,8 +84,7 @@ impl Backend for MsSqlBackend {
     }
 
     fn start(&self, environment: Environment) {
-        // A backend belongs to one engine; a second call changes nothing.
-        let _ = self.connector.environment.set(environment.clone());
+        self.connector.environment.set(environment.clone());
         self.sessions.start(environment);
     }
 

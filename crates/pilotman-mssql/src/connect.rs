@@ -1,16 +1,12 @@
 //! Opens sessions.
 
-use std::fmt;
-use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::select_ok;
-use pilotman_core::backend::{BoxFuture, Environment};
-use pilotman_core::clock::Sleep;
-use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::{Driver, Tokens};
+use pilotman_core::{Error, Result};
+use pilotman_session::{EnvironmentCell, Tokens};
 use tiberius::{AuthMethod, Config, EncryptionLevel, SqlBrowser};
 use tokio::net::{TcpStream, lookup_host};
 
@@ -18,7 +14,6 @@ use crate::driver::{Client, Row};
 use crate::failure::{self, Failure};
 use crate::greeting::greet;
 use crate::options::{Login, MsSql};
-use crate::session::MsSqlSession;
 use crate::socket::Socket;
 use crate::statements::IDENTITY;
 use crate::wire::{self, Tiberius};
@@ -30,14 +25,10 @@ const MAX_REDIRECTS: usize = 3;
 /// The shortest idle time that the operating system accepts; it counts in seconds.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(1);
 
-/// Opens sessions for [`Sessions`](pilotman_session::Sessions). Cheap to clone.
-#[derive(Clone)]
-pub(crate) struct MsSqlDriver(pub(crate) Arc<Connector>);
-
 /// The state that sessions share.
 pub(crate) struct Connector {
     pub(crate) mssql: MsSql,
-    pub(crate) environment: OnceLock<Environment>,
+    pub(crate) environment: EnvironmentCell,
     /// Whether the sequence of the fencing tokens exists and is valid.
     pub(crate) has_sequence: AtomicBool,
     pub(crate) tokens: Tokens,
@@ -55,57 +46,14 @@ pub(crate) struct Identity {
     pub(crate) version: String,
 }
 
-impl fmt::Debug for MsSqlDriver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.mssql.fmt(f)
-    }
-}
-
-impl Driver for MsSqlDriver {
-    type Session = MsSqlSession;
-
-    fn connect(&self) -> BoxFuture<'_, Result<MsSqlSession>> {
-        Box::pin(async {
-            let (host, limit) = (&self.0.mssql.host, self.0.mssql.connect_timeout);
-            let late = || {
-                Error::unavailable(format!("can't open a session on {host} within {limit:?}"))
-                    .with_advice("check that the host is reachable and its server responds")
-                    .no_effect(true)
-            };
-            self.0.within(limit, self.0.begin(), late).await
-        })
-    }
-}
-
 impl Connector {
     pub(crate) fn new(mssql: MsSql) -> Self {
         Self {
             mssql,
-            environment: OnceLock::new(),
+            environment: EnvironmentCell::default(),
             has_sequence: false.into(),
             tokens: Tokens::default(),
             had_session: false.into(),
-        }
-    }
-
-    pub(crate) fn environment(&self) -> Result<&Environment> {
-        self.environment
-            .get()
-            .ok_or_else(|| Error::new(ErrorKind::Internal, "the backend was used before its engine started it"))
-    }
-
-    /// Runs `work` with a time limit.
-    pub(crate) async fn within<T>(
-        &self,
-        limit: Duration,
-        work: impl Future<Output = Result<T>>,
-        late: impl FnOnce() -> Error,
-    ) -> Result<T> {
-        let timer = Sleep::new(self.environment()?.clock.clone(), limit);
-        tokio::select! {
-            biased;
-            done = work => done,
-            () = timer => Err(late()),
         }
     }
 
@@ -124,7 +72,7 @@ impl Connector {
         if let Some(database) = &mssql.database {
             config.database(database);
         }
-        config.application_name(self.environment()?.labelled(&mssql.application_name, MAX_PROGRAM_NAME));
+        config.application_name(self.environment.get()?.labelled(&mssql.application_name, MAX_PROGRAM_NAME));
         // The server's views truncate resources, possibly inside a surrogate pair.
         config.lossy_utf16_decoding(true);
         // This crate limits the time itself, because a wait for a lock must have no limit.
@@ -136,7 +84,7 @@ impl Connector {
                     .with_advice("set a user and password, or a Microsoft Entra token")
                     .no_effect(true));
             }
-            Login::Password(user, password) => AuthMethod::sql_server(user, &password.0),
+            Login::Password(user, password) => AuthMethod::sql_server(user, password.read()?),
             Login::From(source) => {
                 let (user, password) = source().await?;
                 AuthMethod::sql_server(user, password)
@@ -184,7 +132,7 @@ impl Connector {
             stream.set_nodelay(true).map_err(unreachable)?;
             let beat = self.mssql.sessions.heartbeat;
             keep_alive(&stream, beat).map_err(unreachable)?;
-            let (socket, clock) = (Socket::new(stream), self.environment()?.clock.clone());
+            let (socket, clock) = (Socket::new(stream), self.environment.get()?.clock.clone());
             let name = route.as_ref().map_or(&self.mssql.host.name, |(host, _)| host);
             let is_federated = matches!(self.mssql.login, Login::Token(_));
             let logged_in = async {
@@ -204,7 +152,7 @@ impl Connector {
         failure::of_connecting(&self.mssql.host.to_string(), failure, self.had_session.load(Ordering::Acquire))
     }
 
-    async fn begin(self: &Arc<Self>) -> Result<MsSqlSession> {
+    pub(crate) async fn begin(self: &Arc<Self>) -> Result<(Tiberius, Identity)> {
         let mut client = self.log_in().await?;
         let host = self.mssql.host.to_string();
         let rows = client.rows(IDENTITY, &[]).await.map_err(|failure| self.refused(failure))?;
@@ -216,7 +164,7 @@ impl Connector {
             return Err(failure::is_read_only(&host, &identity.database));
         }
         self.had_session.store(true, Ordering::Release);
-        Ok(MsSqlSession::new(self.clone(), client, identity))
+        Ok((client, identity))
     }
 }
 

@@ -75,7 +75,8 @@ pub(crate) async fn diagnose(session: &mut MsSqlSession, (wanted, waiting): (usi
         _ => Finding::note("rights", format!("{login} may not see who holds a lock"))
             .advice(format!("to see holders, grant {}", inspect::VIEW_PERMISSIONS)),
     });
-    findings.push(tokens(session).await);
+    let sequence = tokens(session).await;
+    findings.push(session.tokens().finding(sequence));
     Ok(findings)
 }
 

@@ -213,6 +213,13 @@ pub(crate) fn shown(message: &str) -> String {
     message.chars().take(200).flat_map(char::escape_debug).collect()
 }
 
+/// Turns a panic of the driver into an error that ends the session.
+pub(crate) fn catch_panic<T>(
+    work: impl Future<Output = tiberius::Result<T>> + Send,
+) -> impl Future<Output = tiberius::Result<T>> {
+    pilotman_session::catch_panic(work, |error| tiberius::error::Error::Protocol(error.into()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -291,5 +298,11 @@ mod tests {
             let error = of_statement(said(number));
             assert!(error.to_string().contains("the login lacks a permission"), "{error}");
         }
+    }
+
+    #[tokio::test]
+    async fn panic_becomes_an_error() {
+        let error = catch_panic::<u8>(async { panic!("on purpose") }).await.unwrap_err();
+        assert!(error.code().is_none() && error.to_string().contains("can't read the server's answer"), "{error}");
     }
 }

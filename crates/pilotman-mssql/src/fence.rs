@@ -52,6 +52,7 @@
 
 use futures_util::{AsyncRead, AsyncWrite};
 use pilotman_core::{Error, Fence, Result};
+use pilotman_session::fence::{check_length, missing_table, signed_token};
 use tiberius::Client;
 
 use crate::driver::Value;
@@ -153,15 +154,11 @@ async fn admit_in<S>(client: &mut Client<S>, fence: &Fence) -> Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    if fence.lock().encode_utf16().count() > MAX_LOCK_NAME {
-        let text = format!("the table pilotman_fence accepts lock names of up to {MAX_LOCK_NAME} characters");
-        return Err(Error::invalid_name(text));
-    }
+    check_length(fence.lock().encode_utf16().count(), MAX_LOCK_NAME, "characters")?;
     if fence.lock().ends_with(' ') {
         return Err(Error::invalid_name("the name ends with a space, which SQL Server ignores"));
     }
-    let token = i64::try_from(fence.token())
-        .map_err(|_| Error::misconfigured(format!("the fencing token {} is too large for a bigint", fence.token())))?;
+    let token = signed_token(fence)?;
     let values = [fence.lock().into(), fence.source().into(), Value::Big(fence.epoch().into()), Value::Big(token)];
     let rows = wire::rows(client, ADMIT, &values).await.map_err(|error| of(error.into()))?;
     let number = |at: usize| rows.last().and_then(|row| row.get(at)).and_then(Value::number);
@@ -176,8 +173,7 @@ fn of(failure: Failure) -> Error {
     match failure.number() {
         Some(NO_TRANSACTION_ERROR) => Error::misconfigured("this connection has no transaction")
             .with_advice("begin one, admit the fence first, write, and commit"),
-        _ if failure.is_missing() => Error::misconfigured("the table pilotman_fence is missing")
-            .with_advice("create it once, with pilotman::fence::mssql::create_table or its SQL"),
+        _ if failure.is_missing() => missing_table("mssql"),
         _ => failure::of_statement(failure),
     }
 }

@@ -9,11 +9,12 @@
 // - `driver`: the interface of a driver; `wire`: its implementation with tiberius
 // - `socket`, `transport`, `greeting`, `tls`: the connection below the driver
 // - `connect`: opens sessions
-// - `session`: one session, which acquires, waits, cancels, upgrades and releases
+// - `session`: the state of one session, and its calls to the server
+// - `locking`: acquires, waits and releases, as the session pool calls them
 // - `permits`: semaphores
 // - `tokens`: fencing tokens
 // - `statements`: the SQL
-// - `failure`, `panics`: errors, and panics of the driver
+// - `failure`: errors, and panics of the driver
 // - `fence`: fenced writes
 // - `inspect`, `doctor`: holders of locks, and checks of the configuration
 // - `user_connection`: locks in connections and transactions of the user
@@ -26,9 +27,9 @@ mod failure;
 pub mod fence;
 mod greeting;
 mod inspect;
+mod locking;
 mod names;
 mod options;
-mod panics;
 mod permits;
 mod request;
 mod session;

@@ -3,7 +3,9 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use pilotman_core::{Error, NameRule, Primitive, Result, Target};
+use pilotman_session::hex;
 use sha2::{Digest, Sha256, Sha512};
 
 /// The longest resource that the server accepts, in UTF-16 units.
@@ -128,7 +130,7 @@ fn dotnet(name: &str) -> String {
     }
     // The .NET library cuts by UTF-16 units. Half of a surrogate pair is sent as a replacement character.
     let start: Vec<u16> = name.encode_utf16().take(MAX_UNITS - DOTNET_HASH).collect();
-    String::from_utf16_lossy(&start) + &base64(&Sha512::digest(name.as_bytes()))
+    String::from_utf16_lossy(&start) + &BASE64_STANDARD.encode(Sha512::digest(name.as_bytes()))
 }
 
 /// Maps a semaphore's name like the .NET library: the escaped start, a hash, and a suffix.
@@ -144,11 +146,7 @@ fn dotnet_semaphore(name: &str) -> String {
         }
     }
     text.truncate(DOTNET_READABLE);
-    for byte in Sha256::digest(name.as_bytes()) {
-        // Writing to a string can't fail.
-        write!(text, "{byte:02x}").unwrap_or_default();
-    }
-    text + DOTNET_SEMAPHORE
+    text + &hex(&Sha256::digest(name.as_bytes())) + DOTNET_SEMAPHORE
 }
 
 /// Returns a resource with the kind of lock and a hash, short enough for the server's views.
@@ -179,23 +177,6 @@ fn exact(name: &str) -> Result<String> {
 
 fn units(name: &str) -> usize {
     name.encode_utf16().count()
-}
-
-/// Encodes bytes in base 64 with padding.
-fn base64(bytes: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::new();
-    for part in bytes.chunks(3) {
-        let at = |index: usize| u32::from(part.get(index).copied().unwrap_or(0));
-        let group = at(0) << 16 | at(1) << 8 | at(2);
-        for index in 0..4 {
-            match index <= part.len() {
-                true => text.push(char::from(ALPHABET[(group >> (18 - 6 * index) & 63) as usize])),
-                false => text.push('='),
-            }
-        }
-    }
-    text
 }
 
 #[cfg(test)]
@@ -241,15 +222,6 @@ mod tests {
             assert_eq!(dotnet_semaphore(name), expected);
         }
         assert_eq!(dotnet_semaphore(&"x".repeat(1000)).len(), 85);
-    }
-
-    #[test]
-    fn base_64_is_padded() {
-        for (bytes, text) in
-            [(&b""[..], ""), (b"f", "Zg=="), (b"fo", "Zm8="), (b"foo", "Zm9v"), (b"foobar", "Zm9vYmFy")]
-        {
-            assert_eq!(base64(bytes), text);
-        }
     }
 
     #[test]

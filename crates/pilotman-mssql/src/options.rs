@@ -6,14 +6,18 @@ use std::time::Duration;
 
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::{Certificates, SessionOptions, Source};
+use pilotman_session::{Certificates, ObjectNames, SessionOptions, Source, host_and_port, option_setters};
 
 use crate::names::Naming;
 
 /// The default port of SQL Server.
 const PORT: u16 = 1433;
-/// The longest part of a sequence's name, in characters.
-const MAX_NAME_LENGTH: usize = 128;
+const OBJECT_NAMES: ObjectNames = ObjectNames {
+    max_length: 128,
+    allows: |c| c.is_ascii_alphanumeric() || "_$-".contains(c),
+    quotes: ['[', ']'],
+    advice: "use only letters, digits, _, $ and -, such as locks or app.locks",
+};
 
 /// Options for a [`MsSqlBackend`](crate::MsSqlBackend): the server, and how to use it.
 ///
@@ -59,16 +63,6 @@ pub enum TlsMode {
     Strict,
 }
 
-/// A secret, which `Debug` hides.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Secret(pub(crate) String);
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("…")
-    }
-}
-
 type TokenSource = Arc<dyn Fn() -> BoxFuture<'static, Result<String>> + Send + Sync>;
 type LoginSource = Arc<dyn Fn() -> BoxFuture<'static, Result<(String, String)>> + Send + Sync>;
 
@@ -78,7 +72,7 @@ pub(crate) enum Login {
     #[default]
     Missing,
     /// A user and password of SQL Server.
-    Password(String, Secret),
+    Password(String, Source<String>),
     /// A function that returns the user and password.
     From(LoginSource),
     /// A function that returns a Microsoft Entra token.
@@ -106,22 +100,23 @@ pub(crate) struct Host {
     pub(crate) instance: Option<String>,
 }
 
+fn bad_host(why: &str) -> Error {
+    // Don't quote the text, which may be a misplaced password.
+    Error::misconfigured(format!("the SQL Server host {why}"))
+        .with_advice(r"write it as in db.example, db.example:1433, [::1]:1433 or db.example\INSTANCE")
+}
+
 impl Host {
     pub(crate) fn new(name: &str, port: Option<u16>, instance: Option<&str>) -> Result<Self> {
-        let bad = |why: &str| {
-            // Don't quote the text, which may be a misplaced password.
-            Error::misconfigured(format!("invalid SQL Server host: {why}"))
-                .with_advice(r"write it as in db.example, db.example:1433, [::1]:1433 or db.example\INSTANCE")
-        };
         let is_odd = |c: char| c.is_whitespace() || c.is_control() || "/@?#,;\\".contains(c);
         if name.is_empty() || name.contains(is_odd) {
-            return Err(bad("its name is invalid"));
+            return Err(bad_host("is not a valid host name"));
         }
         if instance.is_some_and(|instance| instance.is_empty() || instance.len() > 255 || instance.contains(is_odd)) {
-            return Err(bad("its instance name is invalid"));
+            return Err(bad_host("has an invalid instance name"));
         }
         if port == Some(0) {
-            return Err(bad("its port is invalid"));
+            return Err(bad_host("has an invalid port"));
         }
         Ok(Self { name: name.to_owned(), port, instance: instance.map(str::to_owned) })
     }
@@ -136,14 +131,9 @@ impl Host {
             Some((instance, port)) => (Some(instance), Some(port)),
             None => (instance, None),
         };
-        let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            Some((host, "")) => (host, None),
-            Some((host, rest)) => (host, Some(rest.strip_prefix(':').unwrap_or("x"))),
-            None if text.matches(':').count() > 1 => (text, None),
-            None => text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port))),
-        };
-        // An invalid port becomes 0, which is refused.
-        let port = behind.or(port).map(|port| port.parse().unwrap_or(0));
+        let (host, port) = host_and_port(text, 0).map_err(bad_host)?;
+        // An invalid port after the instance becomes 0, which is refused.
+        let port = behind.map(|port| port.parse().unwrap_or(0)).or((port > 0).then_some(port));
         Self::new(host, port, instance)
     }
 
@@ -180,16 +170,6 @@ impl MsSql {
         Ok(Self::at(Host::parse(host.as_ref())?))
     }
 
-    /// Returns the options of an [ADO.NET connection string](crate#connection-strings), such as
-    /// `Server=tcp:db.example,1433;Database=shop;User ID=app;Password=…`.
-    ///
-    /// # Errors
-    ///
-    /// `Misconfigured` if the connection string is invalid, or has an unknown keyword or an unsupported feature.
-    pub fn ado(text: impl AsRef<str>) -> Result<Self> {
-        crate::ado::read(text.as_ref())
-    }
-
     pub(crate) fn at(host: Host) -> Self {
         let mut certificates = Certificates::default();
         certificates.with_system = true;
@@ -210,7 +190,7 @@ impl MsSql {
 
     /// Sets the user and password of a SQL Server login. There is no default, and connecting needs a login.
     pub fn login(mut self, user: impl Into<String>, password: impl Into<String>) -> Self {
-        self.login = Login::Password(user.into(), Secret(password.into()));
+        self.login = Login::Password(user.into(), Source::given(password.into()));
         self
     }
 
@@ -244,10 +224,10 @@ impl MsSql {
     /// Sets a Microsoft Entra (Azure Active Directory) token for `https://database.windows.net/`, instead of a
     /// password. New sessions fail after it expires; use [`Self::entra_token_from`] to renew it.
     pub fn entra_token(self, token: impl Into<String>) -> Self {
-        let token = Secret(token.into());
+        let token: String = token.into();
         self.entra_token_from(move || {
             let token = token.clone();
-            Box::pin(async move { Ok(token.0) })
+            Box::pin(async move { Ok(token) })
         })
     }
 
@@ -260,48 +240,25 @@ impl MsSql {
         self
     }
 
-    /// Sets the database. Each database has its own locks. Default: the login's default database.
-    pub fn database(mut self, database: impl Into<String>) -> Self {
-        self.database = Some(database.into());
-        self
-    }
-
-    /// Sets the name that the server shows for the sessions (`program_name`). Default: `pilotman`.
-    pub fn application_name(mut self, name: impl Into<String>) -> Self {
-        self.application_name = name.into();
-        self
-    }
-
-    /// Sets how connections are encrypted. Default: [`TlsMode::VerifyFull`].
-    pub fn tls(mut self, mode: TlsMode) -> Self {
-        self.tls = mode;
-        self
-    }
-
-    /// Sets the name that the server's certificate must have. Default: the host.
-    pub fn tls_name(mut self, name: impl Into<String>) -> Self {
-        self.tls_name = Some(name.into());
-        self
-    }
-
-    /// Adds trusted certificate authorities, in PEM or DER, to those of the system. A server whose own certificate is
-    /// in this list is accepted, whatever its name.
-    pub fn ca(mut self, pem: impl AsRef<[u8]>) -> Self {
-        self.certificates.authorities = Some(Source::given(pem.as_ref().to_vec()));
-        self
-    }
-
-    /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and must
-    /// not block for long.
-    pub fn ca_from(mut self, source: impl Fn() -> Result<Vec<u8>> + Send + Sync + 'static) -> Self {
-        self.certificates.authorities = Some(Source::asked(source));
-        self
-    }
-
-    /// Sets the time limit for a connect, including TLS and login. Default: 5 s.
-    pub fn connect_timeout(mut self, limit: Duration) -> Self {
-        self.connect_timeout = limit;
-        self
+    option_setters! {
+        /// Sets the database. Each database has its own locks. Default: the login's default database.
+        database,
+        /// Sets the name that the server shows for the sessions (`program_name`). Default: `pilotman`.
+        application_name,
+        /// Sets how connections are encrypted. Default: [`TlsMode::VerifyFull`].
+        tls,
+        /// Sets the name that the server's certificate must have. Default: the host.
+        tls_name,
+        /// Adds trusted certificate authorities, in PEM or DER, to those of the system. A server whose own certificate is
+        /// in this list is accepted, whatever its name.
+        ca,
+        /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and must
+        /// not block for long.
+        ca_from,
+        /// Sets the time limit for a connect, including TLS and login. Default: 5 s.
+        connect_timeout,
+        /// Sets limits and timeouts of the sessions.
+        sessions,
     }
 
     /// Sets how names are mapped to resources. Default: [`NameRule::DotNet`].
@@ -330,24 +287,8 @@ impl MsSql {
     ///
     /// `Misconfigured` if the name is invalid.
     pub fn token_sequence(mut self, name: impl Into<String>) -> Result<Self> {
-        let name = name.into();
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "_$-".contains(c);
-        let is_part = |part: &str| !part.is_empty() && part.len() <= MAX_NAME_LENGTH && part.chars().all(is_plain);
-        match name.split('.').count() <= 2 && name.split('.').all(is_part) {
-            true => {
-                self.token_sequence = name;
-                Ok(self)
-            }
-            false => Err(Error::misconfigured("invalid sequence name").with_advice(
-                "use only letters, digits, _, $ and -, such as pilotman_fencing_token or app.fencing_token",
-            )),
-        }
-    }
-
-    /// Sets limits and timeouts of the sessions.
-    pub fn sessions(mut self, options: SessionOptions) -> Self {
-        self.sessions = options;
-        self
+        self.token_sequence = OBJECT_NAMES.check("sequence", name.into())?;
+        Ok(self)
     }
 
     /// Returns the schema of the sequence, if it is set.
@@ -357,8 +298,7 @@ impl MsSql {
 
     /// Returns the quoted name of the sequence for SQL.
     pub(crate) fn quoted_sequence(&self) -> String {
-        let parts: Vec<_> = self.token_sequence.split('.').map(|part| format!("[{part}]")).collect();
-        parts.join(".")
+        OBJECT_NAMES.quote(&self.token_sequence)
     }
 }
 

@@ -88,12 +88,12 @@ async fn wait_at_gate(
             NO_PERMIT => {}
             // A wait on the server would get the free permit at once.
             TOO_MANY_HOLDERS => {
-                session.pause(COUNT_INTERVAL).await?;
+                session.connector.environment.sleep(COUNT_INTERVAL)?.await;
                 continue;
             }
             permit => return Ok(Some(permit)),
         }
-        let number = (session.random() % u64::from(permits)).cast_signed();
+        let number = (session.connector.environment.random() % u64::from(permits)).cast_signed();
         let waited = resource.permit(number);
         // A single permit needs no time limit. One of several is waited for only briefly, so that wait needs no `stop`.
         let asked = match permits {

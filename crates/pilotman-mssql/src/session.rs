@@ -5,24 +5,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::Sleep;
-use pilotman_core::{Error, LossReason, Result};
-use pilotman_session::{Attempted, Granted, Session, Stop, Tokens};
+use pilotman_core::{Error, Result};
+use pilotman_session::{Granted, Session, Stop, Tokens};
 
 use crate::connect::{Connector, Identity};
 use crate::driver::{Client, Row, Value};
 use crate::failure::{self, Failure, NOT_HELD};
 use crate::options::MsSql;
-use crate::request::{Cookie, Mode, MsSqlRequest};
-use crate::statements::{GET, MODE, PING, RELEASE, release_all};
+use crate::request::Mode;
+use crate::statements::{GET, MODE, RELEASE, release_all};
 use crate::wire::Tiberius;
-use crate::{permits, tokens};
 
 /// How long the server may take to acknowledge a cancelled wait.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most locks that one statement releases.
-const MAX_RELEASES: usize = 32;
 /// The longest wait of one call for an upgrade.
 const UPGRADE_SLICE: Duration = Duration::from_millis(250);
 /// The server's value for no time limit.
@@ -30,15 +26,15 @@ const FOREVER: i32 = -1;
 
 /// A session that acquires and releases locks.
 pub(crate) struct MsSqlSession {
-    connector: Arc<Connector>,
-    client: Tiberius,
+    pub(crate) connector: Arc<Connector>,
+    pub(crate) client: Tiberius,
     identity: Identity,
     /// The resources that this session holds. The server would grant them again.
-    held: HashSet<String>,
+    pub(crate) held: HashSet<String>,
     /// How often the upgradeable read was upgraded. Each upgrade needs its own release.
-    upgrades: usize,
+    pub(crate) upgrades: usize,
     /// Whether the session's holds, or the next bytes of its connection, are unknown.
-    is_lost: bool,
+    pub(crate) is_lost: bool,
 }
 
 /// The result of a call that requests a lock.
@@ -71,15 +67,6 @@ impl MsSqlSession {
 
     pub(crate) fn identity(&self) -> &Identity {
         &self.identity
-    }
-
-    pub(crate) fn random(&self) -> u64 {
-        self.connector.environment.get().map_or(0, |environment| environment.random.next())
-    }
-
-    pub(crate) async fn pause(&mut self, time: Duration) -> Result<()> {
-        Sleep::new(self.connector.environment()?.clock.clone(), time).await;
-        Ok(())
     }
 
     /// Returns whether the sequence of the fencing tokens still has to be checked.
@@ -156,7 +143,7 @@ impl MsSqlSession {
 
     /// Cancels a stopped wait on the server. If the response is incomplete, the session is lost.
     async fn cancel(&mut self) {
-        let Ok(environment) = self.connector.environment() else { return self.mark_lost() };
+        let Ok(environment) = self.connector.environment.get() else { return self.mark_lost() };
         let late = Sleep::new(environment.clock.clone(), CANCEL_TIMEOUT);
         let cancelled = tokio::select! {
             biased;
@@ -214,7 +201,7 @@ impl MsSqlSession {
     }
 
     /// Releases several locks once, in one round trip. Returns for each whether it was held.
-    async fn release_each(&mut self, resources: &[String]) -> Result<Vec<bool>> {
+    pub(crate) async fn release_each(&mut self, resources: &[String]) -> Result<Vec<bool>> {
         let parameters: Vec<Value> = resources.iter().map(|resource| resource.as_str().into()).collect();
         let answer = self.value(&release_all(resources.len()), &parameters).await;
         let found = match &answer {
@@ -237,8 +224,8 @@ impl MsSqlSession {
     /// Waits for an upgrade with many short calls. So a server that hangs is noticed, and the loss of the hold is
     /// reported. And nothing has to be cancelled, which could lose the hold. If a grant arrives as the upgrade is
     /// stopped, it stays, because the server can only release the whole lock.
-    async fn upgrade_in_slices(&mut self, name: &str, stop: &Stop) -> Result<bool> {
-        let (clock, beat) = (self.connector.environment()?.clock.clone(), self.mssql().sessions.heartbeat);
+    pub(crate) async fn upgrade_in_slices(&mut self, name: &str, stop: &Stop) -> Result<bool> {
+        let (clock, beat) = (self.connector.environment.get()?.clock.clone(), self.mssql().sessions.heartbeat);
         let slice = UPGRADE_SLICE.min(beat / 4);
         let limit = Millis(i32::try_from(slice.as_millis()).unwrap_or(i32::MAX).max(1));
         while !stop.is_requested() {
@@ -257,23 +244,6 @@ impl MsSqlSession {
         }
         Ok(false)
     }
-
-    /// Adds the requested fencing token. If that fails, releases the hold.
-    async fn with_token(&mut self, request: &MsSqlRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
-        let resource = request.held(cookie);
-        let token = match request.token {
-            false => None,
-            true => match tokens::next(self).await {
-                Ok(token) => Some(token),
-                Err(error) => {
-                    self.undo(&resource).await;
-                    return Err(error);
-                }
-            },
-        };
-        self.held.insert(resource);
-        Ok(Granted { cookie, token })
-    }
 }
 
 /// Reads one character of the result of [`release_all`].
@@ -282,107 +252,5 @@ fn parse_released(character: char) -> Option<bool> {
         '1' => Some(true),
         '0' => Some(false),
         _ => None,
-    }
-}
-
-impl Session for MsSqlSession {
-    type Request = MsSqlRequest;
-    type Cookie = Cookie;
-
-    async fn try_lock(&mut self, request: &MsSqlRequest, _: &[Cookie]) -> Result<Attempted<Cookie>> {
-        let name = &request.resource.name;
-        let permit = match request.mode {
-            Mode::Permit(permits) => permits::attempt(self, &request.resource, permits).await?,
-            // Another request of this process holds the lock, which the server couldn't tell apart.
-            _ if self.held.contains(&**name) => return Ok(Attempted::Elsewhere),
-            mode => match self.ask(name, mode.name(), Millis::NONE, None).await? {
-                LockResult::Granted => Some(0),
-                LockResult::Refused | LockResult::Stopped => None,
-            },
-        };
-        match permit {
-            Some(cookie) => self.with_token(request, cookie).await.map(Attempted::Granted),
-            None => Ok(Attempted::Contended),
-        }
-    }
-
-    async fn lock(&mut self, request: &MsSqlRequest, mut stop: Stop) -> Result<Option<Granted<Cookie>>> {
-        let permit = match request.mode {
-            Mode::Permit(permits) => permits::wait(self, &request.resource, permits, &mut stop).await?,
-            mode => {
-                let name = &request.resource.name;
-                let asked = self.ask(name, mode.name(), Millis::FOREVER, Some(&mut stop)).await?;
-                if asked == LockResult::Stopped {
-                    self.undo(name).await;
-                }
-                if asked == LockResult::Refused {
-                    return Err(Error::unavailable("the server ended a wait that has no time limit").no_effect(true));
-                }
-                (asked == LockResult::Granted).then_some(0)
-            }
-        };
-        match permit {
-            Some(cookie) => self.with_token(request, cookie).await.map(Some),
-            None => Ok(None),
-        }
-    }
-
-    async fn upgrade(&mut self, request: &MsSqlRequest, _: &Cookie, stop: Option<Stop>) -> Result<bool> {
-        let name = &request.resource.name;
-        let is_upgraded = match stop {
-            None => self.ask(name, Mode::Exclusive.name(), Millis::NONE, None).await? == LockResult::Granted,
-            Some(stop) => self.upgrade_in_slices(name, &stop).await?,
-        };
-        self.upgrades += usize::from(is_upgraded);
-        Ok(is_upgraded)
-    }
-
-    async fn unlock(&mut self, holds: &[(MsSqlRequest, Cookie)]) -> Result<Vec<bool>> {
-        let resources: Vec<_> = holds.iter().map(|(request, cookie)| request.held(*cookie)).collect();
-        for resource in &resources {
-            self.held.remove(resource);
-        }
-        let [resource] = &resources[..] else { return self.release_each(&resources).await };
-        let mut was_held = self.release_once(resource).await?;
-        // Only a hold that is alone in its session can be upgraded.
-        for _ in 0..std::mem::take(&mut self.upgrades) {
-            was_held &= self.release_once(resource).await?;
-        }
-        Ok(vec![was_held])
-    }
-
-    fn releases_at_once(&self) -> usize {
-        MAX_RELEASES
-    }
-
-    async fn mint(&mut self, _: &MsSqlRequest) -> Result<u64> {
-        match self.is_usable() {
-            true => tokens::next(self).await,
-            false => Err(Error::lost(LossReason::SessionEnded)),
-        }
-    }
-
-    async fn ping(&mut self) -> Result<()> {
-        self.rows(PING, &[]).await.map(drop).map_err(failure::lost)
-    }
-
-    fn is_usable(&self) -> bool {
-        !self.is_lost
-    }
-
-    fn closed(&self) -> BoxFuture<'static, ()> {
-        self.client.closed()
-    }
-
-    fn end_remotely(&self) -> BoxFuture<'static, ()> {
-        // The server ends the session when its connection closes. Ending it by its number could hit a new session with
-        // the same number.
-        Box::pin(async {})
-    }
-
-    async fn end(self) {
-        if self.is_usable() {
-            self.client.end().await;
-        }
     }
 }

@@ -38,6 +38,7 @@ pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
                 })?;
             }
             Err(failure) if failure.is_missing() => {
+                session.tokens().record_gap();
                 tracing::warn!(
                     lock.backend = "mssql",
                     sequence,

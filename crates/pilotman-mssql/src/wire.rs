@@ -4,19 +4,16 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::{Clock, Sleep};
 use pilotman_session::Stop;
 use tiberius::{ColumnData, Command, CommandItem, Config, Query};
 use tokio::net::TcpStream;
-use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt};
+use tokio_util::compat::Compat;
 use tracing::Dispatch;
-use tracing::instrument::WithSubscriber;
 
 use crate::driver::{Arguments, Client, Row, Value};
-use crate::failure::Failure;
-use crate::panics::catch_panic;
+use crate::failure::{Failure, catch_panic};
 use crate::socket::{self, Socket, Traffic};
 use crate::transport::Transport;
 

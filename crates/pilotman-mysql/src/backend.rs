@@ -8,7 +8,8 @@ use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Holder, I
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
 use pilotman_session::{Sessions, holds_on_sessions};
 
-use crate::connect::{Connector, MySqlDriver};
+use crate::connect::Connector;
+use crate::locking::MySqlDriver;
 use crate::names::LockName;
 use crate::options::MySql;
 use crate::request::MySqlRequest;
@@ -97,8 +98,7 @@ impl Backend for MySqlBackend {
     }
 
     fn start(&self, environment: Environment) {
-        // A backend belongs to one engine; a second call changes nothing.
-        let _ = self.connector.environment.set(environment.clone());
+        self.connector.environment.set(environment.clone());
         self.sessions.start(environment);
     }
 

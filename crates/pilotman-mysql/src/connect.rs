@@ -1,25 +1,20 @@
 //! Opens sessions.
 
-use std::fmt;
-use std::future::Future;
-use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Opts, OptsBuilder, Row, SslOpts};
-use pilotman_core::backend::{BoxFuture, Environment};
-use pilotman_core::clock::Sleep;
-use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::{Driver, Source, first_success};
+use pilotman_core::clock::Time;
+use pilotman_core::{Error, Result};
+use pilotman_session::{EnvironmentCell, Host, Source, Tokens, connect_any};
 
-use crate::control::Watch;
-use crate::options::{Host, MySql, TlsMode};
-use crate::panics::catch_panic;
-use crate::session::MySqlSession;
-use crate::statements::{is_on, number, text};
-use crate::tokens::TokenHistory;
-use crate::{failure, inspect, tls};
+use crate::failure::{self, catch_panic};
+use crate::options::{MySql, TlsMode};
+use crate::statements::{LABELS, is_on, number, text};
+use crate::tls;
 
 /// No timeout of the server may end an idle session or a wait. 24 days is the longest that the server accepts on all
 /// platforms.
@@ -29,28 +24,50 @@ const IDENTITY: &str = "SELECT CONNECTION_ID(), VERSION(), @@global.read_only, @
 /// The largest packet that the driver sends and accepts. By default, it would ask the server.
 const MAX_PACKET: usize = 16 << 20;
 
-/// How long to wait for an address or a host before the next one is tried as well.
-const ADDRESS_HEAD_START: Duration = Duration::from_millis(250);
-const HOST_HEAD_START: Duration = Duration::from_millis(1000);
-
-/// Opens sessions for [`Sessions`](pilotman_session::Sessions). Cheap to clone.
-#[derive(Clone)]
-pub(crate) struct MySqlDriver(pub(crate) Arc<Connector>);
-
 /// The state that sessions share.
 pub(crate) struct Connector {
     pub(crate) mysql: MySql,
-    pub(crate) environment: OnceLock<Environment>,
+    pub(crate) environment: EnvironmentCell,
     pub(crate) tokens: TokenHistory,
-    /// Checks sessions that wait.
-    pub(crate) watch: Watch,
+    /// The last snapshot, which serves all waits.
+    pub(crate) snapshot: tokio::sync::Mutex<Option<Snapshot>>,
+}
+
+/// What all sessions know about the table of the fencing tokens.
+#[derive(Debug, Default)]
+pub(crate) struct TokenHistory {
+    /// The greatest token that this process got, with its name.
+    last: Mutex<Option<(String, u64)>>,
+    /// Records whether the table has lost tokens of this process.
+    pub(crate) gaps: Tokens,
+}
+
+impl TokenHistory {
+    pub(crate) fn last(&self) -> Option<(String, u64)> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn keep(&self, name: &str, token: u64) {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.as_ref().is_none_or(|(_, last)| *last < token) {
+            *last = Some((name.to_owned(), token));
+        }
+    }
+}
+
+/// The sessions of a server at one time.
+pub(crate) struct Snapshot {
+    pub(crate) server: String,
+    pub(crate) at: Time,
+    /// The clients and commands of the sessions, by their numbers.
+    pub(crate) sessions: HashMap<u64, (String, String)>,
 }
 
 /// A host at one of its addresses. Another address may belong to another server.
 #[derive(Debug, Clone)]
 pub(crate) struct Server {
     pub(crate) host: Host,
-    address: Option<IpAddr>,
+    address: Option<SocketAddr>,
 }
 
 /// The identity of a session.
@@ -63,82 +80,21 @@ pub(crate) struct Identity {
     pub(crate) is_mariadb: bool,
 }
 
-impl fmt::Debug for MySqlDriver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.mysql.fmt(f)
-    }
-}
-
-impl Driver for MySqlDriver {
-    type Session = MySqlSession;
-
-    fn connect(&self) -> BoxFuture<'_, Result<MySqlSession>> {
-        Box::pin(self.0.any_host())
-    }
-
-    fn allows_inline(&self) -> bool {
-        true
-    }
-}
-
 impl Connector {
     pub(crate) fn new(mysql: MySql) -> Self {
-        Self { mysql, environment: OnceLock::new(), tokens: TokenHistory::default(), watch: Watch::default() }
-    }
-
-    pub(crate) fn environment(&self) -> Result<&Environment> {
-        self.environment
-            .get()
-            .ok_or_else(|| Error::new(ErrorKind::Internal, "the backend was used before its engine started it"))
-    }
-
-    /// Runs `work` with a time limit.
-    pub(crate) async fn within<T>(
-        &self,
-        limit: Duration,
-        work: impl Future<Output = Result<T>>,
-        late: impl FnOnce() -> Error,
-    ) -> Result<T> {
-        let timer = Sleep::new(self.environment()?.clock.clone(), limit);
-        tokio::select! {
-            biased;
-            done = work => done,
-            () = timer => Err(late()),
+        Self {
+            mysql,
+            environment: EnvironmentCell::default(),
+            tokens: TokenHistory::default(),
+            snapshot: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Opens a session on the first host that accepts it.
-    async fn any_host(self: &Arc<Self>) -> Result<MySqlSession> {
-        let clock = self.environment()?.clock.clone();
-        let open = |host| self.clone().one_host(host);
-        let opened = first_success(&clock, self.mysql.hosts.clone(), HOST_HEAD_START, open).await;
-        opened.unwrap_or_else(|| Err(Error::misconfigured("no MySQL host is set")))
-    }
-
-    async fn one_host(self: Arc<Self>, host: Host) -> Result<MySqlSession> {
-        let limit = self.mysql.connect_timeout;
-        let late = || {
-            Error::unavailable(format!("can't open a session on {host} within {limit:?}"))
-                .with_advice("check that the host is reachable and its server responds")
-                .no_effect(true)
-        };
-        self.within(limit, self.any_address(&host), late).await
-    }
-
-    /// Opens a session at the first address of the host that accepts it.
-    async fn any_address(self: &Arc<Self>, host: &Host) -> Result<MySqlSession> {
-        let begin = |address: Option<IpAddr>| self.clone().begin(Server { host: host.clone(), address });
-        let Host::Tcp(name, port) = host else { return begin(None).await };
-        let unknown = || {
-            Error::unavailable(format!("can't resolve the address of {host}"))
-                .with_advice("check the host name, and that this machine can resolve it")
-                .no_effect(true)
-        };
-        let found = tokio::net::lookup_host((name.as_str(), *port)).await;
-        let addresses: Vec<_> =
-            found.map_err(|error| unknown().with_source(error))?.map(|address| Some(address.ip())).collect();
-        let clock = self.environment()?.clock.clone();
-        first_success(&clock, addresses, ADDRESS_HEAD_START, begin).await.unwrap_or_else(|| Err(unknown()))
+    /// Connects to the first host that accepts a session.
+    pub(crate) async fn any_host(self: &Arc<Self>) -> Result<(Server, Conn, Identity)> {
+        let connector = self.clone();
+        let open = move |host, address| connector.clone().begin(Server { host, address });
+        connect_any(&self.environment.get()?.clock, &self.mysql.hosts, self.mysql.connect_timeout, open).await
     }
 
     fn options(&self, server: &Server, tls: Option<SslOpts>) -> Result<Opts> {
@@ -149,7 +105,7 @@ impl Connector {
             .pass(password)
             .db_name(mysql.database.clone())
             .connect_attribute("program_name", mysql.application_name.clone())
-            .connect_attribute(inspect::LABELS, self.environment()?.labels())
+            .connect_attribute(LABELS, self.environment.get()?.labels())
             .prefer_socket(false)
             .stmt_cache_size(0)
             .tcp_keepalive(Some(Duration::from_secs(10)))
@@ -157,7 +113,7 @@ impl Connector {
             .wait_timeout(Some(2_147_483));
         Ok(match &server.host {
             Host::Tcp(host, port) => {
-                let addresses = server.address.map(|address| vec![address]);
+                let addresses = server.address.map(|address| vec![address.ip()]);
                 builder.ip_or_hostname(host.clone()).resolved_ips(addresses).tcp_port(*port).ssl_opts(tls)
             }
             Host::Unix(path) => builder.socket(Some(path.clone())),
@@ -182,7 +138,7 @@ impl Connector {
         connected.map_err(|error| failure::of_connecting(&server.host.to_string(), &self.mysql.user_name(), error))
     }
 
-    async fn begin(self: Arc<Self>, server: Server) -> Result<MySqlSession> {
+    async fn begin(self: Arc<Self>, server: Server) -> Result<(Server, Conn, Identity)> {
         let (mut conn, host) = (self.log_in(&server).await?, &server.host);
         let failed = |error| failure::of_connecting(&host.to_string(), &self.mysql.user_name(), error);
         let row: Option<Row> = catch_panic(conn.query_first(IDENTITY)).await.map_err(failed)?;
@@ -218,7 +174,7 @@ impl Connector {
             .await
             .map_err(failed)?;
         let identity = Identity { id, client: text(&row, 4).unwrap_or_default(), is_mariadb };
-        Ok(MySqlSession::new(self, server, conn, identity))
+        Ok((server, conn, identity))
     }
 
     /// Older versions release the first lock of a session with the second `GET_LOCK`.

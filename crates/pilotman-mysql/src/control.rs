@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
-use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, Result};
 
-use crate::connect::{Connector, Identity, Server};
-use crate::failure;
-use crate::panics::catch_panic;
+use crate::connect::{Connector, Identity, Server, Snapshot};
+use crate::failure::{self, catch_panic};
 use crate::statements::text;
 
 /// The time limit for ending a statement or session.
@@ -37,7 +36,7 @@ impl Control {
     pub(crate) async fn open(connector: &Arc<Connector>, server: &Server) -> Result<Self> {
         let limit = connector.mysql.connect_timeout;
         let late = || Error::unavailable(format!("{} accepted no second connection within {limit:?}", server.host));
-        let conn = connector.within(limit, connector.log_in(server), late).await?;
+        let conn = connector.environment.within(limit, connector.log_in(server), late).await?;
         Ok(Self { connector: connector.clone(), conn })
     }
 
@@ -61,7 +60,7 @@ impl Control {
         let connector = self.connector.clone();
         let late = || Error::unavailable(format!("the server didn't answer within {CONTROL_TIMEOUT:?}"));
         let rows = async { catch_panic(self.conn.query::<Row, _>(SQL)).await.map_err(failure::of_statement) };
-        let rows = connector.within(CONTROL_TIMEOUT, rows, late).await?;
+        let rows = connector.environment.within(CONTROL_TIMEOUT, rows, late).await?;
         let read = |row: &Row| Some((text(row, 0)?.parse().ok()?, (text(row, 1)?, text(row, 2)?)));
         Ok(rows.iter().filter_map(read).collect())
     }
@@ -86,14 +85,14 @@ impl Control {
             catch_panic(self.conn.query_drop(format!("KILL {what} {id}"))).await.map_err(failure::of_statement)?;
             Ok(true)
         };
-        connector.within(CONTROL_TIMEOUT, work, late).await
+        connector.environment.within(CONTROL_TIMEOUT, work, late).await
     }
 }
 
 /// Completes when a waiting session no longer exists, when its answer got lost, or when the server can't be checked. A
 /// wait sends nothing, so the end of its connection would not be noticed otherwise.
 pub(crate) async fn session_is_silent(connector: &Arc<Connector>, server: &Server, identity: &Identity) {
-    let Ok(clock) = connector.environment().map(|environment| environment.clock.clone()) else {
+    let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else {
         return std::future::pending().await;
     };
     let heartbeat = connector.mysql.sessions.heartbeat;
@@ -101,7 +100,7 @@ pub(crate) async fn session_is_silent(connector: &Arc<Connector>, server: &Serve
     let (mut pause, mut age, mut failed) = (heartbeat, heartbeat / 4, 0);
     while failed < MAX_FAILED_CHECKS {
         Sleep::new(clock.clone(), pause).await;
-        let command_of = connector.watch.snapshot(connector, server, identity, age).await;
+        let command_of = recent_command(connector, server, identity, age).await;
         let has_answered = matches!(&command_of, Ok(Some(command)) if command == "Sleep");
         match command_of {
             Ok(None) => return,
@@ -118,44 +117,30 @@ pub(crate) async fn session_is_silent(connector: &Arc<Connector>, server: &Serve
     }
 }
 
-/// The last snapshot of all sessions. It serves all waits.
-#[derive(Default)]
-pub(crate) struct Watch(tokio::sync::Mutex<Option<Snapshot>>);
-
-struct Snapshot {
-    server: String,
-    at: Time,
-    /// The clients and commands of the sessions, by their numbers.
-    sessions: HashMap<u64, (String, String)>,
-}
-
-impl Watch {
-    /// Returns what a session is doing, from a snapshot that is at most `age` old. Returns `None` if the session
-    /// doesn't exist.
-    async fn snapshot(
-        &self,
-        connector: &Arc<Connector>,
-        server: &Server,
-        identity: &Identity,
-        age: Duration,
-    ) -> Result<Option<String>> {
-        let clock = connector.environment()?.clock.clone();
-        let mut last = self.0.lock().await;
-        let server_name = server.host.to_string();
-        let is_fresh = |snapshot: &Snapshot| snapshot.server == server_name && clock.now().since(snapshot.at) < age;
-        if !last.as_ref().is_some_and(is_fresh) {
-            let sessions = Control::open(connector, server).await?.snapshot().await?;
-            *last = Some(Snapshot { server: server_name, at: clock.now(), sessions });
-        }
-        let snapshot = last.as_ref().and_then(|snapshot| snapshot.sessions.get(&identity.id));
-        // The number may belong to another session, after a restart or on another server with the same name.
-        Ok(snapshot.filter(|(client, _)| *client == identity.client).map(|(_, command)| command.clone()))
+/// Returns what a session is doing, from a snapshot that is at most `age` old. Returns `None` if the session
+/// doesn't exist.
+async fn recent_command(
+    connector: &Arc<Connector>,
+    server: &Server,
+    identity: &Identity,
+    age: Duration,
+) -> Result<Option<String>> {
+    let clock = connector.environment.get()?.clock.clone();
+    let mut last = connector.snapshot.lock().await;
+    let server_name = server.host.to_string();
+    let is_fresh = |snapshot: &Snapshot| snapshot.server == server_name && clock.now().since(snapshot.at) < age;
+    if !last.as_ref().is_some_and(is_fresh) {
+        let sessions = Control::open(connector, server).await?.snapshot().await?;
+        *last = Some(Snapshot { server: server_name, at: clock.now(), sessions });
     }
+    let snapshot = last.as_ref().and_then(|snapshot| snapshot.sessions.get(&identity.id));
+    // The number may belong to another session, after a restart or on another server with the same name.
+    Ok(snapshot.filter(|(client, _)| *client == identity.client).map(|(_, command)| command.clone()))
 }
 
 /// Ends the server's side of a session whose state is unknown.
 pub(crate) async fn end_session(connector: Arc<Connector>, server: Server, identity: Identity) {
-    let Ok(clock) = connector.environment().map(|environment| environment.clock.clone()) else { return };
+    let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else { return };
     let backend = Arc::downgrade(&connector);
     let mut kept = Some(connector);
     let mut pause = Duration::from_millis(250);

@@ -98,11 +98,7 @@ async fn rights(session: &mut MySqlSession, user: &str) -> Finding {
 async fn tokens(session: &mut MySqlSession, is_durable: bool) -> Finding {
     const CLOCK: &str = "tokens continue from the server's clock, which must not be set back";
     let table = session.mysql().quoted_table();
-    match tokens::check(session).await {
-        Ok(()) if session.tokens().has_gaps() => {
-            Finding::warning("tokens", format!("the server lost fencing tokens that it gave to this process; {CLOCK}"))
-                .advice("find the cause, such as a crash, a failover, a restored backup or a dropped table")
-        }
+    let finding = match tokens::check(session).await {
         Ok(()) if !is_durable => {
             Finding::note("tokens", format!("the server may lose the last fencing tokens in a crash; then {CLOCK}"))
                 .advice("set innodb_flush_log_at_trx_commit=1 and, with a binary log, sync_binlog=1")
@@ -115,7 +111,8 @@ async fn tokens(session: &mut MySqlSession, is_durable: bool) -> Finding {
             format!("this user may neither write nor create the table {table}, so there are no fencing tokens"),
         )
         .advice(format!("set the database of the table; {}", tokens::advice(&table))),
-    }
+    };
+    session.tokens().gaps.finding(finding)
 }
 
 /// Reports other servers with the same data but separate locks.

@@ -162,6 +162,13 @@ fn shown(message: &str) -> String {
     message.chars().take(200).flat_map(char::escape_debug).collect()
 }
 
+/// Turns a panic of the driver into an error that ends the session.
+pub(crate) fn catch_panic<T>(
+    work: impl Future<Output = mysql_async::Result<T>> + Send,
+) -> impl Future<Output = mysql_async::Result<T>> {
+    pilotman_session::catch_panic(work, |error| mysql_async::Error::Other(error.into()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -203,5 +210,11 @@ mod tests {
             assert_eq!(error.kind(), kind);
             assert!(error.to_string().contains("db:3306"), "{error}");
         }
+    }
+
+    #[tokio::test]
+    async fn panic_becomes_an_error() {
+        let error = catch_panic::<u8>(async { panic!("on purpose") }).await.unwrap_err();
+        assert!(error.is_fatal() && error.to_string().contains("can't read the server's answer"), "{error}");
     }
 }

@@ -70,6 +70,7 @@
 use mysql_async::Transaction;
 use mysql_async::prelude::Queryable;
 use pilotman_core::{Error, Fence, Result};
+use pilotman_session::fence::{check_length, missing_table};
 
 use crate::failure;
 
@@ -151,10 +152,7 @@ pub async fn create_table(connection: &mut mysql_async::Conn) -> Result<()> {
 /// Two round trips, and two more for the first call on a connection. No durable write beyond that of the commit.
 pub async fn admit(transaction: &mut Transaction<'_>, fence: &Fence) -> Result<()> {
     let with_lock = |error: Error| error.with_lock(fence.lock());
-    if fence.lock().len() > MAX_LOCK_NAME {
-        let text = format!("the table pilotman_fence accepts lock names of up to {MAX_LOCK_NAME} bytes");
-        return Err(with_lock(Error::invalid_name(text)));
-    }
+    check_length(fence.lock().len(), MAX_LOCK_NAME, "bytes").map_err(with_lock)?;
     let key = (fence.lock(), fence.source());
     let stored = transaction.exec_drop(ADMIT, (key.0, key.1, fence.epoch(), fence.token())).await;
     stored.map_err(|error| with_lock(of(error)))?;
@@ -169,8 +167,7 @@ pub async fn admit(transaction: &mut Transaction<'_>, fence: &Fence) -> Result<(
 
 fn of(error: mysql_async::Error) -> Error {
     match failure::is_missing(&error) {
-        true => Error::misconfigured("the table pilotman_fence is missing")
-            .with_advice("create it once, with pilotman::fence::mysql::create_table or its SQL"),
+        true => missing_table("mysql"),
         false => failure::of_statement(error),
     }
 }

@@ -6,11 +6,8 @@ use pilotman_core::{Primitive, Result, Target};
 
 use crate::names::LockName;
 use crate::session::MySqlSession;
-use crate::statements::{literal, number, text};
+use crate::statements::{LABELS, literal, number, text};
 use crate::{failure, tokens};
-
-/// The connection attribute with a program's labels.
-pub(crate) const LABELS: &str = "pilotman_labels";
 
 /// The state of a lock.
 pub(crate) struct LockState {

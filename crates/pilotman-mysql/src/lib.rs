@@ -8,11 +8,12 @@
 // - `request`: a request for one lock
 // - `connect`, `tls`: opens sessions, and refuses unsafe ones
 // - `control`: connections that end statements and sessions of other connections
-// - `session`: one session, which acquires, waits, stops and releases
+// - `session`: the state of one session, and its calls to the server
+// - `locking`: acquires, waits and releases, as the session pool calls them
 // - `tokens`: fencing tokens
 // - `records`: records of elections and jobs
 // - `statements`: the SQL, and how results are read
-// - `failure`, `panics`: errors, and panics of the driver
+// - `failure`: errors, and panics of the driver
 // - `fence`: fenced writes
 // - `inspect`, `doctor`: holders of locks, and checks of the configuration
 mod backend;
@@ -22,9 +23,9 @@ mod doctor;
 mod failure;
 pub mod fence;
 mod inspect;
+mod locking;
 mod names;
 mod options;
-mod panics;
 mod records;
 mod request;
 mod session;

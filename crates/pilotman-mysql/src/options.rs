@@ -4,12 +4,16 @@ use std::fmt;
 use std::time::Duration;
 
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::{Certificates, SessionOptions, Source, host_and_port};
+use pilotman_session::{Certificates, Host, ObjectNames, SessionOptions, Source, host_and_port, option_setters};
 
 /// The default port of both servers.
 const PORT: u16 = 3306;
-/// The longest name of a table.
-const MAX_TABLE_NAME: usize = 64;
+const OBJECT_NAMES: ObjectNames = ObjectNames {
+    max_length: 64,
+    allows: |c| c.is_ascii_alphanumeric() || "_$-".contains(c),
+    quotes: ['`', '`'],
+    advice: "use only letters, digits, _, $ and -, such as locks or app.locks",
+};
 
 /// How connections are encrypted, and what is checked. Unix sockets are never encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -59,40 +63,20 @@ pub struct MySql {
     pub(crate) sessions: SessionOptions,
 }
 
-/// The address of a server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Host {
-    Tcp(String, u16),
-    /// The path of a Unix socket.
-    Unix(String),
-}
-
-impl fmt::Display for Host {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Tcp(host, port) if host.contains(':') => write!(f, "[{host}]:{port}"),
-            Self::Tcp(host, port) => write!(f, "{host}:{port}"),
-            Self::Unix(path) => f.write_str(path),
-        }
-    }
-}
-
-impl Host {
-    fn parse(text: &str) -> Result<Self> {
-        let bad = |why: &str| {
-            // Don't quote the text, which may be a misplaced password.
-            Error::misconfigured(format!("the MySQL host {why}"))
-                .with_advice("write it as in db.example, db.example:3306, [::1]:3306, or as the path of a socket")
+fn parse_host(text: &str) -> Result<Host> {
+    let bad = |why: &str| {
+        // Don't quote the text, which may be a misplaced password.
+        Error::misconfigured(format!("the MySQL host {why}"))
+            .with_advice("write it as in db.example, db.example:3306, [::1]:3306, or as the path of a socket")
+    };
+    if text.starts_with('/') {
+        return match text.contains('\0') {
+            true => Err(bad("is not a valid path of a socket")),
+            false => Ok(Host::Unix(text.to_owned())),
         };
-        if text.starts_with('/') {
-            return match text.contains('\0') {
-                true => Err(bad("is not a valid path of a socket")),
-                false => Ok(Self::Unix(text.to_owned())),
-            };
-        }
-        let (host, port) = host_and_port(text, PORT).map_err(bad)?;
-        Ok(Self::Tcp(host.to_owned(), port))
     }
+    let (host, port) = host_and_port(text, PORT).map_err(bad)?;
+    Ok(Host::Tcp(host.to_owned(), port))
 }
 
 impl MySql {
@@ -113,7 +97,7 @@ impl MySql {
     ///
     /// `Misconfigured` if there is no host, or one is invalid.
     pub fn hosts(hosts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self> {
-        let hosts = hosts.into_iter().map(|host| Host::parse(host.as_ref())).collect::<Result<Vec<_>>>()?;
+        let hosts = hosts.into_iter().map(|host| parse_host(host.as_ref())).collect::<Result<Vec<_>>>()?;
         if hosts.is_empty() {
             return Err(Error::misconfigured("no MySQL host is set"));
         }
@@ -136,10 +120,40 @@ impl MySql {
         })
     }
 
-    /// Sets the user. Default: the user name of the operating system.
-    pub fn user(mut self, user: impl Into<String>) -> Self {
-        self.user = Some(user.into());
-        self
+    option_setters! {
+        /// Sets the user. Default: the user name of the operating system.
+        user,
+        /// Sets the database of the table with the fencing tokens. Locks don't depend on it: they belong to the whole
+        /// server. Default: none.
+        database,
+        /// Sets the name that the server shows for the sessions (`program_name` in
+        /// `performance_schema.session_connect_attrs`). Default: `pilotman`. Servers see it only on connections without
+        /// TLS, because the driver sends it too late for others.
+        application_name,
+        /// Sets how connections are encrypted. Default: [`TlsMode::Prefer`].
+        tls,
+        /// Sets the name that the server's certificate must have. Default: the host.
+        tls_name,
+        /// Sets the trusted certificate authorities, in PEM. They replace those of the system.
+        ca,
+        /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and must
+        /// not block for long.
+        ca_from,
+        /// Sets the client's certificate and its key, in PEM.
+        client_certificate,
+        /// Sets a function that returns the certificate and key for [`Self::client_certificate`]. It is called for each new
+        /// connection, and must not block for long.
+        client_certificate_from,
+        /// Sets the time limit for connecting to one host, including all its addresses, TLS and login. Default: 5 s.
+        connect_timeout,
+        /// Sets how names are mapped to lock names of the server. Default: [`NameRule::DotNet`].
+        names,
+        /// Sets a prefix for all names, which is added before they are mapped. Use it to separate applications, because all
+        /// databases of a server share its locks. Default: none.
+        prefix,
+        /// Sets limits and timeouts of the sessions. Sessions with holds are checked four times a second regardless of the
+        /// heartbeat, because the driver hides its socket.
+        sessions,
     }
 
     /// Sets the password, in UTF-8. Default: none.
@@ -155,85 +169,10 @@ impl MySql {
         self
     }
 
-    /// Sets the database of the table with the fencing tokens. Locks don't depend on it: they belong to the whole
-    /// server. Default: none.
-    pub fn database(mut self, database: impl Into<String>) -> Self {
-        self.database = Some(database.into());
-        self
-    }
-
-    /// Sets the name that the server shows for the sessions (`program_name` in
-    /// `performance_schema.session_connect_attrs`). Default: `pilotman`. Servers see it only on connections without
-    /// TLS, because the driver sends it too late for others.
-    pub fn application_name(mut self, name: impl Into<String>) -> Self {
-        self.application_name = name.into();
-        self
-    }
-
-    /// Sets how connections are encrypted. Default: [`TlsMode::Prefer`].
-    pub fn tls(mut self, mode: TlsMode) -> Self {
-        self.tls = mode;
-        self
-    }
-
-    /// Sets the name that the server's certificate must have. Default: the host.
-    pub fn tls_name(mut self, name: impl Into<String>) -> Self {
-        self.tls_name = Some(name.into());
-        self
-    }
-
-    /// Sets the trusted certificate authorities, in PEM. They replace those of the system.
-    pub fn ca(mut self, pem: impl AsRef<[u8]>) -> Self {
-        self.certificates.authorities = Some(Source::given(pem.as_ref().to_vec()));
-        self
-    }
-
-    /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and must
-    /// not block for long.
-    pub fn ca_from(mut self, source: impl Fn() -> Result<Vec<u8>> + Send + Sync + 'static) -> Self {
-        self.certificates.authorities = Some(Source::asked(source));
-        self
-    }
-
-    /// Sets the client's certificate and its key, in PEM.
-    pub fn client_certificate(mut self, certificate: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
-        self.certificates.client = Some(Source::given((certificate.as_ref().to_vec(), key.as_ref().to_vec())));
-        self
-    }
-
-    /// Sets a function that returns the certificate and key for [`Self::client_certificate`]. It is called for each new
-    /// connection, and must not block for long.
-    pub fn client_certificate_from(
-        mut self,
-        source: impl Fn() -> Result<(Vec<u8>, Vec<u8>)> + Send + Sync + 'static,
-    ) -> Self {
-        self.certificates.client = Some(Source::asked(source));
-        self
-    }
-
-    /// Sets the time limit for connecting to one host, including all its addresses, TLS and login. Default: 5 s.
-    pub fn connect_timeout(mut self, limit: Duration) -> Self {
-        self.connect_timeout = limit;
-        self
-    }
-
     /// Sets whether to accept a proxy. It must give each connection its own server session, always on the same server.
     /// By default, a visible proxy is refused.
     pub fn trust_proxy(mut self, trust: bool) -> Self {
         self.trusts_proxy = trust;
-        self
-    }
-
-    /// Sets how names are mapped to lock names of the server. Default: [`NameRule::DotNet`].
-    pub fn names(mut self, rule: NameRule) -> Self {
-        self.names = rule;
-        self
-    }
-
-    /// Sets a prefix for all names, which is added before they are mapped. Use it to separate applications, because all
-    /// databases of a server share its locks. Default: none.
-    pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
-        self.prefix = prefix.into();
         self
     }
 
@@ -244,16 +183,8 @@ impl MySql {
     ///
     /// `Misconfigured` if the name is invalid.
     pub fn token_table(mut self, name: impl Into<String>) -> Result<Self> {
-        let name = name.into();
-        match is_table(&name) {
-            true => {
-                self.token_table = name;
-                Ok(self)
-            }
-            false => Err(Error::misconfigured("invalid table name").with_advice(
-                "use only letters, digits, _, $ and -, such as pilotman_fencing_token or app.fencing_token",
-            )),
-        }
+        self.token_table = OBJECT_NAMES.check("table", name.into())?;
+        Ok(self)
     }
 
     /// Sets the table with the records of elections and scheduled jobs, as `name` or `database.name`. The first record
@@ -263,22 +194,8 @@ impl MySql {
     ///
     /// `Misconfigured` if the name is invalid.
     pub fn record_table(mut self, name: impl Into<String>) -> Result<Self> {
-        let name = name.into();
-        match is_table(&name) {
-            true => {
-                self.record_table = name;
-                Ok(self)
-            }
-            false => Err(Error::misconfigured("invalid table name")
-                .with_advice("use only letters, digits, _, $ and -, such as pilotman_record or app.pilotman_record")),
-        }
-    }
-
-    /// Sets limits and timeouts of the sessions. Sessions with holds are checked four times a second regardless of the
-    /// heartbeat, because the driver hides its socket.
-    pub fn sessions(mut self, options: SessionOptions) -> Self {
-        self.sessions = options;
-        self
+        self.record_table = OBJECT_NAMES.check("table", name.into())?;
+        Ok(self)
     }
 
     /// Returns the user name for the login.
@@ -289,25 +206,13 @@ impl MySql {
 
     /// Returns the quoted name of the token table for SQL.
     pub(crate) fn quoted_table(&self) -> String {
-        quoted(&self.token_table)
+        OBJECT_NAMES.quote(&self.token_table)
     }
 
     /// Returns the quoted name of the record table for SQL.
     pub(crate) fn quoted_records(&self) -> String {
-        quoted(&self.record_table)
+        OBJECT_NAMES.quote(&self.record_table)
     }
-}
-
-/// Returns whether this is a valid `name` or `database.name`.
-fn is_table(name: &str) -> bool {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_$-".contains(c);
-    let is_part = |part: &str| !part.is_empty() && part.len() <= MAX_TABLE_NAME && part.chars().all(is_plain);
-    name.split('.').count() <= 2 && name.split('.').all(is_part)
-}
-
-fn quoted(name: &str) -> String {
-    let parts: Vec<_> = name.split('.').map(|part| format!("`{part}`")).collect();
-    parts.join(".")
 }
 
 impl fmt::Debug for MySql {
@@ -338,10 +243,10 @@ mod tests {
             ("::1", tcp("::1", 3306)),
             ("/run/mysqld/mysqld.sock", Host::Unix("/run/mysqld/mysqld.sock".into())),
         ] {
-            assert_eq!(Host::parse(text).unwrap(), host, "{text}");
+            assert_eq!(parse_host(text).unwrap(), host, "{text}");
         }
         for bad in ["", ":1", "h:", "h:x", "h:0", "h:70000", "[::1]x", "u@h", "a b", "h/db", "/a\0"] {
-            let error = Host::parse(bad).unwrap_err();
+            let error = parse_host(bad).unwrap_err();
             assert!(error.to_string().contains("write it as in"), "{bad}: {error}");
         }
     }

@@ -1,38 +1,28 @@
 //! A session of this backend.
 
-use std::future;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row, Statement};
-use pilotman_core::backend::BoxFuture;
-use pilotman_core::{Error, ErrorKind, LossReason, Result};
-use pilotman_session::{Attempted, CachedStatement, Granted, Session, Stop, hex};
+use pilotman_core::{Error, Result};
+use pilotman_session::{CachedStatement, Stop, hex};
 
-use crate::connect::{Connector, Identity, Server};
+use crate::connect::{Connector, Identity, Server, TokenHistory};
 use crate::control::{self, Control};
-use crate::failure;
+use crate::failure::{self, catch_panic};
 use crate::options::MySql;
-use crate::panics::catch_panic;
 use crate::request::MySqlRequest;
-use crate::statements::{self, ALREADY_HELD, READ_ONLY, text};
-use crate::tokens::{self, TokenHistory};
-
-/// The most locks that one statement releases.
-const MAX_RELEASES: usize = 200;
-/// How often a session with holds is checked. So a killed session is reported within a second even on a busy machine.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+use crate::statements::{self, READ_ONLY, text};
 
 /// A session that acquires and releases locks.
 pub(crate) struct MySqlSession {
-    connector: Arc<Connector>,
-    server: Server,
-    conn: Conn,
-    identity: Identity,
+    pub(crate) connector: Arc<Connector>,
+    pub(crate) server: Server,
+    pub(crate) conn: Conn,
+    pub(crate) identity: Identity,
     /// Whether the session's holds are unknown.
-    is_lost: bool,
+    pub(crate) is_lost: bool,
     /// Whether this session has created a fencing token.
     gave_tokens: bool,
     /// One statement for each [`Call`].
@@ -54,8 +44,17 @@ struct WaitResult {
 }
 
 impl MySqlSession {
-    pub(crate) fn new(connector: Arc<Connector>, server: Server, conn: Conn, identity: Identity) -> Self {
-        Self { connector, server, conn, identity, is_lost: false, gave_tokens: false, statements: Default::default() }
+    pub(crate) async fn open(connector: &Arc<Connector>) -> Result<Self> {
+        let (server, conn, identity) = connector.any_host().await?;
+        Ok(Self {
+            connector: connector.clone(),
+            server,
+            conn,
+            identity,
+            is_lost: false,
+            gave_tokens: false,
+            statements: Default::default(),
+        })
     }
 
     pub(crate) fn mysql(&self) -> &MySql {
@@ -84,7 +83,7 @@ impl MySqlSession {
         self.is_lost = true;
     }
 
-    fn check_end<T>(&mut self, answer: mysql_async::Result<T>) -> mysql_async::Result<T> {
+    pub(crate) fn check_end<T>(&mut self, answer: mysql_async::Result<T>) -> mysql_async::Result<T> {
         answer.inspect_err(|error| self.is_lost |= failure::is_end(error))
     }
 
@@ -128,7 +127,7 @@ impl MySqlSession {
         Ok(self.conn.last_insert_id())
     }
 
-    fn name<'a>(&self, request: &'a MySqlRequest) -> &'a str {
+    pub(crate) fn name<'a>(&self, request: &'a MySqlRequest) -> &'a str {
         request.name.on(self.is_mariadb())
     }
 
@@ -167,7 +166,7 @@ impl MySqlSession {
     }
 
     /// Releases a lock after a wait that failed or was stopped, because the server may have granted the lock first.
-    async fn undo(&mut self, name: &str) {
+    pub(crate) async fn undo(&mut self, name: &str) {
         if self.is_lost {
             return;
         }
@@ -182,7 +181,7 @@ impl MySqlSession {
     }
 
     /// Waits for a lock. Returns whether it was granted before the wait was stopped.
-    async fn wait(&mut self, name: &str, stop: &mut Stop) -> Result<bool> {
+    pub(crate) async fn wait(&mut self, name: &str, stop: &mut Stop) -> Result<bool> {
         let sql = statements::wait(name);
         loop {
             let WaitResult { answer, was_ended } = self.wait_until(&sql, stop).await;
@@ -226,112 +225,5 @@ impl MySqlSession {
     fn interrupted(&mut self) -> Error {
         self.is_lost = true;
         Error::unavailable("the wait for the lock was cancelled on the server").no_effect(true)
-    }
-
-    /// Adds the requested fencing token. If that fails, releases the hold.
-    async fn with_token(&mut self, request: &MySqlRequest) -> Result<Granted<()>> {
-        if !request.token {
-            return Ok(Granted { cookie: (), token: None });
-        }
-        match tokens::next(self, request.name.as_str()).await {
-            Ok(token) => Ok(Granted { cookie: (), token: Some(token) }),
-            Err(error) => {
-                let name = self.name(request);
-                self.undo(name).await;
-                Err(error)
-            }
-        }
-    }
-}
-
-impl Session for MySqlSession {
-    type Request = MySqlRequest;
-    type Cookie = ();
-
-    /// If somebody cancels the attempt, it is unknown whether the lock was granted: the session may have another hold
-    /// whose name the server treats as equal. So the session is closed.
-    async fn try_lock(&mut self, request: &MySqlRequest, _: &[()]) -> Result<Attempted<()>> {
-        let name = self.name(request);
-        let answer = match self.call(Call::Attempt, name).await {
-            Ok(answer) => answer,
-            Err(error) => {
-                self.is_lost |= failure::is_interrupted(&error);
-                let error = failure::of_statement(error);
-                self.undo(name).await;
-                return Err(error);
-            }
-        };
-        match answer.as_deref() {
-            Some("1") => self.with_token(request).await.map(Attempted::Granted),
-            Some("0" | ALREADY_HELD) => Ok(Attempted::Contended),
-            // A new session reaches the primary, or reports the problem. This one keeps its holds.
-            Some(READ_ONLY) => Ok(Attempted::Elsewhere),
-            _ => {
-                self.is_lost = true;
-                Err(Error::unavailable("the server returned no result for the attempt").no_effect(true))
-            }
-        }
-    }
-
-    async fn lock(&mut self, request: &MySqlRequest, mut stop: Stop) -> Result<Option<Granted<()>>> {
-        let name = self.name(request);
-        match self.wait(name, &mut stop).await? {
-            true => self.with_token(request).await.map(Some),
-            false => Ok(None),
-        }
-    }
-
-    async fn unlock(&mut self, holds: &[(MySqlRequest, ())]) -> Result<Vec<bool>> {
-        if let [(request, ())] = holds {
-            let released = self.call(Call::Release, self.name(request)).await.map_err(failure::of_statement)?;
-            return Ok(vec![released.as_deref() == Some("1")]);
-        }
-        let mut found = Vec::with_capacity(holds.len());
-        for part in holds.chunks(MAX_RELEASES) {
-            let sql = statements::release(part.iter().map(|(request, ())| self.name(request)));
-            let rows = self.rows(&sql).await.map_err(failure::of_statement)?;
-            let row = rows
-                .first()
-                .ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned no result for a release"))?;
-            found.extend((0..part.len()).map(|at| text(row, at).as_deref() == Some("1")));
-        }
-        Ok(found)
-    }
-
-    async fn mint(&mut self, request: &MySqlRequest) -> Result<u64> {
-        match self.is_usable() {
-            true => tokens::next(self, request.name.as_str()).await,
-            false => Err(Error::lost(LossReason::SessionEnded)),
-        }
-    }
-
-    async fn ping(&mut self) -> Result<()> {
-        let answer = catch_panic(self.conn.ping()).await;
-        self.check_end(answer).map_err(failure::lost)
-    }
-
-    fn is_usable(&self) -> bool {
-        !self.is_lost && !self.conn.is_disconnected()
-    }
-
-    fn closed(&self) -> BoxFuture<'static, ()> {
-        // The driver hides its socket.
-        Box::pin(future::pending())
-    }
-
-    fn longest_silence(&self) -> Option<Duration> {
-        Some(CHECK_INTERVAL)
-    }
-
-    fn end_remotely(&self) -> BoxFuture<'static, ()> {
-        Box::pin(control::end_session(self.connector.clone(), self.server.clone(), self.identity.clone()))
-    }
-
-    async fn end(self) {
-        if self.is_usable()
-            && let Err(error) = catch_panic(self.conn.disconnect()).await
-        {
-            tracing::debug!(%error, "a session didn't end cleanly");
-        }
     }
 }

@@ -3,6 +3,9 @@
 use mysql_async::{Row, Value};
 use pilotman_session::hex;
 
+/// The connection attribute with a program's labels.
+pub(crate) const LABELS: &str = "pilotman_labels";
+
 /// The longest wait on the server, after which it starts again: a year, the longest that both servers accept.
 const MAX_WAIT_SECONDS: u32 = 31_536_000;
 

@@ -2,10 +2,6 @@
 //!
 //! The table can lose tokens in a crash, a failover or a restore, or if somebody drops it. So no token is less than the
 //! server's time in microseconds since 1970. Each is greater than all before it, unless that clock goes back.
-//!
-
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use pilotman_core::{Error, ErrorKind, Result};
 
@@ -15,33 +11,6 @@ use crate::statements::{literal, number};
 
 /// The server's time in UTC, because local time goes back once a year.
 pub(crate) const NOW: &str = "CAST(TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TIMESTAMP(6)) AS UNSIGNED)";
-
-/// What all sessions know about the table.
-#[derive(Debug, Default)]
-pub(crate) struct TokenHistory {
-    /// The greatest token that this process got, with its name.
-    last: Mutex<Option<(String, u64)>>,
-    /// Whether the table has lost tokens of this process.
-    has_gaps: AtomicBool,
-}
-
-impl TokenHistory {
-    fn last(&self) -> Option<(String, u64)> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn keep(&self, name: &str, token: u64) {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.as_ref().is_none_or(|(_, last)| *last < token) {
-            *last = Some((name.to_owned(), token));
-        }
-    }
-
-    /// Returns whether the table has lost tokens since this process started.
-    pub(crate) fn has_gaps(&self) -> bool {
-        self.has_gaps.load(Ordering::Acquire)
-    }
-}
 
 /// Returns a new token for a lock that this session holds. This is a durable write.
 pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> {
@@ -106,7 +75,7 @@ async fn compare(session: &mut MySqlSession) {
         Err(error) => !failure::is_missing(&error),
     };
     if !is_known {
-        session.tokens().has_gaps.store(true, Ordering::Release);
+        session.tokens().gaps.record_gap();
         tracing::warn!(
             lock.backend = "mysql",
             lock.name = name,

@@ -8,8 +8,9 @@ use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Holder, I
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Primitive, Result, Target, Waiting};
 use pilotman_session::{Sessions, holds_on_sessions};
 
-use crate::connect::{Connector, OracleDriver};
+use crate::connect::Connector;
 use crate::driver::Driver;
+use crate::locking::OracleDriver;
 use crate::names::LockName;
 use crate::options::{MIN_HEARTBEAT, Oracle};
 use crate::request::{Mode, OracleRequest};
@@ -137,8 +138,7 @@ impl Backend for OracleBackend {
     }
 
     fn start(&self, environment: Environment) {
-        // A backend belongs to one engine. Ignore a second one.
-        let _ = self.connector.environment.set(environment.clone());
+        self.connector.environment.set(environment.clone());
         self.sessions.start(environment);
     }
 

@@ -1,20 +1,16 @@
 //! Opens sessions.
 
-use std::fmt;
 use std::future::Future;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{BoxFuture, Environment};
-use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::Tokens;
+use pilotman_session::{EnvironmentCell, Tokens};
 
 use crate::driver::{Driver, Failure};
 use crate::failure;
 use crate::logins::Logins;
 use crate::options::Oracle;
-use crate::session::OracleSession;
 use crate::statements::{self, SessionId, count, text};
 use crate::worker::{self, Worker};
 
@@ -28,60 +24,28 @@ const MAX_HANGING: usize = 64;
 const MAX_CONTROL_CONNECTING: usize = 4;
 const MAX_CONTROL_HANGING: usize = 16;
 
-/// See the [module](self). Cheap to clone.
-#[derive(Clone)]
-pub(crate) struct OracleDriver(pub(crate) Arc<Connector>);
-
 /// The state that all sessions share.
 pub(crate) struct Connector {
     pub(crate) oracle: Oracle,
     pub(crate) driver: Arc<dyn Driver>,
-    pub(crate) environment: OnceLock<Environment>,
+    pub(crate) environment: EnvironmentCell,
     /// Checks the numbers of the token sequence.
     pub(crate) tokens: Tokens,
     session_logins: Logins,
     control_logins: Logins,
 }
 
-impl fmt::Debug for OracleDriver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("OracleDriver").field(&self.0.driver.name()).field(&self.0.oracle).finish()
-    }
-}
-
-impl pilotman_session::Driver for OracleDriver {
-    type Session = OracleSession;
-
-    fn connect(&self) -> BoxFuture<'_, Result<OracleSession>> {
-        Box::pin(self.0.connect())
-    }
-}
-
 impl Connector {
     pub(crate) fn new(oracle: Oracle, driver: Arc<dyn Driver>) -> Self {
         let session_logins = Logins::new(MAX_CONNECTING, oracle.sessions.max_sessions + MAX_HANGING);
         let control_logins = Logins::new(MAX_CONTROL_CONNECTING, MAX_CONTROL_HANGING);
-        Self { oracle, driver, environment: OnceLock::new(), tokens: Tokens::default(), session_logins, control_logins }
-    }
-
-    pub(crate) fn environment(&self) -> Result<&Environment> {
-        self.environment
-            .get()
-            .ok_or_else(|| Error::new(ErrorKind::Internal, "the backend was used before its engine started it"))
-    }
-
-    /// Runs `work`, and returns the error `late` after this time.
-    pub(crate) async fn within<T>(
-        &self,
-        limit: Duration,
-        work: impl Future<Output = Result<T>>,
-        late: impl FnOnce() -> Error,
-    ) -> Result<T> {
-        let timer = Sleep::new(self.environment()?.clock.clone(), limit);
-        tokio::select! {
-            biased;
-            done = work => done,
-            () = timer => Err(late()),
+        Self {
+            oracle,
+            driver,
+            environment: EnvironmentCell::default(),
+            tokens: Tokens::default(),
+            session_logins,
+            control_logins,
         }
     }
 
@@ -91,19 +55,19 @@ impl Connector {
         limit: Duration,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let answer = self.within(limit, async { Ok(work.await) }, || Error::unavailable("late")).await;
+        let answer = self.environment.within(limit, async { Ok(work.await) }, || Error::unavailable("late")).await;
         answer.unwrap_or_else(|_| Err(Failure::late()))
     }
 
     /// Opens a session, and checks that the database is a primary.
-    async fn connect(self: &Arc<Self>) -> Result<OracleSession> {
+    pub(crate) async fn connect(self: &Arc<Self>) -> Result<(Worker, Option<SessionId>)> {
         let limit = self.oracle.connect_timeout;
         let late = || {
             Error::unavailable(format!("the database did not open a session within {limit:?}"))
                 .with_advice("check that the host is reachable, and that its listener and database respond")
                 .no_effect(true)
         };
-        self.within(limit, self.open_session(limit), late).await
+        self.environment.within(limit, self.open_session(limit), late).await
     }
 
     /// Opens a connection to end another session.
@@ -113,19 +77,19 @@ impl Connector {
 
     /// Opens a connection.
     async fn log_in(&self, logins: &Logins, limit: Duration) -> Result<Worker> {
-        let clock = &self.environment()?.clock;
+        let clock = &self.environment.get()?.clock;
         let closed = || Error::new(ErrorKind::Closed, "no more sessions can be opened");
         let turn = async { logins.turn(clock, limit).await.ok_or_else(closed) };
         // Wait for half of the time only, so that the caller gets this error and not a general timeout.
-        let turn = self.within(limit / 2, turn, || worker::too_many_hang(limit / 2)).await?;
+        let turn = self.environment.within(limit / 2, turn, || worker::too_many_hang(limit / 2)).await?;
         Worker::open(self.driver.clone(), limit, turn)
             .await
             .map_err(|failure| failure::of_connecting(&self.oracle, failure))
     }
 
-    async fn open_session(self: &Arc<Self>, limit: Duration) -> Result<OracleSession> {
+    async fn open_session(self: &Arc<Self>, limit: Duration) -> Result<(Worker, Option<SessionId>)> {
         let worker = self.log_in(&self.session_logins, limit).await?;
-        let call = statements::begin(&self.environment()?.labelled(&self.oracle.application_name, MODULE));
+        let call = statements::begin(&self.environment.get()?.labelled(&self.oracle.application_name, MODULE));
         let answer = match worker.run(call, limit).await {
             Ok(answer) => answer,
             Err(failure) => return Err(failure::of_connecting(&self.oracle, failure)),
@@ -143,6 +107,6 @@ impl Connector {
         let id = worker
             .serial
             .and_then(|serial| Some(SessionId { sid: count(&answer, 0)?, serial, instance: count(&answer, 1)? }));
-        Ok(OracleSession::new(self.clone(), worker, id))
+        Ok((worker, id))
     }
 }

@@ -18,7 +18,7 @@ const ALREADY_ENDED: [Option<u32>; 2] = [Some(30), Some(31)];
 
 /// Ends a session. Few users have the permission. Without it, this gives up after a warning.
 pub(crate) async fn end_session(connector: Arc<Connector>, id: SessionId) {
-    let Ok(clock) = connector.environment().map(|environment| environment.clock.clone()) else { return };
+    let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else { return };
     let backend = Arc::downgrade(&connector);
     let mut kept = Some(connector);
     let mut pause = Duration::from_millis(500);
@@ -32,7 +32,7 @@ pub(crate) async fn end_session(connector: Arc<Connector>, id: SessionId) {
             Ok(answer)
         };
         let late = || pilotman_core::Error::unavailable("the database did not respond");
-        match connector.within(limit * 2, ended, late).await {
+        match connector.environment.within(limit * 2, ended, late).await {
             Ok(Ok(_)) => return,
             Ok(Err(failure)) if ALREADY_ENDED.contains(&failure.code) => return,
             Ok(Err(failure)) if failure::is_forbidden(&failure) => {

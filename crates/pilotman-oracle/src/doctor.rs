@@ -15,7 +15,8 @@ pub(crate) async fn diagnose(session: &mut OracleSession, max_sessions: usize) -
     findings.extend(server(session).await);
     findings.extend(limits(session, max_sessions).await);
     findings.push(character_set(session).await);
-    findings.push(tokens(session).await);
+    let sequence = tokens(session).await;
+    findings.push(session.tokens().finding(sequence));
     findings.push(views(session).await);
     findings.push(Finding::note(
         "verified",

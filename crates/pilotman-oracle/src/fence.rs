@@ -40,6 +40,7 @@
 //! written, or the row is missing.
 
 use pilotman_core::{Error, Fence, Result};
+use pilotman_session::fence::{check_length, missing_table, signed_token};
 
 use crate::driver::{self, Call, Failure, Value};
 use crate::failure;
@@ -141,23 +142,14 @@ pub fn create_table(connection: &impl Connection) -> Result<()> {
 pub fn admit(connection: &impl Connection, fence: &Fence) -> Result<()> {
     const NO_TABLE: [u32; 2] = [942, 6550];
     let about = |error: Error| error.with_lock(fence.lock());
-    if fence.lock().len() > MAX_LOCK_NAME {
-        let text = format!("the name is longer than {MAX_LOCK_NAME} bytes, the limit of the fence table");
-        return Err(about(Error::invalid_name(text)));
-    }
-    let token = i64::try_from(fence.token()).map_err(|_| {
-        about(Error::misconfigured(format!("the fencing token {} is too large for the driver", fence.token())))
-    })?;
+    check_length(fence.lock().len(), MAX_LOCK_NAME, "bytes").map_err(about)?;
+    let token = signed_token(fence).map_err(about)?;
     let call = Call::new(ADMIT).number("epoch", fence.epoch().into()).number("token", token);
     let call = call.text("lock_name", fence.lock()).text("source", fence.source());
     let newest = match connection.run(&call.out_number("newest_epoch").out_number("newest_token")) {
         Ok(newest) => newest,
         Err(failure) if failure.code.is_some_and(|code| NO_TABLE.contains(&code)) => {
-            return Err(about(
-                Error::misconfigured("the table pilotman_fence is missing or not visible to this user")
-                    .with_source(failure)
-                    .with_advice("create it once with pilotman::fence::oracle::create_table or its SQL"),
-            ));
+            return Err(about(missing_table("oracle").with_source(failure)));
         }
         Err(failure) => return Err(about(failure::of_user(failure))),
     };

@@ -9,7 +9,8 @@
 // - `connect`: opens sessions
 // - `worker`: the thread of a session, because drivers block
 // - `driver`: the interface of drivers, and two implementations
-// - `session`: attempts, waits in slices, upgrades and releases on one session
+// - `session`: the state of one session, and its calls to the server
+// - `locking`: acquires, waits and releases, as the session pool calls them
 // - `control`: ends unreachable sessions
 // - `tokens`: fencing tokens
 // - `statements`: the PL/SQL, and functions that read its results
@@ -25,6 +26,7 @@ pub mod driver;
 mod failure;
 pub mod fence;
 mod inspect;
+mod locking;
 mod logins;
 mod names;
 mod options;

@@ -3,7 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use pilotman_core::{Error, NameRule, Primitive, Result};
+use pilotman_session::hex;
 use sha2::{Digest, Sha256, Sha512};
 
 use crate::options::Oracle;
@@ -60,7 +62,7 @@ fn dotnet(name: &str) -> String {
         false => {
             // Cut by UTF-16 units, as in .NET: half a surrogate pair is sent as a replacement character.
             let start: Vec<u16> = name.encode_utf16().take(MAX_LENGTH - DOTNET_HASH_LENGTH).collect();
-            String::from_utf16_lossy(&start) + &base64(&Sha512::digest(name.as_bytes()))
+            String::from_utf16_lossy(&start) + &BASE64_STANDARD.encode(Sha512::digest(name.as_bytes()))
         }
     };
     match mapped.len() <= MAX_LENGTH {
@@ -73,9 +75,7 @@ fn dotnet(name: &str) -> String {
 fn strict(name: &str, kind: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
     let readable: String = name.chars().take(SHOWN_CHARS).map(plain).collect();
-    let digest = Sha256::digest(name.as_bytes());
-    let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("{readable}{kind}.{hex}")
+    format!("{readable}{kind}.{}", hex(&Sha256::digest(name.as_bytes())))
 }
 
 /// Returns the name unchanged if the server supports it.
@@ -96,19 +96,6 @@ fn exact(name: &str) -> Result<String> {
     Ok(name.to_owned())
 }
 
-fn base64(bytes: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for part in bytes.chunks(3) {
-        let group = part.iter().fold(0u32, |group, byte| group << 8 | u32::from(*byte)) << (8 * (3 - part.len()));
-        for at in 0..4 {
-            let character = char::from(ALPHABET[(group >> (18 - 6 * at) & 63) as usize]);
-            text.push(if at <= part.len() { character } else { '=' });
-        }
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -125,26 +112,20 @@ mod tests {
     }
 
     #[test]
-    fn base64_matches_the_standard() {
-        for (bytes, text) in [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg==")] {
-            assert_eq!(base64(bytes.as_bytes()), text);
-        }
-    }
-
-    #[test]
     fn names_match_the_dotnet_library() {
         // The rule: unchanged up to 128 UTF-16 units; otherwise 40 of them, and SHA-512 in base 64.
         for name in ["abc", "ABC", "\\", "a b", &"a".repeat(128), &"\\".repeat(128)] {
             assert_eq!(mutex(name, NameRule::DotNet), name);
         }
         let long = "x".repeat(129);
-        let expected = "x".repeat(40) + &base64(&Sha512::digest(long.as_bytes()));
+        let expected = "x".repeat(40) + &BASE64_STANDARD.encode(Sha512::digest(long.as_bytes()));
         assert_eq!(mutex(&long, NameRule::DotNet), expected);
         assert_eq!(expected.len(), 128);
         assert!(expected.ends_with("=="));
         // The known hash of an empty text.
         assert!(
-            base64(&Sha512::digest(b""))
+            BASE64_STANDARD
+                .encode(Sha512::digest(b""))
                 .starts_with("z4PhNX7vuL3xVChQ1m2AB9Yg5AULVxXcg/SpIdNs6c5H0NE8XYXysP+DGNKHfuwv")
         );
     }

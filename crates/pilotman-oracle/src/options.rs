@@ -1,19 +1,22 @@
 //! Options of the backend: the database, and the use of its locks.
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::SessionOptions;
+use pilotman_session::{ObjectNames, SessionOptions, Source, option_setters};
 
 /// The advice for connect strings.
 pub(crate) const CONNECT_STRING_ADVICE: &str = "write it like db.example:1521/SERVICE, \
     tcps://db.example:2484/SERVICE or (DESCRIPTION=…), or use an alias of a tnsnames.ora";
 /// The minimum heartbeat. A waiting session responds once in a slice of a second, and needs time for the response.
 pub(crate) const MIN_HEARTBEAT: Duration = Duration::from_secs(2);
-/// The maximum length of the names of a sequence and its owner that all versions support.
-const MAX_SEQUENCE_LENGTH: usize = 30;
+const OBJECT_NAMES: ObjectNames = ObjectNames {
+    max_length: 30,
+    allows: |c| c.is_ascii_alphanumeric() || "_$#".contains(c),
+    quotes: ['"', '"'],
+    advice: "write it like LOCK_TOKEN or APP.LOCK_TOKEN, with only letters, digits, _, $ and #",
+};
 
 /// An Oracle Database, and options for its locks.
 ///
@@ -32,10 +35,9 @@ const MAX_SEQUENCE_LENGTH: usize = 30;
 pub struct Oracle {
     pub(crate) connect_string: String,
     pub(crate) user: Option<String>,
-    pub(crate) password: Option<Secret>,
-    pub(crate) password_source: Option<PasswordSource>,
+    pub(crate) password: Option<Source<String>>,
     pub(crate) wallet: Option<String>,
-    pub(crate) wallet_password: Option<Secret>,
+    pub(crate) wallet_password: Option<Source<String>>,
     pub(crate) application_name: String,
     pub(crate) client_library: bool,
     pub(crate) connect_timeout: Duration,
@@ -46,26 +48,11 @@ pub struct Oracle {
     pub(crate) sessions: SessionOptions,
 }
 
-/// Returns the current password.
-pub(crate) type PasswordSource = Arc<dyn Fn() -> Result<String> + Send + Sync>;
-
 /// Returns the error for a pooled server.
 pub(crate) fn pooled_server() -> Error {
     Error::misconfigured("the connect string requests a pooled server (DRCP)").with_advice(
         "use a dedicated server, because a pooled session can pass to another client or end, with its locks",
     )
-}
-
-/// A text that no log may show.
-#[derive(Clone)]
-pub(crate) struct Secret(
-    #[cfg_attr(not(any(feature = "odpi", feature = "thin")), allow(dead_code))] pub(crate) Arc<str>,
-);
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("…")
-    }
 }
 
 impl Oracle {
@@ -107,7 +94,6 @@ impl Oracle {
             connect_string,
             user: None,
             password: None,
-            password_source: None,
             wallet: None,
             wallet_password: None,
             application_name: "pilotman".to_owned(),
@@ -126,23 +112,37 @@ impl Oracle {
         &self.connect_string
     }
 
-    /// Sets the user. Default: none, which requires the client library (authentication by the operating system or a
-    /// wallet).
-    pub fn user(mut self, user: impl Into<String>) -> Self {
-        self.user = Some(user.into());
-        self
+    option_setters! {
+        /// Sets the user. Default: none, which requires the client library (authentication by the operating system or a
+        /// wallet).
+        user,
+        /// Sets the name of the sessions in the database (`MODULE` in `V$SESSION`, at most 48 bytes). Default: `pilotman`.
+        application_name,
+        /// Sets the time limit for connecting, including the login. Default: 5 s.
+        connect_timeout,
+        /// Sets how lock names become names of `DBMS_LOCK`. Default: [`NameRule::DotNet`].
+        names,
+        /// Sets a prefix for all names. It is added before they are mapped. All users of a database share its locks.
+        /// Default: none.
+        prefix,
+        /// Gives reader-writer locks the same names as the .NET library, so that both exclude each other. In .NET, a mutex
+        /// and a reader-writer lock with the same name are one lock. Default: `false`.
+        dotnet_rw,
+        /// Sets the options of the sessions. The heartbeat must be at least 2 s. Whatever it is, a session with holds is
+        /// checked four times a second. Each session has a thread.
+        sessions,
     }
 
     /// Sets the password. Default: none.
     pub fn password(mut self, password: impl AsRef<str>) -> Self {
-        self.password = Some(Secret(password.as_ref().into()));
+        self.password = Some(Source::given(password.as_ref().into()));
         self
     }
 
     /// Sets a function that returns the current password. It is called for each new session, on a thread where it may
     /// block.
     pub fn password_from(mut self, source: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
-        self.password_source = Some(Arc::new(source));
+        self.password = Some(Source::asked(source));
         self
     }
 
@@ -156,13 +156,7 @@ impl Oracle {
 
     /// Sets the password of the wallet. Default: none.
     pub fn wallet_password(mut self, password: impl AsRef<str>) -> Self {
-        self.wallet_password = Some(Secret(password.as_ref().into()));
-        self
-    }
-
-    /// Sets the name of the sessions in the database (`MODULE` in `V$SESSION`, at most 48 bytes). Default: `pilotman`.
-    pub fn application_name(mut self, name: impl Into<String>) -> Self {
-        self.application_name = name.into();
+        self.wallet_password = Some(Source::given(password.as_ref().into()));
         self
     }
 
@@ -170,32 +164,6 @@ impl Oracle {
     /// Default: `false` if `thin` is built in.
     pub fn client_library(mut self, uses: bool) -> Self {
         self.client_library = uses;
-        self
-    }
-
-    /// Sets the time limit for connecting, including the login. Default: 5 s.
-    pub fn connect_timeout(mut self, limit: Duration) -> Self {
-        self.connect_timeout = limit;
-        self
-    }
-
-    /// Sets how lock names become names of `DBMS_LOCK`. Default: [`NameRule::DotNet`].
-    pub fn names(mut self, rule: NameRule) -> Self {
-        self.names = rule;
-        self
-    }
-
-    /// Sets a prefix for all names. It is added before they are mapped. All users of a database share its locks.
-    /// Default: none.
-    pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
-        self.prefix = prefix.into();
-        self
-    }
-
-    /// Gives reader-writer locks the same names as the .NET library, so that both exclude each other. In .NET, a mutex
-    /// and a reader-writer lock with the same name are one lock. Default: `false`.
-    pub fn dotnet_rw(mut self, same: bool) -> Self {
-        self.dotnet_rw = same;
         self
     }
 
@@ -207,25 +175,8 @@ impl Oracle {
     ///
     /// Returns `Misconfigured` if the name is invalid.
     pub fn token_sequence(mut self, name: impl AsRef<str>) -> Result<Self> {
-        let name = name.as_ref();
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "_$#".contains(c);
-        let is_part = |part: &str| !part.is_empty() && part.len() <= MAX_SEQUENCE_LENGTH && part.chars().all(is_plain);
-        match name.split('.').count() <= 2 && name.split('.').all(is_part) {
-            true => {
-                let parts: Vec<_> = name.split('.').map(|part| format!("\"{part}\"")).collect();
-                self.token_sequence = parts.join(".");
-                Ok(self)
-            }
-            false => Err(Error::misconfigured("the name of the sequence is invalid")
-                .with_advice("write it like LOCK_TOKEN or APP.LOCK_TOKEN, with only letters, digits, _, $ and #")),
-        }
-    }
-
-    /// Sets the options of the sessions. The heartbeat must be at least 2 s. Whatever it is, a session with holds is
-    /// checked four times a second. Each session has a thread.
-    pub fn sessions(mut self, options: SessionOptions) -> Self {
-        self.sessions = options;
-        self
+        self.token_sequence = OBJECT_NAMES.quote(&OBJECT_NAMES.check("sequence", name.as_ref().to_owned())?);
+        Ok(self)
     }
 
     /// Returns the application name with the characters that network names support.

@@ -1,30 +1,25 @@
 //! A database session that holds and waits for locks.
 
 use std::collections::HashMap;
-use std::future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::Time;
-use pilotman_core::{Error, ErrorKind, LossReason, Result};
-use pilotman_session::{Attempted, Granted, Session, Stop, Tokens};
+use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_session::Tokens;
 
 use crate::connect::Connector;
 use crate::driver::{After, Call, Failure, Value};
 use crate::failure::{self, Answer};
 use crate::names::LockName;
 use crate::options::Oracle;
-use crate::request::{Mode, OracleRequest};
-use crate::statements::{self, MAX_RELEASES, SessionId, number, text};
+use crate::request::OracleRequest;
+use crate::statements::{self, SessionId, number, text};
 use crate::worker::Worker;
-use crate::{control, tokens};
 
 /// The duration of one wait in the queue of the database, in seconds. Waits are split into slices because the driver
 /// can't be interrupted.
-const SLICE_SECONDS: u8 = 1;
-/// How often a session with holds is checked. That reports a killed session within a second, even on a busy machine.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const SLICE_SECONDS: u8 = 1;
 /// How often the name of a held lock is refreshed. The database may forget a name that nobody has requested for ten
 /// days.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(12 * 3600);
@@ -35,28 +30,36 @@ const MAX_HANDLES: usize = 4096;
 
 /// See the [module](self).
 pub(crate) struct OracleSession {
-    connector: Arc<Connector>,
-    worker: Worker,
-    id: Option<SessionId>,
+    pub(crate) connector: Arc<Connector>,
+    pub(crate) worker: Worker,
+    pub(crate) id: Option<SessionId>,
     /// The cached handles of names.
     handles: HashMap<LockName, Handle>,
     /// The handles of held locks.
-    held: HashMap<LockName, Handle>,
+    pub(crate) held: HashMap<LockName, Handle>,
     /// Marks the session as unusable, because its holds are unknown.
-    is_lost: bool,
+    pub(crate) is_lost: bool,
 }
 
 /// The id of a lock in this session.
 #[derive(Debug, Clone)]
-struct Handle {
-    text: Arc<str>,
+pub(crate) struct Handle {
+    pub(crate) text: Arc<str>,
     /// When to refresh the name.
     due: Time,
 }
 
 impl OracleSession {
-    pub(crate) fn new(connector: Arc<Connector>, worker: Worker, id: Option<SessionId>) -> Self {
-        Self { connector, worker, id, handles: HashMap::new(), held: HashMap::new(), is_lost: false }
+    pub(crate) async fn open(connector: &Arc<Connector>) -> Result<Self> {
+        let (worker, id) = connector.connect().await?;
+        Ok(Self {
+            connector: connector.clone(),
+            worker,
+            id,
+            handles: HashMap::new(),
+            held: HashMap::new(),
+            is_lost: false,
+        })
     }
 
     pub(crate) fn oracle(&self) -> &Oracle {
@@ -80,11 +83,7 @@ impl OracleSession {
         self.is_lost = true;
     }
 
-    fn now(&self) -> Time {
-        self.connector.environment.get().map_or(Time::ZERO, |environment| environment.clock.now())
-    }
-
-    fn check_state<T>(&mut self, answer: Result<T, Failure>) -> Result<T, Failure> {
+    pub(crate) fn check_state<T>(&mut self, answer: Result<T, Failure>) -> Result<T, Failure> {
         answer.inspect_err(|failure| self.is_lost |= failure.after != After::Usable)
     }
 
@@ -103,24 +102,24 @@ impl OracleSession {
     }
 
     /// Runs a block that may take as long as a slice.
-    async fn run_slice(&mut self, call: Call) -> Result<Vec<Value>, Failure> {
+    pub(crate) async fn run_slice(&mut self, call: Call) -> Result<Vec<Value>, Failure> {
         let limit = Duration::from_secs(SLICE_SECONDS.into()) + self.oracle().sessions.heartbeat;
         let answer = self.connector.answer_within(limit, self.worker.run(call, limit)).await;
         self.check_state(answer)
     }
 
-    fn error(&self, failure: Failure) -> Error {
+    pub(crate) fn error(&self, failure: Failure) -> Error {
         failure::of_statement(self.oracle(), failure)
     }
 
     fn cached_handle(&self, name: &LockName) -> Option<Handle> {
-        self.handles.get(name).filter(|handle| self.now() < handle.due).cloned()
+        self.handles.get(name).filter(|handle| self.connector.environment.now() < handle.due).cloned()
     }
 
     fn add_handle(&mut self, name: &LockName, text: Option<String>) -> Result<Handle> {
         let text =
             text.ok_or_else(|| Error::new(ErrorKind::Internal, "the database returned no handle for the lock"))?;
-        let handle = Handle { text: text.into(), due: self.now().after(REFRESH_INTERVAL) };
+        let handle = Handle { text: text.into(), due: self.connector.environment.now().after(REFRESH_INTERVAL) };
         if self.handles.len() >= MAX_HANDLES {
             self.handles.clear();
         }
@@ -129,7 +128,7 @@ impl OracleSession {
     }
 
     /// Requests a lock, and waits for it for this number of seconds.
-    async fn request(&mut self, request: &OracleRequest, seconds: u8) -> Result<(Handle, Answer)> {
+    pub(crate) async fn request(&mut self, request: &OracleRequest, seconds: u8) -> Result<(Handle, Answer)> {
         let (name, mode) = (&request.name, request.mode);
         if let Some(handle) = self.cached_handle(name) {
             let answer = self.run_slice(statements::request(&handle.text, mode, seconds)).await;
@@ -147,7 +146,7 @@ impl OracleSession {
     }
 
     /// Parses the result of `DBMS_LOCK`. An unknown result makes the session unusable.
-    fn parse_result(&mut self, outs: Result<Vec<Value>, Failure>, at: usize) -> Result<Answer> {
+    pub(crate) fn parse_result(&mut self, outs: Result<Vec<Value>, Failure>, at: usize) -> Result<Answer> {
         let outs = outs.map_err(|failure| self.error(failure))?;
         let answer = failure::answer(number(&outs, at));
         self.is_lost |= matches!(&answer, Err(error) if !error.has_no_effect());
@@ -155,31 +154,14 @@ impl OracleSession {
     }
 
     /// Returns the error for a handle that the database issued, but rejects now.
-    fn illegal_handle(&mut self) -> Error {
+    pub(crate) fn illegal_handle(&mut self) -> Error {
         self.is_lost = true;
         Error::new(ErrorKind::Internal, "the database rejected a handle that it had issued (DBMS_LOCK: 5)")
             .no_effect(true)
     }
 
-    /// Adds the fencing token if the request needs one. If that fails, releases the lock.
-    async fn granted(&mut self, request: &OracleRequest, handle: Handle) -> Result<Granted<Arc<str>>> {
-        let cookie = handle.text.clone();
-        let token = match request.token {
-            true => match tokens::next(self).await {
-                Ok(token) => Some(token),
-                Err(error) => {
-                    self.undo(&cookie).await;
-                    return Err(error);
-                }
-            },
-            false => None,
-        };
-        self.held.insert(request.name.clone(), handle);
-        Ok(Granted { cookie, token })
-    }
-
     /// Releases a lock that is not wanted any more.
-    async fn undo(&mut self, handle: &str) {
+    pub(crate) async fn undo(&mut self, handle: &str) {
         if self.is_lost {
             return;
         }
@@ -191,8 +173,8 @@ impl OracleSession {
     }
 
     /// Refreshes one held name if it is due. A rejected refresh doesn't end the session: there are ten days for it.
-    async fn refresh(&mut self) -> Result<()> {
-        let now = self.now();
+    pub(crate) async fn refresh(&mut self) -> Result<()> {
+        let now = self.connector.environment.now();
         let old = self.held.iter().find(|(_, handle)| now >= handle.due);
         let Some((name, old)) = old.map(|(name, handle)| (name.clone(), handle.text.clone())) else { return Ok(()) };
         let outs = match self.run(statements::refresh(name.as_str())).await {
@@ -205,7 +187,7 @@ impl OracleSession {
                     %error,
                     "can't refresh the name of a held lock; trying again in 10 minutes"
                 );
-                let due = self.now().after(REFRESH_RETRY_INTERVAL);
+                let due = self.connector.environment.now().after(REFRESH_RETRY_INTERVAL);
                 self.held.entry(name).and_modify(|handle| handle.due = due);
                 return Ok(());
             }
@@ -218,110 +200,5 @@ impl OracleSession {
         }
         self.held.insert(name, handle);
         Ok(())
-    }
-}
-
-impl Session for OracleSession {
-    type Request = OracleRequest;
-    type Cookie = Arc<str>;
-
-    async fn try_lock(&mut self, request: &OracleRequest, _: &[Arc<str>]) -> Result<Attempted<Arc<str>>> {
-        match self.request(request, 0).await? {
-            (handle, Answer::Done) => self.granted(request, handle).await.map(Attempted::Granted),
-            (_, Answer::TimedOut) => Ok(Attempted::Contended),
-            // The session has an unexpected hold of this name, so try another session.
-            (_, Answer::Owned) => Ok(Attempted::Elsewhere),
-            (_, Answer::IllegalHandle) => Err(self.illegal_handle()),
-        }
-    }
-
-    async fn lock(&mut self, request: &OracleRequest, stop: Stop) -> Result<Option<Granted<Arc<str>>>> {
-        while !stop.is_requested() {
-            match self.request(request, SLICE_SECONDS).await? {
-                (handle, Answer::Done) if stop.is_requested() => self.undo(&handle.text).await,
-                (handle, Answer::Done) => return self.granted(request, handle).await.map(Some),
-                (_, Answer::TimedOut) => {}
-                (_, Answer::Owned) => {
-                    self.is_lost = true;
-                    return Err(failure::already_held(request.mode));
-                }
-                (_, Answer::IllegalHandle) => return Err(self.illegal_handle()),
-            }
-        }
-        Ok(None)
-    }
-
-    async fn unlock(&mut self, holds: &[(OracleRequest, Arc<str>)]) -> Result<Vec<bool>> {
-        let mut found = Vec::with_capacity(holds.len());
-        for part in holds.chunks(MAX_RELEASES) {
-            let call = statements::release(part.iter().map(|(_, handle)| &**handle));
-            let outs = self.run(call).await.map_err(|failure| self.error(failure))?;
-            for (at, (request, _)) in part.iter().enumerate() {
-                self.held.remove(&request.name);
-                found.push(self.parse_result(Ok(outs.clone()), at)? == Answer::Done);
-            }
-        }
-        Ok(found)
-    }
-
-    fn releases_at_once(&self) -> usize {
-        4 * MAX_RELEASES
-    }
-
-    async fn upgrade(&mut self, _: &OracleRequest, handle: &Arc<str>, stop: Option<Stop>) -> Result<bool> {
-        let seconds = if stop.is_some() { SLICE_SECONDS } else { 0 };
-        loop {
-            let answer = self.run_slice(statements::convert(handle, Mode::Exclusive, seconds)).await;
-            match self.parse_result(answer, 0)? {
-                Answer::Done => return Ok(true),
-                Answer::TimedOut if stop.as_ref().is_some_and(|stop| !stop.is_requested()) => {}
-                Answer::TimedOut => return Ok(false),
-                Answer::Owned => {
-                    self.is_lost = true;
-                    return Err(Error::lost(LossReason::Gone));
-                }
-                Answer::IllegalHandle => return Err(self.illegal_handle()),
-            }
-        }
-    }
-
-    async fn mint(&mut self, _: &OracleRequest) -> Result<u64> {
-        match self.is_usable() {
-            true => tokens::next(self).await,
-            false => Err(Error::lost(LossReason::SessionEnded)),
-        }
-    }
-
-    async fn ping(&mut self) -> Result<()> {
-        let limit = self.oracle().sessions.heartbeat;
-        let answer = self.connector.answer_within(limit, self.worker.ping(limit)).await;
-        self.check_state(answer).map_err(|failure| self.error(failure))?;
-        self.refresh().await
-    }
-
-    fn is_usable(&self) -> bool {
-        !self.is_lost
-    }
-
-    fn closed(&self) -> BoxFuture<'static, ()> {
-        // The drivers don't expose their sockets.
-        Box::pin(future::pending())
-    }
-
-    fn longest_silence(&self) -> Option<Duration> {
-        Some(CHECK_INTERVAL)
-    }
-
-    fn end_remotely(&self) -> BoxFuture<'static, ()> {
-        match self.id {
-            Some(id) => Box::pin(control::end_session(self.connector.clone(), id)),
-            None => Box::pin(future::ready(())),
-        }
-    }
-
-    async fn end(self) {
-        if self.is_usable() {
-            self.worker.close().await;
-        }
     }
 }

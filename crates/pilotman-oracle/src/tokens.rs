@@ -37,6 +37,7 @@ pub(crate) async fn next(session: &mut OracleSession) -> Result<u64> {
             }
             Err(failure) if failure::is_missing(&failure) => {
                 if floor.least() > 1 {
+                    session.tokens().record_gap();
                     tracing::warn!(
                         lock.backend = "oracle",
                         sequence,

@@ -1,19 +1,19 @@
 //! PostgreSQL as the engine sees it.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Holder, Inspection, Prepared, RecordStore};
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
-use pilotman_session::{Sessions, holds_on_sessions};
+use pilotman_session::{EnvironmentCell, Sessions, holds_on_sessions};
 
-use crate::connect::{Connector, PostgresDriver};
+use crate::connect::{Connector, Sequence};
 use crate::key::PostgresKey;
+use crate::locking::PostgresDriver;
 use crate::options::{Postgres, Scope};
 use crate::request::PostgresRequest;
-use crate::tokens::Sequence;
 use crate::{doctor, inspect};
 
 /// Locks on PostgreSQL advisory locks. See the [crate](crate).
@@ -32,7 +32,7 @@ impl PostgresBackend {
         let options = postgres.sessions.clone();
         let connector = Arc::new(Connector {
             postgres,
-            environment: OnceLock::new(),
+            environment: EnvironmentCell::default(),
             sequence: Sequence::default(),
             is_pooler_checked: AtomicBool::new(false),
         });
@@ -120,8 +120,7 @@ impl Backend for PostgresBackend {
     }
 
     fn start(&self, environment: Environment) {
-        // A backend belongs to one engine; a second one is none.
-        let _ = self.connector.environment.set(environment.clone());
+        self.connector.environment.set(environment.clone());
         self.sessions.start(environment);
     }
 

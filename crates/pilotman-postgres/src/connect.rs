@@ -1,16 +1,14 @@
 //! Opens sessions.
 
-use std::fmt;
 use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{BoxFuture, Environment};
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::{Driver, allow_inline, calmly, first_success};
+use pilotman_session::{EnvironmentCell, Host, Tokens, allow_inline, catch_panic, connect_any};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio_postgres::config::SslMode;
@@ -19,12 +17,8 @@ use tokio_postgres::tls::NoTlsStream;
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls};
 
 use crate::failure;
-use crate::inspect;
-use crate::options::{Host, Postgres, Scope, TlsMode};
-use crate::session::PostgresSession;
-use crate::statements::first_row;
-use crate::tokens::Sequence;
-use crate::waiting;
+use crate::options::{Postgres, Scope, TlsMode};
+use crate::statements::{VERSION_17, first_row, silence_in};
 use crate::wire::{self, CancelKey, Overheard, SessionKey};
 
 /// No time-out of the server may end a session or a wait of ours, and a server whose client has vanished shall notice. What an
@@ -35,13 +29,12 @@ const SETTINGS: &str = "set lock_timeout=0;set statement_timeout=0;set idle_in_t
 const SETTINGS_14: &str = "set idle_session_timeout=0;set client_connection_check_interval=2000";
 const VERSION_14: i32 = 140_000;
 const SETTINGS_17: &str = "set transaction_timeout=0";
-pub(crate) const VERSION_17: i32 = 170_000;
 
-/// The next address of a host, or the next host, is tried beside the one before after this time.
-const NEXT_ADDRESS: Duration = Duration::from_millis(250);
-const NEXT_HOST: Duration = Duration::from_millis(1000);
 /// Another connection has this long to show that a pooler gives it a session of its own.
 const PROBE: Duration = Duration::from_millis(500);
+
+/// So many bytes the server keeps of a session's name.
+pub(crate) const APPLICATION: usize = 63;
 
 const IDENTITY: &str = "select pg_catalog.pg_backend_pid(), pg_catalog.pg_is_in_recovery(), \
                         pg_catalog.current_setting('server_version_num'), \
@@ -49,17 +42,23 @@ const IDENTITY: &str = "select pg_catalog.pg_backend_pid(), pg_catalog.pg_is_in_
                         (select backend_start::text from pg_catalog.pg_stat_activity \
                         where pid=pg_catalog.pg_backend_pid())";
 
-/// See the [module](self). Cheap to clone.
-#[derive(Clone)]
-pub(crate) struct PostgresDriver(pub(crate) Arc<Connector>);
-
 /// What sessions have in common.
 pub(crate) struct Connector {
     pub(crate) postgres: Postgres,
-    pub(crate) environment: OnceLock<Environment>,
+    pub(crate) environment: EnvironmentCell,
     pub(crate) sequence: Sequence,
     /// The pooler before the server was seen to give two connections two sessions.
     pub(crate) is_pooler_checked: AtomicBool,
+}
+
+/// What all sessions know of the sequence.
+#[derive(Debug, Default)]
+pub(crate) struct Sequence {
+    pub(crate) tokens: Tokens,
+    /// It was seen, and it can give tokens.
+    pub(crate) is_known: AtomicBool,
+    /// It can't be raised: the role may only use it, or its numbers end too early.
+    pub(crate) is_fixed: AtomicBool,
 }
 
 /// A connection that is open.
@@ -104,73 +103,15 @@ impl Identity {
     }
 }
 
-impl fmt::Debug for PostgresDriver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.postgres.fmt(f)
-    }
-}
-
-impl Driver for PostgresDriver {
-    type Session = PostgresSession;
-
-    fn connect(&self) -> BoxFuture<'_, Result<PostgresSession>> {
-        Box::pin(self.0.any_host())
-    }
-
-    fn allows_inline(&self) -> bool {
-        true
-    }
-
-    fn shares_sessions(&self) -> bool {
-        self.0.postgres.scope == Scope::Session
-    }
-}
-
 impl Connector {
-    pub(crate) fn environment(&self) -> Result<&Environment> {
-        self.environment
-            .get()
-            .ok_or_else(|| Error::new(ErrorKind::Internal, "a backend was used before its engine had started it"))
+    /// Connects to the first host that accepts a session.
+    pub(crate) async fn any_host(self: &Arc<Self>) -> Result<(Host, Connection, Identity)> {
+        let connector = self.clone();
+        let open = move |host, address| connector.clone().open(host, address);
+        connect_any(&self.environment.get()?.clock, &self.postgres.hosts, self.postgres.connect_timeout, open).await
     }
 
-    /// The first host that has what is needed.
-    async fn any_host(self: &Arc<Self>) -> Result<PostgresSession> {
-        let clock = self.environment()?.clock.clone();
-        let open = |host| self.clone().one_host(host);
-        let opened = first_success(&clock, self.postgres.hosts.clone(), NEXT_HOST, open).await;
-        opened.unwrap_or_else(|| Err(Error::misconfigured("no PostgreSQL host is given")))
-    }
-
-    async fn one_host(self: Arc<Self>, host: Host) -> Result<PostgresSession> {
-        let limit = self.postgres.connect_timeout;
-        let late = Sleep::new(self.environment()?.clock.clone(), limit);
-        tokio::select! {
-            biased;
-            session = self.any_address(&host) => session,
-            () = late => Err(Error::unavailable(format!("{host} did not begin a session within {limit:?}"))
-                .with_advice("see whether the host can be reached and its server answers")
-                .no_effect(true)),
-        }
-    }
-
-    /// The first address of a host that has what is needed.
-    async fn any_address(self: &Arc<Self>, host: &Host) -> Result<PostgresSession> {
-        let Host::Tcp(name, port) = host else { return self.clone().open(host.clone(), None).await };
-        let unknown = || {
-            Error::unavailable(format!("the address of {host} can't be found"))
-                .with_advice("see whether its name is right, and known on this machine")
-                .no_effect(true)
-        };
-        let addresses: Vec<_> = tokio::net::lookup_host((name.as_str(), *port))
-            .await
-            .map_err(|error| unknown().with_source(error))?
-            .collect();
-        let clock = self.environment()?.clock.clone();
-        let open = |address| self.clone().open(host.clone(), Some(address));
-        first_success(&clock, addresses, NEXT_ADDRESS, open).await.unwrap_or_else(|| Err(unknown()))
-    }
-
-    async fn open(self: Arc<Self>, host: Host, address: Option<SocketAddr>) -> Result<PostgresSession> {
+    async fn open(self: Arc<Self>, host: Host, address: Option<SocketAddr>) -> Result<(Host, Connection, Identity)> {
         let (connection, key, address) = self.dial(&host, address).await?;
         self.begin(&host, connection, key, address).await
     }
@@ -203,7 +144,7 @@ impl Connector {
                 match poll_fn(|cx| connection.poll_message(cx)).await {
                     Some(Ok(AsyncMessage::Notification(_))) => notify.notify_one(),
                     Some(Ok(AsyncMessage::Notice(notice))) => {
-                        if let Some(silence) = waiting::silence_in(notice.message()) {
+                        if let Some(silence) = silence_in(notice.message()) {
                             speaker.send_replace(silence);
                         }
                     }
@@ -237,7 +178,7 @@ impl Connector {
             })
         };
         let broken = |what| (Error::unavailable(format!("{host} did not begin a session: {what}")), false);
-        let (client, connection) = calmly(work, broken).await?;
+        let (client, connection) = catch_panic(work, broken).await?;
         Ok((client, connection, told))
     }
 
@@ -249,7 +190,7 @@ impl Connector {
             first_row(&messages)?.get(0)?.parse::<i32>().ok()
         };
         // A pooler whose sessions are all in use has the other one wait.
-        let late = Sleep::new(self.environment()?.clock.clone(), PROBE);
+        let late = Sleep::new(self.environment.get()?.clock.clone(), PROBE);
         tokio::select! {
             biased;
             other = other => Ok(other == Some(process)),
@@ -261,7 +202,7 @@ impl Connector {
         let postgres = &self.postgres;
         let mut config = Config::new();
         // Encryption is a matter of the stream.
-        let name = self.environment()?.labelled(&postgres.application_name, inspect::APPLICATION);
+        let name = self.environment.get()?.labelled(&postgres.application_name, APPLICATION);
         config.ssl_mode(SslMode::Disable).application_name(name);
         let user =
             postgres.user.clone().or_else(|| std::env::var("USER").ok()).unwrap_or_else(|| "postgres".to_owned());
@@ -282,7 +223,7 @@ impl Connector {
         connection: Connection,
         key: Option<SessionKey>,
         address: Option<SocketAddr>,
-    ) -> Result<PostgresSession> {
+    ) -> Result<(Host, Connection, Identity)> {
         let client = &connection.client;
         let failed = |error| failure::of_connecting(&host.to_string(), "", error);
         let messages = client.simple_query(IDENTITY).await.map_err(failed)?;
@@ -337,6 +278,6 @@ impl Connector {
             key,
             address,
         };
-        Ok(PostgresSession::new(self.clone(), host.clone(), connection, identity))
+        Ok((host.clone(), connection, identity))
     }
 }

@@ -74,7 +74,8 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
         .advice("use PostgreSQL 14 or newer, on a system where client_connection_check_interval works"),
         _ => Finding::fine("vanished clients", "the server notices clients that vanish"),
     });
-    findings.push(tokens(&postgres.quoted_sequence(), rights.as_deref().unwrap_or_default()));
+    let sequence = tokens(&postgres.quoted_sequence(), rights.as_deref().unwrap_or_default());
+    findings.push(session.connector.sequence.tokens.finding(sequence));
     findings.push(match number(4) {
         0 => Finding::note("failover", "no standby is connected: the locks end with this server"),
         _ => Finding::note(

@@ -5,7 +5,8 @@ use std::error::Error as _;
 use pilotman_core::{Error, ErrorKind};
 use tokio_postgres::error::SqlState;
 
-use crate::pooler::SHARED;
+/// What the server is made to say then. No error of its own has this code.
+pub(crate) const SHARED: &str = "PM001";
 
 /// Whether a statement was ended by a request to cancel it.
 pub(crate) fn is_cancelled(error: &tokio_postgres::Error) -> bool {

@@ -60,6 +60,7 @@
 //! ```
 
 use pilotman_core::{Error, Fence, Result};
+use pilotman_session::fence::{check_length, missing_table, signed_token};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Transaction};
@@ -67,7 +68,7 @@ use tokio_postgres::{Client, Transaction};
 use crate::user_connection;
 
 /// The longest name of a lock that the table takes, in bytes: longer ones don't fit its index.
-const LONGEST_LOCK: usize = 2048;
+const MAX_LOCK_NAME: usize = 2048;
 
 /// Makes the table `pilotman_fence`, unless it is there. It has a row for each lock and source that has written.
 pub const CREATE_TABLE: &str = "\
@@ -142,11 +143,8 @@ pub async fn admit(transaction: &Transaction<'_>, fence: &Fence) -> Result<()> {
 
 async fn admit_in(client: &Client, fence: &Fence) -> Result<()> {
     let (lock, source, epoch) = (fence.lock(), fence.source(), i64::from(fence.epoch()));
-    if lock.len() > LONGEST_LOCK {
-        return Err(Error::invalid_name(format!("the table of the fences takes names of up to {LONGEST_LOCK} bytes")));
-    }
-    let token = i64::try_from(fence.token())
-        .map_err(|_| Error::misconfigured(format!("the fencing token {} is too large for a bigint", fence.token())))?;
+    check_length(lock.len(), MAX_LOCK_NAME, "bytes")?;
+    let token = signed_token(fence)?;
     let values: [(&(dyn tokio_postgres::types::ToSql + Sync), Type); 4] =
         [(&lock, Type::TEXT), (&source, Type::TEXT), (&epoch, Type::INT8), (&token, Type::INT8)];
     if client.execute_typed(ADMIT, &values).await.map_err(of)? > 0 {
@@ -159,8 +157,7 @@ async fn admit_in(client: &Client, fence: &Fence) -> Result<()> {
 
 fn of(error: tokio_postgres::Error) -> Error {
     match error.code() {
-        Some(&SqlState::UNDEFINED_TABLE) => Error::misconfigured("the table pilotman_fence is missing")
-            .with_advice("create it once, by pilotman::fence::postgres::create_table or by its SQL"),
+        Some(&SqlState::UNDEFINED_TABLE) => missing_table("postgres"),
         Some(&SqlState::T_R_SERIALIZATION_FAILURE) => {
             Error::unavailable("another transaction under this lock has ended meanwhile")
                 .with_advice("roll back, and run the transaction again")

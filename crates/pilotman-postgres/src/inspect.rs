@@ -8,6 +8,7 @@ use pilotman_core::backend::{Holder, Inspection};
 use pilotman_core::{Primitive, Result, Target};
 use tokio_postgres::SimpleQueryRow;
 
+use crate::connect::APPLICATION;
 use crate::failure;
 use crate::key::{PERMITS, PostgresKey};
 use crate::session::PostgresSession;
@@ -90,9 +91,6 @@ pub(crate) fn only(locks: Vec<Lock>, primitive: Primitive) -> Vec<Lock> {
     };
     locks.into_iter().filter(|lock| lock.kind == kind).collect()
 }
-
-/// So many bytes the server keeps of a session's name.
-pub(crate) const APPLICATION: usize = 63;
 
 /// Whether a session's name, as the server shows it, is that of this application, with labels or without. The server has question
 /// marks for what is not ASCII.

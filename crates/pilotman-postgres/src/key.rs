@@ -7,7 +7,9 @@ use pilotman_core::{Error, Primitive, Result, Target};
 use sha1::Sha1;
 use sha2::{Digest, Sha256};
 
-use crate::statements;
+/// The condition by which this database's advisory locks are found in `pg_locks`.
+pub(crate) const HERE: &str = "locktype='advisory' and database=(select oid from pg_catalog.pg_database \
+                               where datname=pg_catalog.current_database())";
 
 /// The number of an advisory lock.
 ///
@@ -146,7 +148,6 @@ impl PostgresKey {
 
     /// The condition by which its rows in `pg_locks` are found, of `count` keys from this one on.
     pub(crate) fn rows(self, count: u32) -> String {
-        let here = statements::HERE;
         match self {
             Self::Big(first) => {
                 let key = "(classid::int8<<32|objid::int8)";
@@ -155,11 +156,11 @@ impl PostgresKey {
                     true => format!("{key} between '{first}'::int8 and '{last}'::int8"),
                     false => format!("({key}>='{first}'::int8 or {key}<='{last}'::int8)"),
                 };
-                format!("{here} and objsubid=1 and {within}")
+                format!("{HERE} and objsubid=1 and {within}")
             }
             Self::Pair(first, second) => {
                 let (first, second) = (first.cast_unsigned(), second.cast_unsigned());
-                format!("{here} and objsubid=2 and classid::int8={first} and objid::int8={second}")
+                format!("{HERE} and objsubid=2 and classid::int8={first} and objid::int8={second}")
             }
         }
     }

@@ -8,7 +8,8 @@
 // - `request`: one lock as a session is asked for it
 // - `connect`, `wire`: opening sessions; what stands in the way of safe ones
 // - `pooler`: whether a session is our own
-// - `session`: one session: trying, waiting, cancelling, giving back
+// - `session`: the state of one session, and its calls to the server
+// - `locking`: acquires, waits and releases, as the session pool calls them
 // - `waiting`: waits on the server
 // - `permits`: semaphores
 // - `tokens`: fencing tokens
@@ -25,6 +26,7 @@ mod failure;
 pub mod fence;
 mod inspect;
 mod key;
+mod locking;
 mod options;
 mod permits;
 mod pooler;

@@ -4,10 +4,18 @@ use std::fmt;
 use std::time::Duration;
 
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::{CertificateCheck, Certificates, SessionOptions, Source, host_and_port};
+use pilotman_session::{
+    CertificateCheck, Certificates, Host, ObjectNames, SessionOptions, Source, host_and_port, option_setters,
+};
 
 /// The port of PostgreSQL.
 const PORT: u16 = 5432;
+const OBJECT_NAMES: ObjectNames = ObjectNames {
+    max_length: 63,
+    allows: |c| !['\0', '"', '\\'].contains(&c),
+    quotes: ['"', '"'],
+    advice: "write it as in locks or app.locks, without double quotes and backslashes",
+};
 
 /// Whether connections are encrypted, and what is checked: the words of `sslmode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -71,41 +79,21 @@ pub struct Postgres {
     pub(crate) sessions: SessionOptions,
 }
 
-/// One server of several.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Host {
-    Tcp(String, u16),
-    /// The directory of its socket, and the port that the socket's name ends with.
-    Unix(String, u16),
-}
-
-impl fmt::Display for Host {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Tcp(host, port) if host.contains(':') => write!(f, "[{host}]:{port}"),
-            Self::Tcp(host, port) => write!(f, "{host}:{port}"),
-            Self::Unix(directory, port) => write!(f, "{directory}/.s.PGSQL.{port}"),
-        }
-    }
-}
-
-impl Host {
-    fn parse(text: &str) -> Result<Self> {
-        let bad = |why: &str| {
-            // What stands there may be anything, also a password in the wrong place.
-            Error::misconfigured(format!("a PostgreSQL host {why}"))
-                .with_advice("write it as in db.example, db.example:5432, [::1]:5432, or as the directory of a socket")
+fn parse_host(text: &str) -> Result<Host> {
+    let bad = |why: &str| {
+        // What stands there may be anything, also a password in the wrong place.
+        Error::misconfigured(format!("a PostgreSQL host {why}"))
+            .with_advice("write it as in db.example, db.example:5432, [::1]:5432, or as the directory of a socket")
+    };
+    if text.starts_with('/') {
+        let numbered = text.rsplit_once(':').map(|(directory, port)| (directory, port.parse().unwrap_or(0)));
+        return match numbered.unwrap_or((text, PORT)) {
+            (_, 0) => Err(bad("has a port that is no port")),
+            (directory, port) => Ok(Host::Unix(format!("{directory}/.s.PGSQL.{port}"))),
         };
-        if text.starts_with('/') {
-            let numbered = text.rsplit_once(':').map(|(directory, port)| (directory, port.parse().unwrap_or(0)));
-            return match numbered.unwrap_or((text, PORT)) {
-                (_, 0) => Err(bad("has a port that is no port")),
-                (directory, port) => Ok(Self::Unix(directory.to_owned(), port)),
-            };
-        }
-        let (host, port) = host_and_port(text, PORT).map_err(bad)?;
-        Ok(Self::Tcp(host.to_owned(), port))
     }
+    let (host, port) = host_and_port(text, PORT).map_err(bad)?;
+    Ok(Host::Tcp(host.to_owned(), port))
 }
 
 impl Postgres {
@@ -124,7 +112,7 @@ impl Postgres {
     ///
     /// `Misconfigured` if there is none, or one is no host.
     pub fn hosts(hosts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self> {
-        let hosts = hosts.into_iter().map(|host| Host::parse(host.as_ref())).collect::<Result<Vec<_>>>()?;
+        let hosts = hosts.into_iter().map(|host| parse_host(host.as_ref())).collect::<Result<Vec<_>>>()?;
         if hosts.is_empty() {
             return Err(Error::misconfigured("no PostgreSQL host is given"));
         }
@@ -149,10 +137,33 @@ impl Postgres {
         })
     }
 
-    /// The role. Default: the name of the operating system's user.
-    pub fn user(mut self, user: impl Into<String>) -> Self {
-        self.user = Some(user.into());
-        self
+    option_setters! {
+        /// The role. Default: the name of the operating system's user.
+        user,
+        /// The database. Locks of different databases have nothing to do with each other. Default: the one named as the role.
+        database,
+        /// What `pg_stat_activity` calls the sessions. Default: `pilotman`.
+        application_name,
+        /// Whether connections are encrypted. Default: [`TlsMode::Prefer`].
+        tls,
+        /// Certificate authorities in PEM, instead of the system's; or the server's own certificate, which is trusted as it is.
+        ca,
+        /// As [`Self::ca`], read by this function for each new connection, so that they can change while locks are in use. The
+        /// function must not block for long.
+        ca_from,
+        /// A certificate of the client and its key, in PEM.
+        client_certificate,
+        /// As [`Self::client_certificate`], both read by this function for each new connection. It must not block for long.
+        client_certificate_from,
+        /// How long connecting to one host may take, whatever addresses it has, with TLS and login. Default: 5 s.
+        connect_timeout,
+        /// How names become keys. Default: [`NameRule::DotNet`].
+        names,
+        /// Has a mutex and a reader-writer lock of one name be one lock, as in the .NET library DistributedLock, and so shares
+        /// reader-writer locks with it. Default: they are two locks.
+        dotnet_rw,
+        /// How many sessions there are, and how they are kept.
+        sessions,
     }
 
     /// The password. Default: none.
@@ -165,37 +176,6 @@ impl Postgres {
     /// long.
     pub fn password_from(mut self, source: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
         self.password = Some(Source::asked(move || source().map(String::into_bytes)));
-        self
-    }
-
-    /// The database. Locks of different databases have nothing to do with each other. Default: the one named as the role.
-    pub fn database(mut self, database: impl Into<String>) -> Self {
-        self.database = Some(database.into());
-        self
-    }
-
-    /// What `pg_stat_activity` calls the sessions. Default: `pilotman`.
-    pub fn application_name(mut self, name: impl Into<String>) -> Self {
-        self.application_name = name.into();
-        self
-    }
-
-    /// Whether connections are encrypted. Default: [`TlsMode::Prefer`].
-    pub fn tls(mut self, mode: TlsMode) -> Self {
-        self.tls = mode;
-        self
-    }
-
-    /// Certificate authorities in PEM, instead of the system's; or the server's own certificate, which is trusted as it is.
-    pub fn ca(mut self, pem: impl AsRef<[u8]>) -> Self {
-        self.certificates.authorities = Some(Source::given(pem.as_ref().to_vec()));
-        self
-    }
-
-    /// As [`Self::ca`], read by this function for each new connection, so that they can change while locks are in use. The
-    /// function must not block for long.
-    pub fn ca_from(mut self, source: impl Fn() -> Result<Vec<u8>> + Send + Sync + 'static) -> Self {
-        self.certificates.authorities = Some(Source::asked(source));
         self
     }
 
@@ -212,27 +192,6 @@ impl Postgres {
         self
     }
 
-    /// A certificate of the client and its key, in PEM.
-    pub fn client_certificate(mut self, certificate: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
-        self.certificates.client = Some(Source::given((certificate.as_ref().to_vec(), key.as_ref().to_vec())));
-        self
-    }
-
-    /// As [`Self::client_certificate`], both read by this function for each new connection. It must not block for long.
-    pub fn client_certificate_from(
-        mut self,
-        source: impl Fn() -> Result<(Vec<u8>, Vec<u8>)> + Send + Sync + 'static,
-    ) -> Self {
-        self.certificates.client = Some(Source::asked(source));
-        self
-    }
-
-    /// How long connecting to one host may take, whatever addresses it has, with TLS and login. Default: 5 s.
-    pub fn connect_timeout(mut self, limit: Duration) -> Self {
-        self.connect_timeout = limit;
-        self
-    }
-
     /// What a hold lives on. Default: [`Scope::Session`].
     pub fn scope(mut self, scope: Scope) -> Self {
         self.scope = scope;
@@ -246,19 +205,6 @@ impl Postgres {
         self
     }
 
-    /// How names become keys. Default: [`NameRule::DotNet`].
-    pub fn names(mut self, rule: NameRule) -> Self {
-        self.names = rule;
-        self
-    }
-
-    /// Has a mutex and a reader-writer lock of one name be one lock, as in the .NET library DistributedLock, and so shares
-    /// reader-writer locks with it. Default: they are two locks.
-    pub fn dotnet_rw(mut self, shared: bool) -> Self {
-        self.dotnet_rw = shared;
-        self
-    }
-
     /// The sequence that fencing tokens come from, `name` or `schema.name`. It is made when the first token is asked for.
     /// All who lock the same names must use the same one. Default: `public.pilotman_fencing_token`.
     ///
@@ -266,15 +212,8 @@ impl Postgres {
     ///
     /// `Misconfigured` if that is no name of a sequence.
     pub fn token_sequence(mut self, name: impl Into<String>) -> Result<Self> {
-        let name = name.into();
-        match is_qualified(&name) {
-            true => {
-                self.token_sequence = name;
-                Ok(self)
-            }
-            false => Err(Error::misconfigured("this is no name of a sequence")
-                .with_advice("write it as in public.pilotman_fencing_token or app.fencing_token")),
-        }
+        self.token_sequence = OBJECT_NAMES.check("sequence", name.into())?;
+        Ok(self)
     }
 
     /// The table that elections and scheduled jobs are recorded in, `name` or `schema.name`. It is made when the first record is
@@ -284,21 +223,8 @@ impl Postgres {
     ///
     /// `Misconfigured` if that is no name of a table.
     pub fn record_table(mut self, name: impl Into<String>) -> Result<Self> {
-        let name = name.into();
-        match is_qualified(&name) {
-            true => {
-                self.record_table = name;
-                Ok(self)
-            }
-            false => Err(Error::misconfigured("this is no name of a table")
-                .with_advice("write it as in public.pilotman_record or app.pilotman_record")),
-        }
-    }
-
-    /// How many sessions there are, and how they are kept.
-    pub fn sessions(mut self, options: SessionOptions) -> Self {
-        self.sessions = options;
-        self
+        self.record_table = OBJECT_NAMES.check("table", name.into())?;
+        Ok(self)
     }
 
     /// What is checked of the server's certificate.
@@ -313,24 +239,13 @@ impl Postgres {
 
     /// The sequence as it is written in SQL.
     pub(crate) fn quoted_sequence(&self) -> String {
-        quoted(&self.token_sequence)
+        OBJECT_NAMES.quote(&self.token_sequence)
     }
 
     /// The table of records as it is written in SQL.
     pub(crate) fn quoted_records(&self) -> String {
-        quoted(&self.record_table)
+        OBJECT_NAMES.quote(&self.record_table)
     }
-}
-
-/// Whether this is `name` or `schema.name`, and can be quoted.
-fn is_qualified(name: &str) -> bool {
-    let is_part = |part: &str| !part.is_empty() && part.len() < 64 && !part.contains(['\0', '"', '\\']);
-    name.split('.').count() <= 2 && name.split('.').all(is_part)
-}
-
-fn quoted(name: &str) -> String {
-    let parts: Vec<_> = name.split('.').map(|part| format!("\"{part}\"")).collect();
-    parts.join(".")
 }
 
 impl fmt::Debug for Postgres {
@@ -360,13 +275,13 @@ mod tests {
             ("h:1", tcp("h", 1)),
             ("[::1]:7", tcp("::1", 7)),
             ("::1", tcp("::1", 5432)),
-            ("/run/pg", Host::Unix("/run/pg".into(), 5432)),
-            ("/run/pg:6", Host::Unix("/run/pg".into(), 6)),
+            ("/run/pg", Host::Unix("/run/pg/.s.PGSQL.5432".into())),
+            ("/run/pg:6", Host::Unix("/run/pg/.s.PGSQL.6".into())),
         ] {
-            assert_eq!(Host::parse(text).unwrap(), host, "{text}");
+            assert_eq!(parse_host(text).unwrap(), host, "{text}");
         }
         for bad in ["", ":1", "h:", "h:x", "h:0", "h:70000", "[::1]x", "u@h", "a b", "h/db"] {
-            let error = Host::parse(bad).unwrap_err();
+            let error = parse_host(bad).unwrap_err();
             assert!(error.to_string().contains("write it as in"), "{bad}: {error}");
         }
     }

@@ -124,12 +124,14 @@ async fn before_the_gate(
         if let Some(cookie) = settle(session, gate, found(&messages, Mode::Permit(permits))).await? {
             return Ok(Some(cookie));
         }
-        let pause = LOOK_AGAIN + Duration::from_nanos(session.random() % (LOOK_AGAIN.as_nanos() as u64 / 2));
+        let pause = LOOK_AGAIN
+            + Duration::from_nanos(session.connector.environment.random() % (LOOK_AGAIN.as_nanos() as u64 / 2));
+        let pause = session.connector.environment.sleep(pause)?;
         let notified = session.notified();
         tokio::select! {
             () = notified.notified() => {}
             () = stop.requested() => {}
-            paused = session.pause(pause) => paused?,
+            () = pause => {}
         }
     }
 }

@@ -4,11 +4,9 @@
 //! Nothing in the protocol tells the two apart. What can be seen is: another connection is served by the same process, the process
 //! changes, or it has a lock already that was not acquired here.
 
+use crate::failure::SHARED;
 use crate::options::Scope;
 use crate::session::PostgresSession;
-
-/// What the server is made to say then. No error of its own has this code.
-pub(crate) const SHARED: &str = "PM001";
 
 impl PostgresSession {
     /// Whether that its session is its own is only known from the options.

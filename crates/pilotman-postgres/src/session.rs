@@ -5,37 +5,32 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::Sleep;
-use pilotman_core::{Error, ErrorKind, LossReason, Result};
-use pilotman_session::{Attempted, Driver, Granted, Session, Stop};
+use pilotman_core::{Error, Result};
+use pilotman_session::{Host, Stop};
 use tokio::sync::Notify;
 use tokio_postgres::SimpleQueryMessage;
 
-use crate::connect::{Connection, Connector, Identity, PostgresDriver};
-use crate::exclusive::{KeyFunction, MAX_CALLS};
+use crate::connect::{Connection, Connector, Identity};
+use crate::exclusive::KeyFunction;
 use crate::failure;
 use crate::key::PostgresKey;
-use crate::options::{Host, Scope};
-use crate::permits::Found;
+use crate::options::Scope;
 use crate::request::{Mode, PostgresRequest};
+use crate::statements;
 use crate::wire;
-use crate::{permits, statements, waiting};
 
 /// Asking for a cancellation, or to end another session, may take this long.
 const CONTROL: Duration = Duration::from_secs(2);
-/// A session that could not be told that it is over is told so this often.
-const END_TRIES: u32 = 5;
 
 /// See the [module](self).
 pub(crate) struct PostgresSession {
     pub(crate) connector: Arc<Connector>,
     host: Host,
-    connection: Connection,
+    pub(crate) connection: Connection,
     pub(crate) identity: Identity,
     /// What is held here, or what the next statement would find, is not known any more.
-    is_lost: AtomicBool,
+    pub(crate) is_lost: AtomicBool,
     /// What the settings of the last wait are for.
     pub(crate) waits_for: Option<(PostgresKey, Mode)>,
     try_lock: KeyFunction,
@@ -53,9 +48,10 @@ pub(crate) enum Ended {
 pub(crate) type Cookie = u32;
 
 impl PostgresSession {
-    pub(crate) fn new(connector: Arc<Connector>, host: Host, connection: Connection, identity: Identity) -> Self {
-        Self {
-            connector,
+    pub(crate) async fn open(connector: &Arc<Connector>) -> Result<Self> {
+        let (host, connection, identity) = connector.any_host().await?;
+        Ok(Self {
+            connector: connector.clone(),
             host,
             connection,
             identity,
@@ -63,7 +59,7 @@ impl PostgresSession {
             waits_for: None,
             try_lock: KeyFunction::new("pg_catalog.pg_try_advisory_lock"),
             unlock: KeyFunction::new("pg_catalog.pg_advisory_unlock"),
-        }
+        })
     }
 
     /// Nothing can be said any more of what this session holds: it must end.
@@ -77,15 +73,6 @@ impl PostgresSession {
 
     pub(crate) fn scope(&self) -> Scope {
         self.connector.postgres.scope
-    }
-
-    pub(crate) fn random(&self) -> u64 {
-        self.connector.environment.get().map_or(0, |environment| environment.random.next())
-    }
-
-    pub(crate) async fn pause(&self, time: Duration) -> Result<()> {
-        Sleep::new(self.connector.environment()?.clock.clone(), time).await;
-        Ok(())
     }
 
     /// Runs statements, for the rows of all of them.
@@ -126,12 +113,12 @@ impl PostgresSession {
     /// Completes when a wait that says how it goes on does so no longer: its connection lives, perhaps, and brings nothing. The
     /// server may have given it the lock, and nobody would know.
     async fn falls_silent(&self) {
-        let Ok(environment) = self.connector.environment() else { return std::future::pending().await };
+        let Ok(environment) = self.connector.environment.get() else { return std::future::pending().await };
         let heartbeat = self.connector.postgres.sessions.heartbeat;
         let mut silence = self.connection.silence.clone();
         silence.mark_unchanged();
         // Settings that are not ours may keep messages from us, until the first one comes.
-        let mut limit = if self.is_claimed() { Duration::MAX } else { waiting::FIRST_SILENCE + heartbeat };
+        let mut limit = if self.is_claimed() { Duration::MAX } else { statements::FIRST_SILENCE + heartbeat };
         loop {
             let late = Sleep::new(environment.clock.clone(), limit);
             tokio::select! {
@@ -152,7 +139,7 @@ impl PostgresSession {
             return Err(Error::unsupported("the server has told no key to cancel by"));
         };
         let work = wire::cancel(&self.connector.postgres, &self.host, self.identity.address, key);
-        let late = Sleep::new(self.connector.environment()?.clock.clone(), CONTROL);
+        let late = Sleep::new(self.connector.environment.get()?.clock.clone(), CONTROL);
         tokio::select! {
             biased;
             done = work => done,
@@ -200,126 +187,13 @@ impl PostgresSession {
         Error::unavailable("the server returned no result for a lock").no_effect(false)
     }
 
-    async fn attempt(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
-        if request.token {
-            self.ensure_sequence().await?;
-        }
-        let attempted = match self.scope() {
-            Scope::Session => self.try_in_session(request, held).await?,
-            Scope::Transaction => self.try_in_transaction(request).await?,
-        };
-        match attempted {
-            Attempted::Granted(Granted { cookie, token: None }) => {
-                self.with_token(request, cookie).await.map(Attempted::Granted)
-            }
-            attempted => Ok(attempted),
-        }
-    }
-
-    async fn try_exclusive(&self, request: &PostgresRequest, token: bool) -> Result<Attempted<Cookie>> {
-        let PostgresRequest { key, mode, .. } = *request;
-        let mut attempt = statements::attempt(key, Scope::Session, mode);
-        if mode == Mode::Shared {
-            attempt = format!("case when {} then {attempt} else false end", waiting::Line::of(key).no_writer());
-        }
-        let floor = self.token_floor();
-        let sql = match token {
-            true => format!("select case when {attempt} then {} end", self.next_number()),
-            false => format!("select case when {attempt} then 0 end"),
-        };
-        match self.value(&format!("{}{sql}", self.checked(Some(&key.rows(1))))).await {
-            Ok(None) => Ok(Attempted::Contended),
-            Ok(Some(_)) if !token => Ok(Attempted::Granted(Granted { cookie: 0, token: None })),
-            Ok(Some(number)) => match self.token_of(Some(&number), floor).await {
-                Ok(token) => Ok(Attempted::Granted(Granted { cookie: 0, token: Some(token) })),
-                Err(error) => Err(self.without(request, 0, error).await),
-            },
-            Err(error) => Err(self.after(error, &format!("select {}", statements::unlock(key, mode))).await),
-        }
-    }
-
-    async fn try_in_session(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
-        let PostgresRequest { key, mode, .. } = *request;
-        if let Mode::Permit(permits) = mode {
-            return permits::attempt(self, key, permits, held).await;
-        }
-        if !held.is_empty() && mode == Mode::Shared {
-            // Once more what this session has.
-            let sql = format!(
-                "{}select case when {} and {} then {} end",
-                self.checked(None),
-                waiting::Line::of(key).no_writer(),
-                statements::nobody_waits(key),
-                statements::attempt(key, Scope::Session, mode)
-            );
-            return match self.value(&sql).await {
-                Ok(value) if value.as_deref() == Some("t") => {
-                    Ok(Attempted::Granted(Granted { cookie: 0, token: None }))
-                }
-                Ok(_) => Ok(Attempted::Contended),
-                Err(error) => {
-                    // How often it is held is not known.
-                    self.give_up();
-                    Err(failure::of_statement(error))
-                }
-            };
-        }
-        self.try_exclusive(request, request.token).await
-    }
-
-    async fn try_in_transaction(&self, request: &PostgresRequest) -> Result<Attempted<Cookie>> {
-        let PostgresRequest { key, mode, .. } = *request;
-        let attempt = match mode {
-            Mode::Permit(permits) => {
-                let any = statements::any_permit(key, permits, &[], Scope::Transaction);
-                format!("select {any};{}", statements::held_permits(key, permits, &[]))
-            }
-            mode => format!("select case when {} then 0 end", statements::attempt(key, Scope::Transaction, mode)),
-        };
-        let found = self.query(&format!("{};{attempt}", statements::begin(self.identity.version))).await;
-        match found.map(|messages| permits::found(&messages, mode)) {
-            Ok(Found::Granted(_)) => Ok(Attempted::Granted(Granted { cookie: 0, token: None })),
-            Ok(_) => match self.query("rollback").await {
-                Ok(_) => Ok(Attempted::Contended),
-                Err(error) => Err(self.after(error, "rollback").await),
-            },
-            Err(error) => Err(self.after(error, "rollback").await),
-        }
-    }
-
-    /// Adds the token that was asked for.
-    async fn with_token(&self, request: &PostgresRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
-        if !request.token {
-            return Ok(Granted { cookie, token: None });
-        }
-        match self.token().await {
-            Ok(token) => Ok(Granted { cookie, token: Some(token) }),
-            Err(error) => Err(self.without(request, cookie, error).await),
-        }
-    }
-
-    /// Without its token there is no hold.
-    async fn without(&self, request: &PostgresRequest, cookie: Cookie, error: Error) -> Error {
-        if self.give_back(&[(*request, cookie)]).await.is_err() {
-            self.give_up();
-        }
-        error
-    }
-
-    async fn give_back(&self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
-        if self.scope() == Scope::Transaction {
-            // It holds but one. A transaction that has failed refuses the statement, and has given the lock back before.
-            self.query("select 1;commit").await.map_err(failure::of_statement)?;
-            return Ok(vec![true; holds.len()]);
-        }
-        let release = |(request, number): &(PostgresRequest, Cookie)| match request.mode {
-            Mode::Permit(_) => format!("select {}", statements::unlock_permit(request.key, *number)),
-            mode => format!("select {}", statements::unlock(request.key, mode)),
-        };
-        let sql: Vec<_> = holds.iter().map(release).collect();
-        let messages =
-            self.query(&format!("{}{}", self.checked(None), sql.join(";"))).await.map_err(failure::of_statement)?;
-        Ok(statements::rows(&messages).map(|row| row.get(0) == Some("t")).collect())
+    /// Logs out and closes the connection.
+    pub(crate) async fn close(self) {
+        let Connection { client, driving, mut closed, .. } = self.connection;
+        // It says good-bye when nobody can ask it anything any more.
+        drop(client);
+        let _ = closed.wait_for(|closed| *closed).await;
+        drop(driving);
     }
 
     /// Ends another session of ours that is known by its process.
@@ -330,146 +204,5 @@ impl PostgresSession {
              where pid={process} and backend_start::text='{started}'"
         );
         self.query(&sql).await.map(drop)
-    }
-}
-
-fn plain_result(is_granted: bool) -> Attempted<Cookie> {
-    if is_granted { Attempted::Granted(Granted { cookie: 0, token: None }) } else { Attempted::Contended }
-}
-
-impl Session for PostgresSession {
-    type Request = PostgresRequest;
-    type Cookie = Cookie;
-
-    async fn try_lock(&mut self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
-        match self.is_plain(request) && !request.token {
-            true => Ok(plain_result(self.try_lock_plain(&[request.key]).await? == [true])),
-            // The box keeps the future of the fast path small.
-            false => Box::pin(self.attempt(request, held)).await,
-        }
-    }
-
-    async fn try_lock_each(&mut self, requests: &[(PostgresRequest, Vec<Cookie>)]) -> Vec<Result<Attempted<Cookie>>> {
-        if requests.iter().all(|(request, _)| self.is_plain(request) && !request.token) {
-            let keys: Vec<_> = requests.iter().map(|(request, _)| request.key).collect();
-            // An error, such as a full lock table, may concern only some. Then each gets its own statement.
-            match self.try_lock_plain(&keys).await {
-                Ok(granted) => return granted.into_iter().map(plain_result).map(Ok).collect(),
-                Err(error) if !self.is_usable() => return keys.iter().map(|_| Err(error.clone())).collect(),
-                Err(error) => tracing::debug!(%error, "a statement with several attempts failed"),
-            }
-        }
-        let session = &*self;
-        // All are sent before the first is answered.
-        join_all(requests.iter().map(|(request, held)| session.attempt(request, held))).await
-    }
-
-    fn attempts_at_once(&self) -> usize {
-        match self.scope() {
-            Scope::Session => 32,
-            Scope::Transaction => 1,
-        }
-    }
-
-    async fn lock(&mut self, request: &PostgresRequest, mut stop: Stop) -> Result<Option<Granted<Cookie>>> {
-        if request.token {
-            self.ensure_sequence().await?;
-        }
-        let cookie = match (self.scope(), request.mode) {
-            // It would keep one of a pooler's few sessions: see `shares_sessions`.
-            (Scope::Transaction, _) => {
-                return Err(Error::new(ErrorKind::Internal, "a transaction can't wait for a lock"));
-            }
-            (_, Mode::Permit(permits)) => permits::wait(self, request.key, permits, &mut stop).await?,
-            (_, mode) => {
-                let next = request.token.then(|| format!("select {}", self.next_number()));
-                let waited = waiting::wait(self, request.key, mode, next.as_deref(), &mut stop).await?;
-                let Some(number) = waited else { return Ok(None) };
-                let Some(number) = number else { return self.with_token(request, 0).await.map(Some) };
-                return match self.token_after_wait(&number).await {
-                    Ok(token) => Ok(Some(Granted { cookie: 0, token: Some(token) })),
-                    Err(error) => Err(self.without(request, 0, error).await),
-                };
-            }
-        };
-        match cookie {
-            Some(cookie) => self.with_token(request, cookie).await.map(Some),
-            None => Ok(None),
-        }
-    }
-
-    async fn unlock(&mut self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
-        if !holds.iter().all(|(request, _)| self.is_plain(request)) {
-            return self.give_back(holds).await;
-        }
-        let keys: Vec<_> = holds.iter().map(|(request, _)| request.key).collect();
-        self.unlock_plain(&keys).await
-    }
-
-    fn releases_at_once(&self) -> usize {
-        MAX_CALLS
-    }
-
-    async fn mint(&mut self, _: &PostgresRequest) -> Result<u64> {
-        if !self.is_usable() {
-            return Err(Error::lost(LossReason::SessionEnded));
-        }
-        let token = self.token().await;
-        if token.is_err() && self.scope() == Scope::Transaction {
-            // The failed transaction has given the lock back.
-            self.give_up();
-        }
-        token
-    }
-
-    async fn ping(&mut self) -> Result<()> {
-        self.query(&format!("{}select 1", self.checked(None))).await.map(drop).map_err(failure::lost)
-    }
-
-    fn is_usable(&self) -> bool {
-        !self.is_lost.load(Ordering::Acquire) && !self.connection.client.is_closed()
-    }
-
-    fn closed(&self) -> BoxFuture<'static, ()> {
-        let mut closed = self.connection.closed.clone();
-        Box::pin(async move {
-            // A sender that is gone has told all it could.
-            let _ = closed.wait_for(|closed| *closed).await;
-        })
-    }
-
-    fn end_remotely(&self) -> BoxFuture<'static, ()> {
-        let Identity { process, started, .. } = &self.identity;
-        let (connector, process, started) = (self.connector.clone(), *process, started.clone());
-        if self.identity.is_pooled() {
-            // Who served the session at first may serve others now; the pooler ends what its client has left.
-            return Box::pin(async {});
-        }
-        Box::pin(async move {
-            let mut pause = Duration::from_millis(250);
-            for _ in 0..END_TRIES {
-                if let Ok(other) = PostgresDriver(connector.clone()).connect().await
-                    && other.end_other(process, &started).await.is_ok()
-                {
-                    return;
-                }
-                let Ok(environment) = connector.environment() else { return };
-                Sleep::new(environment.clock.clone(), pause).await;
-                pause *= 2;
-            }
-            tracing::warn!(
-                lock.backend = "postgres",
-                process,
-                "the server could not be told to end a session; it does so when it notices that the connection is gone"
-            );
-        })
-    }
-
-    async fn end(self) {
-        let Connection { client, driving, mut closed, .. } = self.connection;
-        // It says good-bye when nobody can ask it anything any more.
-        drop(client);
-        let _ = closed.wait_for(|closed| *closed).await;
-        drop(driving);
     }
 }

@@ -1,15 +1,28 @@
 //! The statements, and how their answers are read.
 
+use std::time::Duration;
+
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
-use crate::connect::VERSION_17;
 use crate::key::{PERMITS, PostgresKey};
 use crate::options::Scope;
 use crate::request::Mode;
 
-/// The condition by which this database's advisory locks are found in `pg_locks`.
-pub(crate) const HERE: &str = "locktype='advisory' and database=(select oid from pg_catalog.pg_database \
-                               where datname=pg_catalog.current_database())";
+pub(crate) const VERSION_17: i32 = 170_000;
+
+/// How long one wait keeps its snapshot, in milliseconds. Less than the server's `deadlock_timeout`, after which it logs waits.
+pub(crate) const SLICE: u32 = 900;
+
+/// The server says nothing before the first wait has ended.
+pub(crate) const FIRST_SILENCE: Duration = Duration::from_millis(SLICE as u64);
+
+/// So a wait says, with the time in milliseconds, for how long it may say nothing now.
+pub(crate) const SPEAKS: &str = "pilotman waits ";
+
+/// Reads that.
+pub(crate) fn silence_in(message: &str) -> Option<Duration> {
+    message.strip_prefix(SPEAKS)?.parse().ok().map(Duration::from_millis)
+}
 
 /// So many more are looked at.
 const NEXT_PERMITS: u32 = 31;

@@ -1,11 +1,11 @@
 //! Fencing tokens, from a sequence that follows the server's clock.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::{Driver, Session, TokenFloor, Tokens};
+use pilotman_session::TokenFloor;
 
-use crate::connect::PostgresDriver;
+use crate::connect::Sequence;
 use crate::failure;
 use crate::key::PostgresKey;
 use crate::options::Scope;
@@ -14,16 +14,6 @@ use crate::statements;
 
 /// The server's time, as tokens have it.
 pub(crate) const MICROSECONDS: &str = "(extract(epoch from pg_catalog.clock_timestamp())*1000000)::int8";
-
-/// What all sessions know of the sequence.
-#[derive(Debug, Default)]
-pub(crate) struct Sequence {
-    tokens: Tokens,
-    /// It was seen, and it can give tokens.
-    is_known: AtomicBool,
-    /// It can't be raised: the role may only use it, or its numbers end too early.
-    is_fixed: AtomicBool,
-}
 
 impl PostgresSession {
     fn sequence(&self) -> &Sequence {
@@ -109,6 +99,7 @@ impl PostgresSession {
             Error::new(ErrorKind::Internal, "the server answers with something that is no number").no_effect(false)
         })?;
         let Ok(number) = u64::try_from(number) else {
+            self.sequence().tokens.record_gap();
             tracing::warn!(
                 lock.backend = "postgres",
                 "the sequence of the fencing tokens was dropped; it is made again"
@@ -135,9 +126,9 @@ impl PostgresSession {
             Scope::Session => self.ensure_sequence().await,
             // Within the transaction of a hold, nobody else would see it before that ends.
             Scope::Transaction => {
-                let other = PostgresDriver(self.connector.clone()).connect().await?;
+                let other = Self::open(&self.connector).await?;
                 let made = other.ensure_sequence().await;
-                other.end().await;
+                other.close().await;
                 made
             }
         }

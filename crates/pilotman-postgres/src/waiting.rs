@@ -13,7 +13,6 @@
 //! a reader that gets the lock after a wait while a writer waits compares the times.
 
 use std::pin::pin;
-use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use pilotman_core::{Error, Result};
@@ -22,27 +21,15 @@ use sha2::{Digest, Sha256};
 use tokio_postgres::error::SqlState;
 
 use crate::failure;
-use crate::key::PostgresKey;
+use crate::key::{HERE, PostgresKey};
 use crate::options::Scope;
 use crate::request::Mode;
 use crate::session::{Ended, PostgresSession};
-use crate::statements::{self, HERE};
+use crate::statements::{self, SLICE, SPEAKS};
 
-/// How long one wait keeps its snapshot, in milliseconds. Less than the server's `deadlock_timeout`, after which it logs waits.
-const SLICE: u32 = 900;
 /// While programs wait that keep their place in the server's queue, and their snapshots, whoever left it so often would never be
 /// first there.
 const LONGEST_SLICE: u32 = 30_000;
-/// The server says nothing before the first wait has ended.
-pub(crate) const FIRST_SILENCE: Duration = Duration::from_millis(SLICE as u64);
-
-/// So a wait says, with the time in milliseconds, for how long it may say nothing now.
-const SPEAKS: &str = "pilotman waits ";
-
-/// Reads that.
-pub(crate) fn silence_in(message: &str) -> Option<Duration> {
-    message.strip_prefix(SPEAKS)?.parse().ok().map(Duration::from_millis)
-}
 
 /// Where the first statement of a wait is set, and where those that follow are.
 const FIRST: &str = "pilotman.wait";

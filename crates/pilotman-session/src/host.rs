@@ -1,4 +1,84 @@
-//! Reads hosts with optional ports.
+//! Reads hosts, and connects to the first one that accepts a session.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pilotman_core::backend::within;
+use pilotman_core::clock::Clock;
+use pilotman_core::{Error, Result};
+
+use crate::stagger::first_success;
+
+/// How long to wait for an address or a host before the next one is tried as well.
+const ADDRESS_HEAD_START: Duration = Duration::from_millis(250);
+const HOST_HEAD_START: Duration = Duration::from_millis(1000);
+
+/// The address of a server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Host {
+    /// A host name or IP address, and a port.
+    Tcp(String, u16),
+    /// The path of a Unix socket.
+    Unix(String),
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(host, port) if host.contains(':') => write!(f, "[{host}]:{port}"),
+            Self::Tcp(host, port) => write!(f, "{host}:{port}"),
+            Self::Unix(path) => f.write_str(path),
+        }
+    }
+}
+
+/// Returns the first session that `open` opens at any address of these hosts. Each host has `limit` for all its
+/// addresses. `open` gets no address for a Unix socket.
+///
+/// # Errors
+///
+/// Returns the error of the first host if all fail.
+pub async fn connect_any<S, F>(
+    clock: &Arc<dyn Clock>,
+    hosts: &[Host],
+    limit: Duration,
+    open: impl Fn(Host, Option<SocketAddr>) -> F + Clone + Send + Sync + 'static,
+) -> Result<S>
+where
+    S: Send + 'static,
+    F: Future<Output = Result<S>> + Send + 'static,
+{
+    let one_host = |host: Host| {
+        let (clock, open) = (clock.clone(), open.clone());
+        async move {
+            let any_address = async {
+                let Host::Tcp(name, port) = &host else { return open(host.clone(), None).await };
+                let found = tokio::net::lookup_host((name.as_str(), *port)).await;
+                let addresses: Vec<_> = found.map_err(|error| unresolved(&host).with_source(error))?.collect();
+                let opened = first_success(&clock, addresses, ADDRESS_HEAD_START, |at| open(host.clone(), Some(at)));
+                opened.await.unwrap_or_else(|| Err(unresolved(&host)))
+            };
+            within(&clock, limit, Box::pin(any_address)).await.unwrap_or_else(|| Err(connect_timed_out(&host, limit)))
+        }
+    };
+    let opened = first_success(clock, Vec::from(hosts), HOST_HEAD_START, one_host).await;
+    opened.unwrap_or_else(|| Err(Error::misconfigured("no host is set")))
+}
+
+fn unresolved(host: &Host) -> Error {
+    Error::unavailable(format!("can't resolve the address of {host}"))
+        .with_advice("check the host name, and that this machine can resolve it")
+        .no_effect(true)
+}
+
+/// Returns the error for a host that opened no session within the connect timeout.
+pub fn connect_timed_out(host: &impl fmt::Display, limit: Duration) -> Error {
+    Error::unavailable(format!("can't open a session on {host} within {limit:?}"))
+        .with_advice("check that the host is reachable and its server responds")
+        .no_effect(true)
+}
 
 /// Splits `db.example`, `db.example:5432`, `[::1]:5432` or `::1` into a host and a port.
 ///

@@ -28,28 +28,35 @@
 //! | `statement_cache` | decides when a session prepares a statement |
 //! | `records` | the keys of election and job records in a table |
 //! | `tokens` | keeps fencing tokens increasing if the server's counter goes back |
-//! | `calm` | turns a driver's panic into an error |
+//! | `environment` | the engine's clock and randomness |
+//! | `setters`, `object_name` | options that several databases have; names of tables and sequences |
+//! | `fence` | checks of fenced writes |
+//! | `panics` | turns a driver's panic into an error |
 //! | `source` | passwords, certificates and keys that may change |
-//! | `host` | reads hosts with optional ports |
+//! | `host` | reads hosts, and connects to the first that answers |
 //! | `stagger` | tries hosts and addresses without waiting for silent ones |
 //! | `tls`, `certificate` | checks server certificates (feature `tls`) |
 
 #![forbid(unsafe_code)]
 
 mod backend;
-mod calm;
 #[cfg(feature = "tls")]
 mod certificate;
 mod connect_gate;
 mod driver;
+mod environment;
+pub mod fence;
 mod host;
 mod inline;
+mod object_name;
 mod options;
+mod panics;
 mod pool;
 mod records;
 mod registry;
 mod session_handle;
 mod sessions;
+mod setters;
 mod source;
 mod stagger;
 mod statement_cache;
@@ -60,11 +67,13 @@ mod tokens;
 mod url;
 mod waits;
 
-pub use calm::calmly;
 pub use driver::{Attempted, Driver, Driver as SessionFactory, Granted, Request, Session, Stop};
-pub use host::host_and_port;
+pub use environment::EnvironmentCell;
+pub use host::{Host, connect_any, connect_timed_out, host_and_port};
 pub use inline::allow_inline;
+pub use object_name::ObjectNames;
 pub use options::SessionOptions;
+pub use panics::{catch_panic, catch_panic as calmly};
 pub use records::{from_hex, hex, record_id};
 pub use sessions::{SessionHold, Sessions};
 pub use source::Source;

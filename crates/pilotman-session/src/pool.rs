@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use pilotman_core::backend::Environment;
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
@@ -14,7 +13,8 @@ use tokio::task::JoinHandle;
 
 use crate::SessionOptions;
 use crate::connect_gate::ConnectGate;
-use crate::driver::{Driver, Request, Session};
+use crate::driver::{Driver, Session};
+use crate::environment::EnvironmentCell;
 use crate::inline::allow_inline;
 use crate::registry::{Registry, SessionDropGuard};
 use crate::session_handle::{Command, Placement, SessionHandle};
@@ -29,7 +29,7 @@ const FREE_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Pool<D: Driver> {
     pub(crate) driver: D,
     pub(crate) options: SessionOptions,
-    pub(crate) environment: OnceLock<Environment>,
+    pub(crate) environment: EnvironmentCell,
     pub(crate) registry: Arc<Registry<D::Session>>,
     pub(crate) waiting: Semaphore,
     connect_gate: ConnectGate,
@@ -79,7 +79,7 @@ impl<D: Driver> Pool<D> {
             registry: Arc::new(Registry::new(options.warm)),
             driver,
             options,
-            environment: OnceLock::new(),
+            environment: EnvironmentCell::default(),
             connect_gate: ConnectGate::default(),
             closed: AtomicBool::new(false),
             runtime: OnceLock::new(),
@@ -96,12 +96,6 @@ impl<D: Driver> Pool<D> {
         self.runtime.get().is_some() && self.registry.handles().iter().any(|handle| !handle.is_over())
     }
 
-    pub(crate) fn environment(&self) -> Result<&Environment> {
-        self.environment
-            .get()
-            .ok_or_else(|| Error::new(ErrorKind::Internal, "the backend was used before its engine started it"))
-    }
-
     pub(crate) fn closed_error(&self) -> Error {
         Error::new(ErrorKind::Closed, "the locks are closed")
     }
@@ -112,13 +106,9 @@ impl<D: Driver> Pool<D> {
 
     /// Returns a sleep of `shortest` to twice that time.
     pub(crate) fn pause_of(&self, shortest: Duration) -> Result<Sleep> {
-        let environment = self.environment()?;
+        let environment = self.environment.get()?;
         let jitter = environment.random.next() % (shortest.as_nanos() as u64).max(1);
         Ok(Sleep::new(environment.clock.clone(), shortest + Duration::from_nanos(jitter)))
-    }
-
-    pub(crate) fn now(&self) -> Time {
-        self.environment.get().map_or(Time::ZERO, |environment| environment.clock.now())
     }
 
     /// Returns the session for an attempt that doesn't wait. Sessions with holds come first, because waits need the
@@ -128,7 +118,7 @@ impl<D: Driver> Pool<D> {
         request: &<D::Session as Session>::Request,
         tried: &[Arc<SessionHandle<D::Session>>],
     ) -> Option<Arc<SessionHandle<D::Session>>> {
-        let chosen = self.choose_at(self.now(), request, tried);
+        let chosen = self.choose_at(self.environment.now(), request, tried);
         // If no other session can be opened, use one that may hang.
         chosen.or_else(|| self.is_full().then(|| self.choose_at(Time::ZERO, request, tried)).flatten())
     }
@@ -221,7 +211,7 @@ impl<D: Driver> Pool<D> {
             drop_guard: SessionDropGuard::new(
                 handle.clone(),
                 Arc::downgrade(&self.registry),
-                self.environment()?.clone(),
+                self.environment.get()?.clone(),
             ),
             heartbeat: self.options.heartbeat,
             idle: self.options.idle,
@@ -241,7 +231,7 @@ impl<D: Driver> Pool<D> {
 
     /// Returns a session without holds, reserved for one wait or visit.
     pub(crate) async fn reserve(self: &Arc<Self>) -> Result<Reserved<D>> {
-        let clock = self.environment()?.clock.clone();
+        let clock = self.environment.get()?.clock.clone();
         let mut timeout = pin!(Sleep::new(clock, FREE_SESSION_TIMEOUT));
         loop {
             let mut freed = pin!(self.registry.freed.notified());

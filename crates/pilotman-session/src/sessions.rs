@@ -100,8 +100,7 @@ impl<D: Driver> Sessions<D> {
 
     /// Implements [`Backend::start`](pilotman_core::backend::Backend::start).
     pub fn start(&self, environment: Environment) {
-        // A backend belongs to one engine; a second call changes nothing.
-        let _ = self.0.environment.set(environment);
+        self.0.environment.set(environment);
     }
 
     /// Returns the driver.
@@ -142,7 +141,7 @@ impl<D: Driver> Sessions<D> {
     ///
     /// One statement of the driver. It opens a session if none suits the request.
     pub async fn try_acquire(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Outcome> {
-        let clock = self.0.environment()?.clock.clone();
+        let clock = self.0.environment.get()?.clock.clone();
         let mut tried: Vec<Arc<SessionHandle<D::Session>>> = Vec::new();
         // If each hold needs its own session, a wait for a lock is also a wait for a session.
         let until = clock.now().after(if self.0.driver.shares_sessions() { Duration::ZERO } else { FULL_TIMEOUT });
@@ -222,7 +221,7 @@ impl<D: Driver> Sessions<D> {
 
     /// Reports that others hold the lock.
     fn contended(&self, id: AttemptId) {
-        if let Some(environment) = self.0.environment.get() {
+        if let Ok(environment) = self.0.environment.get() {
             environment.events.contended(id);
         }
     }
@@ -310,7 +309,7 @@ impl<D: Driver> Sessions<D> {
             }
         }
         // One session that hangs must not delay the results of the others.
-        let clock = self.0.environment.get().map(|environment| environment.clock.clone());
+        let clock = self.0.environment.get().ok().map(|environment| environment.clock.clone());
         let mut late = pin!(clock.map(|clock| Sleep::new(clock, RELEASE_TIMEOUT)));
         let mut is_late = false;
         for (positions, mut answer) in asked {
@@ -425,7 +424,7 @@ impl<D: Driver> Sessions<D> {
     /// Implements [`Backend::observe`](pilotman_core::backend::Backend::observe). It reports a session that ended
     /// before the engine knew of the hold.
     pub fn observe(&self, hold: &Holding) {
-        if let (Some(reason), Some(environment)) = (self.verify(hold), self.0.environment.get()) {
+        if let (Some(reason), Ok(environment)) = (self.verify(hold), self.0.environment.get()) {
             environment.events.lost(hold.attempt.id, reason);
         }
     }

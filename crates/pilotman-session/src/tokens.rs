@@ -1,6 +1,8 @@
 //! Keeps fencing tokens increasing if the server's counter goes back.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use pilotman_core::backend::{Finding, Severity};
 
 /// Accepts numbers of a database counter as fencing tokens. Each token is greater than all before it, unless the
 /// server's clock goes back.
@@ -25,6 +27,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub struct Tokens {
     last: AtomicU64,
+    has_gaps: AtomicBool,
 }
 
 /// The lower bound of the next token.
@@ -53,8 +56,25 @@ impl Tokens {
     pub fn accept(&self, number: u64, floor: TokenFloor) -> Option<u64> {
         if number <= floor.last && floor.last > 0 {
             tracing::warn!(number, last = floor.last, "the server's counter of fencing tokens went back; raising it");
+            self.record_gap();
         }
         (number >= floor.least()).then(|| self.raised(number))
+    }
+
+    /// Records that the server lost tokens that it gave to this process.
+    pub fn record_gap(&self) {
+        self.has_gaps.store(true, Ordering::Release);
+    }
+
+    /// Returns the doctor's finding about tokens: a warning if the server lost some, unless `otherwise` is as severe.
+    pub fn finding(&self, otherwise: Finding) -> Finding {
+        if !self.has_gaps.load(Ordering::Acquire) || !matches!(otherwise.severity, Severity::Fine | Severity::Note) {
+            return otherwise;
+        }
+        let text = "the server lost fencing tokens that it gave to this process; tokens continue from the server's \
+                    clock, which must not be set back";
+        Finding::warning("tokens", text)
+            .advice("find the cause, such as a crash, a failover, a restored backup or a DROP")
     }
 
     /// Returns the number of a raised counter as a token.

@@ -60,7 +60,7 @@ impl<D: Driver> Sessions<D> {
         {
             return Ok(grant(&handle, granted));
         }
-        let clock = self.0.environment()?.clock.clone();
+        let clock = self.0.environment.get()?.clock.clone();
         // When the first of a series of failures happened.
         let mut failing = None;
         loop {

@@ -5,9 +5,10 @@ use std::time::Duration;
 use oracle::Connector;
 use oracle::sql_type::{OracleType, ToSql};
 use pilotman_core::{Error, Result};
+use pilotman_session::Source;
 
 use super::{Bind, Call, Connection, Driver, Failure, Value};
-use crate::options::{Oracle, PasswordSource, Secret};
+use crate::options::Oracle;
 
 /// The maximum length of an output text, in bytes.
 const MAX_TEXT: u32 = 4000;
@@ -16,8 +17,7 @@ const STATEMENT_CACHE_SIZE: u32 = 40;
 /// See the [module](self).
 pub(crate) struct Odpi {
     user: String,
-    password: Secret,
-    password_source: Option<PasswordSource>,
+    password: Option<Source<String>>,
     connect_string: String,
 }
 
@@ -36,8 +36,7 @@ impl Odpi {
         }
         Ok(Self {
             user: oracle.user.clone().unwrap_or_default(),
-            password: oracle.password.clone().unwrap_or_else(|| Secret(String::new().into())),
-            password_source: oracle.password_source.clone(),
+            password: oracle.password.clone(),
             connect_string: oracle.connect_string.clone(),
         })
     }
@@ -49,10 +48,7 @@ impl Driver for Odpi {
     }
 
     fn connect(&self, _: Duration) -> Result<Box<dyn Connection>, Failure> {
-        let password = match &self.password_source {
-            Some(source) => source()?,
-            None => self.password.0.to_string(),
-        };
+        let password = self.password.as_ref().map(Source::read).transpose()?.unwrap_or_default();
         let mut connector = Connector::new(&self.user, &password, &self.connect_string);
         connector.external_auth(self.user.is_empty() && password.is_empty());
         let connection = connector.stmt_cache_size(STATEMENT_CACHE_SIZE).driver_name("pilotman : odpi").connect();

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use oracledb::{DB_TYPE_NUMBER, DB_TYPE_VARCHAR, DbType, ErrorKind, OracleNumber, Row, ToDbValue};
 use pilotman_core::{Error, Result};
+use pilotman_session::Source;
 
 use super::{Bind, Call, Connection, Driver, Failure, Value};
-use crate::options::{Oracle, PasswordSource};
+use crate::options::Oracle;
 
 /// The number of statements whose cursors stay open.
 const STATEMENT_CACHE_SIZE: usize = 40;
@@ -21,7 +22,7 @@ const STATEMENT_CACHE_SIZE: usize = 40;
 /// See the [module](self).
 pub(crate) struct Thin {
     config: oracledb::Config,
-    password: Option<PasswordSource>,
+    password: Option<Source<String>>,
     /// The number of addresses. The driver tries them in turn, each with the full connect timeout. A single one counts
     /// as two, because a host name may have several addresses.
     addresses: u32,
@@ -53,14 +54,11 @@ impl Thin {
         if let Some(user) = &oracle.user {
             config = config.set_user(user);
         }
-        if let Some(password) = &oracle.password {
-            config = config.set_password(&password.0);
-        }
         if let Some(wallet) = &oracle.wallet {
             config = config.set_wallet_location(wallet.as_str());
         }
         if let Some(password) = &oracle.wallet_password {
-            config = config.set_wallet_password(&password.0);
+            config = config.set_wallet_password(&password.read()?);
         }
         // The descriptor of an alias is known only now. `Oracle::new` has checked the connect string itself.
         let descriptor = config.get_connect_descriptor().to_uppercase();
@@ -68,7 +66,7 @@ impl Thin {
             return Err(crate::options::pooled_server());
         }
         let addresses = descriptor.matches("(ADDRESS=").count().clamp(2, 20) as u32;
-        Ok(Self { config, password: oracle.password_source.clone(), addresses })
+        Ok(Self { config, password: oracle.password.clone(), addresses })
     }
 }
 
@@ -109,7 +107,7 @@ impl Driver for Thin {
     fn connect(&self, limit: Duration) -> Result<Box<dyn Connection>, Failure> {
         let mut config = self.config.clone().set_transport_connect_timeout(Some(limit / self.addresses));
         if let Some(password) = &self.password {
-            config = config.set_password(&password()?);
+            config = config.set_password(&password.read()?);
         }
         match catch_unwind(AssertUnwindSafe(|| oracledb::connect(config))) {
             Ok(connection) => Ok(Box::new(Session(connection.map_err(failure)?))),

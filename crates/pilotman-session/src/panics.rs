@@ -7,19 +7,7 @@ use std::task::Poll;
 
 /// Runs `work`, and turns a panic into the error that `broken` makes of a message. Close the connection after such an
 /// error: its state is unknown.
-///
-/// # Errors
-///
-/// Returns the errors of `work`, or the error of `broken` after a panic.
-///
-/// # Cancel safety
-///
-/// As cancel safe as `work`.
-///
-/// # Cost
-///
-/// None beyond `work`.
-pub async fn calmly<T, E>(
+pub async fn catch_panic<T, E>(
     work: impl Future<Output = Result<T, E>> + Send,
     broken: impl Fn(&'static str) -> E + Send,
 ) -> Result<T, E> {

@@ -1,0 +1,163 @@
+//! Implements the traits of the session pool: acquires, waits and releases on one session.
+
+use std::fmt;
+use std::sync::Arc;
+
+use pilotman_core::backend::BoxFuture;
+use pilotman_core::{Error, LossReason, Result};
+use pilotman_session::{Attempted, Driver, Granted, Session, Stop, connect_timed_out};
+
+use crate::connect::Connector;
+use crate::driver::Client;
+use crate::failure;
+use crate::request::{Cookie, Mode, MsSqlRequest};
+use crate::session::{LockResult, Millis, MsSqlSession};
+use crate::statements::PING;
+use crate::{permits, tokens};
+
+/// The most locks that one statement releases.
+const MAX_RELEASES: usize = 32;
+
+/// Opens sessions for [`Sessions`](pilotman_session::Sessions). Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct MsSqlDriver(pub(crate) Arc<Connector>);
+
+impl fmt::Debug for MsSqlDriver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.mssql.fmt(f)
+    }
+}
+
+impl Driver for MsSqlDriver {
+    type Session = MsSqlSession;
+
+    fn connect(&self) -> BoxFuture<'_, Result<MsSqlSession>> {
+        Box::pin(async {
+            let (host, limit) = (&self.0.mssql.host, self.0.mssql.connect_timeout);
+            let opened = self.0.environment.within(limit, self.0.begin(), || connect_timed_out(host, limit));
+            let (client, identity) = opened.await?;
+            Ok(MsSqlSession::new(self.0.clone(), client, identity))
+        })
+    }
+}
+
+impl MsSqlSession {
+    /// Adds the requested fencing token. If that fails, releases the hold.
+    async fn with_token(&mut self, request: &MsSqlRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
+        let resource = request.held(cookie);
+        let token = match request.token {
+            false => None,
+            true => match tokens::next(self).await {
+                Ok(token) => Some(token),
+                Err(error) => {
+                    self.undo(&resource).await;
+                    return Err(error);
+                }
+            },
+        };
+        self.held.insert(resource);
+        Ok(Granted { cookie, token })
+    }
+}
+
+impl Session for MsSqlSession {
+    type Request = MsSqlRequest;
+    type Cookie = Cookie;
+
+    async fn try_lock(&mut self, request: &MsSqlRequest, _: &[Cookie]) -> Result<Attempted<Cookie>> {
+        let name = &request.resource.name;
+        let permit = match request.mode {
+            Mode::Permit(permits) => permits::attempt(self, &request.resource, permits).await?,
+            // Another request of this process holds the lock, which the server couldn't tell apart.
+            _ if self.held.contains(&**name) => return Ok(Attempted::Elsewhere),
+            mode => match self.ask(name, mode.name(), Millis::NONE, None).await? {
+                LockResult::Granted => Some(0),
+                LockResult::Refused | LockResult::Stopped => None,
+            },
+        };
+        match permit {
+            Some(cookie) => self.with_token(request, cookie).await.map(Attempted::Granted),
+            None => Ok(Attempted::Contended),
+        }
+    }
+
+    async fn lock(&mut self, request: &MsSqlRequest, mut stop: Stop) -> Result<Option<Granted<Cookie>>> {
+        let permit = match request.mode {
+            Mode::Permit(permits) => permits::wait(self, &request.resource, permits, &mut stop).await?,
+            mode => {
+                let name = &request.resource.name;
+                let asked = self.ask(name, mode.name(), Millis::FOREVER, Some(&mut stop)).await?;
+                if asked == LockResult::Stopped {
+                    self.undo(name).await;
+                }
+                if asked == LockResult::Refused {
+                    return Err(Error::unavailable("the server ended a wait that has no time limit").no_effect(true));
+                }
+                (asked == LockResult::Granted).then_some(0)
+            }
+        };
+        match permit {
+            Some(cookie) => self.with_token(request, cookie).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    async fn upgrade(&mut self, request: &MsSqlRequest, _: &Cookie, stop: Option<Stop>) -> Result<bool> {
+        let name = &request.resource.name;
+        let is_upgraded = match stop {
+            None => self.ask(name, Mode::Exclusive.name(), Millis::NONE, None).await? == LockResult::Granted,
+            Some(stop) => self.upgrade_in_slices(name, &stop).await?,
+        };
+        self.upgrades += usize::from(is_upgraded);
+        Ok(is_upgraded)
+    }
+
+    async fn unlock(&mut self, holds: &[(MsSqlRequest, Cookie)]) -> Result<Vec<bool>> {
+        let resources: Vec<_> = holds.iter().map(|(request, cookie)| request.held(*cookie)).collect();
+        for resource in &resources {
+            self.held.remove(resource);
+        }
+        let [resource] = &resources[..] else { return self.release_each(&resources).await };
+        let mut was_held = self.release_once(resource).await?;
+        // Only a hold that is alone in its session can be upgraded.
+        for _ in 0..std::mem::take(&mut self.upgrades) {
+            was_held &= self.release_once(resource).await?;
+        }
+        Ok(vec![was_held])
+    }
+
+    fn releases_at_once(&self) -> usize {
+        MAX_RELEASES
+    }
+
+    async fn mint(&mut self, _: &MsSqlRequest) -> Result<u64> {
+        match self.is_usable() {
+            true => tokens::next(self).await,
+            false => Err(Error::lost(LossReason::SessionEnded)),
+        }
+    }
+
+    async fn ping(&mut self) -> Result<()> {
+        self.rows(PING, &[]).await.map(drop).map_err(failure::lost)
+    }
+
+    fn is_usable(&self) -> bool {
+        !self.is_lost
+    }
+
+    fn closed(&self) -> BoxFuture<'static, ()> {
+        self.client.closed()
+    }
+
+    fn end_remotely(&self) -> BoxFuture<'static, ()> {
+        // The server ends the session when its connection closes. Ending it by its number could hit a new session with
+        // the same number.
+        Box::pin(async {})
+    }
+
+    async fn end(self) {
+        if self.is_usable() {
+            self.client.end().await;
+        }
+    }
+}

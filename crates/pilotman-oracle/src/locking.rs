@@ -1,0 +1,162 @@
+//! Implements the traits of the session pool: acquires, waits and releases on one session.
+
+use std::fmt;
+use std::future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pilotman_core::backend::BoxFuture;
+use pilotman_core::{Error, LossReason, Result};
+use pilotman_session::{Attempted, Granted, Session, Stop};
+
+use crate::connect::Connector;
+use crate::failure::{self, Answer};
+use crate::request::{Mode, OracleRequest};
+use crate::session::{Handle, OracleSession, SLICE_SECONDS};
+use crate::statements::{self, MAX_RELEASES};
+use crate::{control, tokens};
+
+/// How often a session with holds is checked. That reports a killed session within a second, even on a busy machine.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// See the [module](self). Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct OracleDriver(pub(crate) Arc<Connector>);
+
+impl fmt::Debug for OracleDriver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("OracleDriver").field(&self.0.driver.name()).field(&self.0.oracle).finish()
+    }
+}
+
+impl pilotman_session::Driver for OracleDriver {
+    type Session = OracleSession;
+
+    fn connect(&self) -> BoxFuture<'_, Result<OracleSession>> {
+        Box::pin(OracleSession::open(&self.0))
+    }
+}
+
+impl OracleSession {
+    /// Adds the fencing token if the request needs one. If that fails, releases the lock.
+    async fn granted(&mut self, request: &OracleRequest, handle: Handle) -> Result<Granted<Arc<str>>> {
+        let cookie = handle.text.clone();
+        let token = match request.token {
+            true => match tokens::next(self).await {
+                Ok(token) => Some(token),
+                Err(error) => {
+                    self.undo(&cookie).await;
+                    return Err(error);
+                }
+            },
+            false => None,
+        };
+        self.held.insert(request.name.clone(), handle);
+        Ok(Granted { cookie, token })
+    }
+}
+
+impl Session for OracleSession {
+    type Request = OracleRequest;
+    type Cookie = Arc<str>;
+
+    async fn try_lock(&mut self, request: &OracleRequest, _: &[Arc<str>]) -> Result<Attempted<Arc<str>>> {
+        match self.request(request, 0).await? {
+            (handle, Answer::Done) => self.granted(request, handle).await.map(Attempted::Granted),
+            (_, Answer::TimedOut) => Ok(Attempted::Contended),
+            // The session has an unexpected hold of this name, so try another session.
+            (_, Answer::Owned) => Ok(Attempted::Elsewhere),
+            (_, Answer::IllegalHandle) => Err(self.illegal_handle()),
+        }
+    }
+
+    async fn lock(&mut self, request: &OracleRequest, stop: Stop) -> Result<Option<Granted<Arc<str>>>> {
+        while !stop.is_requested() {
+            match self.request(request, SLICE_SECONDS).await? {
+                (handle, Answer::Done) if stop.is_requested() => self.undo(&handle.text).await,
+                (handle, Answer::Done) => return self.granted(request, handle).await.map(Some),
+                (_, Answer::TimedOut) => {}
+                (_, Answer::Owned) => {
+                    self.is_lost = true;
+                    return Err(failure::already_held(request.mode));
+                }
+                (_, Answer::IllegalHandle) => return Err(self.illegal_handle()),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn unlock(&mut self, holds: &[(OracleRequest, Arc<str>)]) -> Result<Vec<bool>> {
+        let mut found = Vec::with_capacity(holds.len());
+        for part in holds.chunks(MAX_RELEASES) {
+            let call = statements::release(part.iter().map(|(_, handle)| &**handle));
+            let outs = self.run(call).await.map_err(|failure| self.error(failure))?;
+            for (at, (request, _)) in part.iter().enumerate() {
+                self.held.remove(&request.name);
+                found.push(self.parse_result(Ok(outs.clone()), at)? == Answer::Done);
+            }
+        }
+        Ok(found)
+    }
+
+    fn releases_at_once(&self) -> usize {
+        4 * MAX_RELEASES
+    }
+
+    async fn upgrade(&mut self, _: &OracleRequest, handle: &Arc<str>, stop: Option<Stop>) -> Result<bool> {
+        let seconds = if stop.is_some() { SLICE_SECONDS } else { 0 };
+        loop {
+            let answer = self.run_slice(statements::convert(handle, Mode::Exclusive, seconds)).await;
+            match self.parse_result(answer, 0)? {
+                Answer::Done => return Ok(true),
+                Answer::TimedOut if stop.as_ref().is_some_and(|stop| !stop.is_requested()) => {}
+                Answer::TimedOut => return Ok(false),
+                Answer::Owned => {
+                    self.is_lost = true;
+                    return Err(Error::lost(LossReason::Gone));
+                }
+                Answer::IllegalHandle => return Err(self.illegal_handle()),
+            }
+        }
+    }
+
+    async fn mint(&mut self, _: &OracleRequest) -> Result<u64> {
+        match self.is_usable() {
+            true => tokens::next(self).await,
+            false => Err(Error::lost(LossReason::SessionEnded)),
+        }
+    }
+
+    async fn ping(&mut self) -> Result<()> {
+        let limit = self.oracle().sessions.heartbeat;
+        let answer = self.connector.answer_within(limit, self.worker.ping(limit)).await;
+        self.check_state(answer).map_err(|failure| self.error(failure))?;
+        self.refresh().await
+    }
+
+    fn is_usable(&self) -> bool {
+        !self.is_lost
+    }
+
+    fn closed(&self) -> BoxFuture<'static, ()> {
+        // The drivers don't expose their sockets.
+        Box::pin(future::pending())
+    }
+
+    fn longest_silence(&self) -> Option<Duration> {
+        Some(CHECK_INTERVAL)
+    }
+
+    fn end_remotely(&self) -> BoxFuture<'static, ()> {
+        match self.id {
+            Some(id) => Box::pin(control::end_session(self.connector.clone(), id)),
+            None => Box::pin(future::ready(())),
+        }
+    }
+
+    async fn end(self) {
+        if self.is_usable() {
+            self.worker.close().await;
+        }
+    }
+}

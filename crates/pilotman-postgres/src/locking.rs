@@ -1,0 +1,311 @@
+//! Implements the traits of the session pool: acquires, waits and releases on one session.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use pilotman_core::backend::BoxFuture;
+use pilotman_core::clock::Sleep;
+use pilotman_core::{Error, ErrorKind, LossReason, Result};
+use pilotman_session::{Attempted, Driver, Granted, Session, Stop};
+
+use crate::connect::{Connector, Identity};
+use crate::exclusive::MAX_CALLS;
+use crate::failure;
+use crate::options::Scope;
+use crate::permits::Found;
+use crate::request::{Mode, PostgresRequest};
+use crate::session::{Cookie, PostgresSession};
+use crate::{permits, statements, waiting};
+
+/// A session that could not be told that it is over is told so this often.
+const END_TRIES: u32 = 5;
+
+/// See the [module](self). Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct PostgresDriver(pub(crate) Arc<Connector>);
+
+impl fmt::Debug for PostgresDriver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.postgres.fmt(f)
+    }
+}
+
+impl Driver for PostgresDriver {
+    type Session = PostgresSession;
+
+    fn connect(&self) -> BoxFuture<'_, Result<PostgresSession>> {
+        Box::pin(PostgresSession::open(&self.0))
+    }
+
+    fn allows_inline(&self) -> bool {
+        true
+    }
+
+    fn shares_sessions(&self) -> bool {
+        self.0.postgres.scope == Scope::Session
+    }
+}
+
+impl PostgresSession {
+    async fn attempt(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
+        if request.token {
+            self.ensure_sequence().await?;
+        }
+        let attempted = match self.scope() {
+            Scope::Session => self.try_in_session(request, held).await?,
+            Scope::Transaction => self.try_in_transaction(request).await?,
+        };
+        match attempted {
+            Attempted::Granted(Granted { cookie, token: None }) => {
+                self.with_token(request, cookie).await.map(Attempted::Granted)
+            }
+            attempted => Ok(attempted),
+        }
+    }
+
+    async fn try_exclusive(&self, request: &PostgresRequest, token: bool) -> Result<Attempted<Cookie>> {
+        let PostgresRequest { key, mode, .. } = *request;
+        let mut attempt = statements::attempt(key, Scope::Session, mode);
+        if mode == Mode::Shared {
+            attempt = format!("case when {} then {attempt} else false end", waiting::Line::of(key).no_writer());
+        }
+        let floor = self.token_floor();
+        let sql = match token {
+            true => format!("select case when {attempt} then {} end", self.next_number()),
+            false => format!("select case when {attempt} then 0 end"),
+        };
+        match self.value(&format!("{}{sql}", self.checked(Some(&key.rows(1))))).await {
+            Ok(None) => Ok(Attempted::Contended),
+            Ok(Some(_)) if !token => Ok(Attempted::Granted(Granted { cookie: 0, token: None })),
+            Ok(Some(number)) => match self.token_of(Some(&number), floor).await {
+                Ok(token) => Ok(Attempted::Granted(Granted { cookie: 0, token: Some(token) })),
+                Err(error) => Err(self.without(request, 0, error).await),
+            },
+            Err(error) => Err(self.after(error, &format!("select {}", statements::unlock(key, mode))).await),
+        }
+    }
+
+    async fn try_in_session(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
+        let PostgresRequest { key, mode, .. } = *request;
+        if let Mode::Permit(permits) = mode {
+            return permits::attempt(self, key, permits, held).await;
+        }
+        if !held.is_empty() && mode == Mode::Shared {
+            // Once more what this session has.
+            let sql = format!(
+                "{}select case when {} and {} then {} end",
+                self.checked(None),
+                waiting::Line::of(key).no_writer(),
+                statements::nobody_waits(key),
+                statements::attempt(key, Scope::Session, mode)
+            );
+            return match self.value(&sql).await {
+                Ok(value) if value.as_deref() == Some("t") => {
+                    Ok(Attempted::Granted(Granted { cookie: 0, token: None }))
+                }
+                Ok(_) => Ok(Attempted::Contended),
+                Err(error) => {
+                    // How often it is held is not known.
+                    self.give_up();
+                    Err(failure::of_statement(error))
+                }
+            };
+        }
+        self.try_exclusive(request, request.token).await
+    }
+
+    async fn try_in_transaction(&self, request: &PostgresRequest) -> Result<Attempted<Cookie>> {
+        let PostgresRequest { key, mode, .. } = *request;
+        let attempt = match mode {
+            Mode::Permit(permits) => {
+                let any = statements::any_permit(key, permits, &[], Scope::Transaction);
+                format!("select {any};{}", statements::held_permits(key, permits, &[]))
+            }
+            mode => format!("select case when {} then 0 end", statements::attempt(key, Scope::Transaction, mode)),
+        };
+        let found = self.query(&format!("{};{attempt}", statements::begin(self.identity.version))).await;
+        match found.map(|messages| permits::found(&messages, mode)) {
+            Ok(Found::Granted(_)) => Ok(Attempted::Granted(Granted { cookie: 0, token: None })),
+            Ok(_) => match self.query("rollback").await {
+                Ok(_) => Ok(Attempted::Contended),
+                Err(error) => Err(self.after(error, "rollback").await),
+            },
+            Err(error) => Err(self.after(error, "rollback").await),
+        }
+    }
+
+    /// Adds the token that was asked for.
+    async fn with_token(&self, request: &PostgresRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
+        if !request.token {
+            return Ok(Granted { cookie, token: None });
+        }
+        match self.token().await {
+            Ok(token) => Ok(Granted { cookie, token: Some(token) }),
+            Err(error) => Err(self.without(request, cookie, error).await),
+        }
+    }
+
+    /// Without its token there is no hold.
+    async fn without(&self, request: &PostgresRequest, cookie: Cookie, error: Error) -> Error {
+        if self.give_back(&[(*request, cookie)]).await.is_err() {
+            self.give_up();
+        }
+        error
+    }
+
+    async fn give_back(&self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
+        if self.scope() == Scope::Transaction {
+            // It holds but one. A transaction that has failed refuses the statement, and has given the lock back before.
+            self.query("select 1;commit").await.map_err(failure::of_statement)?;
+            return Ok(vec![true; holds.len()]);
+        }
+        let release = |(request, number): &(PostgresRequest, Cookie)| match request.mode {
+            Mode::Permit(_) => format!("select {}", statements::unlock_permit(request.key, *number)),
+            mode => format!("select {}", statements::unlock(request.key, mode)),
+        };
+        let sql: Vec<_> = holds.iter().map(release).collect();
+        let messages =
+            self.query(&format!("{}{}", self.checked(None), sql.join(";"))).await.map_err(failure::of_statement)?;
+        Ok(statements::rows(&messages).map(|row| row.get(0) == Some("t")).collect())
+    }
+}
+
+fn plain_result(is_granted: bool) -> Attempted<Cookie> {
+    if is_granted { Attempted::Granted(Granted { cookie: 0, token: None }) } else { Attempted::Contended }
+}
+
+impl Session for PostgresSession {
+    type Request = PostgresRequest;
+    type Cookie = Cookie;
+
+    async fn try_lock(&mut self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
+        match self.is_plain(request) && !request.token {
+            true => Ok(plain_result(self.try_lock_plain(&[request.key]).await? == [true])),
+            // The box keeps the future of the fast path small.
+            false => Box::pin(self.attempt(request, held)).await,
+        }
+    }
+
+    async fn try_lock_each(&mut self, requests: &[(PostgresRequest, Vec<Cookie>)]) -> Vec<Result<Attempted<Cookie>>> {
+        if requests.iter().all(|(request, _)| self.is_plain(request) && !request.token) {
+            let keys: Vec<_> = requests.iter().map(|(request, _)| request.key).collect();
+            // An error, such as a full lock table, may concern only some. Then each gets its own statement.
+            match self.try_lock_plain(&keys).await {
+                Ok(granted) => return granted.into_iter().map(plain_result).map(Ok).collect(),
+                Err(error) if !self.is_usable() => return keys.iter().map(|_| Err(error.clone())).collect(),
+                Err(error) => tracing::debug!(%error, "a statement with several attempts failed"),
+            }
+        }
+        let session = &*self;
+        // All are sent before the first is answered.
+        join_all(requests.iter().map(|(request, held)| session.attempt(request, held))).await
+    }
+
+    fn attempts_at_once(&self) -> usize {
+        match self.scope() {
+            Scope::Session => 32,
+            Scope::Transaction => 1,
+        }
+    }
+
+    async fn lock(&mut self, request: &PostgresRequest, mut stop: Stop) -> Result<Option<Granted<Cookie>>> {
+        if request.token {
+            self.ensure_sequence().await?;
+        }
+        let cookie = match (self.scope(), request.mode) {
+            // It would keep one of a pooler's few sessions: see `shares_sessions`.
+            (Scope::Transaction, _) => {
+                return Err(Error::new(ErrorKind::Internal, "a transaction can't wait for a lock"));
+            }
+            (_, Mode::Permit(permits)) => permits::wait(self, request.key, permits, &mut stop).await?,
+            (_, mode) => {
+                let next = request.token.then(|| format!("select {}", self.next_number()));
+                let waited = waiting::wait(self, request.key, mode, next.as_deref(), &mut stop).await?;
+                let Some(number) = waited else { return Ok(None) };
+                let Some(number) = number else { return self.with_token(request, 0).await.map(Some) };
+                return match self.token_after_wait(&number).await {
+                    Ok(token) => Ok(Some(Granted { cookie: 0, token: Some(token) })),
+                    Err(error) => Err(self.without(request, 0, error).await),
+                };
+            }
+        };
+        match cookie {
+            Some(cookie) => self.with_token(request, cookie).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    async fn unlock(&mut self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
+        if !holds.iter().all(|(request, _)| self.is_plain(request)) {
+            return self.give_back(holds).await;
+        }
+        let keys: Vec<_> = holds.iter().map(|(request, _)| request.key).collect();
+        self.unlock_plain(&keys).await
+    }
+
+    fn releases_at_once(&self) -> usize {
+        MAX_CALLS
+    }
+
+    async fn mint(&mut self, _: &PostgresRequest) -> Result<u64> {
+        if !self.is_usable() {
+            return Err(Error::lost(LossReason::SessionEnded));
+        }
+        let token = self.token().await;
+        if token.is_err() && self.scope() == Scope::Transaction {
+            // The failed transaction has given the lock back.
+            self.give_up();
+        }
+        token
+    }
+
+    async fn ping(&mut self) -> Result<()> {
+        self.query(&format!("{}select 1", self.checked(None))).await.map(drop).map_err(failure::lost)
+    }
+
+    fn is_usable(&self) -> bool {
+        !self.is_lost.load(Ordering::Acquire) && !self.connection.client.is_closed()
+    }
+
+    fn closed(&self) -> BoxFuture<'static, ()> {
+        let mut closed = self.connection.closed.clone();
+        Box::pin(async move {
+            // A sender that is gone has told all it could.
+            let _ = closed.wait_for(|closed| *closed).await;
+        })
+    }
+
+    fn end_remotely(&self) -> BoxFuture<'static, ()> {
+        let Identity { process, started, .. } = &self.identity;
+        let (connector, process, started) = (self.connector.clone(), *process, started.clone());
+        if self.identity.is_pooled() {
+            // Who served the session at first may serve others now; the pooler ends what its client has left.
+            return Box::pin(async {});
+        }
+        Box::pin(async move {
+            let mut pause = Duration::from_millis(250);
+            for _ in 0..END_TRIES {
+                if let Ok(other) = Self::open(&connector).await
+                    && other.end_other(process, &started).await.is_ok()
+                {
+                    return;
+                }
+                let Ok(environment) = connector.environment.get() else { return };
+                Sleep::new(environment.clock.clone(), pause).await;
+                pause *= 2;
+            }
+            tracing::warn!(
+                lock.backend = "postgres",
+                process,
+                "the server could not be told to end a session; it does so when it notices that the connection is gone"
+            );
+        })
+    }
+
+    async fn end(self) {
+        self.close().await;
+    }
+}

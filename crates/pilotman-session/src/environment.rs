@@ -1,0 +1,50 @@
+//! The engine's environment, which a backend gets after it was created.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use pilotman_core::backend::{Environment, within};
+use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::{Error, ErrorKind, Result};
+
+/// Holds the environment from [`Backend::start`](pilotman_core::backend::Backend::start). Before the start, methods
+/// that return a result fail with `Internal`.
+#[derive(Debug, Default)]
+pub struct EnvironmentCell(OnceLock<Environment>);
+
+impl EnvironmentCell {
+    /// Stores the environment. A backend belongs to one engine, so a second call changes nothing.
+    pub fn set(&self, environment: Environment) {
+        self.0.get_or_init(|| environment);
+    }
+
+    /// Returns the environment.
+    pub fn get(&self) -> Result<&Environment> {
+        self.0.get().ok_or_else(|| Error::new(ErrorKind::Internal, "the backend was used before its engine started it"))
+    }
+
+    /// Returns the current time, or zero before the start.
+    pub fn now(&self) -> Time {
+        self.0.get().map_or(Time::ZERO, |environment| environment.clock.now())
+    }
+
+    /// Returns a random number, or zero before the start.
+    pub fn random(&self) -> u64 {
+        self.0.get().map_or(0, |environment| environment.random.next())
+    }
+
+    /// Returns a future that completes after `time`.
+    pub fn sleep(&self, time: Duration) -> Result<Sleep> {
+        Ok(Sleep::new(self.get()?.clock.clone(), time))
+    }
+
+    /// Runs `work`. After `limit`, drops it and returns the error of `late`.
+    pub async fn within<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = Result<T>>,
+        late: impl FnOnce() -> Error,
+    ) -> Result<T> {
+        within(&self.get()?.clock, limit, work).await.unwrap_or_else(|| Err(late()))
+    }
+}

@@ -1,0 +1,24 @@
+//! The checks and errors that fenced writes have on every database.
+
+use pilotman_core::{Error, Fence, Result};
+
+/// Fails with `InvalidName` if the name of a lock, which is `length` of `unit` long, doesn't fit the table.
+pub fn check_length(length: usize, max: usize, unit: &str) -> Result<()> {
+    match length <= max {
+        true => Ok(()),
+        false => Err(Error::invalid_name(format!("the table pilotman_fence accepts lock names of up to {max} {unit}"))),
+    }
+}
+
+/// Returns the token as a signed number. Fails with `Misconfigured` if it doesn't fit.
+pub fn signed_token(fence: &Fence) -> Result<i64> {
+    let token = fence.token();
+    i64::try_from(token)
+        .map_err(|_| Error::misconfigured(format!("the fencing token {token} is too large for a bigint")))
+}
+
+/// Returns the error for a missing table. `backend` is the name of the module with `create_table`.
+pub fn missing_table(backend: &str) -> Error {
+    Error::misconfigured("the table pilotman_fence is missing or not visible to this user")
+        .with_advice(format!("create it once, with pilotman::fence::{backend}::create_table or its SQL"))
+}

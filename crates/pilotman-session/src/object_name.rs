@@ -1,0 +1,37 @@
+//! Names of tables and sequences.
+
+use pilotman_core::{Error, Result};
+
+/// The names of tables and sequences that a database accepts: `name` or `schema.name`.
+#[derive(Debug, Clone, Copy)]
+pub struct ObjectNames {
+    /// The longest part of a name, in bytes.
+    pub max_length: usize,
+    /// Returns whether a name may contain this character. It must refuse the quotes.
+    pub allows: fn(char) -> bool,
+    /// The opening and the closing quote.
+    pub quotes: [char; 2],
+    /// The advice for an invalid name.
+    pub advice: &'static str,
+}
+
+impl ObjectNames {
+    /// Returns a valid name unchanged. `kind` is the word for the object, such as `table`.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` if the name is invalid.
+    pub fn check(&self, kind: &str, name: String) -> Result<String> {
+        let is_part = |part: &str| (1..=self.max_length).contains(&part.len()) && part.chars().all(self.allows);
+        match name.split('.').count() <= 2 && name.split('.').all(is_part) {
+            true => Ok(name),
+            false => Err(Error::misconfigured(format!("invalid {kind} name")).with_advice(self.advice)),
+        }
+    }
+
+    /// Quotes a checked name for SQL.
+    pub fn quote(&self, name: &str) -> String {
+        let [open, close] = self.quotes;
+        name.split('.').map(|part| format!("{open}{part}{close}")).collect::<Vec<_>>().join(".")
+    }
+}
