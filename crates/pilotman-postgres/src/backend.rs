@@ -1,4 +1,4 @@
-//! PostgreSQL as the engine sees it.
+//! The backend: connects the engine's interface to PostgreSQL.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use crate::options::{Postgres, Scope};
 use crate::request::PostgresRequest;
 use crate::{doctor, inspect};
 
-/// Locks on PostgreSQL advisory locks. See the [crate](crate).
+/// The backend for PostgreSQL advisory locks. See the [crate documentation](crate).
 pub struct PostgresBackend {
     pub(crate) sessions: Sessions<PostgresDriver>,
     connector: Arc<Connector>,
 }
 
 impl PostgresBackend {
-    /// Locks in this database. Nothing is connected yet.
+    /// Creates a backend for this database. It doesn't connect yet.
     ///
     /// # Errors
     ///
@@ -39,12 +39,12 @@ impl PostgresBackend {
         Ok(Self { sessions: Sessions::new(PostgresDriver(connector.clone()), options)?, connector })
     }
 
-    /// How many sessions are open.
+    /// Returns the number of open sessions.
     pub fn open_sessions(&self) -> usize {
         self.sessions.open_sessions()
     }
 
-    /// The key of a target.
+    /// Returns the key of a target.
     fn key(&self, target: &Target) -> Result<PostgresKey> {
         let rule = self.connector.postgres.names;
         if target.name.is_physical() {
@@ -55,12 +55,10 @@ impl PostgresBackend {
             other => other,
         };
         match (rule, primitive) {
-            (NameRule::Exact, Primitive::Mutex) => target
-                .name
-                .as_str()
-                .parse()
-                .map_err(|error: Error| Error::invalid_name("with names=exact a name is a key").with_source(error)),
-            (NameRule::Exact, _) => Err(Error::unsupported("with names=exact there are only mutexes")),
+            (NameRule::Exact, Primitive::Mutex) => target.name.as_str().parse().map_err(|error: Error| {
+                Error::invalid_name("with names=exact, a name must be a key").with_source(error)
+            }),
+            (NameRule::Exact, _) => Err(Error::unsupported("names=exact supports only mutexes")),
             (rule, _) => {
                 let target = Target { name: target.name.clone(), primitive };
                 Ok(PostgresKey::of_target(&target, rule == NameRule::Strict))
@@ -75,10 +73,10 @@ impl fmt::Debug for PostgresBackend {
     }
 }
 
-/// The key that a physical name says.
+/// Reads the key from a physical name.
 fn physical(target: &Target) -> Result<PostgresKey> {
     let key = PostgresKey::of_decimal(target.name.as_str()).ok_or_else(|| {
-        Error::invalid_name("the physical name is no key of an advisory lock")
+        Error::invalid_name("the physical name is not a key of an advisory lock")
             .with_advice("write the key in decimal, as in pg_advisory_lock: 143310882, or two numbers as in 4711,12")
     })?;
     match target.primitive {
@@ -99,7 +97,7 @@ impl Backend for PostgresBackend {
         capabilities.mutex = true;
         capabilities.rw_lock = true;
         capabilities.semaphore = true;
-        // Transactions wait by attempts, which the server doesn't know of.
+        // Waiters with transaction scope poll, so the server has no queue for them.
         let is_queued = self.connector.postgres.scope == Scope::Session;
         capabilities.writer_preference = is_queued;
         capabilities.fifo = is_queued;
@@ -109,7 +107,7 @@ impl Backend for PostgresBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;
-        // Permits: who waits for one looks this often.
+        // A waiter for a permit polls this often.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
         capabilities.inspect = true;
         capabilities.list = true;
@@ -149,7 +147,7 @@ impl Backend for PostgresBackend {
             let physical = self.physical_name(target)?;
             let found = self
                 .sessions
-                .visit(move |session| Box::pin(async move { inspect::look(session, &locks).await }))
+                .visit(move |session| Box::pin(async move { inspect::find(session, &locks).await }))
                 .await?;
             Ok(inspect::inspection(target, physical, &found))
         })

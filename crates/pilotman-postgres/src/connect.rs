@@ -19,10 +19,10 @@ use tokio_postgres::{AsyncMessage, Client, Config, NoTls};
 use crate::failure;
 use crate::options::{Postgres, Scope, TlsMode};
 use crate::statements::{VERSION_17, first_row, silence_in};
-use crate::wire::{self, CancelKey, Overheard, SessionKey};
+use crate::wire::{self, CancelKey, KeyRecorder, SessionKey};
 
-/// No time-out of the server may end a session or a wait of ours, and a server whose client has vanished shall notice. What an
-/// older server doesn't know is left out there.
+/// No timeout of the server may end a session or a wait, and the server must notice a vanished client. Settings of
+/// newer versions are separate.
 const SETTINGS: &str = "set lock_timeout=0;set statement_timeout=0;set idle_in_transaction_session_timeout=0;\
                         set synchronous_commit=on;set default_transaction_read_only=off;set client_min_messages=notice;\
                         set tcp_keepalives_idle=10;set tcp_keepalives_interval=5;set tcp_keepalives_count=3";
@@ -30,11 +30,11 @@ const SETTINGS_14: &str = "set idle_session_timeout=0;set client_connection_chec
 const VERSION_14: i32 = 140_000;
 const SETTINGS_17: &str = "set transaction_timeout=0";
 
-/// Another connection has this long to show that a pooler gives it a session of its own.
-const PROBE: Duration = Duration::from_millis(500);
+/// The time limit for the second connection that checks a pooler.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// So many bytes the server keeps of a session's name.
-pub(crate) const APPLICATION: usize = 63;
+/// The most bytes that the server keeps of `application_name`.
+pub(crate) const MAX_APPLICATION_NAME: usize = 63;
 
 const IDENTITY: &str = "select pg_catalog.pg_backend_pid(), pg_catalog.pg_is_in_recovery(), \
                         pg_catalog.current_setting('server_version_num'), \
@@ -42,62 +42,62 @@ const IDENTITY: &str = "select pg_catalog.pg_backend_pid(), pg_catalog.pg_is_in_
                         (select backend_start::text from pg_catalog.pg_stat_activity \
                         where pid=pg_catalog.pg_backend_pid())";
 
-/// What sessions have in common.
+/// The state that sessions share.
 pub(crate) struct Connector {
     pub(crate) postgres: Postgres,
     pub(crate) environment: EnvironmentCell,
     pub(crate) sequence: Sequence,
-    /// The pooler before the server was seen to give two connections two sessions.
+    /// Whether the pooler has passed the check with two connections.
     pub(crate) is_pooler_checked: AtomicBool,
 }
 
-/// What all sessions know of the sequence.
+/// What all sessions know about the sequence of the fencing tokens.
 #[derive(Debug, Default)]
 pub(crate) struct Sequence {
     pub(crate) tokens: Tokens,
-    /// It was seen, and it can give tokens.
+    /// Whether it exists and is valid.
     pub(crate) is_known: AtomicBool,
-    /// It can't be raised: the role may only use it, or its numbers end too early.
+    /// Whether raising it is impossible: the role may only use it, or its maximum is too low.
     pub(crate) is_fixed: AtomicBool,
 }
 
-/// A connection that is open.
+/// An open connection.
 pub(crate) struct Connection {
     pub(crate) client: Client,
-    pub(crate) driving: Driving,
-    /// It has ended.
+    pub(crate) task: ConnectionTask,
+    /// Becomes `true` when the connection ends.
     pub(crate) closed: watch::Receiver<bool>,
-    /// Something was told on a channel.
+    /// Signals a notification on any channel.
     pub(crate) notified: Arc<Notify>,
-    /// For how long a wait has last said that it will say nothing.
+    /// How long the current wait may be silent, according to its last notice.
     pub(crate) silence: watch::Receiver<Duration>,
 }
 
-/// The task that moves a connection's bytes. Dropping this closes the connection, whatever stands in it unanswered.
-pub(crate) struct Driving(AbortHandle);
+/// The task that drives a connection. Dropping it closes the connection, even with unanswered statements.
+pub(crate) struct ConnectionTask(AbortHandle);
 
-impl Drop for Driving {
+impl Drop for ConnectionTask {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-/// Who serves a session.
+/// The server process of a session.
 pub(crate) struct Identity {
     pub(crate) process: i32,
-    /// When that process began: their numbers come again.
+    /// The start of the process. The server reuses process numbers.
     pub(crate) started: String,
-    /// When the session began, in the server's microseconds.
+    /// The start of the session, in microseconds of the server's clock.
     pub(crate) began: u64,
     pub(crate) version: i32,
-    /// What the session is cancelled by.
+    /// The key that cancels a statement of the session.
     pub(crate) key: Option<SessionKey>,
-    /// Where that is asked for: the host's name may stand for several servers.
+    /// The address for cancel requests. The host name may resolve to several servers.
     pub(crate) address: Option<SocketAddr>,
 }
 
 impl Identity {
-    /// Whether the server that answered is not the one that was spoken to at first.
+    /// Returns whether another process runs the statements than the login announced.
     pub(crate) fn is_pooled(&self) -> bool {
         self.key.map(SessionKey::process) != Some(self.process)
     }
@@ -124,8 +124,8 @@ impl Connector {
     ) -> Result<(Connection, Option<SessionKey>, Option<SocketAddr>)> {
         let connected = wire::connect(&self.postgres, host, address).await?;
         let (encrypted, mut address) = (connected.encrypted, connected.address);
-        let (client, mut connection, told) = match self.log_in(host, connected).await {
-            // Rules that refuse encrypted connections may take others, as other clients find out by themselves.
+        let (client, mut connection, cancel_key) = match self.log_in(host, connected).await {
+            // `pg_hba.conf` may accept only unencrypted connections. Retry without TLS, as libpq does.
             Err((_, true)) if encrypted && self.postgres.tls == TlsMode::Prefer => {
                 let connected = wire::connect_with(&self.postgres, TlsMode::Disable, host, address).await?;
                 address = connected.address;
@@ -135,17 +135,17 @@ impl Connector {
         }
         .map_err(|(error, _)| error)?;
         let (closer, closed) = watch::channel(false);
-        let (speaker, silence) = watch::channel(Duration::ZERO);
+        let (notices, silence) = watch::channel(Duration::ZERO);
         let notified = Arc::new(Notify::new());
         let notify = notified.clone();
-        // It lives as long as the session; its end is what tells that the connection has ended.
-        let driving = tokio::spawn(allow_inline(async move {
+        // This task lives as long as the connection, and reports its end.
+        let task = tokio::spawn(allow_inline(async move {
             loop {
                 match poll_fn(|cx| connection.poll_message(cx)).await {
                     Some(Ok(AsyncMessage::Notification(_))) => notify.notify_one(),
                     Some(Ok(AsyncMessage::Notice(notice))) => {
                         if let Some(silence) = silence_in(notice.message()) {
-                            speaker.send_replace(silence);
+                            notices.send_replace(silence);
                         }
                     }
                     Some(Ok(_)) => {}
@@ -158,17 +158,17 @@ impl Connector {
             }
             let _ = closer.send(true);
         }));
-        let connection = Connection { client, driving: Driving(driving.abort_handle()), closed, notified, silence };
-        Ok((connection, told.key(), address))
+        let connection = Connection { client, task: ConnectionTask(task.abort_handle()), closed, notified, silence };
+        Ok((connection, cancel_key.key(), address))
     }
 
-    /// Logs in; with an error comes whether the server's rules have no line for such a connection.
+    /// Logs in. The flag beside an error says whether `pg_hba.conf` refuses this kind of connection.
     async fn log_in(
         &self,
         host: &Host,
         connected: wire::Connected,
-    ) -> Result<(Client, tokio_postgres::Connection<Overheard, NoTlsStream>, CancelKey), (Error, bool)> {
-        let (stream, told) = Overheard::new(connected.stream);
+    ) -> Result<(Client, tokio_postgres::Connection<KeyRecorder, NoTlsStream>, CancelKey), (Error, bool)> {
+        let (stream, cancel_key) = KeyRecorder::new(connected.stream);
         let config = self.config().map_err(|error| (error, false))?;
         let user = config.get_user().unwrap_or_default().to_owned();
         let work = async {
@@ -177,20 +177,20 @@ impl Connector {
                 (failure::of_connecting(&host.to_string(), &user, error), is_refused)
             })
         };
-        let broken = |what| (Error::unavailable(format!("{host} did not begin a session: {what}")), false);
+        let broken = |what| (Error::unavailable(format!("can't open a session on {host}: {what}")), false);
         let (client, connection) = catch_panic(work, broken).await?;
-        Ok((client, connection, told))
+        Ok((client, connection, cancel_key))
     }
 
-    /// Whether another connection is served by the same process, while this one is open.
+    /// Returns whether the same process also serves a second connection.
     async fn is_shared(&self, host: &Host, address: Option<SocketAddr>, process: i32) -> Result<bool> {
         let other = async {
             let (other, ..) = self.dial(host, address).await.ok()?;
             let messages = other.client.simple_query("select pg_catalog.pg_backend_pid()").await.ok()?;
             first_row(&messages)?.get(0)?.parse::<i32>().ok()
         };
-        // A pooler whose sessions are all in use has the other one wait.
-        let late = Sleep::new(self.environment.get()?.clock.clone(), PROBE);
+        // A pooler without a free session makes the second connection wait.
+        let late = Sleep::new(self.environment.get()?.clock.clone(), PROBE_TIMEOUT);
         tokio::select! {
             biased;
             other = other => Ok(other == Some(process)),
@@ -201,8 +201,8 @@ impl Connector {
     fn config(&self) -> Result<Config> {
         let postgres = &self.postgres;
         let mut config = Config::new();
-        // Encryption is a matter of the stream.
-        let name = self.environment.get()?.labelled(&postgres.application_name, APPLICATION);
+        // The stream encrypts the connection.
+        let name = self.environment.get()?.labelled(&postgres.application_name, MAX_APPLICATION_NAME);
         config.ssl_mode(SslMode::Disable).application_name(name);
         let user =
             postgres.user.clone().or_else(|| std::env::var("USER").ok()).unwrap_or_else(|| "postgres".to_owned());
@@ -216,7 +216,7 @@ impl Connector {
         Ok(config)
     }
 
-    /// Looks who serves, and sets what a session needs.
+    /// Identifies the server process, and applies the session's settings.
     async fn begin(
         self: &Arc<Self>,
         host: &Host,
@@ -231,22 +231,24 @@ impl Connector {
         let column = |at: usize| row.and_then(|row| row.get(at)).unwrap_or_default();
         let number = |at: usize| column(at).parse::<i32>();
         let (Ok(process), Ok(version)) = (number(0), number(2)) else {
-            return Err(Error::new(ErrorKind::Internal, format!("{host} does not say who it is")));
+            return Err(Error::new(ErrorKind::Internal, format!("{host} returned no data about its session")));
         };
         if column(1) == "t" {
-            // It may be about to be promoted.
-            return Err(Error::unavailable(format!("{host} is a standby, whose locks nobody else sees"))
-                .with_advice("connect to the primary; with several hosts the standbys are passed over")
-                .no_effect(true));
+            // The standby may be promoted soon, so a retry can help.
+            return Err(Error::unavailable(format!(
+                "{host} is a standby, whose locks don't exclude clients of the primary"
+            ))
+            .with_advice("connect to the primary; standbys in a list of hosts are skipped")
+            .no_effect(true));
         }
         let scope = self.postgres.scope;
         if scope == Scope::Session && !self.postgres.trusts_pooler && key.map(SessionKey::process) != Some(process) {
             return Err(Error::misconfigured(format!(
-                "a pooler stands before {host}: it may give a session's locks to others"
+                "{host} is behind a pooler, which may give a session's locks to others"
             ))
             .with_advice(
                 "connect to the server itself, or hold locks in transactions (scope=transaction); if the pooler gives each \
-                 connection a server session of its own (pool_mode=session), say so (pooler=session)",
+                 connection a server session of its own (pool_mode=session), set pooler=session",
             ));
         }
         if scope == Scope::Session && key.map(SessionKey::process) != Some(process) {
@@ -255,15 +257,15 @@ impl Connector {
             }
             self.is_pooler_checked.store(true, Ordering::Release);
         }
-        // Through a pooler, the settings of a session would be others' as well, and those of a transaction end with it.
+        // Behind a pooler in transaction mode, session settings would affect other clients.
         let is_ours = scope == Scope::Session || key.map(SessionKey::process) == Some(process);
         if is_ours {
             client.batch_execute(SETTINGS).await.map_err(failed)?;
             if version >= VERSION_14
                 && let Err(error) = client.batch_execute(SETTINGS_14).await
             {
-                // Not all systems can look after their clients.
-                tracing::debug!(%error, "a setting is not to be had");
+                // Not all operating systems support `client_connection_check_interval`.
+                tracing::debug!(%error, "the server doesn't support a setting");
                 client.batch_execute("set idle_session_timeout=0").await.map_err(failed)?;
             }
         }

@@ -1,4 +1,4 @@
-//! Whether a database is set up safely for locks. Nothing is changed.
+//! Checks that a database is configured safely for locks. It changes nothing.
 
 use pilotman_core::Result;
 use pilotman_core::backend::Finding;
@@ -7,7 +7,8 @@ use crate::failure;
 use crate::options::{Postgres, Scope};
 use crate::session::PostgresSession;
 
-/// How many connections are left, of how many; the room for locks; how often clients are looked after; standbys.
+/// Returns the free and total connections, the capacity for locks, the interval of client checks, and the number of
+/// standbys.
 const SETTINGS: &str = "select least(\
                           pg_catalog.current_setting('max_connections')::int8\
                           -pg_catalog.current_setting('superuser_reserved_connections')::int8\
@@ -25,8 +26,8 @@ const SETTINGS: &str = "select least(\
                         coalesce(pg_catalog.current_setting('client_connection_check_interval',true),''),\
                         (select count(*) from pg_catalog.pg_stat_replication)";
 
-/// What the role may do with the sequence of the fencing tokens: `raise` it, only `use` it, `nothing`, or `make` it if it is
-/// missing.
+/// Returns a query for what the role may do with the token sequence: `raise` it, only `use` it, `nothing`, or `make` a
+/// missing one.
 fn rights(postgres: &Postgres) -> String {
     let quoted = |part: &str| format!("'{}'", part.replace('\'', "''"));
     let (schema, name) = match postgres.token_sequence.split_once('.') {
@@ -44,7 +45,7 @@ fn rights(postgres: &Postgres) -> String {
     )
 }
 
-/// See the [module](self).
+/// Returns the findings for the database of this session.
 pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Finding>> {
     let messages = session.query(SETTINGS).await.map_err(failure::of_statement)?;
     let rights = session.value(&rights(&session.connector.postgres)).await.map_err(failure::of_statement)?;
@@ -57,7 +58,7 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     findings.push(match left < wanted {
         true => Finding::warning(
             "connections",
-            format!("{left} of the server's {most} connections are left for this role, and up to {wanted} sessions may be opened here"),
+            format!("{left} of the server's {most} connections are left for this role, but this client may open {wanted} sessions"),
         )
         .advice("allow fewer sessions with max-sessions, or more connections at the server"),
         false => Finding::fine("connections", format!("{left} of the server's {most} connections are left")),
@@ -80,7 +81,7 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
         0 => Finding::note("failover", "no standby is connected: the locks end with this server"),
         _ => Finding::note(
             "failover",
-            "standbys know nothing of locks: after a failover all are free, while holders on the old primary go on until it ends",
+            "locks are not replicated: after a failover all are free, while holders on the old primary continue until it stops",
         )
         .advice("stop the old primary before the new one is promoted"),
     });
@@ -90,7 +91,7 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
                 "user",
                 "no user is given, and USER is not set, as under cron: with another USER these locks are in another database",
             )
-            .advice("give the user and the database"),
+            .advice("set the user and the database"),
         );
     }
     Ok(findings)
@@ -103,17 +104,17 @@ fn pooler(scope: Scope, is_pooled: bool) -> Finding {
         }
         (Scope::Session, true) => Finding::note(
             "pooler",
-            "a pooler stands before the server, and is said to give each connection a session of its own (pooler=session); \
-             only part of that can be seen from here",
+            "the server is behind a pooler, and the options claim that it gives each connection a session of its own (pooler=session); \
+             the client can check that only in part",
         )
-        .advice("see that it has pool_mode=session for this database and user"),
+        .advice("check that it has pool_mode=session for this database and user"),
         (Scope::Transaction, true) => Finding::warning(
             "pooler",
-            "each hold keeps one of the pooler's sessions from all other clients for as long as it lasts",
+            "each hold occupies one of the pooler's sessions until its release",
         )
-        .advice("give these locks a user or a database, and so a pool, of their own"),
+        .advice("give these locks their own user or database, so that they get their own pool"),
         (Scope::Transaction, false) => {
-            Finding::note("pooler", "holds live in transactions, one session each; a pooler may stand between")
+            Finding::note("pooler", "each hold has its own transaction and session, which is safe behind a pooler")
         }
     }
 }
@@ -122,7 +123,7 @@ fn tokens(sequence: &str, rights: &str) -> Finding {
     let grant = format!("grant usage, update on sequence {sequence} to this role");
     match rights {
         "raise" => Finding::fine("tokens", "the role may use and raise the sequence of the fencing tokens"),
-        "make" => Finding::fine("tokens", "the role may make the sequence of the fencing tokens"),
+        "make" => Finding::fine("tokens", "the role may create the sequence of the fencing tokens"),
         "use" => Finding::warning(
             "tokens",
             "the role may use the sequence of the fencing tokens, but not raise it after the server has lost some",
@@ -132,7 +133,7 @@ fn tokens(sequence: &str, rights: &str) -> Finding {
             Finding::warning("tokens", "the role may not use the sequence of the fencing tokens: they will fail")
                 .advice(format!("{grant}, and usage on its schema"))
         }
-        _ => Finding::note("tokens", "the role may not make the sequence of the fencing tokens")
-            .advice(format!("have it made beforehand (create sequence {sequence}), and {grant}")),
+        _ => Finding::note("tokens", "the role may not create the sequence of the fencing tokens")
+            .advice(format!("let an administrator create it (create sequence {sequence}), and {grant}")),
     }
 }

@@ -1,7 +1,7 @@
-//! Writes that PostgreSQL refuses once a newer holder of the lock has written.
+//! Writes that PostgreSQL refuses after a newer holder of the lock has written.
 //!
-//! [`admit`] is the first statement of the transaction that writes. It compares the [`Fence`] of the lock with the newest one
-//! that has written in this database, which a row of the table `pilotman_fence` remembers.
+//! Call [`admit`] first in the transaction that writes. It compares the [`Fence`] of the lock with the newest one that
+//! has written in this database, which is stored in the table `pilotman_fence`.
 //!
 //! ```no_run
 //! use pilotman_core::Fence;
@@ -16,12 +16,12 @@
 //! }
 //! ```
 //!
-//! **Read after `admit` what the write depends on.** `admit` waits for a transaction of an earlier holder that is still open. What
-//! was read before may be out of date by then.
+//! **Call `admit` before you read what the write depends on.** `admit` waits for open transactions of earlier holders,
+//! so earlier reads may be outdated.
 //!
 //! # Other database libraries
 //!
-//! The SQL is public, for sqlx, Diesel and whatever else runs it. [`ADMIT`] goes first in the transaction:
+//! The SQL is public, for use with sqlx, Diesel and other libraries. Run [`ADMIT`] first in the transaction:
 //!
 //! ```ignore
 //! let admitted = sqlx::query(fence::ADMIT)
@@ -38,7 +38,7 @@
 //!
 //! # Rows that hold the token themselves
 //!
-//! A row that is only written under one lock can do without the table. Give it two columns:
+//! A row that is only written under one lock doesn't need the table. Give it two columns:
 //!
 //! ```sql
 //! ALTER TABLE invoices
@@ -46,7 +46,8 @@
 //!     ADD COLUMN fence_token bigint NOT NULL DEFAULT 0;
 //! ```
 //!
-//! [`SET_ROW`] and [`ROW_IS_NOT_NEWER`] then go into the `UPDATE`. If it changes no row, the write was late, or the row is missing:
+//! Add [`SET_ROW`] and [`ROW_IS_NOT_NEWER`] to the `UPDATE`. If it changes no row, a newer holder has written, or the
+//! row is missing:
 //!
 //! ```
 //! use pilotman_postgres::fence::{ROW_IS_NOT_NEWER, SET_ROW};
@@ -67,10 +68,10 @@ use tokio_postgres::{Client, Transaction};
 
 use crate::user_connection;
 
-/// The longest name of a lock that the table takes, in bytes: longer ones don't fit its index.
+/// The longest lock name that fits the table's index, in bytes.
 const MAX_LOCK_NAME: usize = 2048;
 
-/// Makes the table `pilotman_fence`, unless it is there. It has a row for each lock and source that has written.
+/// Creates the table `pilotman_fence`, unless it exists. It has a row for each lock and source that has written.
 pub const CREATE_TABLE: &str = "\
 CREATE TABLE IF NOT EXISTS pilotman_fence (
     lock_name text COLLATE \"C\" NOT NULL,
@@ -80,7 +81,7 @@ CREATE TABLE IF NOT EXISTS pilotman_fence (
     PRIMARY KEY (lock_name, source)
 )";
 
-/// Lets a transaction write, if no newer fence has. To be run first in the transaction.
+/// Stores a fence, unless a newer one is stored. Run it first in the transaction.
 ///
 /// Parameters: [`lock`](Fence::lock) and [`source`](Fence::source) as text, [`epoch`](Fence::epoch) and [`token`](Fence::token)
 /// as `bigint`. It affects one row if the transaction may write, and none if it must be rolled back.
@@ -89,7 +90,7 @@ INSERT INTO pilotman_fence AS seen (lock_name, source, epoch, token) VALUES ($1,
 ON CONFLICT (lock_name, source) DO UPDATE SET epoch = excluded.epoch, token = excluded.token
 WHERE (seen.epoch, seen.token) <= (excluded.epoch, excluded.token)";
 
-/// The part of an `UPDATE` that keeps the fence in the row itself. Parameters: epoch and token, as `bigint`.
+/// The part of an `UPDATE` that stores the fence in the row. Parameters: epoch and token, as `bigint`.
 pub const SET_ROW: &str = "fence_epoch = $1, fence_token = $2";
 
 /// The condition that goes with [`SET_ROW`]: no newer holder has written the row. It has the same parameters.
@@ -97,7 +98,7 @@ pub const ROW_IS_NOT_NEWER: &str = "(fence_epoch, fence_token) <= ($1, $2)";
 
 const SEEN: &str = "SELECT epoch, token FROM pilotman_fence WHERE lock_name = $1 AND source = $2";
 
-/// Makes the table of the fences by [`CREATE_TABLE`], in the first schema of the connection's `search_path`.
+/// Creates the table `pilotman_fence` with [`CREATE_TABLE`], in the first schema of the connection's `search_path`.
 ///
 /// # Errors
 ///
@@ -105,14 +106,14 @@ const SEEN: &str = "SELECT epoch, token FROM pilotman_fence WHERE lock_name = $1
 ///
 /// # Cancel safety
 ///
-/// The statement that was sent is done in any case.
+/// The server runs the statement even if the future is dropped.
 ///
 /// # Cost
 ///
 /// One round trip.
 pub async fn create_table(client: &Client) -> Result<()> {
     match client.batch_execute(CREATE_TABLE).await {
-        // Somebody else makes it at this moment.
+        // Another client has just created it.
         Err(error) if matches!(error.code(), Some(&SqlState::UNIQUE_VIOLATION | &SqlState::DUPLICATE_TABLE)) => Ok(()),
         made => made.map_err(|error| of(error).with_backend("postgres")),
     }
@@ -121,8 +122,8 @@ pub async fn create_table(client: &Client) -> Result<()> {
 /// Lets this transaction write, unless a newer holder of the lock has written in this database before. Call it first in the
 /// transaction, before the reads that the write depends on.
 ///
-/// It waits for other transactions that were admitted under this lock and are still open. To bound that, set
-/// `idle_in_transaction_session_timeout` for the writers: a process that is stopped in its transaction keeps others waiting.
+/// It waits for open transactions with a fence of this lock. A process that is stopped in its transaction blocks the
+/// others. Set `idle_in_transaction_session_timeout` for the writers to limit that.
 ///
 /// # Errors
 ///
@@ -132,7 +133,7 @@ pub async fn create_table(client: &Client) -> Result<()> {
 ///
 /// # Cancel safety
 ///
-/// None: dropping the future leaves the transaction in the middle of a statement. Roll it back.
+/// Not cancel safe: dropping the future leaves the transaction in the middle of a statement. Roll it back.
 ///
 /// # Cost
 ///

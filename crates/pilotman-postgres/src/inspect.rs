@@ -1,4 +1,4 @@
-//! Who holds what, as `pg_locks` and `pg_stat_activity` show it.
+//! Finds holders and waiters in `pg_locks` and `pg_stat_activity`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -8,26 +8,26 @@ use pilotman_core::backend::{Holder, Inspection};
 use pilotman_core::{Primitive, Result, Target};
 use tokio_postgres::SimpleQueryRow;
 
-use crate::connect::APPLICATION;
+use crate::connect::MAX_APPLICATION_NAME;
 use crate::failure;
 use crate::key::{PERMITS, PostgresKey};
 use crate::session::PostgresSession;
 use crate::statements;
-use crate::waiting::Line;
+use crate::waiting::WaitQueue;
 
-/// What of a session is shown; with its lock's row as `l` and its own as `a`. What the server hides from this role is null. Since
-/// when a lock is held is only known of one that lives in a transaction.
+/// The columns of a lock `l` and its session `a`. Values that the server hides from this role are null. Only a lock in
+/// a transaction has a known start time.
 const COLUMNS: &str = "l.pid, l.mode, l.granted, a.application_name, \
                        coalesce(pg_catalog.host(a.client_addr), case when a.client_port=-1 then 'this host' end), \
                        extract(epoch from a.xact_start)::int8, coalesce(o.in_session, 0)";
-/// What stands beside a lock's row: its session, and how many advisory locks that has in all.
-const BESIDE: &str = "left join pg_catalog.pg_stat_activity a on a.pid=l.pid \
+/// Joins a lock with its session, and with that session's number of advisory locks.
+const JOINS: &str = "left join pg_catalog.pg_stat_activity a on a.pid=l.pid \
                       left join (select pid, count(*) as in_session from pg_catalog.pg_locks \
                       where locktype='advisory' and granted group by pid) o on o.pid=l.pid";
-/// The kind of the rows that show a session waiting, whether or not they are granted.
+/// The kind of rows that mark a waiter, even if they are granted.
 const WAITER: &str = "waiter";
 
-/// A lock of a name: its primitive, its first key and how many more it has, and what it is waited for by.
+/// One lock of a name: its primitive, its range of keys, and the key at which waiters queue.
 pub(crate) struct Lock {
     kind: &'static str,
     first: PostgresKey,
@@ -40,22 +40,22 @@ impl Lock {
         Self { kind, first: key, count: 1, waited: key }
     }
 
-    /// The condition by which the rows of its holders are found.
+    /// Returns the condition for the rows of its holders.
     fn rows(&self) -> String {
         self.first.rows(self.count)
     }
 
-    /// The same of those who wait.
+    /// Returns the condition for the rows of its waiters.
     fn waiters(&self) -> String {
-        let mark = Line::of(self.waited).mark.rows(1);
+        let mark = WaitQueue::of(self.waited).mark.rows(1);
         let waited = self.waited.rows(1);
-        // Who is first in line for a permit has the gate.
+        // The first waiter for a permit holds the gate.
         let is_gate = self.waited != self.first;
         format!("({mark} and granted or {waited} and (not granted or {is_gate} and mode='ExclusiveLock'))")
     }
 }
 
-/// All locks of a target's name.
+/// Returns all locks of a target's name.
 pub(crate) fn locks(target: &Target, key: impl Fn(&Target) -> Result<PostgresKey>) -> Result<Vec<Lock>> {
     let permits = |gate: PostgresKey| Lock { kind: "permit", first: gate.permit(0), count: PERMITS, waited: gate };
     if target.name.is_physical() {
@@ -70,9 +70,9 @@ pub(crate) fn locks(target: &Target, key: impl Fn(&Target) -> Result<PostgresKey
     let mutex = of(Primitive::Mutex)?;
     let is_one_with_rw = of(Primitive::Read).is_ok_and(|rw| rw == mutex);
     let is_rw = matches!(target.primitive, Primitive::Read | Primitive::Write);
-    // One lock is called what it was asked for as.
+    // If the mutex and the reader-writer lock are one lock, report the requested kind.
     let mut locks = vec![Lock::one(if is_one_with_rw && is_rw { "rw" } else { "mutex" }, mutex)];
-    // With explicit keys there is nothing but mutexes.
+    // `names=exact` supports only mutexes.
     if let (Ok(rw), Ok(gate)) = (of(Primitive::Read), of(Primitive::Permit(NonZeroU32::MIN))) {
         if !is_one_with_rw {
             locks.push(Lock::one("rw", rw));
@@ -82,7 +82,7 @@ pub(crate) fn locks(target: &Target, key: impl Fn(&Target) -> Result<PostgresKey
     Ok(locks)
 }
 
-/// The one of them that this primitive is a way to hold.
+/// Keeps only the lock of this primitive.
 pub(crate) fn only(locks: Vec<Lock>, primitive: Primitive) -> Vec<Lock> {
     let kind = match primitive {
         Primitive::Mutex => "mutex",
@@ -92,15 +92,15 @@ pub(crate) fn only(locks: Vec<Lock>, primitive: Primitive) -> Vec<Lock> {
     locks.into_iter().filter(|lock| lock.kind == kind).collect()
 }
 
-/// Whether a session's name, as the server shows it, is that of this application, with labels or without. The server has question
-/// marks for what is not ASCII.
+/// Returns whether a session's name is that of this application, with or without labels. The server replaces non-ASCII
+/// bytes with question marks.
 fn is_of(application: &str, shown: &str) -> bool {
     let ours = application.bytes().map(|byte| if matches!(byte, b' '..=b'~') { char::from(byte) } else { '?' });
-    let ours: String = ours.take(APPLICATION).collect();
+    let ours: String = ours.take(MAX_APPLICATION_NAME).collect();
     shown.strip_prefix(&ours).is_some_and(|labels| labels.is_empty() || labels.starts_with(' '))
 }
 
-/// A lock's row.
+/// A row of `pg_locks`.
 pub(crate) struct Found {
     kind: &'static str,
     process: Option<i32>,
@@ -108,14 +108,14 @@ pub(crate) struct Found {
     granted: bool,
     owner: String,
     since: Option<SystemTime>,
-    /// So many advisory locks its session has in all.
+    /// The number of advisory locks that its session holds.
     in_session: u64,
 }
 
 impl Found {
     fn read(kind: &'static str, row: &SimpleQueryRow, application: &str) -> Self {
         let column = |at: usize| row.try_get(at).ok().flatten();
-        // A prepared transaction has none.
+        // A prepared transaction has no process.
         let process: Option<i32> = column(0).and_then(|text| text.parse().ok());
         let name = column(3).unwrap_or_default();
         let mut owner = process.map_or_else(|| "a prepared transaction".to_owned(), |process| format!("pid {process}"));
@@ -127,7 +127,7 @@ impl Found {
             owner += &format!(", from {host}");
         }
         if !is_of(application, name) {
-            // All that the server knows of a lock is its number, which other programs may use for something else.
+            // The server knows only the key, which other programs may use for something else.
             owner += ", perhaps for another lock with this number";
         }
         let since = column(5).and_then(|text| text.parse().ok());
@@ -160,10 +160,10 @@ impl Found {
     }
 }
 
-/// The rows of these locks.
-pub(crate) async fn look(session: &mut PostgresSession, locks: &[Lock]) -> Result<Vec<Found>> {
+/// Returns the rows of these locks.
+pub(crate) async fn find(session: &mut PostgresSession, locks: &[Lock]) -> Result<Vec<Found>> {
     let select = |kind: &str, rows: String| {
-        format!("select {COLUMNS}, '{kind}' from (select * from pg_catalog.pg_locks where {rows}) l {BESIDE}")
+        format!("select {COLUMNS}, '{kind}' from (select * from pg_catalog.pg_locks where {rows}) l {JOINS}")
     };
     let selects = locks.iter().flat_map(|lock| [select(lock.kind, lock.rows()), select(WAITER, lock.waiters())]);
     let messages =
@@ -176,12 +176,12 @@ pub(crate) async fn look(session: &mut PostgresSession, locks: &[Lock]) -> Resul
     Ok(statements::rows(&messages).map(|row| Found::read(kind_of(row), row, application)).collect())
 }
 
-/// How many sessions wait; each may do so by several locks.
+/// Counts the waiting sessions. One session may have several rows.
 fn waiters<'a>(found: impl Iterator<Item = &'a Found>) -> usize {
     found.filter(|found| !found.holds()).map(|found| found.process).collect::<BTreeSet<_>>().len()
 }
 
-/// What was found of a name.
+/// Summarizes the rows of a name.
 pub(crate) fn inspection(target: &Target, physical: String, found: &[Found]) -> Inspection {
     let mut inspection = Inspection::default();
     inspection.name = Some(target.name.as_str().to_owned());
@@ -191,10 +191,10 @@ pub(crate) fn inspection(target: &Target, physical: String, found: &[Found]) -> 
     inspection
 }
 
-/// All advisory locks of the database.
+/// Returns all advisory locks of the database.
 pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection>> {
     let sql = format!(
-        "select {COLUMNS}, l.classid::int8, l.objid::int8, l.objsubid from pg_catalog.pg_locks l {BESIDE} where l.locktype='advisory' and l.database=\
+        "select {COLUMNS}, l.classid::int8, l.objid::int8, l.objsubid from pg_catalog.pg_locks l {JOINS} where l.locktype='advisory' and l.database=\
          (select oid from pg_catalog.pg_database where datname=pg_catalog.current_database())"
     );
     let messages = session.query(&sql).await.map_err(failure::of_statement)?;
@@ -208,8 +208,8 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
         };
         locks.entry(key).or_default().push(Found::read("", row, &session.connector.postgres.application_name));
     }
-    // Those who have waited for long have locks of their own, which are none of anybody's.
-    let lines: Vec<_> = locks.keys().map(|key| (*key, Line::of(*key))).collect();
+    // Hide the helper locks that keep long waits in order.
+    let lines: Vec<_> = locks.keys().map(|key| (*key, WaitQueue::of(*key))).collect();
     for (key, line) in lines {
         locks.retain(|other, _| !line.has(*other));
         if let Some(marked) = locks.remove(&line.mark)
@@ -229,14 +229,14 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
     Ok(locks.into_iter().map(of).collect())
 }
 
-/// Ends the sessions that hold these locks, and says what else each of them held. Who comes meanwhile keeps what it has: the
-/// statement that finds a holder also ends it.
+/// Ends the sessions that hold these locks, and reports their other locks. One statement finds and ends each holder, so
+/// later holders keep the lock.
 pub(crate) async fn end_holders(session: &mut PostgresSession, locks: &[Lock]) -> Result<Vec<Holder>> {
     let mut holders = Vec::new();
     for lock in locks {
         let sql = format!(
             "select {COLUMNS}, pg_catalog.pg_terminate_backend(l.pid) from (select * from pg_catalog.pg_locks \
-             where granted and pid<>pg_catalog.pg_backend_pid() and {}) l {BESIDE}",
+             where granted and pid<>pg_catalog.pg_backend_pid() and {}) l {JOINS}",
             lock.rows()
         );
         let messages = session.query(&sql).await.map_err(|error| {
@@ -254,7 +254,7 @@ pub(crate) async fn end_holders(session: &mut PostgresSession, locks: &[Lock]) -
     Ok(holders)
 }
 
-/// Whether locks can be had here.
+/// Checks that the session runs statements.
 pub(crate) async fn check(session: &mut PostgresSession) -> Result<()> {
     session.query("select 1").await.map(drop).map_err(failure::of_statement)
 }

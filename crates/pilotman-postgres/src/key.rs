@@ -1,4 +1,4 @@
-//! The numbers that PostgreSQL knows advisory locks by, and how names become such numbers.
+//! The keys of advisory locks, and the mapping from names to keys.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,14 +7,14 @@ use pilotman_core::{Error, Primitive, Result, Target};
 use sha1::Sha1;
 use sha2::{Digest, Sha256};
 
-/// The condition by which this database's advisory locks are found in `pg_locks`.
-pub(crate) const HERE: &str = "locktype='advisory' and database=(select oid from pg_catalog.pg_database \
+/// The condition for this database's advisory locks in `pg_locks`.
+pub(crate) const THIS_DATABASE: &str = "locktype='advisory' and database=(select oid from pg_catalog.pg_database \
                                where datname=pg_catalog.current_database())";
 
-/// The number of an advisory lock.
+/// The key of an advisory lock.
 ///
-/// PostgreSQL has two spaces of them, which don't touch: one number of 64 bits, and two of 32 bits. It is written as 16
-/// hexadecimal digits, or as twice 8 with a comma between.
+/// PostgreSQL has two separate key spaces: one 64-bit number, and two 32-bit numbers. The text of a key is 16
+/// hexadecimal digits, or two groups of 8 with a comma between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PostgresKey {
     /// One number of 64 bits.
@@ -23,15 +23,15 @@ pub enum PostgresKey {
     Pair(i32, i32),
 }
 
-/// As long an ASCII name is a key as it is, in the .NET library.
+/// The longest ASCII name that the .NET library packs into a key.
 const ASCII_CHARS: usize = 9;
-/// The bits of a semaphore's key that count its permits: semaphores with fewer don't touch each other.
+/// The low bits of a semaphore's key, which number its permits. Semaphores within this range don't overlap.
 const PERMIT_BITS: u32 = 12;
-/// So many permits have keys of their own.
+/// The number of keys that are reserved for permits.
 pub(crate) const PERMITS: u32 = (1 << PERMIT_BITS) - 1;
 
 impl PostgresKey {
-    /// The key that the .NET library gives a name: see the [page](crate#names-and-keys).
+    /// Returns the key that the .NET library gives a name. See [Names and keys](crate#names-and-keys).
     pub fn of_name(name: &str) -> Self {
         Self::of_ascii(name).or_else(|| Self::of_hex(name)).unwrap_or_else(|| {
             let hash = Sha1::digest(name.as_bytes());
@@ -41,7 +41,7 @@ impl PostgresKey {
         })
     }
 
-    /// A short ASCII name: 7 bits for each character, then a 0, then 1s to the end of the 64 bits.
+    /// Packs a short ASCII name: 7 bits for each character, then a 0, then 1s up to 64 bits.
     fn of_ascii(name: &str) -> Option<Self> {
         if name.len() > ASCII_CHARS || !name.is_ascii() {
             return None;
@@ -68,7 +68,7 @@ impl PostgresKey {
         Self::Pair(((packed >> 32) as u32).cast_signed(), (packed as u32).cast_signed())
     }
 
-    /// A key of our own, which stands for nothing in the .NET library.
+    /// Hashes a name into a key that the .NET library doesn't use.
     fn hashed(kind: &str, name: &str) -> u64 {
         let mut hash = Sha256::new();
         hash.update(b"pilotman\0");
@@ -81,7 +81,7 @@ impl PostgresKey {
         u64::from_be_bytes(first)
     }
 
-    /// The key of a target. A semaphore's is that of its gate; its permits follow.
+    /// Returns the key of a target. For a semaphore, this is the gate; the permits follow it.
     pub(crate) fn of_target(target: &Target, strict: bool) -> Self {
         let name = target.name.as_str();
         let hashed = |kind| Self::Big(Self::hashed(kind, name).cast_signed());
@@ -95,12 +95,12 @@ impl PostgresKey {
         }
     }
 
-    /// The key under which the sequence of this name is raised.
+    /// Returns the key that a session locks while it raises this sequence.
     pub(crate) fn of_sequence(name: &str) -> Self {
         Self::Big(Self::hashed("sequence", name).cast_signed())
     }
 
-    /// The key of a permit of the semaphore with this gate.
+    /// Returns the key of a permit of the semaphore with this gate.
     pub(crate) fn permit(self, number: u32) -> Self {
         match self {
             Self::Big(gate) => Self::Big(gate.wrapping_add(1 + i64::from(number))),
@@ -108,7 +108,7 @@ impl PostgresKey {
         }
     }
 
-    /// As PostgreSQL's functions take it: `K`, or `A,B`.
+    /// Returns the key as PostgreSQL's functions take it: `K` or `A,B`.
     pub fn decimal(self) -> String {
         match self {
             Self::Big(key) => key.to_string(),
@@ -116,7 +116,7 @@ impl PostgresKey {
         }
     }
 
-    /// Reads what [`Self::decimal`] writes.
+    /// Parses the output of [`Self::decimal`].
     pub(crate) fn of_decimal(text: &str) -> Option<Self> {
         match text.split_once(',') {
             None => text.parse().ok().map(Self::Big),
@@ -124,12 +124,12 @@ impl PostgresKey {
         }
     }
 
-    /// Whether permits of a semaphore can follow this key.
+    /// Returns whether this key can be the gate of a semaphore.
     pub(crate) fn is_gate(self) -> bool {
         matches!(self, Self::Big(key) if key.trailing_zeros() >= PERMIT_BITS)
     }
 
-    /// The short ASCII name that this is the key of, if it is one's.
+    /// Returns the short ASCII name that maps to this key, if there is one.
     pub(crate) fn short_name(self) -> Option<String> {
         let Self::Pair(first, second) = self else { return None };
         let packed = u64::from(first.cast_unsigned()) << 32 | u64::from(second.cast_unsigned());
@@ -138,7 +138,7 @@ impl PostgresKey {
         (!name.is_empty() && Self::of_name(&name) == self).then_some(name)
     }
 
-    /// As it is written in SQL, as arguments of a function.
+    /// Returns the key as arguments of an SQL function.
     pub(crate) fn arguments(self) -> String {
         match self {
             Self::Big(key) => format!("'{key}'::int8"),
@@ -146,7 +146,7 @@ impl PostgresKey {
         }
     }
 
-    /// The condition by which its rows in `pg_locks` are found, of `count` keys from this one on.
+    /// Returns the condition for the rows in `pg_locks` of `count` keys, starting with this one.
     pub(crate) fn rows(self, count: u32) -> String {
         match self {
             Self::Big(first) => {
@@ -156,11 +156,11 @@ impl PostgresKey {
                     true => format!("{key} between '{first}'::int8 and '{last}'::int8"),
                     false => format!("({key}>='{first}'::int8 or {key}<='{last}'::int8)"),
                 };
-                format!("{HERE} and objsubid=1 and {within}")
+                format!("{THIS_DATABASE} and objsubid=1 and {within}")
             }
             Self::Pair(first, second) => {
                 let (first, second) = (first.cast_unsigned(), second.cast_unsigned());
-                format!("{HERE} and objsubid=2 and classid::int8={first} and objid::int8={second}")
+                format!("{THIS_DATABASE} and objsubid=2 and classid::int8={first} and objid::int8={second}")
             }
         }
     }
@@ -178,11 +178,11 @@ impl fmt::Display for PostgresKey {
 impl FromStr for PostgresKey {
     type Err = Error;
 
-    /// Reads what [`Display`](fmt::Display) writes.
+    /// Parses the output of [`Display`](fmt::Display).
     fn from_str(text: &str) -> Result<Self> {
         Self::of_hex(text).ok_or_else(|| {
-            Error::misconfigured("this is no key of an advisory lock")
-                .with_advice("write 16 hexadecimal digits, or twice 8 with a comma between")
+            Error::misconfigured("invalid key of an advisory lock")
+                .with_advice("write 16 hexadecimal digits, or two groups of 8 with a comma between them")
         })
     }
 }
@@ -208,7 +208,7 @@ mod tests {
         };
         assert_eq!(packed(""), u64::MAX >> 1, "a 0, then 1s");
         assert_eq!(packed("a"), u64::from(b'a') << 57 | (u64::MAX >> 8));
-        // Nine characters are 63 bits; the last one is the 0.
+        // Nine characters take 63 bits, and the last bit is the 0.
         let nine = "abcdefghi".bytes().fold(0u64, |packed, byte| packed << 7 | u64::from(byte)) << 1;
         assert_eq!(packed("abcdefghi"), nine);
         assert!(matches!(PostgresKey::of_name("abcdefghij"), PostgresKey::Big(_)));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_of_one_name_do_not_meet() {
+    fn primitives_of_one_name_have_different_keys() {
         let key = |primitive| {
             let name = pilotman_core::Name::new("n").unwrap();
             PostgresKey::of_target(&Target { name, primitive }, true)
@@ -240,11 +240,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(big: i64, first: i32, second: i32) {
+        fn keys_round_trip(big: i64, first: i32, second: i32) {
             for key in [PostgresKey::Big(big), PostgresKey::Pair(first, second)] {
                 prop_assert_eq!(key.to_string().parse::<PostgresKey>().unwrap(), key);
                 prop_assert_eq!(PostgresKey::of_decimal(&key.decimal()), Some(key));
-                // It is also the name by which .NET means the same key.
+                // The .NET library maps this text to the same key.
                 prop_assert_eq!(PostgresKey::of_name(&key.to_string()), key);
                 let _ = key.short_name();
             }

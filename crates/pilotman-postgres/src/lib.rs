@@ -1,23 +1,25 @@
 #![doc = include_str!("../postgres.md")]
 #![forbid(unsafe_code)]
 
-// Where what lives:
-// - `options`: which database, and how its locks are used
-// - `backend`: PostgreSQL as the engine sees it
-// - `key`: the numbers of advisory locks, and how names become them
-// - `request`: one lock as a session is asked for it
-// - `connect`, `wire`: opening sessions; what stands in the way of safe ones
-// - `pooler`: whether a session is our own
+// The modules:
+// - `options`: the options
+// - `backend`: the backend's interface to the engine
+// - `key`: maps names to keys of advisory locks
+// - `request`: a request for one lock
+// - `connect`, `wire`: opens connections, and refuses unsafe ones
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: acquires, waits and releases, as the session pool calls them
+// - `exclusive`: prepared and batched statements for exclusive locks
+// - `pooler`: detects sessions that a pooler shares
 // - `waiting`: waits on the server
 // - `permits`: semaphores
 // - `tokens`: fencing tokens
+// - `records`: records of elections and jobs
 // - `statements`: the SQL
-// - `failure`: what errors mean
-// - `inspect`, `doctor`: who holds what; is it set up safely
+// - `failure`: errors for callers
+// - `inspect`, `doctor`: holders of locks, and checks of the configuration
 // - `fence`: fenced writes
-// - `user_connection`: locks in connections and transactions of the user's
+// - `user_connection`: locks in connections and transactions of the user
 mod backend;
 mod connect;
 mod doctor;

@@ -20,10 +20,10 @@ use crate::request::{Mode, PostgresRequest};
 use crate::session::{Cookie, PostgresSession};
 use crate::{permits, statements, waiting};
 
-/// A session that could not be told that it is over is told so this often.
+/// How often to try to end a session over another connection.
 const END_TRIES: u32 = 5;
 
-/// See the [module](self). Cheap to clone.
+/// Opens sessions for [`Sessions`](pilotman_session::Sessions). Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct PostgresDriver(pub(crate) Arc<Connector>);
 
@@ -70,7 +70,7 @@ impl PostgresSession {
         let PostgresRequest { key, mode, .. } = *request;
         let mut attempt = statements::attempt(key, Scope::Session, mode);
         if mode == Mode::Shared {
-            attempt = format!("case when {} then {attempt} else false end", waiting::Line::of(key).no_writer());
+            attempt = format!("case when {} then {attempt} else false end", waiting::WaitQueue::of(key).no_writer());
         }
         let floor = self.token_floor();
         let sql = match token {
@@ -82,9 +82,9 @@ impl PostgresSession {
             Ok(Some(_)) if !token => Ok(Attempted::Granted(Granted { cookie: 0, token: None })),
             Ok(Some(number)) => match self.token_of(Some(&number), floor).await {
                 Ok(token) => Ok(Attempted::Granted(Granted { cookie: 0, token: Some(token) })),
-                Err(error) => Err(self.without(request, 0, error).await),
+                Err(error) => Err(self.undo(request, 0, error).await),
             },
-            Err(error) => Err(self.after(error, &format!("select {}", statements::unlock(key, mode))).await),
+            Err(error) => Err(self.recover(error, &format!("select {}", statements::unlock(key, mode))).await),
         }
     }
 
@@ -94,11 +94,11 @@ impl PostgresSession {
             return permits::attempt(self, key, permits, held).await;
         }
         if !held.is_empty() && mode == Mode::Shared {
-            // Once more what this session has.
+            // This session already shares the lock.
             let sql = format!(
                 "{}select case when {} and {} then {} end",
                 self.checked(None),
-                waiting::Line::of(key).no_writer(),
+                waiting::WaitQueue::of(key).no_writer(),
                 statements::nobody_waits(key),
                 statements::attempt(key, Scope::Session, mode)
             );
@@ -108,8 +108,8 @@ impl PostgresSession {
                 }
                 Ok(_) => Ok(Attempted::Contended),
                 Err(error) => {
-                    // How often it is held is not known.
-                    self.give_up();
+                    // The number of holds is unknown now.
+                    self.mark_lost();
                     Err(failure::of_statement(error))
                 }
             };
@@ -131,34 +131,35 @@ impl PostgresSession {
             Ok(Found::Granted(_)) => Ok(Attempted::Granted(Granted { cookie: 0, token: None })),
             Ok(_) => match self.query("rollback").await {
                 Ok(_) => Ok(Attempted::Contended),
-                Err(error) => Err(self.after(error, "rollback").await),
+                Err(error) => Err(self.recover(error, "rollback").await),
             },
-            Err(error) => Err(self.after(error, "rollback").await),
+            Err(error) => Err(self.recover(error, "rollback").await),
         }
     }
 
-    /// Adds the token that was asked for.
+    /// Adds the requested fencing token.
     async fn with_token(&self, request: &PostgresRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
         if !request.token {
             return Ok(Granted { cookie, token: None });
         }
         match self.token().await {
             Ok(token) => Ok(Granted { cookie, token: Some(token) }),
-            Err(error) => Err(self.without(request, cookie, error).await),
+            Err(error) => Err(self.undo(request, cookie, error).await),
         }
     }
 
-    /// Without its token there is no hold.
-    async fn without(&self, request: &PostgresRequest, cookie: Cookie, error: Error) -> Error {
-        if self.give_back(&[(*request, cookie)]).await.is_err() {
-            self.give_up();
+    /// Releases a hold whose token failed, and returns the error.
+    async fn undo(&self, request: &PostgresRequest, cookie: Cookie, error: Error) -> Error {
+        if self.release(&[(*request, cookie)]).await.is_err() {
+            self.mark_lost();
         }
         error
     }
 
-    async fn give_back(&self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
+    async fn release(&self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
         if self.scope() == Scope::Transaction {
-            // It holds but one. A transaction that has failed refuses the statement, and has given the lock back before.
+            // The transaction has only one hold. If it has failed, it has already released the lock, and refuses the
+            // `select`.
             self.query("select 1;commit").await.map_err(failure::of_statement)?;
             return Ok(vec![true; holds.len()]);
         }
@@ -192,7 +193,7 @@ impl Session for PostgresSession {
     async fn try_lock_each(&mut self, requests: &[(PostgresRequest, Vec<Cookie>)]) -> Vec<Result<Attempted<Cookie>>> {
         if requests.iter().all(|(request, _)| self.is_plain(request) && !request.token) {
             let keys: Vec<_> = requests.iter().map(|(request, _)| request.key).collect();
-            // An error, such as a full lock table, may concern only some. Then each gets its own statement.
+            // An error, such as a full lock table, may concern only some attempts. So repeat them one by one.
             match self.try_lock_plain(&keys).await {
                 Ok(granted) => return granted.into_iter().map(plain_result).map(Ok).collect(),
                 Err(error) if !self.is_usable() => return keys.iter().map(|_| Err(error.clone())).collect(),
@@ -200,7 +201,7 @@ impl Session for PostgresSession {
             }
         }
         let session = &*self;
-        // All are sent before the first is answered.
+        // The driver pipelines these statements.
         join_all(requests.iter().map(|(request, held)| session.attempt(request, held))).await
     }
 
@@ -216,7 +217,7 @@ impl Session for PostgresSession {
             self.ensure_sequence().await?;
         }
         let cookie = match (self.scope(), request.mode) {
-            // It would keep one of a pooler's few sessions: see `shares_sessions`.
+            // The wait would occupy one of a pooler's few sessions. See `shares_sessions`.
             (Scope::Transaction, _) => {
                 return Err(Error::new(ErrorKind::Internal, "a transaction can't wait for a lock"));
             }
@@ -228,7 +229,7 @@ impl Session for PostgresSession {
                 let Some(number) = number else { return self.with_token(request, 0).await.map(Some) };
                 return match self.token_after_wait(&number).await {
                     Ok(token) => Ok(Some(Granted { cookie: 0, token: Some(token) })),
-                    Err(error) => Err(self.without(request, 0, error).await),
+                    Err(error) => Err(self.undo(request, 0, error).await),
                 };
             }
         };
@@ -240,7 +241,7 @@ impl Session for PostgresSession {
 
     async fn unlock(&mut self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
         if !holds.iter().all(|(request, _)| self.is_plain(request)) {
-            return self.give_back(holds).await;
+            return self.release(holds).await;
         }
         let keys: Vec<_> = holds.iter().map(|(request, _)| request.key).collect();
         self.unlock_plain(&keys).await
@@ -256,8 +257,8 @@ impl Session for PostgresSession {
         }
         let token = self.token().await;
         if token.is_err() && self.scope() == Scope::Transaction {
-            // The failed transaction has given the lock back.
-            self.give_up();
+            // The failed transaction has released the lock.
+            self.mark_lost();
         }
         token
     }
@@ -273,7 +274,7 @@ impl Session for PostgresSession {
     fn closed(&self) -> BoxFuture<'static, ()> {
         let mut closed = self.connection.closed.clone();
         Box::pin(async move {
-            // A sender that is gone has told all it could.
+            // If the sender is gone, the connection has ended too.
             let _ = closed.wait_for(|closed| *closed).await;
         })
     }
@@ -282,7 +283,7 @@ impl Session for PostgresSession {
         let Identity { process, started, .. } = &self.identity;
         let (connector, process, started) = (self.connector.clone(), *process, started.clone());
         if self.identity.is_pooled() {
-            // Who served the session at first may serve others now; the pooler ends what its client has left.
+            // The process may serve other clients now. The pooler cleans up after a client that left.
             return Box::pin(async {});
         }
         Box::pin(async move {
@@ -300,7 +301,7 @@ impl Session for PostgresSession {
             tracing::warn!(
                 lock.backend = "postgres",
                 process,
-                "the server could not be told to end a session; it does so when it notices that the connection is gone"
+                "can't end a session; its locks stay until the server notices that the connection is gone"
             );
         })
     }

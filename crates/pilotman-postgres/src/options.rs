@@ -1,4 +1,4 @@
-//! Where the database is, and how its locks are used.
+//! The options of the PostgreSQL backend.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use pilotman_session::{
     CertificateCheck, Certificates, Host, ObjectNames, SessionOptions, Source, host_and_port, option_setters,
 };
 
-/// The port of PostgreSQL.
+/// The default port of PostgreSQL.
 const PORT: u16 = 5432;
 const OBJECT_NAMES: ObjectNames = ObjectNames {
     max_length: 63,
@@ -17,35 +17,36 @@ const OBJECT_NAMES: ObjectNames = ObjectNames {
     advice: "write it as in locks or app.locks, without double quotes and backslashes",
 };
 
-/// Whether connections are encrypted, and what is checked: the words of `sslmode`.
+/// How connections are encrypted, and what is checked. The values are those of `sslmode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum TlsMode {
-    /// Never.
+    /// No encryption.
     Disable,
-    /// Where the server can; nothing is checked.
+    /// Encrypts if the server supports it, and accepts any certificate.
     #[default]
     Prefer,
-    /// Always; nothing is checked, unless a certificate authority is given: then as [`Self::VerifyCa`].
+    /// Requires encryption, and accepts any certificate. If a certificate authority is set, checks it as
+    /// [`Self::VerifyCa`] does.
     Require,
-    /// Always; the certificate must be of a known authority.
+    /// Requires encryption, and a certificate of a known authority.
     VerifyCa,
-    /// Always; the certificate must also be for this host.
+    /// Requires encryption, and a certificate of a known authority for this host.
     VerifyFull,
 }
 
-/// What a hold lives on.
+/// What owns a hold on the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Scope {
-    /// A session. One carries many holds.
+    /// A session, which carries many holds.
     #[default]
     Session,
-    /// A transaction of our own, one for each hold: for connections through a pooler that gives transactions to servers.
+    /// A separate transaction for each hold. Use it behind a pooler in transaction mode.
     Transaction,
 }
 
-/// A PostgreSQL database, and how its locks are used.
+/// Options for a [`PostgresBackend`](crate::PostgresBackend): the database, and how to use it.
 ///
 /// ```
 /// use pilotman_postgres::{Postgres, TlsMode};
@@ -81,14 +82,14 @@ pub struct Postgres {
 
 fn parse_host(text: &str) -> Result<Host> {
     let bad = |why: &str| {
-        // What stands there may be anything, also a password in the wrong place.
-        Error::misconfigured(format!("a PostgreSQL host {why}"))
+        // Don't quote the text, which may be a misplaced password.
+        Error::misconfigured(format!("the PostgreSQL host {why}"))
             .with_advice("write it as in db.example, db.example:5432, [::1]:5432, or as the directory of a socket")
     };
     if text.starts_with('/') {
         let numbered = text.rsplit_once(':').map(|(directory, port)| (directory, port.parse().unwrap_or(0)));
         return match numbered.unwrap_or((text, PORT)) {
-            (_, 0) => Err(bad("has a port that is no port")),
+            (_, 0) => Err(bad("has an invalid port")),
             (directory, port) => Ok(Host::Unix(format!("{directory}/.s.PGSQL.{port}"))),
         };
     }
@@ -97,24 +98,26 @@ fn parse_host(text: &str) -> Result<Host> {
 }
 
 impl Postgres {
-    /// The server of this host: `db.example`, `db.example:5432`, `[::1]:5432`, or the directory of a Unix socket.
+    /// Returns options for the server on this host: `db.example`, `db.example:5432`, `[::1]:5432` or the directory of a
+    /// Unix socket.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if it is no host.
+    /// `Misconfigured` if the host is invalid.
     pub fn host(host: impl AsRef<str>) -> Result<Self> {
         Self::hosts([host])
     }
 
-    /// Several servers of which one is the primary: each is tried in turn, and those that take no writes are passed over.
+    /// Returns options for several servers of which one is the primary. They are tried in turn, and standbys are
+    /// skipped.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if there is none, or one is no host.
+    /// `Misconfigured` if there is no host, or one is invalid.
     pub fn hosts(hosts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self> {
         let hosts = hosts.into_iter().map(|host| parse_host(host.as_ref())).collect::<Result<Vec<_>>>()?;
         if hosts.is_empty() {
-            return Err(Error::misconfigured("no PostgreSQL host is given"));
+            return Err(Error::misconfigured("no PostgreSQL host is set"));
         }
         Ok(Self {
             hosts,
@@ -138,96 +141,98 @@ impl Postgres {
     }
 
     option_setters! {
-        /// The role. Default: the name of the operating system's user.
+        /// Sets the role. Default: `$USER`, or `postgres` if that is not set.
         user,
-        /// The database. Locks of different databases have nothing to do with each other. Default: the one named as the role.
+        /// Sets the database. Each database has its own locks. Default: the name of the role.
         database,
-        /// What `pg_stat_activity` calls the sessions. Default: `pilotman`.
+        /// Sets the name that `pg_stat_activity` shows for the sessions. Default: `pilotman`.
         application_name,
-        /// Whether connections are encrypted. Default: [`TlsMode::Prefer`].
+        /// Sets how connections are encrypted. Default: [`TlsMode::Prefer`].
         tls,
-        /// Certificate authorities in PEM, instead of the system's; or the server's own certificate, which is trusted as it is.
+        /// Sets the trusted certificate authorities, in PEM. They replace those of the system. A server whose own
+        /// certificate is in this list is accepted, whatever its name.
         ca,
-        /// As [`Self::ca`], read by this function for each new connection, so that they can change while locks are in use. The
-        /// function must not block for long.
+        /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and
+        /// must not block for long.
         ca_from,
-        /// A certificate of the client and its key, in PEM.
+        /// Sets the client's certificate and its key, in PEM.
         client_certificate,
-        /// As [`Self::client_certificate`], both read by this function for each new connection. It must not block for long.
+        /// Sets a function that returns the certificate and key for [`Self::client_certificate`]. It is called for each
+        /// new connection, and must not block for long.
         client_certificate_from,
-        /// How long connecting to one host may take, whatever addresses it has, with TLS and login. Default: 5 s.
+        /// Sets the time limit for connecting to one host, including all its addresses, TLS and login. Default: 5 s.
         connect_timeout,
-        /// How names become keys. Default: [`NameRule::DotNet`].
+        /// Sets how names are mapped to keys. Default: [`NameRule::DotNet`].
         names,
-        /// Has a mutex and a reader-writer lock of one name be one lock, as in the .NET library DistributedLock, and so shares
-        /// reader-writer locks with it. Default: they are two locks.
+        /// Sets whether reader-writer locks use the keys of the .NET library DistributedLock. Then a mutex and a
+        /// reader-writer lock of the same name are the same lock. Default: `false`.
         dotnet_rw,
-        /// How many sessions there are, and how they are kept.
+        /// Sets limits and timeouts of the sessions.
         sessions,
     }
 
-    /// The password. Default: none.
+    /// Sets the password. Default: none.
     pub fn password(mut self, password: impl AsRef<[u8]>) -> Self {
         self.password = Some(Source::given(password.as_ref().to_vec()));
         self
     }
 
-    /// Asks for the password each time a session is opened: one that changes costs no lock then. The function must not block for
-    /// long.
+    /// Sets a function that returns the password. It is called for each new session, so a changed password costs no
+    /// lock. It must not block for long.
     pub fn password_from(mut self, source: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
         self.password = Some(Source::asked(move || source().map(String::into_bytes)));
         self
     }
 
-    /// The name that the server's certificate is for, where that is not the host's.
+    /// Sets the name that the server's certificate must have. Default: the host.
     pub fn server_name(mut self, name: impl Into<String>) -> Self {
         self.server_name = Some(name.into());
         self
     }
 
-    /// Options of the server's command line for each session, such as `-c search_path=app`. What a session needs for its locks is
-    /// set after them.
+    /// Sets command-line options of the server for each session, such as `-c search_path=app`. The settings that locks
+    /// need override them.
     pub fn options(mut self, options: impl Into<String>) -> Self {
         self.startup_options = Some(options.into());
         self
     }
 
-    /// What a hold lives on. Default: [`Scope::Session`].
+    /// Sets what owns a hold on the server. Default: [`Scope::Session`].
     pub fn scope(mut self, scope: Scope) -> Self {
         self.scope = scope;
         self
     }
 
-    /// Says that what stands between here and the server gives each connection a server session of its own, as PgBouncer does
-    /// with `pool_mode=session`. Without it [`Scope::Session`] is refused wherever something stands between.
+    /// Sets whether [`Scope::Session`] accepts a pooler. The pooler must give each connection its own server session,
+    /// as PgBouncer does with `pool_mode=session`. Default: `false`.
     pub fn trust_pooler(mut self, trust: bool) -> Self {
         self.trusts_pooler = trust;
         self
     }
 
-    /// The sequence that fencing tokens come from, `name` or `schema.name`. It is made when the first token is asked for.
-    /// All who lock the same names must use the same one. Default: `public.pilotman_fencing_token`.
+    /// Sets the sequence of the fencing tokens, as `name` or `schema.name`. The first token creates it. All users of a
+    /// lock must use the same sequence. Default: `public.pilotman_fencing_token`.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if that is no name of a sequence.
+    /// `Misconfigured` if the name is invalid.
     pub fn token_sequence(mut self, name: impl Into<String>) -> Result<Self> {
         self.token_sequence = OBJECT_NAMES.check("sequence", name.into())?;
         Ok(self)
     }
 
-    /// The table that elections and scheduled jobs are recorded in, `name` or `schema.name`. It is made when the first record is
-    /// written. All who share an election or a job must use the same one. Default: `public.pilotman_record`.
+    /// Sets the table with the records of elections and scheduled jobs, as `name` or `schema.name`. The first record
+    /// creates it. All participants must use the same table. Default: `public.pilotman_record`.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if that is no name of a table.
+    /// `Misconfigured` if the name is invalid.
     pub fn record_table(mut self, name: impl Into<String>) -> Result<Self> {
         self.record_table = OBJECT_NAMES.check("table", name.into())?;
         Ok(self)
     }
 
-    /// What is checked of the server's certificate.
+    /// Returns the check for the server's certificate.
     pub(crate) fn check(&self) -> CertificateCheck {
         match self.tls {
             TlsMode::Disable | TlsMode::Prefer => CertificateCheck::Nothing,
@@ -237,12 +242,12 @@ impl Postgres {
         }
     }
 
-    /// The sequence as it is written in SQL.
+    /// Returns the quoted name of the sequence for SQL.
     pub(crate) fn quoted_sequence(&self) -> String {
         OBJECT_NAMES.quote(&self.token_sequence)
     }
 
-    /// The table of records as it is written in SQL.
+    /// Returns the quoted name of the record table for SQL.
     pub(crate) fn quoted_records(&self) -> String {
         OBJECT_NAMES.quote(&self.record_table)
     }
@@ -287,13 +292,13 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_not_shown() {
+    fn password_is_not_shown() {
         let postgres = Postgres::host("h").unwrap().password("hunter2");
         assert!(!format!("{postgres:?}").contains("hunter2"));
     }
 
     #[test]
-    fn a_sequence_is_quoted_and_nothing_else() {
+    fn sequence_names_are_quoted_or_refused() {
         let named = |name: &str| Postgres::host("h").unwrap().token_sequence(name);
         assert_eq!(named("a.B c").unwrap().quoted_sequence(), "\"a\".\"B c\"");
         for bad in ["", "a.", "a.b.c", "a\"b", "a\0", "a\\b"] {

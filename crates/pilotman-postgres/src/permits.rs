@@ -1,11 +1,10 @@
-//! Semaphores: one key for each permit, and a gate before which those who wait stand in line.
+//! Semaphores: one key for each permit, and a gate at which waiters queue.
 //!
-//! Who tries passes the gate beside others who try (it is shared between them), and not while somebody waits, who has it alone:
-//! so nobody overtakes. Who waits has the gate alone and takes the first permit that is released, of which it is told on a
-//! channel; a permit that came free with a process that died is found within a second.
+//! An attempt without waiting shares the gate with other attempts. A waiter has the gate alone, so nobody overtakes it.
+//! A release notifies that waiter on a channel. It also polls, to find the permit of a dead process within a second.
 //!
-//! Programs that ask for different numbers of permits under one name share them: whoever asks for 2 gets none while 2 are held,
-//! whatever their holders asked for.
+//! Clients may use one name with different numbers of permits. A caller gets a permit only while fewer permits are held
+//! than its own number.
 
 use std::time::Duration;
 
@@ -20,24 +19,24 @@ use crate::request::Mode;
 use crate::session::{Cookie, PostgresSession};
 use crate::{statements, waiting};
 
-/// Who waits for a permit looks again after this time without word, and up to half as long again.
-const LOOK_AGAIN: Duration = Duration::from_millis(700);
+/// Without a notification, a waiter polls after this time, or up to 1.5 times as long.
+const POLL_INTERVAL: Duration = Duration::from_millis(700);
 
-/// A permit may have been granted before the error; which, nobody knows.
+/// Ends the session, because the server may have granted an unknown permit before the error.
 fn unknown(session: &PostgresSession, error: tokio_postgres::Error) -> Error {
-    session.give_up();
+    session.mark_lost();
     failure::of_statement(error)
 }
 
-/// What came of an attempt that may have found a free permit.
+/// The result of an attempt to acquire a permit.
 pub(crate) enum Found {
     Granted(Cookie),
-    /// It has this one, but as many as it asked for are held without it.
+    /// The session got this permit, but now there are more holders than the caller allows.
     TooMany(Cookie),
     Nothing,
 }
 
-/// Reads the number of the permit that was had, and how many are held with it.
+/// Reads the number of the acquired permit, and the count of holders.
 pub(crate) fn found(messages: &[SimpleQueryMessage], mode: Mode) -> Found {
     let mut rows = statements::rows(messages).map(|row| row.get(0).and_then(|value| value.parse::<u32>().ok()));
     match (rows.next().flatten(), rows.next().flatten(), mode) {
@@ -47,8 +46,8 @@ pub(crate) fn found(messages: &[SimpleQueryMessage], mode: Mode) -> Found {
     }
 }
 
-/// Gives back the permit that was one too many.
-async fn settle(session: &PostgresSession, gate: PostgresKey, found: Found) -> Result<Option<Cookie>> {
+/// Returns the acquired permit, or releases it if there are too many holders.
+async fn keep_or_release(session: &PostgresSession, gate: PostgresKey, found: Found) -> Result<Option<Cookie>> {
     match found {
         Found::Granted(number) => Ok(Some(number)),
         Found::Nothing => Ok(None),
@@ -60,7 +59,7 @@ async fn settle(session: &PostgresSession, gate: PostgresKey, found: Found) -> R
     }
 }
 
-/// Attempts to get one of `permits` without waiting.
+/// Acquires one of `permits` without waiting.
 pub(crate) async fn attempt(
     session: &PostgresSession,
     gate: PostgresKey,
@@ -77,13 +76,13 @@ pub(crate) async fn attempt(
         statements::held_permits(gate, permits, held),
     );
     let messages = session.query(&sql).await.map_err(|error| unknown(session, error))?;
-    Ok(match settle(session, gate, found(&messages, Mode::Permit(permits))).await? {
+    Ok(match keep_or_release(session, gate, found(&messages, Mode::Permit(permits))).await? {
         Some(cookie) => Attempted::Granted(Granted { cookie, token: None }),
         None => Attempted::Contended,
     })
 }
 
-/// Waits for one of `permits`. `None`: stopped.
+/// Waits for one of `permits`. Returns `None` if `stop` ended the wait.
 pub(crate) async fn wait(
     session: &mut PostgresSession,
     gate: PostgresKey,
@@ -94,7 +93,7 @@ pub(crate) async fn wait(
         return Ok(None);
     }
     let leave = format!("select {}", statements::unlock(gate, Mode::Exclusive));
-    let found = before_the_gate(session, gate, permits, stop).await;
+    let found = wait_at_gate(session, gate, permits, stop).await;
     let channel = statements::channel(gate);
     match session.query(&format!("{leave};unlisten \"{channel}\"")).await {
         Ok(_) => found,
@@ -102,15 +101,15 @@ pub(crate) async fn wait(
     }
 }
 
-/// With the gate.
-async fn before_the_gate(
+/// Waits for a permit while this session has the gate.
+async fn wait_at_gate(
     session: &mut PostgresSession,
     gate: PostgresKey,
     permits: u32,
     stop: &mut Stop,
 ) -> Result<Option<Cookie>> {
     let channel = statements::channel(gate);
-    // Done, not just sent, before the first look: only from then on is anything told.
+    // `listen` must commit before the first attempt, or a notification could be missed.
     if let Err(error) = session.query(&format!("listen \"{channel}\"")).await {
         return Err(unknown(session, error));
     }
@@ -121,11 +120,11 @@ async fn before_the_gate(
         let any = statements::any_permit(gate, permits, &[], Scope::Session);
         let sql = format!("select {any};{}", statements::held_permits(gate, permits, &[]));
         let messages = session.query(&sql).await.map_err(|error| unknown(session, error))?;
-        if let Some(cookie) = settle(session, gate, found(&messages, Mode::Permit(permits))).await? {
+        if let Some(cookie) = keep_or_release(session, gate, found(&messages, Mode::Permit(permits))).await? {
             return Ok(Some(cookie));
         }
-        let pause = LOOK_AGAIN
-            + Duration::from_nanos(session.connector.environment.random() % (LOOK_AGAIN.as_nanos() as u64 / 2));
+        let pause = POLL_INTERVAL
+            + Duration::from_nanos(session.connector.environment.random() % (POLL_INTERVAL.as_nanos() as u64 / 2));
         let pause = session.connector.environment.sleep(pause)?;
         let notified = session.notified();
         tokio::select! {

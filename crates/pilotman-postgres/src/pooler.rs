@@ -1,21 +1,21 @@
-//! A pooler that is said to give each connection a server session of its own.
+//! Checks the claim that a pooler gives each connection its own server session.
 //!
-//! One that gives transactions to servers instead has several clients use one session, which gets every lock as often as it asks.
-//! Nothing in the protocol tells the two apart. What can be seen is: another connection is served by the same process, the process
-//! changes, or it has a lock already that was not acquired here.
+//! A pooler in transaction mode lets several clients use one session, and the server grants a lock to all of them. The
+//! protocol doesn't show the mode, but three symptoms do: one process serves two connections, the process changes, or
+//! it holds a lock that this client didn't acquire.
 
 use crate::failure::SHARED;
 use crate::options::Scope;
 use crate::session::PostgresSession;
 
 impl PostgresSession {
-    /// Whether that its session is its own is only known from the options.
+    /// Returns whether only the options claim that this client has the session to itself.
     pub(crate) fn is_claimed(&self) -> bool {
         self.scope() == Scope::Session && self.identity.is_pooled()
     }
 
-    /// Fails if the session is not its own: as PL/pgSQL. With `rows`, no lock may be held that is found by them. Empty where the
-    /// server itself serves the session.
+    /// Returns PL/pgSQL that fails if the session is shared. With `rows`, it also fails if the session holds a matching
+    /// lock. Without a pooler, the text is empty.
     pub(crate) fn check_session(&self, rows: Option<&str>) -> String {
         if !self.is_claimed() {
             return String::new();
@@ -32,7 +32,7 @@ impl PostgresSession {
         )
     }
 
-    /// The same as a statement, to be sent before others.
+    /// Returns [`Self::check_session`] as a statement to send before others.
     pub(crate) fn checked(&self, rows: Option<&str>) -> String {
         match self.check_session(rows) {
             check if check.is_empty() => check,

@@ -1,4 +1,4 @@
-//! Records of elections and jobs, in a table that is made when the first one is written.
+//! Stores the records of elections and jobs in a table, which the first write creates.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use crate::failure;
 use crate::session::PostgresSession;
 use crate::statements;
 
-/// As much of a name is kept for people.
-const SHOWN: usize = 200;
+/// The most characters of a name that the table keeps for display.
+const MAX_SHOWN_CHARS: usize = 200;
 
 impl PostgresSession {
     async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
@@ -37,17 +37,22 @@ impl PostgresSession {
                 age: Duration::from_micros(number(2)?),
             })
         };
-        record().map(Some).ok_or_else(|| {
-            Error::new(ErrorKind::Internal, "the server answers with something that is no record").no_effect(true)
-        })
+        record()
+            .map(Some)
+            .ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned an invalid record").no_effect(true))
     }
 
     async fn write_record(&self, key: &RecordKey, record: &NewRecord) -> Result<bool> {
         let table = self.connector.postgres.quoted_records();
         let NewRecord { version: RecordVersion { token, revision }, value, .. } = record;
-        // Signs that the database may not have are left out of what is for people.
-        let name: String =
-            key.name.as_str().chars().filter(|c| (' '..='~').contains(c) && !"'\\".contains(*c)).take(SHOWN).collect();
+        // The displayed name omits characters that the database's encoding may lack.
+        let name: String = key
+            .name
+            .as_str()
+            .chars()
+            .filter(|c| (' '..='~').contains(c) && !"'\\".contains(*c))
+            .take(MAX_SHOWN_CHARS)
+            .collect();
         let sql = format!(
             "insert into {table} as old (id,name,token,revision,since,value) \
              values ('{}','{name}','{token}'::int8,'{revision}'::int8,pg_catalog.clock_timestamp(),pg_catalog.decode('{}','hex')) \
@@ -67,7 +72,7 @@ impl PostgresSession {
         Ok(statements::first_row(&written.map_err(failure::of_statement)?).is_some())
     }
 
-    /// Several may do so at the same time, of whom all but one fail.
+    /// Creates the table. Succeeds if another client has just created it.
     async fn make_records(&self, table: &str) -> Result<()> {
         let sql = format!(
             "create table if not exists {table} (id text primary key, name text not null, token int8 not null, \
@@ -76,7 +81,7 @@ impl PostgresSession {
         match self.query(&sql).await {
             Err(error) if !["23505", "42P07"].contains(&error.code().map_or("", SqlState::code)) => {
                 Err(failure::of_statement(error).with_advice(format!(
-                    "elections and jobs need a table: have it made by somebody who may ({sql}), and grant select, insert and \
+                    "elections and jobs need a table: let an administrator create it ({sql}), and grant select, insert and \
                      update on it"
                 )))
             }

@@ -1,4 +1,4 @@
-//! What a session is asked for.
+//! Requests for locks.
 
 use pilotman_core::{Primitive, Target};
 use pilotman_session::Request;
@@ -6,18 +6,18 @@ use pilotman_session::Request;
 use crate::key::PostgresKey;
 use crate::options::Scope;
 
-/// How a lock is taken.
+/// The mode of a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     Exclusive,
-    /// Alone, of what others may share.
+    /// Exclusive, on a lock that readers may share.
     Write,
     Shared,
-    /// One of so many permits.
+    /// One of this many permits.
     Permit(u32),
 }
 
-/// See the [module](self).
+/// A request for one lock.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PostgresRequest {
     pub(crate) key: PostgresKey,
@@ -46,7 +46,7 @@ impl Request for PostgresRequest {
     }
 
     fn can_join(&self, other: &Self) -> bool {
-        // The server counts what a session has of a key, and gives it whatever it asks for beside that.
+        // The server grants any request for a key that the session already holds.
         match (self.mode, other.mode) {
             (Mode::Shared, Mode::Shared) | (Mode::Permit(_), Mode::Permit(_)) => self.scope == Scope::Session,
             _ => false,

@@ -1,4 +1,4 @@
-//! One session of ours.
+//! The state of one session, and its calls to the server.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,31 +20,31 @@ use crate::request::{Mode, PostgresRequest};
 use crate::statements;
 use crate::wire;
 
-/// Asking for a cancellation, or to end another session, may take this long.
-const CONTROL: Duration = Duration::from_secs(2);
+/// The time limit for a cancel request.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the [module](self).
+/// A session that acquires and releases locks.
 pub(crate) struct PostgresSession {
     pub(crate) connector: Arc<Connector>,
     host: Host,
     pub(crate) connection: Connection,
     pub(crate) identity: Identity,
-    /// What is held here, or what the next statement would find, is not known any more.
+    /// Whether the session's holds or its state are unknown.
     pub(crate) is_lost: AtomicBool,
-    /// What the settings of the last wait are for.
+    /// The lock that the settings of the last wait refer to.
     pub(crate) waits_for: Option<(PostgresKey, Mode)>,
     try_lock: KeyFunction,
     unlock: KeyFunction,
 }
 
-/// Why a statement that may wait has ended without success.
-pub(crate) enum Ended {
+/// Why a wait failed.
+pub(crate) enum WaitFailure {
     Refused(tokio_postgres::Error),
-    /// Nothing is heard of it any more.
+    /// The server stopped sending notices.
     Silent,
 }
 
-/// What tells which of a semaphore's permits it is; 0 for other locks.
+/// The number of a semaphore's permit; 0 for other locks.
 pub(crate) type Cookie = u32;
 
 impl PostgresSession {
@@ -62,8 +62,8 @@ impl PostgresSession {
         })
     }
 
-    /// Nothing can be said any more of what this session holds: it must end.
-    pub(crate) fn give_up(&self) {
+    /// Marks the session as lost, because its holds are unknown.
+    pub(crate) fn mark_lost(&self) {
         self.is_lost.store(true, Ordering::Release);
     }
 
@@ -75,57 +75,57 @@ impl PostgresSession {
         self.connector.postgres.scope
     }
 
-    /// Runs statements, for the rows of all of them.
+    /// Runs statements, and returns all their rows.
     pub(crate) async fn query(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
         self.connection.client.simple_query(sql).await
     }
 
-    /// Runs one statement, for the text of its first column.
+    /// Runs statements, and returns the first column of the last row.
     pub(crate) async fn value(&self, sql: &str) -> Result<Option<String>, tokio_postgres::Error> {
         let messages = self.query(sql).await?;
         Ok(statements::rows(&messages).last().and_then(|row| row.get(0)).map(str::to_owned))
     }
 
-    /// Runs statements that may wait for long, and has them cancelled when nobody wants them any longer. `speaks`: the server says
-    /// something now and then meanwhile.
-    pub(crate) async fn query_until(&self, sql: &str, stop: &mut Stop, speaks: bool) -> Result<(), Ended> {
+    /// Runs a wait, and cancels it when `stop` is requested. With `has_notices`, the wait fails if the server's notices
+    /// stop.
+    pub(crate) async fn query_until(&self, sql: &str, stop: &mut Stop, has_notices: bool) -> Result<(), WaitFailure> {
         let mut work = pin!(self.connection.client.simple_query(sql));
         let done = tokio::select! {
             biased;
             done = &mut work => done,
             () = stop.requested() => {
                 if let Err(error) = self.cancel().await {
-                    tracing::debug!(%error, "a wait could not be cancelled");
-                    // It may come late, and hit whatever runs then.
-                    self.give_up();
+                    tracing::debug!(%error, "can't cancel a wait");
+                    // The request may still arrive, and cancel a later statement.
+                    self.mark_lost();
                 }
-                // Whoever asked bounds the time.
+                // The session's task limits the time.
                 work.await
             }
-            () = self.falls_silent(), if speaks => {
-                self.give_up();
-                return Err(Ended::Silent);
+            () = self.falls_silent(), if has_notices => {
+                self.mark_lost();
+                return Err(WaitFailure::Silent);
             }
         };
-        done.map(drop).map_err(Ended::Refused)
+        done.map(drop).map_err(WaitFailure::Refused)
     }
 
-    /// Completes when a wait that says how it goes on does so no longer: its connection lives, perhaps, and brings nothing. The
-    /// server may have given it the lock, and nobody would know.
+    /// Completes when the notices of a wait stop. The connection may be open but silent, and a grant would then go
+    /// unnoticed.
     async fn falls_silent(&self) {
         let Ok(environment) = self.connector.environment.get() else { return std::future::pending().await };
         let heartbeat = self.connector.postgres.sessions.heartbeat;
         let mut silence = self.connection.silence.clone();
         silence.mark_unchanged();
-        // Settings that are not ours may keep messages from us, until the first one comes.
+        // A pooler's settings may suppress notices, so the limit starts with the first one.
         let mut limit = if self.is_claimed() { Duration::MAX } else { statements::FIRST_SILENCE + heartbeat };
         loop {
             let late = Sleep::new(environment.clock.clone(), limit);
             tokio::select! {
                 biased;
-                spoken = silence.changed() => match spoken {
+                notice = silence.changed() => match notice {
                     Ok(()) => limit = *silence.borrow_and_update() + heartbeat,
-                    // The connection has ended, which others notice.
+                    // The session's task handles the end of the connection.
                     Err(_) => std::future::pending().await,
                 },
                 () = late => return,
@@ -133,30 +133,30 @@ impl PostgresSession {
         }
     }
 
-    /// Asks the server, over a connection of its own, to cancel what runs here; when this has ended, it was done.
+    /// Cancels the current statement over another connection. After a success, a later statement can't be hit.
     async fn cancel(&self) -> Result<()> {
         let Some(key) = self.identity.key else {
-            return Err(Error::unsupported("the server has told no key to cancel by"));
+            return Err(Error::unsupported("the server sent no key for cancel requests"));
         };
         let work = wire::cancel(&self.connector.postgres, &self.host, self.identity.address, key);
-        let late = Sleep::new(self.connector.environment.get()?.clock.clone(), CONTROL);
+        let late = Sleep::new(self.connector.environment.get()?.clock.clone(), CANCEL_TIMEOUT);
         tokio::select! {
             biased;
             done = work => done,
-            () = late => Err(Error::unavailable(format!("the server took no cancellation within {CONTROL:?}"))),
+            () = late => Err(Error::unavailable(format!("the server didn't accept a cancel request within {CANCEL_TIMEOUT:?}"))),
         }
     }
 
-    /// After an error: whatever the server may have granted before it is given back, and the error says what it means.
-    pub(crate) async fn after(&self, error: tokio_postgres::Error, give_back: &str) -> Error {
+    /// Converts an error, and runs `release` to undo anything that the server granted before it.
+    pub(crate) async fn recover(&self, error: tokio_postgres::Error, release: &str) -> Error {
         if failure::is_shared_session(&error) {
-            self.give_up();
+            self.mark_lost();
             return failure::of_statement(error);
         }
         let error = if error.as_db_error().is_some() { failure::of_statement(error) } else { failure::lost(error) };
-        if let Err(again) = self.query(give_back).await {
-            tracing::debug!(error = %again, "nothing more can be known of this session");
-            self.give_up();
+        if let Err(again) = self.query(release).await {
+            tracing::debug!(error = %again, "the state of a session is unknown; closing it");
+            self.mark_lost();
         }
         error
     }
@@ -172,7 +172,7 @@ impl PostgresSession {
     pub(crate) async fn try_lock_plain(&mut self, keys: &[PostgresKey]) -> Result<Vec<bool>> {
         match self.try_lock.call(&self.connection.client, keys).await {
             Ok(granted) => granted.ok_or_else(|| self.unexpected_reply()),
-            Err(error) => Err(self.after(error, &self.unlock.sql(keys)).await),
+            Err(error) => Err(self.recover(error, &self.unlock.sql(keys)).await),
         }
     }
 
@@ -183,20 +183,20 @@ impl PostgresSession {
     }
 
     fn unexpected_reply(&self) -> Error {
-        self.give_up();
+        self.mark_lost();
         Error::unavailable("the server returned no result for a lock").no_effect(false)
     }
 
     /// Logs out and closes the connection.
     pub(crate) async fn close(self) {
-        let Connection { client, driving, mut closed, .. } = self.connection;
-        // It says good-bye when nobody can ask it anything any more.
+        let Connection { client, task, mut closed, .. } = self.connection;
+        // The driver logs out when its client is dropped.
         drop(client);
         let _ = closed.wait_for(|closed| *closed).await;
-        drop(driving);
+        drop(task);
     }
 
-    /// Ends another session of ours that is known by its process.
+    /// Ends another session of this backend, given its process.
     pub(crate) async fn end_other(&self, process: i32, started: &str) -> Result<(), tokio_postgres::Error> {
         let started = started.replace('\'', "''");
         let sql = format!(

@@ -1,4 +1,4 @@
-//! The statements, and how their answers are read.
+//! The SQL statements, and how their results are read.
 
 use std::time::Duration;
 
@@ -10,24 +10,25 @@ use crate::request::Mode;
 
 pub(crate) const VERSION_17: i32 = 170_000;
 
-/// How long one wait keeps its snapshot, in milliseconds. Less than the server's `deadlock_timeout`, after which it logs waits.
+/// How long one wait keeps its snapshot, in milliseconds. It is below the default `deadlock_timeout`, after which the
+/// server logs waits.
 pub(crate) const SLICE: u32 = 900;
 
-/// The server says nothing before the first wait has ended.
+/// The server sends no notice before the first slice has ended.
 pub(crate) const FIRST_SILENCE: Duration = Duration::from_millis(SLICE as u64);
 
-/// So a wait says, with the time in milliseconds, for how long it may say nothing now.
-pub(crate) const SPEAKS: &str = "pilotman waits ";
+/// The start of a wait's notice. The milliseconds until the next notice follow.
+pub(crate) const NOTICE_PREFIX: &str = "pilotman waits ";
 
-/// Reads that.
+/// Reads the time until the next notice.
 pub(crate) fn silence_in(message: &str) -> Option<Duration> {
-    message.strip_prefix(SPEAKS)?.parse().ok().map(Duration::from_millis)
+    message.strip_prefix(NOTICE_PREFIX)?.parse().ok().map(Duration::from_millis)
 }
 
-/// So many more are looked at.
+/// How far beyond the caller's own permits to check for holders.
 const NEXT_PERMITS: u32 = 31;
 
-/// What begins a transaction that holds a lock. The settings end with it, so that a pooler's other clients don't see them.
+/// Begins the transaction of a hold. Its settings are local, so that a pooler's other clients don't see them.
 pub(crate) fn begin(version: i32) -> String {
     let newer = if version >= VERSION_17 { ";set local transaction_timeout=0" } else { "" };
     format!(
@@ -45,35 +46,35 @@ fn function(name: &str, scope: Scope, mode: Mode) -> String {
     format!("pg_catalog.{}{scope}_lock{shared}", name)
 }
 
-/// An attempt that doesn't wait, as an expression.
+/// Returns the expression for an attempt that doesn't wait.
 pub(crate) fn attempt(key: PostgresKey, scope: Scope, mode: Mode) -> String {
     format!("{}({})", function("pg_try_advisory", scope, mode), key.arguments())
 }
 
-/// A wait, as an expression.
+/// Returns the expression for a wait.
 pub(crate) fn wait(key: PostgresKey, scope: Scope, mode: Mode) -> String {
     format!("{}({})", function("pg_advisory", scope, mode), key.arguments())
 }
 
-/// Releasing, as an expression.
+/// Returns the expression for a release.
 pub(crate) fn unlock(key: PostgresKey, mode: Mode) -> String {
     let shared = if mode == Mode::Shared { "_shared" } else { "" };
     format!("pg_catalog.pg_advisory_unlock{shared}({})", key.arguments())
 }
 
-/// Whether nobody waits for a lock that this session shares already: the server would let it in once more, past a waiting
-/// writer.
+/// Returns an expression that is true if the lock has no waiters. The server would let a session that already reads
+/// overtake a waiting writer.
 pub(crate) fn nobody_waits(key: PostgresKey) -> String {
     format!("not exists(select from pg_catalog.pg_locks where not granted and {})", key.rows(1))
 }
 
-/// The number of a permit that could be had, the lowest of `permits` that is free, without `held`; an expression that is null if
-/// there is none.
+/// Returns an expression that acquires the lowest free permit that is not in `held`. Its value is the permit's number,
+/// or null.
 pub(crate) fn any_permit(gate: PostgresKey, permits: u32, held: &[u32], scope: Scope) -> String {
     let PostgresKey::Big(gate) = gate else { return "null".to_owned() };
     let name = function("pg_try_advisory", scope, Mode::Exclusive);
-    // Each is a call with an effect: the server may order conditions by what they cost, but not what is in a `case`; and of
-    // a series among the columns it makes no more than are taken.
+    // Each call has an effect. The planner may reorder conditions, but not the branches of a `case`. And it evaluates a
+    // series in the select list only as far as needed.
     let attempt = format!("{name}('{gate}'::int8+1+i)");
     let attempt = match held {
         [] => attempt,
@@ -88,11 +89,11 @@ pub(crate) fn any_permit(gate: PostgresKey, permits: u32, held: &[u32], scope: S
     )
 }
 
-/// How many permits of the semaphore with this gate are held, as a statement; 0 where none is beyond `permits`, of which there can't
-/// be too many then.
+/// Returns a statement that counts the holders of a semaphore. Its result is 0 if no permit beyond `permits` is held,
+/// because then there can't be too many.
 ///
-/// To count them, the server looks through all of its locks. The lowest permits are held first, so that a look at the next few
-/// shows whether somebody has asked for more of them. Those in `held` are this session's own, which it doesn't see so.
+/// Counting scans all locks of the server. Clients take the lowest permits first, so checking the next few shows
+/// whether that is necessary. That check can't see this session's own permits, which are in `held`.
 pub(crate) fn held_permits(gate: PostgresKey, permits: u32, held: &[u32]) -> String {
     let all = format!("(select count(*) from pg_catalog.pg_locks where granted and {})", gate.permit(0).rows(PERMITS));
     let PostgresKey::Big(first) = gate else { return format!("select {all}") };
@@ -108,12 +109,12 @@ pub(crate) fn held_permits(gate: PostgresKey, permits: u32, held: &[u32]) -> Str
     )
 }
 
-/// The channel that those who wait for a permit listen on.
+/// Returns the channel on which waiters for a permit listen.
 pub(crate) fn channel(gate: PostgresKey) -> String {
     format!("pilotman_{gate}")
 }
 
-/// Releases a permit, and tells whoever waits, if somebody does: it has the gate then.
+/// Releases a permit, and notifies the waiter that has the gate, if there is one.
 pub(crate) fn unlock_permit(gate: PostgresKey, number: u32) -> String {
     let permit = gate.permit(number);
     format!(
@@ -125,12 +126,12 @@ pub(crate) fn unlock_permit(gate: PostgresKey, number: u32) -> String {
     )
 }
 
-/// The first row of an answer.
+/// Returns the first row of a response.
 pub(crate) fn first_row(messages: &[SimpleQueryMessage]) -> Option<&SimpleQueryRow> {
     rows(messages).next()
 }
 
-/// All rows of an answer, of all its statements.
+/// Returns the rows of all statements of a response.
 pub(crate) fn rows(messages: &[SimpleQueryMessage]) -> impl Iterator<Item = &SimpleQueryRow> {
     messages.iter().filter_map(|message| match message {
         SimpleQueryMessage::Row(row) => Some(row),

@@ -12,7 +12,7 @@ use crate::options::Scope;
 use crate::session::PostgresSession;
 use crate::statements;
 
-/// The server's time, as tokens have it.
+/// The server's time in microseconds since 1970.
 pub(crate) const MICROSECONDS: &str = "(extract(epoch from pg_catalog.clock_timestamp())*1000000)::int8";
 
 impl PostgresSession {
@@ -20,23 +20,24 @@ impl PostgresSession {
         &self.connector.sequence
     }
 
-    /// Its name in SQL, within a string.
+    /// Returns the sequence's name, escaped for a string literal.
     fn sequence_name(&self) -> String {
         self.connector.postgres.quoted_sequence().replace('\'', "''")
     }
 
-    /// The next number, as an expression: -1 where the sequence is missing, since an error would abort the transaction.
+    /// Returns the expression for the next number. A missing sequence gives -1, because an error would abort the
+    /// transaction.
     pub(crate) fn next_number(&self) -> String {
         format!("coalesce(pg_catalog.nextval(pg_catalog.to_regclass('{}')),-1)", self.sequence_name())
     }
 
-    /// What the next token must be greater than; to be asked for before the statement with [`Self::next_number`] is sent.
+    /// Returns the lower bound of the next token. Call it before sending [`Self::next_number`].
     pub(crate) fn token_floor(&self) -> TokenFloor {
         let is_fixed = self.sequence().is_fixed.load(Ordering::Acquire);
         self.sequence().tokens.floor(if is_fixed { 0 } else { self.identity.began })
     }
 
-    /// Makes sure, once, that the sequence is there and that its numbers increase from session to session.
+    /// Checks once that the sequence exists and its numbers increase across sessions. Creates it if it is missing.
     pub(crate) async fn ensure_sequence(&self) -> Result<()> {
         if self.sequence().is_known.load(Ordering::Acquire) {
             return Ok(());
@@ -55,36 +56,37 @@ impl PostgresSession {
         let is_true = |at: usize| statements::first_row(&found).and_then(|row| row.get(at)) == Some("t");
         if !is_true(0) {
             return Err(Error::misconfigured(format!(
-                "the sequence {} can't be what fencing tokens come from",
+                "the sequence {} can't be used for fencing tokens",
                 self.connector.postgres.quoted_sequence()
             ))
-            .with_advice("it must increase, from 0 or more, without a cycle and with a cache of 1"));
+            .with_advice("use a sequence that increases from 0 or more, without a cycle and with a cache of 1"));
         }
         self.sequence().is_fixed.store(!is_true(1), Ordering::Release);
         self.sequence().is_known.store(true, Ordering::Release);
         Ok(())
     }
 
-    /// Makes the sequence. Several may do so at the same time, of whom all but one fail.
+    /// Creates the sequence. Succeeds if another client has just created it.
     async fn make_sequence(&self) -> Result<()> {
         let sql = format!("create sequence if not exists {}", self.connector.postgres.quoted_sequence());
         let Err(error) = self.query(&sql).await else { return Ok(()) };
         match ["23505", "42P07"].contains(&error.code().map_or("", |code| code.code())) {
             true => Ok(()),
             false => Err(failure::of_statement(error).with_advice(format!(
-                "fencing tokens come from a sequence: have it made by somebody who may ({sql}), and grant usage and update on it"
+                "fencing tokens come from a sequence: let an administrator create it ({sql}), and grant usage and update on it"
             ))),
         }
     }
 
-    /// A token for a hold of this session.
+    /// Returns a new token for a hold of this session.
     pub(crate) async fn token(&self) -> Result<u64> {
         let floor = self.token_floor();
         let number = self.value(&format!("select {}", self.next_number())).await.map_err(failure::of_statement)?;
         self.token_of(number.as_deref(), floor).await
     }
 
-    /// The same with a number that was made at the end of a wait. Others may have got greater ones since; then another is made.
+    /// Uses the number from the end of a wait as a token. Creates another one if this process has seen a greater token
+    /// since.
     pub(crate) async fn token_after_wait(&self, number: &str) -> Result<u64> {
         let floor = self.token_floor();
         match number.parse::<u64>() {
@@ -93,16 +95,16 @@ impl PostgresSession {
         }
     }
 
-    /// Makes a token of what [`Self::next_number`] has given.
+    /// Turns the result of [`Self::next_number`] into a token.
     pub(crate) async fn token_of(&self, number: Option<&str>, floor: TokenFloor) -> Result<u64> {
         let number: i64 = number.and_then(|number| number.parse().ok()).ok_or_else(|| {
-            Error::new(ErrorKind::Internal, "the server answers with something that is no number").no_effect(false)
+            Error::new(ErrorKind::Internal, "the server returned no number for a fencing token").no_effect(false)
         })?;
         let Ok(number) = u64::try_from(number) else {
             self.sequence().tokens.record_gap();
             tracing::warn!(
                 lock.backend = "postgres",
-                "the sequence of the fencing tokens was dropped; it is made again"
+                "the sequence of the fencing tokens was dropped; creating it again"
             );
             self.make_sequence_again().await?;
             return self.raise(floor).await;
@@ -124,7 +126,7 @@ impl PostgresSession {
         self.sequence().is_known.store(false, Ordering::Release);
         match self.scope() {
             Scope::Session => self.ensure_sequence().await,
-            // Within the transaction of a hold, nobody else would see it before that ends.
+            // Inside the hold's transaction, others would not see the sequence until the release.
             Scope::Transaction => {
                 let other = Self::open(&self.connector).await?;
                 let made = other.ensure_sequence().await;
@@ -134,7 +136,7 @@ impl PostgresSession {
         }
     }
 
-    /// Has the sequence go on at the server's time. One session at a time does so, lest a slow one sets it back.
+    /// Raises the sequence to the server's time. Sessions take turns, so that a slow one can't set it back.
     async fn raise(&self, floor: TokenFloor) -> Result<u64> {
         let sequence = self.sequence_name();
         let lock = PostgresKey::of_sequence(&sequence).arguments();
@@ -148,9 +150,11 @@ impl PostgresSession {
             Ok(messages) => {
                 let number = statements::rows(&messages).nth(1).and_then(|row| row.get(0)?.parse().ok());
                 let raised = number.map(|number| self.sequence().tokens.raised(number));
-                raised.ok_or_else(|| Error::new(ErrorKind::Internal, "a sequence was set, and its number is missing"))
+                raised.ok_or_else(|| {
+                    Error::new(ErrorKind::Internal, "the server returned no number for the raised sequence")
+                })
             }
-            Err(error) => Err(self.after(error, &format!("select pg_catalog.pg_advisory_unlock({lock})")).await),
+            Err(error) => Err(self.recover(error, &format!("select pg_catalog.pg_advisory_unlock({lock})")).await),
         }
     }
 }

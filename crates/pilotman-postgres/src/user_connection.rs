@@ -1,4 +1,4 @@
-//! Locks in connections and transactions of the user's. They give no guard: their end is the user's matter.
+//! Locks in connections and transactions of the user. They have no guard: the user ends them.
 
 use std::time::Duration;
 
@@ -14,19 +14,19 @@ use crate::statements;
 
 const SAVEPOINT: &str = "pilotman_lock";
 
-/// How long to wait for a lock in a connection of one's own.
+/// How long to wait for a lock in a user's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
-    /// Not at all.
+    /// Don't wait.
     No,
-    /// So long at most; from 1 ms to 24 days, in whole milliseconds.
+    /// Wait at most this long, rounded down to milliseconds; up to 24 days.
     For(Duration),
-    /// For ever.
+    /// Wait without a limit.
     Forever,
 }
 
 impl Wait {
-    /// As `lock_timeout` has it.
+    /// Returns the value for `lock_timeout`, or `None` for an attempt without waiting.
     fn millis(self) -> Result<Option<u32>> {
         match self {
             Self::No => Ok(None),
@@ -35,28 +35,28 @@ impl Wait {
                 Ok(0) => Ok(None),
                 Ok(millis) if i32::try_from(millis).is_ok() => Ok(Some(millis)),
                 _ => Err(Error::misconfigured(format!("{limit:?} is longer than PostgreSQL can wait"))
-                    .with_advice("wait for ever")
+                    .with_advice("use Wait::Forever")
                     .with_backend("postgres")),
             },
         }
     }
 }
 
-/// Takes an exclusive lock that ends with this transaction, whichever way that ends; whether it was to be had. It excludes a
-/// [`Mutex`](pilotman_core::Mutex) of the same key; [`PostgresKey::of_name`] has the key of a name.
+/// Acquires an exclusive lock that ends with this transaction. Returns `false` if others hold it. It excludes a
+/// [`Mutex`](pilotman_core::Mutex) of the same key; [`PostgresKey::of_name`] returns the key of a name.
 ///
-/// The transaction's settings of time-outs are as they were afterwards. One that is *repeatable read* or *serializable* sees the data
-/// from before the wait: take the lock before such a transaction with [`lock_on`].
+/// It restores the transaction's timeout settings. A *repeatable read* or *serializable* transaction sees the data from
+/// before the wait, so acquire the lock before such a transaction, with [`lock_on`].
 ///
 /// # Errors
 ///
-/// `Deadlock` if the server found one, or if this connection has the lock already and would wait for itself. `Unavailable` if
-/// the connection has failed or the transaction is aborted. The transaction goes on after a time-out, a deadlock and whatever
-/// else ends the wait; an error before the wait aborts it, as that of any statement does.
+/// `Deadlock` if the server found one, or if this connection already holds the lock and would wait for itself.
+/// `Unavailable` if the connection failed or the transaction is aborted. The transaction survives any error that ends
+/// the wait. An error before the wait aborts it.
 ///
 /// # Cancel safety
 ///
-/// None: dropping the future leaves the transaction in the middle of a statement. Roll it back.
+/// Not cancel safe: dropping the future leaves the transaction in the middle of a statement. Roll it back.
 ///
 /// # Cost
 ///
@@ -64,7 +64,7 @@ impl Wait {
 pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait) -> Result<bool> {
     let about = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
     let (client, limit) = (transaction.client(), wait.millis()?);
-    if has_it(client, key).await.map_err(about)? {
+    if is_held(client, key).await.map_err(about)? {
         return again(limit).map_err(about);
     }
     match limit {
@@ -74,17 +74,18 @@ pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait
     .map_err(about)
 }
 
-/// Takes an exclusive lock that lasts as long as this connection, or until [`unlock_on`]; whether it was to be had. As
-/// [`lock_in`] otherwise.
+/// Acquires an exclusive lock that lasts until [`unlock_on`] or the end of this connection. Returns `false` if others
+/// hold it. It excludes a [`Mutex`](pilotman_core::Mutex) of the same key, and restores the connection's timeout
+/// settings.
 ///
 /// # Errors
 ///
-/// As [`lock_in`].
+/// `Deadlock` if the server found one, or if this connection already holds the lock and would wait for itself.
+/// `Unavailable` if the connection failed or its transaction is aborted.
 ///
 /// # Cancel safety
 ///
-/// None: dropping the future leaves the connection in the middle of a statement, which may end with the lock held. Close the
-/// connection.
+/// Not cancel safe: the statement continues, and may acquire the lock. Close the connection.
 ///
 /// # Cost
 ///
@@ -92,12 +93,12 @@ pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait
 pub async fn lock_on(client: &Client, key: PostgresKey, wait: Wait) -> Result<bool> {
     let about = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
     let limit = wait.millis()?;
-    if has_it(client, key).await.map_err(about)? {
+    if is_held(client, key).await.map_err(about)? {
         return again(limit).map_err(about);
     }
     let locked = match limit {
         None => attempt(client, key, Scope::Session).await,
-        // Only in a transaction can there be a savepoint, and only there is one needed.
+        // A savepoint is possible, and needed, only in a transaction.
         Some(millis) => match client.batch_execute(&format!("savepoint {SAVEPOINT}")).await {
             Ok(()) => with_limit(client, key, Scope::Session, millis).await,
             Err(error) if error.code() == Some(&SqlState::NO_ACTIVE_SQL_TRANSACTION) => {
@@ -109,7 +110,7 @@ pub async fn lock_on(client: &Client, key: PostgresKey, wait: Wait) -> Result<bo
     locked.map_err(about)
 }
 
-/// Releases what [`lock_on`] took; whether it was held.
+/// Releases a lock of [`lock_on`]. Returns whether it was held.
 ///
 /// # Errors
 ///
@@ -117,7 +118,7 @@ pub async fn lock_on(client: &Client, key: PostgresKey, wait: Wait) -> Result<bo
 ///
 /// # Cancel safety
 ///
-/// The statement that was sent is done in any case.
+/// The server runs the statement even if the future is dropped.
 ///
 /// # Cost
 ///
@@ -129,7 +130,7 @@ pub async fn unlock_on(client: &Client, key: PostgresKey) -> Result<bool> {
 
 pub(crate) fn of(error: tokio_postgres::Error) -> Error {
     if error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION) {
-        return Error::unavailable("the transaction is aborted, and nothing can be locked in it any more")
+        return Error::unavailable("the transaction is aborted, so it can't acquire locks")
             .with_advice("roll it back and begin a new one")
             .retryable(false)
             .no_effect(true);
@@ -148,8 +149,8 @@ async fn is_true(client: &Client, sql: &str) -> Result<bool> {
     Ok(statements::first_row(&messages).and_then(|row| row.get(0)) == Some("t"))
 }
 
-/// Whether this connection has the lock: the server would give it to it once more.
-async fn has_it(client: &Client, key: PostgresKey) -> Result<bool> {
+/// Returns whether this connection holds the lock. The server would grant it again.
+async fn is_held(client: &Client, key: PostgresKey) -> Result<bool> {
     let rows = key.rows(1);
     let sql = format!(
         "select exists(select from pg_catalog.pg_locks where pid=pg_catalog.pg_backend_pid() and granted and {rows})"
@@ -176,7 +177,7 @@ async fn in_savepoint(client: &Client, key: PostgresKey, scope: Scope, millis: u
     with_limit(client, key, scope, millis).await
 }
 
-/// What the time-outs are set to, in milliseconds.
+/// Returns the lock and statement timeouts, in milliseconds.
 async fn settings(client: &Client) -> Result<[String; 2]> {
     let sql = "select (select setting from pg_catalog.pg_settings where name='lock_timeout'), \
                (select setting from pg_catalog.pg_settings where name='statement_timeout')";
@@ -185,14 +186,14 @@ async fn settings(client: &Client) -> Result<[String; 2]> {
     Ok([0, 1].map(|at| row.and_then(|row| row.get(at)).unwrap_or("0").to_owned()))
 }
 
-/// In a savepoint, after which all is as before but for the lock.
+/// Waits inside a savepoint, and restores the settings afterwards.
 async fn with_limit(client: &Client, key: PostgresKey, scope: Scope, millis: u32) -> Result<bool> {
     let locked = async {
         let [lock, statement] = settings(client).await?;
         let wait = statements::wait(key, scope, Mode::Exclusive);
         let sql = format!("set local lock_timeout={millis};set local statement_timeout=0;select {wait}");
         client.simple_query(&sql).await.map_err(Failed::Statement)?;
-        // To roll back to the savepoint would give the lock back with the settings.
+        // A rollback to the savepoint would restore the settings, but also release the lock.
         let sql = format!(
             "set local lock_timeout={lock};set local statement_timeout={statement};release savepoint {SAVEPOINT}"
         );
@@ -206,7 +207,7 @@ async fn with_limit(client: &Client, key: PostgresKey, scope: Scope, millis: u32
     after(client, key, scope, failed).await
 }
 
-/// Outside of a transaction.
+/// Waits outside of a transaction.
 async fn outside(client: &Client, key: PostgresKey, millis: u32) -> Result<bool> {
     let [lock, statement] = settings(client).await?;
     client.batch_execute(&format!("set lock_timeout={millis};set statement_timeout=0")).await.map_err(of)?;
@@ -219,7 +220,7 @@ async fn outside(client: &Client, key: PostgresKey, millis: u32) -> Result<bool>
     }
 }
 
-/// Why a wait came to nothing.
+/// Why a wait failed.
 enum Failed {
     Statement(tokio_postgres::Error),
     Before(Error),
@@ -231,15 +232,15 @@ impl From<Error> for Failed {
     }
 }
 
-/// The error may have come right after the grant, which a session keeps then: after a time-out the lock is had all the same,
-/// after anything else it is given back.
+/// Handles an error that may have followed the grant. After a timeout, the session keeps the lock. After any other
+/// error, it releases it.
 async fn after(client: &Client, key: PostgresKey, scope: Scope, failed: Failed) -> Result<bool> {
     let timed_out = matches!(&failed, Failed::Statement(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE));
-    let has_it = scope == Scope::Session && has_it(client, key).await?;
+    let is_held = scope == Scope::Session && is_held(client, key).await?;
     match failed {
-        _ if timed_out => Ok(has_it),
+        _ if timed_out => Ok(is_held),
         Failed::Statement(error) => {
-            if has_it {
+            if is_held {
                 is_true(client, &format!("select {}", statements::unlock(key, Mode::Exclusive))).await?;
             }
             Err(of(error))

@@ -1,16 +1,16 @@
-//! Waiting on the server.
+//! Waits for locks on the server.
 //!
-//! A statement that waits keeps a snapshot. As long as it does, `VACUUM` removes nothing that has died since, and `CREATE INDEX
-//! CONCURRENTLY` waits for it: for ever, if it runs in the job that has the lock. So each wait ends within a second and is begun
-//! anew, by the server itself, which would lose the waiter's place in the server's queue.
+//! A waiting statement keeps a snapshot. Meanwhile `VACUUM` can't remove newer dead rows, and `CREATE INDEX
+//! CONCURRENTLY` waits for it: forever, if the holder runs it. So the server restarts each wait within a second. That
+//! alone would lose the waiter's position in the server's queue.
 //!
-//! Whoever has waited for longer therefore takes a *place*: a lock whose number is the time at which the wait began. Only who has
-//! the earliest place waits for the lock, and the others each for the place before theirs. All of them share a *mark*, by which
-//! those who come later find that there is a line, and those who are still in the server's queue that they have to step back.
+//! After its first slice, a waiter therefore takes a *place*: a lock whose key contains the start time of the wait.
+//! Only the waiter with the earliest place waits for the lock. Each other one waits for the place before its own. All
+//! share a *mark*, which makes newer waiters leave the server's queue and take places too.
 //!
-//! Whenever a writer leaves the server's queue, readers behind it get the lock, and readers that come find it free for them. So the
-//! first writer that waits has a lock for that: attempts of readers fail meanwhile. A writer also has its place from the start, and
-//! a reader that gets the lock after a wait while a writer waits compares the times.
+//! Whenever a writer leaves the server's queue, readers could overtake it. So the first waiting writer holds a lock
+//! that makes attempts of readers fail. A writer also has its place from the start. If a reader gets the lock while a
+//! writer waits, it compares their start times.
 
 use std::pin::pin;
 
@@ -21,35 +21,35 @@ use sha2::{Digest, Sha256};
 use tokio_postgres::error::SqlState;
 
 use crate::failure;
-use crate::key::{HERE, PostgresKey};
+use crate::key::{PostgresKey, THIS_DATABASE};
 use crate::options::Scope;
 use crate::request::Mode;
-use crate::session::{Ended, PostgresSession};
-use crate::statements::{self, SLICE, SPEAKS};
+use crate::session::{PostgresSession, WaitFailure};
+use crate::statements::{self, NOTICE_PREFIX, SLICE};
 
-/// While programs wait that keep their place in the server's queue, and their snapshots, whoever left it so often would never be
-/// first there.
+/// Slices grow up to this length while other programs wait without slices. Otherwise this waiter would never reach the
+/// front of the server's queue.
 const LONGEST_SLICE: u32 = 30_000;
 
-/// Where the first statement of a wait is set, and where those that follow are.
+/// The settings that store the first statement of a wait, and the later ones.
 const FIRST: &str = "pilotman.wait";
 const OTHERS: &str = "pilotman.line";
 
-/// When the wait began, as places have it.
+/// The start time of the wait, as the lower half of a place.
 const SINCE: &str = "((extract(epoch from pg_catalog.statement_timestamp())*1000)::int8&4294967295)";
 
-/// The locks by which those who wait for one key keep their order.
+/// The helper locks that keep the waiters of one key in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Line {
-    /// The upper half of the places' numbers. The lower one has the time.
+pub(crate) struct WaitQueue {
+    /// The upper half of the places' keys. The lower half is the time.
     places: u32,
-    /// Shared by all who have a place and are out of the server's queue.
+    /// All waiters that have a place and have left the server's queue share this lock.
     pub(crate) mark: PostgresKey,
-    /// One of the writers that wait has it.
+    /// One of the waiting writers holds this lock.
     writers: PostgresKey,
 }
 
-impl Line {
+impl WaitQueue {
     pub(crate) fn of(key: PostgresKey) -> Self {
         let hash = Sha256::digest(format!("pilotman\0line\0{key}"));
         let number = |at: usize| u32::from_be_bytes([hash[at], hash[at + 1], hash[at + 2], hash[at + 3]]);
@@ -57,21 +57,21 @@ impl Line {
         Self { places: number(0), mark: pair(4), writers: pair(12) }
     }
 
-    /// Whether no writer waits, as an expression. Readers that look don't disturb each other.
+    /// Returns an expression that is true if no writer waits. Concurrent checks don't disturb each other.
     pub(crate) fn no_writer(self) -> String {
-        let look = statements::attempt(self.writers, Scope::Session, Mode::Shared);
-        format!("case when {look} then {} else false end", statements::unlock(self.writers, Mode::Shared))
+        let check = statements::attempt(self.writers, Scope::Session, Mode::Shared);
+        format!("case when {check} then {} else false end", statements::unlock(self.writers, Mode::Shared))
     }
 
-    /// Whether this is one of its keys, but the mark.
+    /// Returns whether this is one of its keys, other than the mark.
     pub(crate) fn has(self, key: PostgresKey) -> bool {
         key == self.writers || matches!(key, PostgresKey::Big(key) if (key.cast_unsigned() >> 32) as u32 == self.places)
     }
 }
 
-/// Waits for a lock in a session that holds nothing. `None`: it was stopped.
+/// Waits for a lock in a session that holds nothing. Returns `None` if `stop` ended the wait.
 ///
-/// The server runs `next` as soon as the wait has ended, for a value that comes with the lock, or doesn't.
+/// The server runs `next` right after the wait. The inner option is its value, if it succeeded.
 pub(crate) async fn wait(
     session: &mut PostgresSession,
     key: PostgresKey,
@@ -82,16 +82,16 @@ pub(crate) async fn wait(
     if session.waits_for != Some((key, mode)) {
         session.waits_for = None;
         session.query(&settings(key, mode)).await.map_err(failure::of_statement)?;
-        // A pooler may clear them.
+        // A pooler may reset the settings.
         session.waits_for = (!session.is_claimed()).then_some((key, mode));
     }
     let block = block(&session.check_session(Some(&key.rows(1))), mode);
     let (mut ended, value) = wait_and_next(session, &block, next, stop).await;
-    if matches!(&ended, Err(Ended::Refused(error)) if is_without_blocks(error)) {
+    if matches!(&ended, Err(WaitFailure::Refused(error)) if is_without_blocks(error)) {
         let wait = format!("select {}", statements::wait(key, Scope::Session, mode));
         ended = session.query_until(&wait, stop, false).await;
     }
-    Ok(settle(session, ended, stop).await?.then_some(value))
+    Ok(finish(session, ended, stop).await?.then_some(value))
 }
 
 async fn wait_and_next(
@@ -99,10 +99,10 @@ async fn wait_and_next(
     block: &str,
     next: Option<&str>,
     stop: &mut Stop,
-) -> (Result<(), Ended>, Option<String>) {
+) -> (Result<(), WaitFailure>, Option<String>) {
     let wait = session.query_until(block, stop, true);
     let Some(next) = next else { return (wait.await, None) };
-    // Both are sent at once, and answered one after the other.
+    // The driver pipelines both statements.
     match select(pin!(wait), pin!(session.value(next))).await {
         Either::Left((Ok(()), value)) => (Ok(()), value.await.ok().flatten()),
         Either::Left((ended, _)) => (ended, None),
@@ -111,46 +111,44 @@ async fn wait_and_next(
     }
 }
 
-/// After an error the session may have anything that a wait takes, the lock included.
-async fn settle(session: &PostgresSession, ended: Result<(), Ended>, stop: &Stop) -> Result<bool> {
+/// Returns whether the wait succeeded. After an error, releases the lock and all helper locks.
+async fn finish(session: &PostgresSession, ended: Result<(), WaitFailure>, stop: &Stop) -> Result<bool> {
     match ended {
         Ok(()) => Ok(true),
-        Err(Ended::Silent) => {
-            Err(Error::unavailable("nothing is heard any more of a session that waits").no_effect(false))
-        }
-        Err(Ended::Refused(error)) => {
+        Err(WaitFailure::Silent) => Err(Error::unavailable("a waiting session doesn't respond").no_effect(false)),
+        Err(WaitFailure::Refused(error)) => {
             let stopped = failure::is_cancelled(&error) && stop.is_requested();
-            let error = session.after(error, "select pg_catalog.pg_advisory_unlock_all()").await;
+            let error = session.recover(error, "select pg_catalog.pg_advisory_unlock_all()").await;
             if stopped { Ok(false) } else { Err(error) }
         }
     }
 }
 
-/// Whether the database has no PL/pgSQL, or none for this role. Then waits keep their snapshots.
+/// Returns whether PL/pgSQL is missing or forbidden for this role. Then waits keep their snapshots.
 fn is_without_blocks(error: &tokio_postgres::Error) -> bool {
     matches!(error.code(), Some(code) if *code == SqlState::UNDEFINED_OBJECT || *code == SqlState::INSUFFICIENT_PRIVILEGE)
 }
 
-/// Sets the statements of a wait that have the numbers of its lock. The text that runs them is the same for all locks, since servers
-/// keep statistics by the text.
+/// Stores the statements that contain the lock's keys in settings. So the text of the wait is the same for all locks,
+/// and needs only one entry in the server's statistics.
 fn settings(key: PostgresKey, mode: Mode) -> String {
-    let line = Line::of(key);
-    let Line { places, mark, writers } = line;
+    let line = WaitQueue::of(key);
+    let WaitQueue { places, mark, writers } = line;
     let first = i64::from(places) << 32;
     let (wait, unlock, rows) =
         (statements::wait(key, Scope::Session, mode), statements::unlock(key, mode), key.rows(1));
-    // Others who look at the same moment are in the way, but only for as long as that takes.
-    let look = format!(
+    // Concurrent checks block each other for a moment, so check up to three times.
+    let check = format!(
         "case when {} then {} else false end",
         statements::attempt(mark, Scope::Session, Mode::Exclusive),
         statements::unlock(mark, Mode::Exclusive)
     );
     let nobody =
-        format!("({look} or {look} or case when pg_catalog.pg_sleep(0.002) is null then false else {look} end)");
+        format!("({check} or {check} or case when pg_catalog.pg_sleep(0.002) is null then false else {check} end)");
     let (beside, granted) = match mode {
         Mode::Shared => {
             let earlier = format!(
-                "select from pg_catalog.pg_locks where granted and {HERE} and objsubid=1 and classid::int8={places} \
+                "select from pg_catalog.pg_locks where granted and {THIS_DATABASE} and objsubid=1 and classid::int8={places} \
                  and ({SINCE}-objid::int8)&4294967295 between 1 and 2147483647"
             );
             let compare = format!("select case when exists({earlier}) then not {unlock} else true end");
@@ -161,7 +159,7 @@ fn settings(key: PostgresKey, mode: Mode) -> String {
             (format!("select {claim},pg_catalog.pg_try_advisory_xact_lock('{first}'::int8|{SINCE})"), "true".to_owned())
         }
     };
-    // In one statement, it is planned before it waits.
+    // Use one statement, so that the server plans everything before it waits.
     let first_wait = format!(
         "select case when pg_catalog.set_config('lock_timeout','{SLICE}',true) is null then false \
          when not {nobody} then false when {wait} is null then false when {nobody} then {granted} else not {unlock} end"
@@ -183,10 +181,11 @@ fn settings(key: PostgresKey, mode: Mode) -> String {
     format!("select {},{}", set(FIRST, &first_wait), set(OTHERS, &others.join(";")))
 }
 
-/// The first slice is in the server's own queue, where there is no line, and all others in the line. It ends with the lock.
+/// Returns the block that waits until the lock is granted. The first slice uses the server's queue, unless other
+/// waiters have places. Later slices use places.
 ///
-/// All of it is one statement: while the client would send another one, nobody would wait, and readers would pass a writer. What most
-/// waits don't need is a text within the text, which the server only reads when it comes there.
+/// The block is one statement, because readers could overtake a writer between two. The part for long waits is a nested
+/// block, which the server parses only when needed.
 fn block(check: &str, mode: Mode) -> String {
     let beside = format!("execute pg_catalog.split_part(pg_catalog.current_setting('{OTHERS}'),';',2)");
     let (before, after, claim, leave) = match mode {
@@ -214,9 +213,9 @@ fn block(check: &str, mode: Mode) -> String {
              loop \
                {claim}if late then execute texts[4] into has,others;exit when has;end if;\
                slice:=case when late and others and ahead is null then least(slice*2,{LONGEST_SLICE}) else {SLICE} end;\
-               perform pg_catalog.set_config('lock_timeout',slice::text,true);raise notice '{SPEAKS}%',slice;\
+               perform pg_catalog.set_config('lock_timeout',slice::text,true);raise notice '{NOTICE_PREFIX}%',slice;\
                begin \
-                 select objid::int8 into ahead from pg_catalog.pg_locks where granted and {HERE} and objsubid=1 \
+                 select objid::int8 into ahead from pg_catalog.pg_locks where granted and {THIS_DATABASE} and objsubid=1 \
                    and classid::int8=(places>>32&4294967295) and (place-objid::int8)&4294967295 between 1 and 2147483647 \
                    order by (place-objid::int8)&4294967295 limit 1;\
                  if ahead is null then execute texts[5];exit;end if;\

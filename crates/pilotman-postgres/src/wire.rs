@@ -1,4 +1,4 @@
-//! The bytes between here and the server: sockets, TLS, and a look at what the server says of itself when it begins.
+//! The connection below the driver: sockets, TLS, cancel requests, and the session key from the login.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,12 +16,12 @@ use tokio::net::TcpStream;
 
 use crate::options::{Postgres, TlsMode};
 
-/// Asks for TLS: its length and code.
+/// The length and code of a TLS request.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-/// The same of asking for a cancellation; the process and its secret follow.
+/// The length and code of a cancel request. The process and its secret follow.
 const CANCEL_REQUEST: [u8; 8] = [0, 0, 0, 16, 4, 210, 22, 46];
 
-/// Any stream.
+/// A TCP, TLS or Unix stream.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
@@ -29,27 +29,27 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// A stream to a host.
 pub(crate) struct Connected {
     pub(crate) stream: Box<dyn Stream>,
-    /// Which one of those that the host's name stands for; none is known of a Unix socket.
+    /// The server's address, or `None` for a Unix socket.
     pub(crate) address: Option<SocketAddr>,
     pub(crate) encrypted: bool,
 }
 
-/// Connects to a host, with TLS as the options say. With an address, it is this one of those that the host's name stands for.
+/// Connects to a host with the configured TLS mode. `address` selects one of the host's addresses.
 ///
-/// Where encryption is only preferred, a server that offers it in vain is connected to without it, as other clients do.
+/// If TLS is only preferred and fails, connects without it, as libpq does.
 pub(crate) async fn connect(postgres: &Postgres, host: &Host, address: Option<SocketAddr>) -> Result<Connected> {
     match attempt(postgres, postgres.tls, host, address).await {
         Err(Failed::Tls(error)) if postgres.tls == TlsMode::Prefer => {
-            tracing::debug!(%error, "TLS is offered in vain");
+            tracing::debug!(%error, "TLS failed; connecting without it");
             connect_with(postgres, TlsMode::Disable, host, address).await
         }
         connected => Ok(connected?),
     }
 }
 
-/// Why there is no connection.
+/// Why a connect failed.
 enum Failed {
-    /// It might be had without TLS.
+    /// A connection without TLS may work.
     Tls(Error),
     Otherwise(Error),
 }
@@ -68,7 +68,7 @@ impl From<Failed> for Error {
     }
 }
 
-/// The same with TLS as `tls` says.
+/// Connects to a host with this TLS mode.
 pub(crate) async fn connect_with(
     postgres: &Postgres,
     tls: TlsMode,
@@ -86,7 +86,7 @@ async fn attempt(
 ) -> Result<Connected, Failed> {
     let failed = |error: io::Error| {
         let refused = error.kind() == io::ErrorKind::ConnectionRefused;
-        let advice = if refused { "see whether the server runs there" } else { "see whether the host can be reached" };
+        let advice = if refused { "check that the server is running" } else { "check that the host is reachable" };
         Error::unavailable(format!("can't connect to {host}")).with_source(error).with_advice(advice).no_effect(true)
     };
     let (name, mut stream) = match host {
@@ -106,7 +106,7 @@ async fn attempt(
             return Ok(Connected { stream: Box::new(stream), address: None, encrypted: false });
         }
         #[cfg(not(unix))]
-        Host::Unix(..) => return Err(Error::misconfigured("there are no Unix sockets here").into()),
+        Host::Unix(..) => return Err(Error::misconfigured("this system has no Unix sockets").into()),
     };
     let address = stream.peer_addr().ok();
     if tls == TlsMode::Disable {
@@ -119,21 +119,21 @@ async fn attempt(
             return Ok(Connected { stream: Box::new(stream), address, encrypted: false });
         }
         b'N' => {
-            return Err(Error::misconfigured(format!("{host} has no TLS, and it is asked for"))
-                .with_advice("turn it on at the server (ssl = on), or ask for less with sslmode=prefer")
+            return Err(Error::misconfigured(format!("{host} has no TLS, but sslmode requires it"))
+                .with_advice("enable it on the server (ssl = on), or set sslmode=prefer")
                 .into());
         }
-        // Its text is not to be trusted: anybody may have sent it.
+        // Don't show the error's text: its sender is not authenticated.
         b'E' => {
             let error = Error::misconfigured(format!("{host} answers the request for TLS with an error"))
-                .with_advice("see the server's log, or do without TLS (sslmode=disable)");
+                .with_advice("check the server's log, or connect without TLS (sslmode=disable)");
             return Err(Failed::Tls(error));
         }
         _ => return Err(unexpected_reply(host).into()),
     }
     let config = postgres.certificates.config(postgres.check(), rustls::ALL_VERSIONS)?;
     let server = ServerName::try_from(postgres.server_name.clone().unwrap_or_else(|| name.clone()))
-        .map_err(|_| Error::misconfigured(format!("{host} has a name that no certificate can be for")))?;
+        .map_err(|_| Error::misconfigured(format!("the name of {host} is not valid for a certificate")))?;
     let connected = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(server, stream).await;
     let refused = |error: io::Error| {
         let is_tls = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
@@ -142,17 +142,17 @@ async fn attempt(
         }
         let advice = match error.to_string() {
             text if text.contains("UnsupportedCertVersion") || text.contains("CaUsedAsEndEntity") => {
-                "make the server a certificate of X.509 version 3 that is no authority's, or give its own as the one to trust \
+                "give the server an X.509 version 3 certificate that is not a CA, or trust its current certificate \
                  (ca-file)"
             }
-            _ => "see whether the certificate is of the authority that is trusted, and for this host",
+            _ => "check that a trusted authority issued the certificate for this host",
         };
         Failed::Tls(Error::misconfigured(format!("TLS with {host} failed")).with_source(error).with_advice(advice))
     };
     Ok(Connected { stream: Box::new(connected.map_err(refused)?), address, encrypted: true })
 }
 
-/// A wait sends nothing, however long: that a host has vanished is noticed by the system, within about half a minute.
+/// Lets the operating system detect a vanished host within about 30 s, because a waiter sends nothing.
 fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(10));
@@ -166,14 +166,13 @@ fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Something answers that is no PostgreSQL.
+/// Returns the error for a server that speaks another protocol.
 fn unexpected_reply(host: &Host) -> Error {
-    Error::misconfigured(format!("what answers at {host} is no PostgreSQL"))
-        .with_advice("see whether the port is right")
+    Error::misconfigured(format!("{host} is not a PostgreSQL server")).with_advice("check the port")
 }
 
-/// Asks the server, over a connection of its own, to cancel what runs in the session of this key. When this has ended the
-/// server has told the session: later, it would hit another statement.
+/// Cancels the current statement of a session over a new connection. Waits until the server has signalled the session,
+/// because a late signal would hit another statement.
 pub(crate) async fn cancel(
     postgres: &Postgres,
     host: &Host,
@@ -184,30 +183,30 @@ pub(crate) async fn cancel(
     let asked = async {
         stream.write_all(&[CANCEL_REQUEST, key.0].concat()).await?;
         stream.flush().await?;
-        // Our side stays open until the server has closed: some poolers forget the request otherwise, or worse.
+        // Wait until the server closes. Some poolers drop the request if the client closes first.
         stream.read_to_end(&mut Vec::new()).await
     };
     match asked.await {
         Ok(_) => Ok(()),
-        // It has closed without a farewell, which is what it does after a cancellation.
+        // The server closes the connection abruptly after a cancel request.
         Err(error) if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => Ok(()),
-        Err(error) => Err(Error::unavailable("the cancellation was cut off").with_source(error)),
+        Err(error) => Err(Error::unavailable("the cancel request was interrupted").with_source(error)),
     }
 }
 
-/// What a session is cancelled by: the number of the process that serves it, and a secret.
+/// The key for cancel requests: the session's process number, and a secret.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SessionKey([u8; 8]);
 
 impl SessionKey {
-    /// The number of the process that serves the session. A pooler tells one that no server has.
+    /// Returns the session's process number. A pooler sends an invented one.
     pub(crate) fn process(self) -> i32 {
         let [a, b, c, d, ..] = self.0;
         i32::from_be_bytes([a, b, c, d])
     }
 }
 
-/// What the server told when the session began.
+/// Receives the session key during the login.
 #[derive(Clone, Default)]
 pub(crate) struct CancelKey(Arc<Mutex<Option<SessionKey>>>);
 
@@ -217,27 +216,27 @@ impl CancelKey {
     }
 }
 
-/// Passes everything through, and notes the session's key on the way.
-pub(crate) struct Overheard {
+/// A stream that records the session key while the driver reads it.
+pub(crate) struct KeyRecorder {
     stream: Box<dyn Stream>,
-    told: CancelKey,
-    listening: Option<Listener>,
+    cancel_key: CancelKey,
+    scanner: Option<KeyScanner>,
 }
 
-impl Overheard {
+impl KeyRecorder {
     pub(crate) fn new(stream: Box<dyn Stream>) -> (Self, CancelKey) {
-        let told = CancelKey::default();
-        (Self { stream, told: told.clone(), listening: Some(Listener::default()) }, told)
+        let cancel_key = CancelKey::default();
+        (Self { stream, cancel_key: cancel_key.clone(), scanner: Some(KeyScanner::default()) }, cancel_key)
     }
 }
 
-/// Reads the server's messages up to the one that says which process serves: a letter, a length, and so many bytes.
+/// Scans the server's messages for the session key. Each has a type, a length and a body.
 #[derive(Default)]
-struct Listener {
+struct KeyScanner {
     head: Vec<u8>,
-    /// What is left of a message that is of no interest.
+    /// The remaining bytes of a message to skip.
     skip: usize,
-    /// It is an error.
+    /// Whether that message is an error.
     is_error: bool,
 }
 
@@ -246,20 +245,20 @@ const KEY_DATA: u8 = b'K';
 const READY: u8 = b'Z';
 const ERROR: u8 = b'E';
 
-enum Heard {
+enum ScanResult {
     Key(SessionKey),
-    /// It won't come any more.
+    /// The login has no key.
     Never,
 }
 
-impl Listener {
-    fn hear(&mut self, mut bytes: &mut [u8]) -> Option<Heard> {
+impl KeyScanner {
+    fn scan(&mut self, mut bytes: &mut [u8]) -> Option<ScanResult> {
         while !bytes.is_empty() {
             let skipped = self.skip.min(bytes.len());
             self.skip -= skipped;
             let (message, rest) = bytes.split_at_mut(skipped);
             if self.is_error && std::str::from_utf8(message).is_err() {
-                // Before the session has begun, the server speaks in its own encoding, which the driver can't read.
+                // Before the login, the server uses its own encoding, which the driver can't read.
                 message.iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
             }
             bytes = rest;
@@ -270,14 +269,14 @@ impl Listener {
             bytes = rest;
             match *self.head.as_slice() {
                 [KEY_DATA, _, _, _, _, a, b, c, d, e, f, g, h] => {
-                    return Some(Heard::Key(SessionKey([a, b, c, d, e, f, g, h])));
+                    return Some(ScanResult::Key(SessionKey([a, b, c, d, e, f, g, h])));
                 }
                 [KEY_DATA, ..] => {}
-                [READY, ..] => return Some(Heard::Never),
+                [READY, ..] => return Some(ScanResult::Never),
                 [kind, a, b, c, d] => {
                     self.is_error = kind == ERROR;
                     let length = u32::from_be_bytes([a, b, c, d]) as usize;
-                    let Some(rest) = length.checked_sub(4) else { return Some(Heard::Never) };
+                    let Some(rest) = length.checked_sub(4) else { return Some(ScanResult::Never) };
                     self.skip = rest;
                     self.head.clear();
                 }
@@ -288,23 +287,23 @@ impl Listener {
     }
 }
 
-impl AsyncRead for Overheard {
+impl AsyncRead for KeyRecorder {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        if let Some(listener) = &mut self.listening
-            && let Some(heard) = listener.hear(&mut buffer.filled_mut()[before..])
+        if let Some(scanner) = &mut self.scanner
+            && let Some(scanned) = scanner.scan(&mut buffer.filled_mut()[before..])
         {
-            if let Heard::Key(key) = heard {
-                *self.told.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(key);
+            if let ScanResult::Key(key) = scanned {
+                *self.cancel_key.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(key);
             }
-            self.listening = None;
+            self.scanner = None;
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Overheard {
+impl AsyncWrite for KeyRecorder {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
@@ -328,42 +327,42 @@ mod tests {
         [&[kind], &length[..], body].concat()
     }
 
-    fn heard(bytes: &[u8], piece: usize) -> Option<Option<i32>> {
-        let mut listener = Listener::default();
-        bytes.to_vec().chunks_mut(piece).find_map(|chunk| listener.hear(chunk)).map(|heard| match heard {
-            Heard::Key(key) => Some(key.process()),
-            Heard::Never => None,
+    fn scanned(bytes: &[u8], piece: usize) -> Option<Option<i32>> {
+        let mut scanner = KeyScanner::default();
+        bytes.to_vec().chunks_mut(piece).find_map(|chunk| scanner.scan(chunk)).map(|scanned| match scanned {
+            ScanResult::Key(key) => Some(key.process()),
+            ScanResult::Never => None,
         })
     }
 
     #[test]
-    fn the_process_is_found_however_the_bytes_come() {
+    fn key_is_found_in_chunks_of_any_size() {
         let key = [7i32.to_be_bytes(), 99i32.to_be_bytes()].concat();
         let all = [message(b'R', &[0; 4]), message(b'S', b"a\0b\0"), message(KEY_DATA, &key), message(READY, b"I")];
         for piece in 1..40 {
-            assert_eq!(heard(&all.concat(), piece), Some(Some(7)), "{piece}");
+            assert_eq!(scanned(&all.concat(), piece), Some(Some(7)), "{piece}");
         }
         let without = [message(b'R', &[0; 4]), message(READY, b"I"), message(KEY_DATA, &key)].concat();
-        assert_eq!(heard(&without, 3), Some(None), "what comes later is something else");
+        assert_eq!(scanned(&without, 3), Some(None), "a key after the login is ignored");
     }
 
     #[test]
     fn errors_in_other_encodings_are_made_readable() {
-        let hear = |text: &[u8]| {
+        let scan = |text: &[u8]| {
             let mut bytes = [message(b'R', &[0xFF; 4]), message(ERROR, text), message(b'S', &[0xFF])].concat();
-            assert!(Listener::default().hear(&mut bytes).is_none());
+            assert!(KeyScanner::default().scan(&mut bytes).is_none());
             bytes
         };
         let is_in = |bytes: Vec<u8>, text: &[u8]| bytes.windows(text.len()).any(|window| window == text);
-        assert!(is_in(hear(b"f\xFCr \"x\"\0"), b"f?r \"x\""));
-        assert!(is_in(hear("für".as_bytes()), "für".as_bytes()));
-        assert!(is_in(hear(b"f\xFCr"), &[0xFF; 4]), "nothing else is touched");
+        assert!(is_in(scan(b"f\xFCr \"x\"\0"), b"f?r \"x\""));
+        assert!(is_in(scan("für".as_bytes()), "für".as_bytes()));
+        assert!(is_in(scan(b"f\xFCr"), &[0xFF; 4]), "nothing else is touched");
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_borne(bytes in proptest::collection::vec(any::<u8>(), 0..200), piece in 1usize..9) {
-            heard(&bytes, piece);
+        fn any_bytes_are_scanned_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), piece in 1usize..9) {
+            scanned(&bytes, piece);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Clear errors, and nothing left locked.
+//! Bad input causes clear errors, and leaves no lock.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use pilotman_testkit::servers::postgres::{Encryption, PgBouncer, Pooling, Postgr
 use crate::common::{LONG, Server, at, client, count, locked, locks, ms, says, sessions, unique, within};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_password() {
+async fn wrong_password_is_refused() {
     let server = Server::get();
     let locks = locks(server.options("wrong").password("not-this-one"));
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
@@ -21,14 +21,14 @@ async fn a_wrong_password() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_database() {
+async fn missing_database_is_refused() {
     let server = Server::get();
     let error = locks(server.options("missing").database("nowhere")).mutex("m").acquire().await.unwrap_err();
     says(&error, ErrorKind::Misconfigured, &["no such database", "nowhere"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_listens() {
+async fn closed_port_is_unavailable() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let error = locks(at(port)).mutex("m").acquire().await.unwrap_err();
     says(&error, ErrorKind::Unavailable, &["can't connect", &port.to_string()]);
@@ -36,7 +36,7 @@ async fn nobody_listens() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_that_is_demanded_or_refused() {
+async fn tls_modes_match_the_server() {
     let off = Server::get();
     let error = locks(off.options("tls").tls(TlsMode::Require)).check().await.unwrap_err();
     says(&error, ErrorKind::Misconfigured, &["no TLS", "sslmode"]);
@@ -51,7 +51,7 @@ async fn tls_that_is_demanded_or_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_are_checked_as_far_as_asked_for() {
+async fn certificate_check_follows_the_tls_mode() {
     let server = Cluster::start_with(Encryption::Demanded, &[]).unwrap();
     let ca = server.certificates().unwrap().ca.clone();
     let by_name = || {
@@ -69,7 +69,7 @@ async fn certificates_are_checked_as_far_as_asked_for() {
     }
     let error = locks(by_name().tls(TlsMode::VerifyFull).ca("no PEM")).check().await.unwrap_err();
     says(&error, ErrorKind::Misconfigured, &["PEM"]);
-    // A lock over TLS, with a wait that is cancelled over TLS.
+    // Both the lock and the cancel request use TLS.
     let (one, two) = (locks(by_name().tls(TlsMode::VerifyFull).ca(&known)), locks(by_name().ca(&known)));
     let guard = one.mutex("m").acquire().await.unwrap();
     two.check().await.unwrap();
@@ -79,11 +79,11 @@ async fn certificates_are_checked_as_far_as_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_is_refused_and_passed_over() {
+async fn standby_is_refused_or_skipped() {
     let primary = Cluster::start(&[]).unwrap();
     let standby = primary.standby(&[]).unwrap();
     let error = locks(at(standby.port())).mutex("m").acquire().await.unwrap_err();
-    // It may be promoted in a moment.
+    // The standby may be promoted soon.
     says(&error, ErrorKind::Unavailable, &["standby", "primary"]);
     assert!(error.is_retryable());
     let hosts = [standby.port(), primary.port()].map(|port| format!("127.0.0.1:{port}"));
@@ -100,7 +100,7 @@ async fn sessions_behind_a_pooler_are_refused() {
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     let error = locks(at(pool.port())).mutex("m").acquire().await.unwrap_err();
     says(&error, ErrorKind::Misconfigured, &["pooler", "scope=transaction", "pooler=session"]);
-    // Transactions are safe there, and exclude sessions at the server itself.
+    // Transaction scope is safe behind the pooler, and excludes direct sessions.
     let pooled = locks(at(pool.port()).scope(Scope::Transaction));
     let guard = pooled.mutex("m").acquire().await.unwrap();
     assert!(locks(at(server.port())).mutex("m").try_acquire().await.unwrap().is_none());
@@ -114,10 +114,10 @@ async fn sessions_behind_a_pooler_are_refused() {
     guard.release().await.unwrap();
 }
 
-/// Whatever a server answers, there is an error in time and no panic.
+/// Any reply causes an error in time, and no panic.
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_that_no_server_gives() {
-    let nonsense: [&[u8]; 6] = [
+async fn invalid_replies_cause_an_error() {
+    let replies: [&[u8]; 6] = [
         b"",
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
         &[0; 64],
@@ -125,14 +125,14 @@ async fn answers_that_no_server_gives() {
         b"R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I",
         b"E\0\0\0\x04",
     ];
-    for bytes in nonsense {
+    for bytes in replies {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         std::thread::spawn(move || {
             for stream in listener.incoming().take(4) {
                 let Ok(mut stream) = stream else { return };
                 let _ = stream.read(&mut [0; 512]);
-                // The test is about what the other side makes of it.
+                // The client may already have closed the connection.
                 let _ = stream.write_all(bytes);
             }
         });
@@ -147,7 +147,7 @@ async fn answers_that_no_server_gives() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_holds_than_sessions() {
+async fn session_limit_is_reported() {
     let (server, name) = (Server::get(), unique("few"));
     let few = sessions(|options| (options.max_sessions, options.max_waiting) = (2, 1));
     let locks = locks(server.options(&name).scope(Scope::Transaction).sessions(few));
@@ -173,7 +173,7 @@ async fn more_holds_than_sessions() {
 }
 
 #[test]
-fn options_that_allow_nothing() {
+fn zero_limits_are_refused() {
     for options in [
         sessions(|options| options.max_sessions = 0),
         sessions(|options| options.max_waiting = 0),
@@ -184,9 +184,9 @@ fn options_that_allow_nothing() {
     }
 }
 
-/// Under the .NET rule a name that looks like a key is that key, and all others differ by case too.
+/// With the .NET rule, a name that looks like a key is that key. All other names are case-sensitive.
 #[tokio::test(flavor = "multi_thread")]
-async fn names_that_differ_only_in_case_and_names_that_are_keys() {
+async fn names_are_case_sensitive_unless_they_are_keys() {
     let server = Server::get();
     let (one, two) = (locks(server.options("one")), locks(server.options("two")));
     let base = unique("Case");

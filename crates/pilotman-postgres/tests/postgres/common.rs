@@ -1,4 +1,4 @@
-//! What these tests share.
+//! Helpers: servers, user connections, and waiting for conditions.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ pub(crate) const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// The server that all tests share, for those that don't break it.
+/// The shared server, for tests that don't break it.
 pub(crate) struct Server(pub(crate) Shared);
 
 impl Server {
@@ -27,7 +27,7 @@ impl Server {
         self.0.ports()[0]
     }
 
-    /// Options for it, under a name that `pg_stat_activity` shows and nobody else has.
+    /// Returns options with this application name, which identifies the test in `pg_stat_activity`.
     pub(crate) fn options(&self, application: &str) -> Postgres {
         at(self.port()).application_name(application)
     }
@@ -51,13 +51,13 @@ pub(crate) fn sessions(set: impl FnOnce(&mut SessionOptions)) -> SessionOptions 
     options
 }
 
-/// A name that no other test has, nor another run on the same server.
+/// Returns a name that no other test or run uses.
 pub(crate) fn unique(name: &str) -> String {
     let now = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH).unwrap_or_default();
     format!("{name}-{}-{}", std::process::id(), now.as_nanos())
 }
 
-/// A connection of the user's.
+/// Opens a connection of the user.
 pub(crate) async fn client(port: u16) -> Client {
     let mut config = Config::new();
     config.host("127.0.0.1").port(port).user(LOCKER).password(PASSWORD).dbname(DATABASE);
@@ -66,7 +66,7 @@ pub(crate) async fn client(port: u16) -> Client {
     client
 }
 
-/// The first column of the first row.
+/// Returns the first column of the first row.
 pub(crate) async fn value(client: &Client, sql: &str) -> Option<String> {
     let messages = client.simple_query(sql).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
     messages.into_iter().find_map(|message| match message {
@@ -75,13 +75,13 @@ pub(crate) async fn value(client: &Client, sql: &str) -> Option<String> {
     })
 }
 
-/// How many sessions there are under this name.
+/// Counts the sessions of an application.
 pub(crate) async fn count(admin: &Client, application: &str) -> i64 {
     let sql = format!("select count(*) from pg_stat_activity where application_name='{application}'");
     value(admin, &sql).await.unwrap().parse().unwrap()
 }
 
-/// How many advisory locks the sessions under this name have, or wait for.
+/// Counts the advisory locks that an application holds or waits for.
 pub(crate) async fn locked(admin: &Client, application: &str) -> i64 {
     let sql = format!(
         "select count(*) from pg_locks join pg_stat_activity using(pid) \
@@ -90,7 +90,7 @@ pub(crate) async fn locked(admin: &Client, application: &str) -> i64 {
     value(admin, &sql).await.unwrap().parse().unwrap()
 }
 
-/// Ends the sessions under this name, as an administrator does.
+/// Ends the sessions of an application, as an administrator would.
 pub(crate) async fn kill(admin: &Client, application: &str) {
     let sql = format!("select pg_terminate_backend(pid) from pg_stat_activity where application_name='{application}'");
     value(admin, &sql).await;
@@ -107,7 +107,7 @@ pub(crate) fn within<T>(what: &'static str, limit: Duration, work: impl Future<O
     }
 }
 
-/// Asks until it is so.
+/// Waits until the condition is true.
 pub(crate) async fn eventually<F: Future<Output = bool>>(what: &str, mut is_so: impl FnMut() -> F) {
     let start = Instant::now();
     while !is_so().await {
@@ -121,7 +121,7 @@ pub(crate) fn says(error: &Error, kind: ErrorKind, words: &[&str]) {
     let text = error.to_string();
     assert_eq!(error.kind(), kind, "{text}");
     for word in words {
-        assert!(text.contains(word), "{word:?} is not said: {text}");
+        assert!(text.contains(word), "{word:?} is missing in: {text}");
     }
     assert!(!format!("{error:?} {text}").contains(PASSWORD), "a password is shown");
 }

@@ -1,4 +1,4 @@
-//! Connections as their owners write them: addresses, certificates, passwords that change.
+//! Connects with several addresses, unusual certificates and changing passwords.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -18,25 +18,25 @@ fn by_name(port: u16) -> Postgres {
     postgres.user(LOCKER).password(PASSWORD).database(DATABASE)
 }
 
-/// A firewall that drops packets looks the same from here.
+/// A silent listener stands in for a firewall that drops packets.
 #[tokio::test(flavor = "multi_thread")]
-async fn hosts_and_addresses_that_do_not_answer_keep_nobody_from_the_next() {
+async fn silent_host_or_address_does_not_block_the_next() {
     let server = Server::get();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let hosts = [silent.local_addr().unwrap().port(), server.port()].map(|port| format!("127.0.0.1:{port}"));
     let both = Postgres::hosts(hosts).unwrap().user(LOCKER).password(PASSWORD).database(DATABASE);
     let start = Instant::now();
     locks(both).mutex(unique("next")).acquire().await.unwrap().release().await.unwrap();
-    assert!(start.elapsed() < ms(4500), "the silent one had all its time: {:?}", start.elapsed());
-    // The same port at the first address of the name, where the machine has such a one.
+    assert!(start.elapsed() < ms(4500), "the silent address used the whole timeout: {:?}", start.elapsed());
+    // Silence the first address of the name, if this machine has IPv6.
     let _silent = TcpListener::bind(("::1", server.port()));
     let start = Instant::now();
     locks(by_name(server.port())).mutex(unique("next")).acquire().await.unwrap().release().await.unwrap();
-    assert!(start.elapsed() < ms(4500), "the silent one had all its time: {:?}", start.elapsed());
+    assert!(start.elapsed() < ms(4500), "the silent address used the whole timeout: {:?}", start.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_password_is_asked_for_at_each_session() {
+async fn password_is_read_for_each_session() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     admin.batch_execute("create role plain login password 'one'").await.unwrap();
@@ -48,12 +48,12 @@ async fn a_password_is_asked_for_at_each_session() {
     admin.batch_execute("alter role plain password 'two'").await.unwrap();
     *password.lock().unwrap() = "two".to_owned();
     kill(&admin, "rotated").await;
-    within("it is had", LONG, locks.mutex("m").acquire()).await.unwrap().release().await.unwrap();
+    within("the lock is acquired", LONG, locks.mutex("m").acquire()).await.unwrap().release().await.unwrap();
 }
 
-/// The rules of `pg_hba.conf` may take only connections that are not encrypted.
+/// `pg_hba.conf` may accept only unencrypted connections.
 #[tokio::test(flavor = "multi_thread")]
-async fn encryption_that_is_only_preferred_is_given_up_where_it_is_refused() {
+async fn preferred_tls_falls_back_if_refused() {
     let server = Cluster::start_with(Encryption::Refused, &[]).unwrap();
     locks(at(server.port())).mutex("m").acquire().await.unwrap().release().await.unwrap();
     let error = locks(at(server.port()).tls(TlsMode::Require)).check().await.unwrap_err();
@@ -66,7 +66,7 @@ fn openssl(directory: &Path, arguments: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_that_other_clients_take_are_taken() {
+async fn certificates_that_libpq_accepts_are_accepted() {
     let mut server = Cluster::start_with(Encryption::Demanded, &[]).unwrap();
     let files = server.certificates().unwrap();
     let directory = server.directory().join("made");
@@ -79,7 +79,7 @@ async fn certificates_that_other_clients_take_are_taken() {
     openssl(&directory, "req -x509 -key key -subj /CN=elsewhere -days 2 -out authority");
     openssl(&directory, "x509 -req -in request -CA ca -CAkey cakey -CAcreateserial -extfile leaf -days 2 -out unnamed");
     let read = |name: &str| std::fs::read(directory.join(name)).unwrap();
-    // The server's certificate, what is trusted, and whether it suffices for all modes.
+    // The server's certificate, the trusted one, and whether all modes accept it.
     for (certificate, trusted, is_good) in [
         ("version1", "version1", true),
         ("authority", "authority", true),
@@ -114,9 +114,9 @@ async fn certificates_that_other_clients_take_are_taken() {
     says(&error, ErrorKind::Misconfigured, &["for this host"]);
 }
 
-/// Before a session has begun, a server speaks in the encoding of its own machine, which the driver takes for a bug.
+/// Before the login, a server uses its own encoding, which the driver can't read.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_error_in_another_encoding_is_told() {
+async fn error_in_another_encoding_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
@@ -125,7 +125,7 @@ async fn an_error_in_another_encoding_is_told() {
             let _ = stream.read(&mut [0; 512]);
             let fields = b"SFATAL\0C28P01\0MPasswort f\xFCr Benutzer falsch\0\0";
             let length = (fields.len() as u32 + 4).to_be_bytes();
-            // The test is about what the other side makes of it.
+            // The client may already have closed the connection.
             let _ = stream.write_all(&[&b"E"[..], &length, fields].concat());
         }
     });

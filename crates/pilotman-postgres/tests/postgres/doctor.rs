@@ -1,4 +1,4 @@
-//! Each finding of the doctor: how it is made to appear, and to vanish.
+//! Makes each finding of the doctor appear and vanish.
 
 use pilotman_core::Primitive;
 use pilotman_core::backend::{Finding, Severity};
@@ -20,7 +20,7 @@ async fn findings_appear_and_vanish_with_their_causes() {
     let admin = client(server.port()).await;
     admin.batch_execute("create role plain login password 'x'").await.unwrap();
     let plain = || at(server.port()).user("plain").password("x");
-    // What is done, what it is about, and what is found then.
+    // The change, the subject, and the expected finding.
     for (sql, about, severity, says) in [
         ("select 1", "connections", Severity::Fine, "are left"),
         ("alter role plain connection limit 9", "connections", Severity::Warning, "max-sessions"),
@@ -29,7 +29,7 @@ async fn findings_appear_and_vanish_with_their_causes() {
         ("select 1", "vanished clients", Severity::Fine, "notices"),
         ("select 1", "failover", Severity::Note, "stop the old primary"),
         ("revoke create on schema public from public", "tokens", Severity::Note, "create sequence"),
-        ("grant create on schema public to plain", "tokens", Severity::Fine, "make"),
+        ("grant create on schema public to plain", "tokens", Severity::Fine, "may create"),
         ("create sequence pilotman_fencing_token", "tokens", Severity::Warning, "will fail"),
         ("grant usage on sequence pilotman_fencing_token to plain", "tokens", Severity::Warning, "not raise"),
         ("grant update on sequence pilotman_fencing_token to plain", "tokens", Severity::Fine, "raise"),
@@ -62,7 +62,7 @@ async fn tokens_work_with_the_rights_that_the_doctor_asks_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn locks_of_other_roles_are_broken_with_the_right_that_is_asked_for() {
+async fn documented_right_breaks_locks_of_other_roles() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     let sql = "create role holder login password 'x';create role breaker login password 'x';\
@@ -72,12 +72,12 @@ async fn locks_of_other_roles_are_broken_with_the_right_that_is_asked_for() {
     let guard = holder.mutex("m").acquire().await.unwrap();
     let seen = breaker.inspect("m", Primitive::Mutex).await.unwrap();
     let owner = &seen.holders[0].owner;
-    assert!(owner.starts_with("pid ") && !owner.contains("this host"), "the server hides where from: {owner}");
+    assert!(owner.starts_with("pid ") && !owner.contains("this host"), "the server hides the address: {owner}");
     assert_eq!(breaker.force_release("m", Primitive::Mutex).await.unwrap().len(), 1);
     guard.lost().await;
 }
 
-/// How each finding that asks for something was made to appear, and to vanish: on servers here and beside the tests of poolers.
+/// What makes each finding appear and vanish, here or in the tests of poolers and versions.
 const MADE: [(&str, &str, &str); 7] = [
     ("connections", "alter role … connection limit 9", "connection limit -1"),
     ("failover", "a standby, or none: it is a note in any case", "never"),
@@ -89,6 +89,6 @@ const MADE: [(&str, &str, &str); 7] = [
 ];
 
 #[test]
-fn each_finding_was_made_to_appear_and_to_vanish() {
+fn each_finding_has_a_test() {
     assert_all_made(env!("CARGO_MANIFEST_DIR"), &MADE);
 }

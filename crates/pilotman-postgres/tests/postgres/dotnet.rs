@@ -1,4 +1,4 @@
-//! The data fixtures of the .NET library, each under a name that says which it is.
+//! The database tests of the .NET library, under their original names.
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,7 @@ async fn test_connection_does_not_leak() {
     eventually("none is left", || async { count(&admin, &name).await == 0 }).await;
 }
 
-/// The server's own killer of idle sessions doesn't touch ours.
+/// The server's idle timeout doesn't end the backend's sessions.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_keepalive_protects_from_idle_session_killer() {
     let server = Cluster::start(&["idle_session_timeout=500ms", "idle_in_transaction_session_timeout=500ms"]).unwrap();
@@ -39,7 +39,7 @@ async fn test_keepalive_protects_from_idle_session_killer() {
     }
 }
 
-/// Releases around the moment at which the session is asked whether it is there: after half a heartbeat of silence.
+/// Release at about the time of the session's check, after half a heartbeat.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_keepalive_does_not_create_race_condition() {
     let (server, name) = (Server::get(), unique("keepalive"));
@@ -67,7 +67,7 @@ async fn test_idle_session_killer() {
     assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(_)));
 }
 
-/// A dropped guard gives back at once, without any clean-up run.
+/// A dropped guard releases at once, without a cleanup run.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_lock_abandonment_with_time_based_cleanup_run() {
     let (server, name) = (Server::get(), unique("abandoned"));
@@ -123,7 +123,7 @@ async fn test_deadlock_detection() {
         let (client, own, other) = (&clients[at], keys[at], keys[1 - at]);
         async move {
             let locked = lock_on(client, other, Wait::For(Duration::from_secs(15))).await;
-            // Whoever is the victim makes room for the other.
+            // The victim releases its lock, so that the other can continue.
             unlock_on(client, own).await.unwrap();
             locked
         }
@@ -202,7 +202,7 @@ async fn test_lock_on_rolled_back_and_committed_transaction() {
     }
 }
 
-/// A transaction that is dropped is rolled back, and the lock with it.
+/// Dropping a transaction rolls it back, which releases the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_lock_on_disposed_transaction() {
     let server = Server::get();
@@ -217,7 +217,7 @@ async fn test_lock_on_disposed_transaction() {
     }
 }
 
-/// Also `PostgresBehaviorTest`: a savepoint lets a transaction go on after a wait that was cancelled.
+/// Also `PostgresBehaviorTest`: a savepoint lets a transaction continue after a cancelled wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_statement_timeout_after_a_cancellation() {
     let server = Server::get();
@@ -246,7 +246,7 @@ async fn test_statement_timeout_after_a_cancellation() {
     transaction.commit().await.unwrap();
 }
 
-/// Who has all permits and wants one more waits for itself: until the time-out, or until it is cancelled.
+/// A holder of all permits can wait for another one until its timeout, and can be cancelled.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_self_deadlock_waits_on_specified_time_and_respects_cancellation() {
     let (server, name) = (Server::get(), unique("self"));
@@ -279,6 +279,6 @@ async fn test_multiple_connections_cannot_trigger_self_deadlock() {
     assert!(!waiting.is_finished());
     let [kept, given] = permits;
     given.release().await.unwrap();
-    within("it is had", LONG, waiting).await.unwrap().unwrap().release().await.unwrap();
+    within("the lock is acquired", LONG, waiting).await.unwrap().unwrap().release().await.unwrap();
     kept.release().await.unwrap();
 }

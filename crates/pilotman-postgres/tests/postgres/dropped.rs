@@ -51,10 +51,10 @@ async fn leave_nothing(scope: Scope) {
     }
 }
 
-/// An acquire that is dropped after a time that differs, or whose guard is dropped at once. Whether there was one.
+/// Drops an acquire after a varying time, or its guard at once. Returns whether it got a guard.
 async fn dropped(locks: Locks, name: String, nth: u64) -> bool {
     let name = format!("{name}-{}", nth % NAMES);
-    // Multiples of the golden ratio lie evenly everywhere.
+    // Multiples of the golden ratio are evenly distributed.
     let moment = Duration::from_micros(nth * 618_034 % 1_000_000 / 25);
     let attempt = async {
         match nth / NAMES % 4 {
@@ -69,7 +69,7 @@ async fn dropped(locks: Locks, name: String, nth: u64) -> bool {
     tokio::time::timeout(moment, attempt).await.is_ok()
 }
 
-/// Somebody else, so that there are waits and they end.
+/// Another client contends, so that waits begin and end.
 async fn take_turns(locks: Locks, name: String) {
     loop {
         let guards = (
@@ -83,11 +83,11 @@ async fn take_turns(locks: Locks, name: String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_dropped_acquires_leave_nothing() {
+async fn thousand_dropped_acquires_leave_nothing() {
     leave_nothing(Scope::Session).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_dropped_acquires_leave_nothing_in_transactions() {
+async fn thousand_dropped_acquires_leave_nothing_in_transactions() {
     leave_nothing(Scope::Transaction).await;
 }

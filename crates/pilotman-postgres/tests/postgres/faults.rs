@@ -1,4 +1,4 @@
-//! Sessions that are ended, servers that hang, waits that are given up at the worst moment.
+//! Killed sessions, hanging servers, and waits that are dropped at the worst moment.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ fn quick(postgres: pilotman_postgres::Postgres) -> pilotman_postgres::Postgres {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_holds_of_a_killed_session_are_told_at_once() {
+async fn all_holds_of_a_killed_session_are_reported_at_once() {
     let (server, name) = (Server::get(), unique("killed"));
     let (admin, locks) = (server.admin().await, locks(server.options(&name)));
     let mut guards = Vec::new();
@@ -26,25 +26,25 @@ async fn all_holds_of_a_killed_session_are_told_at_once() {
     assert_eq!(count(&admin, &name).await, 1, "they live in one session");
     kill(&admin, &name).await;
     for guard in &guards {
-        // The heartbeat is 5 s; it is the socket that tells.
-        assert_eq!(within("it is told", ms(3000), guard.lost()).await, LossReason::SessionEnded);
+        // The heartbeat is 5 s, so only the socket can report the loss this early.
+        assert_eq!(within("the loss is reported", ms(3000), guard.lost()).await, LossReason::SessionEnded);
     }
     assert_eq!(guards.pop().unwrap().release().await.unwrap(), Release::AlreadyLost(LossReason::SessionEnded));
-    // Who comes next is not punished for it.
+    // The next acquire succeeds.
     locks.mutex(format!("{name}-0")).acquire().await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_server_is_told_within_twice_the_heartbeat() {
+async fn frozen_server_is_reported_within_twice_the_heartbeat() {
     let mut server = Cluster::start(&[]).unwrap();
     let locks = locks(quick(at(server.port())));
     let guard = locks.mutex("m").acquire().await.unwrap();
     server.freeze().unwrap();
     let start = Instant::now();
-    let reason = within("it is told", HEARTBEAT * 2 + ms(1500), guard.lost()).await;
+    let reason = within("the loss is reported", HEARTBEAT * 2 + ms(1500), guard.lost()).await;
     assert_eq!(reason, LossReason::SessionEnded);
     assert!(start.elapsed() >= HEARTBEAT, "it had time to answer: {:?}", start.elapsed());
-    // Nothing hangs with it.
+    // The frozen server blocks no call.
     let start = Instant::now();
     assert!(locks.mutex("n").try_acquire_for(ms(300)).await.is_err() || start.elapsed() < ms(1500));
     let start = Instant::now();
@@ -53,8 +53,7 @@ async fn a_frozen_server_is_told_within_twice_the_heartbeat() {
     server.thaw().unwrap();
 }
 
-/// A stall that is shorter than a heartbeat costs nothing, although the session is asked meanwhile whether it is there.
-/// They are sent one behind the other: their session, whose holds depend on it, has the time of one statement for all.
+/// A batch of attempts has the time limit of one statement, so it must not need a round trip for each.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_attempts_on_a_far_server_lose_nothing() {
     let (server, name) = (Server::get(), unique("far"));
@@ -75,7 +74,7 @@ async fn many_attempts_on_a_far_server_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_short_stall_loses_nothing() {
+async fn short_stall_loses_nothing() {
     let mut server = Cluster::start(&[]).unwrap();
     let locks = locks(at(server.port()).sessions(sessions(|options| options.heartbeat = ms(4000))));
     let guard = locks.mutex("m").acquire().await.unwrap();
@@ -88,16 +87,16 @@ async fn a_short_stall_loses_nothing() {
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
-/// Nor does a pause of this process itself, after which the answer is there, but not read yet.
+/// After a pause of this process, the answer has arrived but is still unread.
 #[test]
-fn a_pause_of_the_process_loses_nothing() {
+fn pause_of_the_process_loses_nothing() {
     let server = Server::get();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let heartbeat = ms(2000);
     let options = server.options("paused").sessions(sessions(|options| options.heartbeat = heartbeat));
     let locks = Locks::builder(PostgresBackend::new(options).unwrap()).runtime(runtime.handle().clone()).build();
     let guard = runtime.block_on(locks.mutex(unique("paused")).acquire()).unwrap();
-    // Its only thread does something else when the session is asked, and for longer than the server has time to answer.
+    // Block the only thread during the session's check, for longer than the server's time limit.
     std::thread::sleep(heartbeat / 2 - ms(20));
     for _ in 0..40 {
         runtime.spawn(async { std::thread::sleep(ms(1)) });
@@ -108,25 +107,25 @@ fn a_pause_of_the_process_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_that_is_cut_is_told_and_the_server_side_ended() {
+async fn cut_network_is_reported_and_its_session_ended() {
     let server = Cluster::start(&[]).unwrap();
     let proxy = Proxy::before(server.port()).unwrap();
     let (cut, other) = (locks(quick(at(proxy.port()))), locks(at(server.port())));
     let guard = cut.mutex("m").acquire().await.unwrap();
     proxy.cut(Cut::Reset);
-    assert_eq!(within("it is told", ms(3000), guard.lost()).await, LossReason::SessionEnded);
+    assert_eq!(within("the loss is reported", ms(3000), guard.lost()).await, LossReason::SessionEnded);
     let next = within("it is free", LONG, other.mutex("m").acquire()).await.unwrap();
     next.release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_started_anew_is_used_again() {
+async fn restarted_server_is_used_again() {
     let mut server = Cluster::start(&[]).unwrap();
     let locks = locks(at(server.port()));
     let guard = locks.mutex("m").fenced().unwrap().acquire().await.unwrap();
     let (before, other) = (guard.token(), locks.mutex("other").acquire().await.unwrap());
     server.kill().unwrap();
-    assert_eq!(within("it is told", ms(3000), other.lost()).await, LossReason::SessionEnded);
+    assert_eq!(within("the loss is reported", ms(3000), other.lost()).await, LossReason::SessionEnded);
     let error = locks.mutex("n").try_acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     server.restart().unwrap();
@@ -135,9 +134,9 @@ async fn a_server_that_is_started_anew_is_used_again() {
     guard.release().await.unwrap();
 }
 
-/// Whenever a wait is given up, nothing of it is left: not in `pg_locks`, and no session that is not used again.
+/// A dropped wait leaves no lock and no unusable session.
 #[tokio::test(flavor = "multi_thread")]
-async fn waits_given_up_around_the_grant_leave_nothing() {
+async fn waits_dropped_around_the_grant_leave_nothing() {
     let (server, name) = (Server::get(), unique("given-up"));
     let (holder, waiter) = (locks(server.options("holder")), locks(server.options(&name)));
     let admin = server.admin().await;
@@ -157,9 +156,9 @@ async fn waits_given_up_around_the_grant_leave_nothing() {
     assert!(count(&admin, &name).await <= 3, "sessions are used again");
 }
 
-/// The same of permits, whose wait has more steps.
+/// A wait for a permit has more steps at which it can be dropped.
 #[tokio::test(flavor = "multi_thread")]
-async fn waits_for_permits_given_up_leave_nothing() {
+async fn waits_for_permits_dropped_leave_nothing() {
     let (server, name) = (Server::get(), unique("permits"));
     let (holder, waiter) = (locks(server.options("holder")), locks(server.options(&name)));
     let admin = server.admin().await;
@@ -181,9 +180,9 @@ async fn waits_for_permits_given_up_leave_nothing() {
     eventually("nothing is locked", || async { locked(&admin, &name).await == 0 }).await;
 }
 
-/// A permit that came free with a killed session is found by whoever is first in line, without word.
+/// The first waiter finds the permit of a killed session without a notification.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_permit_of_a_killed_session_is_found() {
+async fn permit_of_a_killed_session_is_found() {
     let (server, name) = (Server::get(), unique("found"));
     let admin = server.admin().await;
     let (holder, waiter) = (locks(server.options(&name)), locks(server.options("waiter")));
@@ -195,9 +194,9 @@ async fn a_permit_of_a_killed_session_is_found() {
     within("it is found", ms(5000), wait).await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// Programs that ask for different numbers share what both count.
+/// Clients with different numbers of permits count each other's holds.
 #[tokio::test(flavor = "multi_thread")]
-async fn different_numbers_of_permits_under_one_name() {
+async fn caller_gets_no_permit_while_its_own_number_is_held() {
     let (server, name) = (Server::get(), unique("numbers"));
     let locks = locks(server.options("numbers"));
     let mut five = Vec::new();
@@ -225,13 +224,13 @@ async fn different_numbers_of_permits_under_one_name() {
     let mut more = 0;
     while let Some(permit) = locks.semaphore(&name, 5).try_acquire().await.unwrap() {
         more += 1;
-        // Kept, so that the next one is another.
+        // Keep it, so that the next acquire gets another permit.
         std::mem::forget(permit);
     }
     assert_eq!(more, 3);
 }
 
-/// The other locks of the name have other holders, who were not meant.
+/// The holders of the name's other primitives keep their locks.
 #[tokio::test(flavor = "multi_thread")]
 async fn breaking_a_lock_leaves_the_others_of_its_name_alone() {
     let (server, name) = (Server::get(), unique("alone"));
@@ -242,13 +241,13 @@ async fn breaking_a_lock_leaves_the_others_of_its_name_alone() {
     let broken = breaker.force_release(&name, Primitive::Write).await.unwrap();
     assert!(broken.len() == 1 && broken[0].primitive == Some("write"), "{broken:?}");
     assert!(broken[0].owner.contains("perhaps for another lock"), "another program may use the number: {broken:?}");
-    within("it is told", ms(3000), write.lost()).await;
+    within("the loss is reported", ms(3000), write.lost()).await;
     for guard in [mutex, permit] {
         assert_eq!(guard.release().await.unwrap(), Release::Released);
     }
 }
 
-/// Breaking a lock says what else ends with its session.
+/// A forced release reports the other locks that end with the session.
 #[tokio::test(flavor = "multi_thread")]
 async fn breaking_a_lock_lists_what_else_ends() {
     let (server, name) = (Server::get(), unique("broken"));
@@ -259,7 +258,7 @@ async fn breaking_a_lock_lists_what_else_ends() {
     assert_eq!(broken.len(), 1);
     assert!(broken[0].owner.contains("1 other locks") && broken[0].owner.contains(&name), "{}", broken[0].owner);
     for guard in [one, two] {
-        assert_eq!(within("it is told", ms(3000), guard.lost()).await, LossReason::SessionEnded);
+        assert_eq!(within("the loss is reported", ms(3000), guard.lost()).await, LossReason::SessionEnded);
     }
     let admin = server.admin().await;
     assert_eq!(value(&admin, "select 1").await.as_deref(), Some("1"));

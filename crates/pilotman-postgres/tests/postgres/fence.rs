@@ -1,4 +1,4 @@
-//! Fenced writes in transactions of the user's. The rules that all resources share are tested in the crate `pilotman`.
+//! Fenced writes in the user's transactions. The crate `pilotman` tests the rules that all resources share.
 
 use pilotman_core::{ErrorKind, Fence};
 use pilotman_postgres::fence::{self, ROW_IS_NOT_NEWER, SET_ROW};
@@ -10,7 +10,7 @@ fn token(lock: &str, token: u64) -> Fence {
     Fence::new(lock, "redis/mutex", token).unwrap()
 }
 
-/// Why the reads come after it.
+/// This is why reads must follow `admit`.
 #[tokio::test(flavor = "multi_thread")]
 async fn admit_waits_for_the_open_transaction_of_an_earlier_holder() {
     let server = Server::get();
@@ -40,7 +40,7 @@ async fn admit_waits_for_the_open_transaction_of_an_earlier_holder() {
             admitted.unwrap();
             assert_ne!(value(later.client(), &total).await, before, "what was read before is out of date");
         } else {
-            // Such a transaction could not see what the earlier one has written.
+            // Such a transaction could not see the earlier holder's writes.
             let error = admitted.unwrap_err();
             says(&error, ErrorKind::Unavailable, &["run the transaction again", &lock]);
             assert!(error.is_retryable() && error.has_no_effect());
@@ -64,14 +64,14 @@ async fn rows_can_hold_the_token_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cant_be_compared_is_refused() {
+async fn invalid_fences_are_refused() {
     let (mut client, schema) = (Server::get().admin().await, format!("empty_{}", std::process::id()));
     let transaction = client.transaction().await.unwrap();
     let error = fence::admit(&transaction, &token("a", 1 << 63)).await.unwrap_err();
     says(&error, ErrorKind::Misconfigured, &["too large"]);
     let error = fence::admit(&transaction, &token(&"x".repeat(3000), 1)).await.unwrap_err();
     says(&error, ErrorKind::InvalidName, &["2048 bytes"]);
-    // Nothing was sent, so that the transaction goes on.
+    // Nothing was sent, so the transaction is still usable.
     transaction.batch_execute(&format!("create schema {schema}; set local search_path = {schema}")).await.unwrap();
     let error = fence::admit(&transaction, &token("a", 1)).await.unwrap_err();
     says(&error, ErrorKind::Misconfigured, &["pilotman_fence is missing", "create_table"]);

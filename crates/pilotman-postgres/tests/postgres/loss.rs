@@ -1,4 +1,4 @@
-//! How soon a loss is told. The page has the times that these print (`--no-capture`).
+//! How soon a loss is reported. The backend's page quotes the times that these tests print with `--no-capture`.
 
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,9 @@ use crate::common::{LONG, Server, at, kill, locks, sessions, unique, within};
 const SECOND: Duration = Duration::from_secs(1);
 const HEARTBEAT: Duration = Duration::from_secs(2);
 
-/// How long it took to be told since `start`.
-async fn told(guard: &Guard, start: Instant) -> Duration {
-    assert_eq!(within("it is told", LONG, guard.lost()).await, LossReason::SessionEnded);
+/// Returns the time from `start` until the guard reports its loss.
+async fn reported(guard: &Guard, start: Instant) -> Duration {
+    assert_eq!(within("the loss is reported", LONG, guard.lost()).await, LossReason::SessionEnded);
     start.elapsed()
 }
 
@@ -23,7 +23,7 @@ fn quick(postgres: pilotman_postgres::Postgres) -> pilotman_postgres::Postgres {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_terminated_session_is_told_within_a_second() {
+async fn terminated_session_is_reported_within_a_second() {
     let (server, name) = (Server::get(), unique("terminated"));
     let (admin, locks) = (server.admin().await, locks(server.options(&name)));
     let mut times = Vec::new();
@@ -31,13 +31,13 @@ async fn a_terminated_session_is_told_within_a_second() {
         let guard = locks.mutex(&name).acquire().await.unwrap();
         let start = Instant::now();
         kill(&admin, &name).await;
-        times.push(told(&guard, start).await);
+        times.push(reported(&guard, start).await);
     }
     mostly_within("pg_terminate_backend", SECOND, &times);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_ends_is_told_within_a_second() {
+async fn server_that_ends_is_reported_within_a_second() {
     let mut server = Cluster::start(&[]).unwrap();
     let locks = locks(at(server.port()));
     for (how, end) in
@@ -47,19 +47,19 @@ async fn a_server_that_ends_is_told_within_a_second() {
         for _ in 0..3 {
             let guard = within("it is up", LONG, locks.mutex("m").acquire()).await.unwrap();
             let start = Instant::now();
-            let told = tokio::spawn(async move { told(&guard, start).await });
-            // It returns when the server has ended, which may take longer.
+            let reported = tokio::spawn(async move { reported(&guard, start).await });
+            // The call returns only after the server has exited, which may take longer.
             tokio::task::block_in_place(|| end(&mut server)).unwrap();
-            times.push(told.await.unwrap());
+            times.push(reported.await.unwrap());
             server.restart().unwrap();
         }
         mostly_within(how, SECOND, &times);
     }
 }
 
-#[ignore = "long: measures what a_frozen_server_is_told_within_twice_the_heartbeat shows"]
+#[ignore = "long: measures what frozen_server_is_reported_within_twice_the_heartbeat shows"]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_frozen_is_told_within_two_heartbeats() {
+async fn server_that_is_frozen_is_reported_within_two_heartbeats() {
     let mut server = Cluster::start(&[]).unwrap();
     let locks = locks(quick(at(server.port())));
     let mut times = Vec::new();
@@ -67,15 +67,15 @@ async fn a_server_that_is_frozen_is_told_within_two_heartbeats() {
         let guard = within("it is free", LONG, locks.mutex("m").acquire()).await.unwrap();
         let start = Instant::now();
         server.freeze().unwrap();
-        times.push(told(&guard, start).await);
+        times.push(reported(&guard, start).await);
         server.thaw().unwrap();
     }
     mostly_within("a frozen server, with a heartbeat of 2 s", HEARTBEAT * 2, &times);
 }
 
-#[ignore = "long: measures what a_frozen_server_is_told_within_twice_the_heartbeat shows"]
+#[ignore = "long: measures what frozen_server_is_reported_within_twice_the_heartbeat shows"]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_without_answers_is_told_within_two_heartbeats() {
+async fn network_without_answers_is_reported_within_two_heartbeats() {
     let server = Server::get();
     let mut times = Vec::new();
     for (requests, replies) in [(Flow::Drop, Flow::Drop), (Flow::Pass, Flow::Drop), (Flow::Hold, Flow::Pass)] {
@@ -85,14 +85,14 @@ async fn a_network_without_answers_is_told_within_two_heartbeats() {
         let start = Instant::now();
         proxy.requests(requests);
         proxy.replies(replies);
-        times.push(told(&guard, start).await);
+        times.push(reported(&guard, start).await);
     }
     mostly_within("a network that is cut, with a heartbeat of 2 s", HEARTBEAT * 2, &times);
 }
 
-/// The server gives the lock to a waiter whose connection lives and brings nothing any more: others must not wait for ever.
+/// The server grants the lock to a waiter whose connection is open but silent. Others must not wait forever.
 #[tokio::test(flavor = "multi_thread")]
-async fn lock_of_a_waiter_that_hears_nothing_is_free_again() {
+async fn lock_granted_to_a_disconnected_waiter_is_released() {
     let (server, name) = (Cluster::start(&[]).unwrap(), "silent");
     let proxy = Proxy::before(server.port()).unwrap();
     let (silent, others) = (locks(quick(at(proxy.port()))), locks(at(server.port())));

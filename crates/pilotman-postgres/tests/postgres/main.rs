@@ -1,8 +1,7 @@
-//! What the conformance suite can't ask: bad input, servers that break, connections of the user's, and the data fixtures of the
-//! .NET library.
+//! Tests beyond the conformance suite: bad input, failing servers, the user's connections, and the .NET library's
+//! database tests.
 
 mod bad_input;
-mod borrowed;
 mod common;
 mod connecting;
 mod doctor;
@@ -16,4 +15,5 @@ mod pooler;
 mod regressions;
 mod sessions;
 mod tokens;
+mod user_connection;
 mod waiting;

@@ -4,7 +4,7 @@ use pilotman_core::{ErrorKind, Primitive, Release};
 
 use crate::common::{LONG, Server, at, eventually, locks, says, unique, value, within};
 
-/// What the .NET library calls the locks of 511 names: `[name, physical name]`, the second left out where it is the same.
+/// The .NET library's keys for 511 names, as `[name, physical name]`. The second is omitted if it is equal.
 #[test]
 fn names_are_those_of_the_dotnet_library() {
     let locks = locks(at(1));
@@ -36,7 +36,7 @@ async fn lock_of_a_migration_is_named_by_its_key() {
         let theirs = format!("select pg_try_advisory_lock({key})");
         assert_eq!(value(&migration, &theirs).await.as_deref(), Some("f"));
         assert_eq!(guard.release().await.unwrap(), Release::Released);
-        // Readers share the key with those of the server.
+        // Readers share the key with direct users of the server.
         value(&migration, &format!("select pg_advisory_lock_shared({key})")).await;
         assert!(physical.rw_lock(&key).try_write().await.unwrap().is_none());
         physical.rw_lock(&key).try_read().await.unwrap().expect("readers share it").release().await.unwrap();
@@ -49,9 +49,9 @@ async fn lock_of_a_migration_is_named_by_its_key() {
     says(&physical.semaphore("4711", 2).try_acquire().await.unwrap_err(), ErrorKind::InvalidName, &["no semaphore"]);
 }
 
-/// There a reader-writer lock has the key of the mutex.
+/// In .NET, a reader-writer lock has the key of the mutex.
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_and_writers_of_dotnet_are_met() {
+async fn rw_locks_exclude_those_of_dotnet() {
     let (server, name) = (Server::get(), unique("catalogue"));
     let (theirs, locks) = (server.admin().await, locks(server.options(&name).dotnet_rw(true)));
     let key = locks.physical_name(&name, Primitive::Mutex).unwrap();

@@ -1,4 +1,4 @@
-//! Poolers that are not what they are said to be.
+//! Poolers whose mode differs from the options.
 
 use pilotman_core::backend::Severity;
 use pilotman_core::{ErrorKind, HoldState};
@@ -8,9 +8,9 @@ use pilotman_testkit::servers::postgres::{LOCKER, PASSWORD, PgBouncer, Pooling, 
 
 use crate::common::{LONG, at, client, locks, ms, says, value, within};
 
-/// It would give the same lock to all who ask in the same server session.
+/// The server would grant the same lock to all clients of one session.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pooler_that_gives_away_sessions_is_found_whatever_is_said_of_it() {
+async fn transaction_pooler_is_detected_despite_the_options() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     let claimed = || locks(at(pool.port()).trust_pooler(true));
@@ -19,7 +19,7 @@ async fn a_pooler_that_gives_away_sessions_is_found_whatever_is_said_of_it() {
     says(&claimed().check().await.unwrap_err(), ErrorKind::Misconfigured, &["several clients"]);
 }
 
-/// Has a pooler change while it runs.
+/// Changes the mode of a running pooler.
 async fn set_mode(pool: &PgBouncer, mode: &str) {
     let mut console = Config::new();
     console.host("127.0.0.1").port(pool.port()).user(LOCKER).password(PASSWORD).dbname("pgbouncer");
@@ -29,7 +29,7 @@ async fn set_mode(pool: &PgBouncer, mode: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pooler_of_statements_is_refused() {
+async fn statement_pooler_is_refused() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     set_mode(&pool, "statement").await;
@@ -37,9 +37,9 @@ async fn a_pooler_of_statements_is_refused() {
     says(&error, ErrorKind::Misconfigured, &["single statements", "pool_mode=transaction"]);
 }
 
-/// What the first look misses is found with each lock: here the pooler changes while it runs.
+/// Each acquire repeats the check, which detects a pooler that changes its mode.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_others_use_gives_no_lock_twice() {
+async fn shared_session_grants_no_lock_twice() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Session, &server).unwrap();
     let clients = [(); 4].map(|()| locks(at(pool.port()).trust_pooler(true)));
@@ -48,7 +48,7 @@ async fn a_session_that_others_use_gives_no_lock_twice() {
     }
     set_mode(&pool, "transaction").await;
     let (mut found, mut guards) = (0, Vec::new());
-    // At first each still has the session that it had.
+    // At first, each client still has its old session.
     for locks in clients.iter().chain(&clients) {
         let attempts = [
             locks.mutex("m").try_acquire().await,
@@ -89,7 +89,7 @@ async fn waits_behind_a_pooler_leave_its_sessions_to_others() {
     tokio::time::sleep(ms(1500)).await;
     let application = client(pool.port()).await;
     within("an application's query", ms(5000), application.simple_query("select 1")).await.unwrap();
-    // Several looks: on a busy machine many may be asking at one moment.
+    // Sample several times: on a busy machine, many attempts may run at once.
     let mut least = u32::MAX;
     for _ in 0..20 {
         let open = "select count(*) from pg_stat_activity where state='idle in transaction'";
@@ -99,12 +99,12 @@ async fn waits_behind_a_pooler_leave_its_sessions_to_others() {
     assert!(least < 10, "{least} transactions are open at any time, of which one holds");
     guard.release().await.unwrap();
     for wait in waits {
-        within("it is had", LONG, wait).await.unwrap().unwrap();
+        within("the lock is acquired", LONG, wait).await.unwrap().unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn doctor_calls_a_pooler_what_it_is() {
+async fn doctor_reports_the_pooler() {
     let server = Cluster::start(&[]).unwrap();
     let (in_sessions, in_transactions) = (
         PgBouncer::start(Pooling::Session, &server).unwrap(),
@@ -112,7 +112,7 @@ async fn doctor_calls_a_pooler_what_it_is() {
     );
     for (options, severity, says) in [
         (at(server.port()), Severity::Fine, "no pooler"),
-        (at(in_sessions.port()).trust_pooler(true), Severity::Note, "is said to"),
+        (at(in_sessions.port()).trust_pooler(true), Severity::Note, "options claim"),
         (at(in_transactions.port()).scope(Scope::Transaction), Severity::Warning, "each hold"),
         (at(server.port()).scope(Scope::Transaction), Severity::Note, "transactions"),
     ] {

@@ -1,4 +1,4 @@
-//! What a review found: each of these broke a guarantee once.
+//! Each of these cases once broke a guarantee.
 
 use std::process::Command;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::{LONG, Server, at, client, eventually, locked, locks, ms, sessions, unique, value, within};
 
-/// Attempts that are under way count like holds: the server gives a session what it has already.
+/// Unanswered attempts count as holds, because the server grants a lock again to the same session.
 #[tokio::test(flavor = "multi_thread")]
-async fn attempts_at_the_same_moment_never_both_have_it() {
+async fn concurrent_attempts_exclude_each_other() {
     let server = Server::get();
     for round in 0..20 {
         let name = unique(&format!("moment{round}"));
@@ -22,7 +22,7 @@ async fn attempts_at_the_same_moment_never_both_have_it() {
         let rw = locks.rw_lock(&name);
         let (read, write) = tokio::join!(rw.try_read(), rw.try_write());
         assert!(!(read.unwrap().is_some() && write.unwrap().is_some()), "a reader beside a writer");
-        // Of two options, so of two places in the local queue.
+        // Different options use different local queues.
         let (plain, fenced) = (locks.mutex(&name), locks.mutex(&name).fenced().unwrap());
         let (one, two) = tokio::join!(plain.try_acquire(), fenced.try_acquire());
         assert!(!(one.unwrap().is_some() && two.unwrap().is_some()), "two holders");
@@ -34,9 +34,9 @@ async fn attempts_at_the_same_moment_never_both_have_it() {
     assert!(both.is_err(), "both waits were granted");
 }
 
-/// A look at other locks that fails must not cost a hold, which it would in the same transaction.
+/// A failed inspection would abort the transaction of a hold, so it must use another session.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_look_that_fails_costs_no_hold() {
+async fn failed_inspection_loses_no_hold() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     admin.batch_execute("create role plain login password 'x'").await.unwrap();
@@ -57,7 +57,7 @@ async fn a_look_that_fails_costs_no_hold() {
 }
 
 #[test]
-fn a_runtime_that_is_shut_down_is_a_loss() {
+fn runtime_that_is_shut_down_is_a_loss() {
     let (server, name) = (Server::get(), unique("runtime"));
     let (outer, inner) = (tokio::runtime::Runtime::new().unwrap(), tokio::runtime::Runtime::new().unwrap());
     let backend = PostgresBackend::new(server.options(&name)).unwrap();
@@ -72,7 +72,7 @@ fn a_runtime_that_is_shut_down_is_a_loss() {
     });
 }
 
-/// A way to the server that gives the answer to an attempt and the end of the connection in one.
+/// A proxy that delivers the grant and the end of the connection together.
 async fn grants_and_closes(server: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -114,21 +114,21 @@ async fn pass_until_granted(mut client: TcpStream, mut server: TcpStream) -> std
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_loss_right_after_the_grant_is_told() {
+async fn loss_right_after_the_grant_is_reported() {
     let (server, name) = (Server::get(), unique("right-after"));
     let port = grants_and_closes(server.port()).await;
     let mut seen = 0;
     for round in 0..20 {
         let locks = locks(at(port).application_name(&name));
-        // Or the end comes first, which is an error.
+        // If the end arrives first, the attempt fails.
         let Ok(Some(guard)) = locks.mutex(format!("{name}{round}")).try_acquire().await else { continue };
         seen += 1;
-        within("it is told", ms(3000), guard.lost()).await;
+        within("the loss is reported", ms(3000), guard.lost()).await;
     }
     assert!(seen > 0, "the end always came first");
 }
 
-/// Stops a process of the server's without its knowledge, until this is dropped.
+/// Stops a server process until this value is dropped.
 struct Stopped(String);
 
 impl Stopped {
@@ -144,9 +144,9 @@ impl Drop for Stopped {
     }
 }
 
-/// Behind a pooler, the process that served a session at first may serve somebody else later.
+/// Behind a pooler, a session's first process may later serve another client.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_given_up_behind_a_pooler_ends_nobody_elses() {
+async fn lost_session_behind_a_pooler_ends_no_other_session() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     let (admin, innocent) = (client(server.port()).await, client(pool.port()).await);
@@ -157,7 +157,7 @@ async fn a_session_given_up_behind_a_pooler_ends_nobody_elses() {
     let guard = locks.mutex("m").acquire().await.unwrap();
     let holder = value(&admin, "select pid from pg_locks where locktype='advisory'").await.unwrap();
     let stopped = Stopped::new(holder);
-    within("it is told", LONG, guard.lost()).await;
+    within("the loss is reported", LONG, guard.lost()).await;
     tokio::time::sleep(ms(3000)).await;
     let alive = innocent.simple_query("select 1").await;
     drop(stopped);
@@ -166,9 +166,9 @@ async fn a_session_given_up_behind_a_pooler_ends_nobody_elses() {
     eventually("the pooler has ended ours", none).await;
 }
 
-/// A farewell stands behind the statement that has no answer, for ever if need be.
+/// A logout would queue behind the unanswered statement forever.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_given_up_closes_its_connection() {
+async fn lost_session_closes_its_connection() {
     let server = Cluster::start(&[]).unwrap();
     let (admin, name) = (client(server.port()).await, unique("given-up"));
     let options = at(server.port()).application_name(&name).sessions(sessions(|options| options.heartbeat = ms(500)));
@@ -177,7 +177,7 @@ async fn a_session_given_up_closes_its_connection() {
     let holder = value(&admin, "select pid from pg_locks where locktype='advisory'").await.unwrap();
     let port = value(&admin, &format!("select client_port from pg_stat_activity where pid={holder}")).await.unwrap();
     let _stopped = Stopped::new(holder);
-    within("it is told", LONG, guard.lost()).await;
+    within("the loss is reported", LONG, guard.lost()).await;
     // In the kernel's table, addresses end with the port in hexadecimal digits; 01 is a connection that is open. Another
     // connection may have the same local port, to another server.
     let hexadecimal = |port: u16| format!(":{port:04X}");
@@ -193,7 +193,7 @@ async fn a_session_given_up_closes_its_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sequence_that_gives_no_tokens_is_refused_and_nothing_is_left() {
+async fn unsuitable_sequence_is_refused_and_leaves_no_lock() {
     let (server, name) = (Server::get(), unique("sequence"));
     let admin = server.admin().await;
     for (nth, how) in
@@ -211,7 +211,7 @@ async fn a_sequence_that_gives_no_tokens_is_refused_and_nothing_is_left() {
     }
 }
 
-/// Between the look for a session and its use, another thread may have used it.
+/// Another thread may take a session between its choice and its use.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn holds_never_share_a_transaction_on_a_runtime_with_threads() {
     let server = Cluster::start(&[]).unwrap();

@@ -3,7 +3,7 @@
 use crate::common::{LONG, Server, count, eventually, locked, locks, ms, sessions, unique, value, within};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_holds_need_at_most_two_sessions() {
+async fn thousand_holds_need_at_most_two_sessions() {
     let (server, name) = (Server::get(), unique("thousand"));
     let (admin, locks) = (server.admin().await, locks(server.options(&name)));
     let mut guards = Vec::new();
@@ -14,7 +14,7 @@ async fn a_thousand_holds_need_at_most_two_sessions() {
     assert_eq!(locked(&admin, &name).await, 1000);
     drop(guards);
     locks.close().await;
-    eventually("all are given back", || async { locked(&admin, &name).await == 0 }).await;
+    eventually("all are released", || async { locked(&admin, &name).await == 0 }).await;
     eventually("all sessions are closed", || async { count(&admin, &name).await == 0 }).await;
 }
 
@@ -38,9 +38,9 @@ async fn readers_share_a_session_and_let_a_waiting_writer_go_first() {
     readers.rw_lock(&name).read().await.unwrap().release().await.unwrap();
 }
 
-/// More waits than may wait on the server stand in line here, and all of them get what they wait for.
+/// Waits beyond `max_waiting` queue in the process, and all get their locks.
 #[tokio::test(flavor = "multi_thread")]
-async fn waits_beyond_the_bound_stand_in_line() {
+async fn waits_beyond_the_limit_queue_locally() {
     let (server, name) = (Server::get(), unique("bound"));
     let admin = server.admin().await;
     let holder = locks(server.options("holder"));
@@ -55,16 +55,16 @@ async fn waits_beyond_the_bound_stand_in_line() {
     }
     tokio::time::sleep(ms(500)).await;
     assert!(count(&admin, &name).await <= 4, "three wait, and one tries");
-    // The last first: those that wait on the server are in nobody's way.
+    // Release the last lock first: the waits on the server must not block the queued ones.
     while let (Some(guard), Some(wait)) = (held.pop(), waits.pop()) {
         guard.release().await.unwrap();
-        within("it is had", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
+        within("the lock is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
     }
 }
 
-/// Sessions that hold nothing are closed after a while, but for the warm ones.
+/// Sessions without holds are closed after a while, except the warm ones.
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_sessions_are_closed_but_for_the_warm_ones() {
+async fn idle_sessions_are_closed_except_the_warm_ones() {
     let (server, name) = (Server::get(), unique("idle"));
     let (admin, holder) = (server.admin().await, locks(server.options("holder")));
     let locks = locks(server.options(&name).sessions(sessions(|options| options.idle = ms(300))));
@@ -84,7 +84,7 @@ async fn idle_sessions_are_closed_but_for_the_warm_ones() {
         guard.release().await.unwrap();
     }
     for wait in waits {
-        within("it is had", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
+        within("the lock is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
     }
     eventually("one is left", || async { count(&admin, &name).await == 1 }).await;
     tokio::time::sleep(ms(700)).await;

@@ -13,7 +13,7 @@ async fn token(locks: &Locks, name: &str) -> u64 {
     token
 }
 
-/// What a transaction has taken from a sequence is not flushed before it ends.
+/// The server doesn't flush a sequence before the transaction ends.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_over_a_server_that_is_killed() {
     let mut server = Cluster::start(&[]).unwrap();
@@ -29,7 +29,7 @@ async fn tokens_increase_over_a_server_that_is_killed() {
             assert!(tokens.is_sorted() && tokens[0] > last, "{tokens:?} after {last}");
             server.kill().unwrap();
             server.restart().unwrap();
-            // Another process, which has seen none of them.
+            // A new client has seen none of these tokens.
             let next = token(&locks(at(server.port()).scope(scope)), "m").await;
             assert!(next > tokens[2], "{next} after {tokens:?}, {scope:?}");
             last = next;
@@ -38,7 +38,7 @@ async fn tokens_increase_over_a_server_that_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sequence_that_is_dropped_or_set_back_in_use_goes_on() {
+async fn dropped_or_reset_sequence_is_repaired() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     for scope in [Scope::Session, Scope::Transaction] {
@@ -54,7 +54,7 @@ async fn a_sequence_that_is_dropped_or_set_back_in_use_goes_on() {
             assert!(next > last, "{next} after {last}: {change}, {scope:?}");
             last = next;
         }
-        // In a hold that goes on, too.
+        // The repair also works beside an existing hold.
         let guard = locks.mutex("kept").acquire().await.unwrap();
         admin.batch_execute("drop sequence pilotman_fencing_token").await.unwrap();
         assert!(token(&locks, "m").await > last);
@@ -62,9 +62,9 @@ async fn a_sequence_that_is_dropped_or_set_back_in_use_goes_on() {
     }
 }
 
-/// The release of 83581d7 asked for no more than the right to use a sequence.
+/// The release of 83581d7 required only the right to use the sequence.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_that_may_only_use_the_sequence_gets_tokens_until_it_goes_back() {
+async fn role_that_may_only_use_the_sequence_gets_tokens_until_it_goes_back() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     let sql = "create role plain login password 'x';create sequence pilotman_fencing_token;\
@@ -80,7 +80,7 @@ async fn a_role_that_may_only_use_the_sequence_gets_tokens_until_it_goes_back() 
     assert_eq!(left, None, "the lock is held without its token");
 }
 
-/// A release that only calls `nextval` goes on with greater numbers than ours, and ours with greater ones than its.
+/// Tokens increase between this release and an older one that only calls `nextval`.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_of_two_releases_increase_together() {
     let server = Cluster::start(&[]).unwrap();

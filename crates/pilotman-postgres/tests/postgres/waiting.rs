@@ -1,4 +1,4 @@
-//! Waits at the server: what they keep from others, and their order.
+//! Waits on the server: their effect on other clients, and their order.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 
 use crate::common::{LONG, Server, at, client, eventually, locked, locks, ms, unique, value, within};
 
-/// How a primitive is waited for, by somebody who can't have it.
+/// Starts a wait for a lock that is held.
 type Start = fn(&Locks) -> JoinHandle<pilotman_core::Result<Guard>>;
 
 const WAITS: [(&str, Start); 3] = [
@@ -27,9 +27,9 @@ const WAITS: [(&str, Start); 3] = [
     }),
 ];
 
-/// It waits for every snapshot that is older than itself: for ever, if it runs in a job whose lock is waited for.
+/// The index waits for all older snapshots. If the holder creates it, a waiter's snapshot would block it forever.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_index_is_created_concurrently_while_others_wait() {
+async fn index_is_created_concurrently_while_others_wait() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     admin.batch_execute("create table t(a int)").await.unwrap();
@@ -50,11 +50,11 @@ async fn an_index_is_created_concurrently_while_others_wait() {
         }
         assert!(waits.iter().all(|wait| !wait.is_finished()), "they still wait");
         drop(held);
-        // All at the same time: each may have to wait for any other.
+        // Finish them concurrently, because their order is unknown.
         let served = waits.into_iter().map(|wait| {
-            tokio::spawn(
-                async move { within("it is had", LONG, wait).await.unwrap().unwrap().release().await.unwrap() },
-            )
+            tokio::spawn(async move {
+                within("the lock is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap()
+            })
         });
         for served in served.collect::<Vec<_>>() {
             served.await.unwrap();
@@ -62,7 +62,7 @@ async fn an_index_is_created_concurrently_while_others_wait() {
     }
 }
 
-/// Starts waits that come one after the other, each of a program of its own.
+/// Starts waits one after the other, each with its own client.
 async fn start(server: &Server, name: &str, count: usize, pause: Duration) -> Vec<JoinHandle<Guard>> {
     let mut waits = Vec::new();
     for _ in 0..count {
@@ -75,13 +75,13 @@ async fn start(server: &Server, name: &str, count: usize, pause: Duration) -> Ve
     waits
 }
 
-/// Some have waited for more than one slice when the lock comes free, others not.
+/// At the release, only some have waited for more than one slice.
 #[tokio::test(flavor = "multi_thread")]
-async fn those_who_wait_for_seconds_are_served_in_order() {
+async fn long_waits_are_served_in_order() {
     let (server, name) = (Server::get(), unique("order"));
     let (admin, holder) = (server.admin().await, locks(server.options("holder")));
     let mut orders = Vec::new();
-    // A busy machine may hold somebody up on the way into the line.
+    // A busy machine may delay a waiter before it joins the queue.
     for _ in 0..3 {
         let guard = holder.mutex(&name).acquire().await.unwrap();
         let waits = start(&server, &name, 5, ms(300)).await;
@@ -112,9 +112,9 @@ async fn those_who_wait_for_seconds_are_served_in_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reader_does_not_pass_writer_that_waits_for_seconds() {
     let server = Server::get();
-    // Other tests count what sessions of other names have.
+    // Other tests count the locks of other application names.
     let [holder, writer, reader, other] = [(); 4].map(|()| locks(server.options("passes")));
-    // Who would be faster is a matter of luck.
+    // The outcome depends on a race.
     let mut trials = Vec::new();
     for _ in 0..6 {
         let name = unique("passes");
@@ -154,9 +154,9 @@ async fn reader_does_not_pass_writer_that_waits_for_seconds() {
     }
 }
 
-/// Also if the server ends the statement that waits, or the session, or is started anew itself.
+/// The server cancels the statement, ends the session, or restarts.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wait_goes_on_when_the_server_ends_it() {
+async fn wait_continues_when_the_server_ends_it() {
     let mut server = Cluster::start(&[]).unwrap();
     let mut admin = client(server.port()).await;
     let (holder, waiter) = (locks(at(server.port())), locks(at(server.port()).application_name("waiter")));
@@ -176,7 +176,7 @@ async fn a_wait_goes_on_when_the_server_ends_it() {
         server.restart().unwrap();
     });
     // The holder's session has ended with the server.
-    within("it is had", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
+    within("the lock is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
     drop(guard);
     admin = client(server.port()).await;
     eventually("nothing is left", || async {
@@ -185,9 +185,9 @@ async fn a_wait_goes_on_when_the_server_ends_it() {
     .await;
 }
 
-/// `list` shows what programs lock, and no more: those who wait for long have locks of their own.
+/// `list` hides the helper locks of long waits.
 #[tokio::test(flavor = "multi_thread")]
-async fn those_who_wait_for_long_are_waiters_and_no_holders() {
+async fn long_waits_are_listed_as_waiters() {
     let server = Cluster::start(&[]).unwrap();
     let holder = locks(at(server.port()));
     let _held = (holder.mutex("m").acquire().await.unwrap(), holder.semaphore("m", 1).acquire().await.unwrap());
@@ -200,7 +200,7 @@ async fn those_who_wait_for_long_are_waiters_and_no_holders() {
         let listed = holder.list().await.unwrap();
         let mutex = listed.iter().find(|lock| lock.name.as_deref() == Some("m")).unwrap();
         assert_eq!((mutex.holders.len(), mutex.waiters), (1, Some(2)), "{mutex:?}");
-        // With the permit and its gate, which the first in line has.
+        // This includes the permit, and the gate that the first waiter holds.
         assert_eq!(listed.len(), 3, "{listed:?}");
     }
 }

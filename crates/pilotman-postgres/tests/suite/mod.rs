@@ -1,4 +1,4 @@
-//! What the conformance runs on the different servers share.
+//! The setup of the conformance suite, for all servers.
 
 use std::any::Any;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD};
 use pilotman_testkit::servers::{Shared, is_skipped, shared};
 use tokio::runtime::Runtime;
 
-/// So many runs can have a database of their own at the same time.
+/// The most concurrent runs. Each has its own database.
 const RUNS: i64 = 64;
 
 /// Where a run keeps its locks: `<port to lock at>/<database>/<port of the server itself>`.
@@ -23,7 +23,7 @@ struct Place<'a> {
 
 impl<'a> Place<'a> {
     fn parse(place: &'a str) -> Self {
-        // Before a server is there, the suite only asks what the backend claims.
+        // Before a server runs, the suite only asks for the backend's capabilities.
         match *place.split('/').collect::<Vec<_>>() {
             [port, database, server] => Self { port, database, server: server.parse().unwrap_or(1) },
             _ => Self { port: "1", database: DATABASE, server: 1 },
@@ -31,14 +31,14 @@ impl<'a> Place<'a> {
     }
 
     fn connect(&self, scope: Scope) -> PostgresBackend {
-        let postgres = Postgres::host(format!("127.0.0.1:{}", self.port)).expect("it is a host");
+        let postgres = Postgres::host(format!("127.0.0.1:{}", self.port)).expect("the host is invalid");
         let mut sessions = SessionOptions::default();
         if scope == Scope::Transaction {
-            // One for each hold.
+            // Each hold needs its own session.
             sessions.max_sessions = 300;
         }
         let postgres = postgres.user(LOCKER).password(PASSWORD).database(self.database).scope(scope).sessions(sessions);
-        PostgresBackend::new(postgres).expect("these options are right")
+        PostgresBackend::new(postgres).expect("the options are invalid")
     }
 }
 
@@ -83,7 +83,7 @@ fn database(port: u16) -> (String, Admin) {
     panic!("{RUNS} runs at the same time");
 }
 
-/// A server of the test kit, or what stands before it; `None` if its tests are to be left out.
+/// Returns the fixture for a server or pooler of the test kit, or `None` if its tests are skipped.
 pub(crate) fn server(name: &'static str, server: &'static str, scope: Scope) -> Option<UnderTest> {
     if is_skipped(server) {
         return None;
@@ -108,7 +108,7 @@ fn ends(shared: &Shared) -> (u16, u16) {
     (ports[0], ports.last().copied().unwrap_or(ports[0]))
 }
 
-/// As an administrator does who ends a session.
+/// Ends the holder's session, as an administrator would.
 fn lose(hold: &LoseHold<'_>) -> bool {
     let place = Place::parse(hold.place);
     let Some((high, low)) = numbers(hold.physical).filter(|_| hold.primitive == Primitive::Mutex) else { return false };
@@ -129,7 +129,7 @@ fn numbers(physical: &str) -> Option<(u32, u32)> {
     Some(((key >> 32) as u32, key as u32))
 }
 
-/// Nothing is locked in the case's database any more.
+/// Checks that the case's database has no locks left.
 fn nothing_held(place: &str) {
     let place = Place::parse(place);
     let admin = Admin::new(place.server, place.database);

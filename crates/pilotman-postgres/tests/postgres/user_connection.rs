@@ -1,4 +1,4 @@
-//! Locks in the user's own connections and transactions: the .NET library's tests of these, and what its code gets wrong.
+//! Locks in the user's connections and transactions: the .NET library's tests, and its known defects.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ async fn setting(client: &Client, name: &str) -> String {
     value(client, &format!("select current_setting('{name}')")).await.unwrap()
 }
 
-/// Whatever way the server writes the settings, whole seconds too.
+/// The server shows settings in different units, such as whole seconds.
 #[tokio::test(flavor = "multi_thread")]
 async fn timeout_settings_are_restored() {
     let server = Server::get();
@@ -30,7 +30,7 @@ async fn timeout_settings_are_restored() {
         ];
         assert_eq!(both, [lock, statement]);
         transaction.commit().await.unwrap();
-        // The same where the time-out passes.
+        // They are also restored after a timeout.
         let guard = holder.mutex(&name).acquire().await.unwrap();
         let transaction = mine.transaction().await.unwrap();
         transaction.batch_execute(&set).await.unwrap();
@@ -40,7 +40,7 @@ async fn timeout_settings_are_restored() {
             setting(transaction.client(), "statement_timeout").await,
         ];
         assert_eq!(both, [lock, statement]);
-        assert_eq!(value(transaction.client(), "select 1").await.as_deref(), Some("1"), "it goes on");
+        assert_eq!(value(transaction.client(), "select 1").await.as_deref(), Some("1"), "it continues");
         transaction.commit().await.unwrap();
         guard.release().await.unwrap();
     }
@@ -86,7 +86,7 @@ async fn multiple_locks_per_transaction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_aborted_transaction_says_so() {
+async fn aborted_transaction_is_reported() {
     let server = Server::get();
     let mut mine = client(server.port()).await;
     let transaction = mine.transaction().await.unwrap();
@@ -99,9 +99,9 @@ async fn an_aborted_transaction_says_so() {
     transaction.rollback().await.unwrap();
 }
 
-/// A lock of ours waits for one in a transaction, and has it when that ends.
+/// A waiter gets the lock when the transaction that holds it ends.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transactions_end_wakes_a_waiter() {
+async fn end_of_a_transaction_wakes_a_waiter() {
     let server = Server::get();
     let (mut mine, locks, name) = (client(server.port()).await, locks(server.options("woken")), unique("woken"));
     let transaction = mine.transaction().await.unwrap();
@@ -111,5 +111,5 @@ async fn a_transactions_end_wakes_a_waiter() {
     tokio::time::sleep(ms(200)).await;
     assert!(!wait.is_finished());
     transaction.commit().await.unwrap();
-    within("it is had", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
+    within("the lock is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
 }
