@@ -159,6 +159,8 @@ async fn dropped_or_reset_sequence_is_repaired() {
             guard.release().await.unwrap();
         }
     }
+    let findings = one.diagnose().await.unwrap();
+    assert!(findings.iter().any(|finding| finding.to_string().contains("lost fencing tokens")), "{findings:?}");
     // A new client continues above all earlier tokens.
     let guard = locks(&server).mutex("n").fenced().unwrap().acquire().await.unwrap();
     assert!(guard.token() > last, "{} after {last}", guard.token());

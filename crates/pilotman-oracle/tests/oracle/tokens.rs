@@ -43,6 +43,8 @@ async fn tokens_increase_after_sequence_is_dropped_or_reset() {
         last = guard.token();
         guard.release().await.unwrap();
     }
+    let findings = locks.diagnose().await.unwrap();
+    assert!(findings.iter().any(|finding| finding.to_string().contains("lost fencing tokens")), "{findings:?}");
     // As a time, the token lies in these years, far from the limit of the database.
     assert!((1_600_000_000_000_000..9_000_000_000_000_000).contains(&last), "{last}");
 }

@@ -132,3 +132,33 @@ async fn error_in_another_encoding_is_reported() {
     let error = locks(at(port).tls(TlsMode::Disable)).check().await.unwrap_err();
     says(&error, ErrorKind::Misconfigured, &["Passwort f?r Benutzer"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn error_reply_to_the_tls_request_is_named_but_not_quoted() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        stream.read_exact(&mut [0; 8]).unwrap();
+        stream.write_all(b"Eunauthenticated text\0").unwrap();
+    });
+    let error = locks(at(port).tls(TlsMode::Require)).check().await.unwrap_err();
+    says(&error, ErrorKind::Misconfigured, &["request for TLS"]);
+    assert!(!error.to_string().contains("unauthenticated"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_client_certificate_is_named() {
+    let mut server = Cluster::start_with(Encryption::Demanded, &[]).unwrap();
+    let rules = "local all all scram-sha-256\nhostssl all all 127.0.0.1/32 scram-sha-256 clientcert=verify-ca\n";
+    std::fs::write(server.sql("show hba_file").unwrap().trim(), rules).unwrap();
+    server.terminate().unwrap();
+    server.restart().unwrap();
+    let files = server.certificates().unwrap();
+    let [certificate, key] = [files.client, files.client_key].map(|file| std::fs::read(file).unwrap());
+    for mode in [TlsMode::Require, TlsMode::Prefer] {
+        let options = at(server.port()).tls(mode);
+        says(&locks(options.clone()).check().await.unwrap_err(), ErrorKind::Misconfigured, &["client certificate"]);
+        locks(options.client_certificate(&certificate, &key)).check().await.unwrap();
+    }
+}

@@ -6,7 +6,7 @@ use pilotman_postgres::Scope;
 use pilotman_testkit::findings::assert_all_made;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
-use crate::common::{at, client, locks};
+use crate::common::{Server, at, client, locks, value};
 
 async fn finding(options: pilotman_postgres::Postgres, about: &str) -> Finding {
     let findings = locks(options).diagnose().await.unwrap();
@@ -73,8 +73,39 @@ async fn documented_right_breaks_locks_of_other_roles() {
     let seen = breaker.inspect("m", Primitive::Mutex).await.unwrap();
     let owner = &seen.holders[0].owner;
     assert!(owner.starts_with("pid ") && !owner.contains("this host"), "the server hides the address: {owner}");
+    assert_eq!(seen.holders[0].since, None);
+    assert_eq!(
+        holder.inspect("m", Primitive::Mutex).await.unwrap().holders[0].since,
+        None,
+        "the server doesn't know it"
+    );
     assert_eq!(breaker.force_release("m", Primitive::Mutex).await.unwrap().len(), 1);
     guard.lost().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_checks_for_vanished_clients_from_version_14() {
+    let server = Server::get();
+    let version: u32 = value(&server.admin().await, "show server_version_num").await.unwrap().parse().unwrap();
+    for scope in [Scope::Session, Scope::Transaction] {
+        let finding = finding(at(server.port()).scope(scope), "vanished clients").await;
+        assert_eq!(finding.severity, if version < 140_000 { Severity::Warning } else { Severity::Fine }, "{finding}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_user_is_postgres_with_a_warning() {
+    if std::env::var_os("USER").is_some() {
+        let mut test = std::process::Command::new(std::env::current_exe().unwrap());
+        let output = test.arg("missing_user_is_postgres").env_remove("USER").env("LOGNAME", "other").output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
+        return;
+    }
+    let server = Cluster::start(&[]).unwrap();
+    server.sql("create role postgres login password 'x'").unwrap();
+    let options = pilotman_postgres::Postgres::host(format!("127.0.0.1:{}", server.port())).unwrap().password("x");
+    assert_eq!(finding(options.clone(), "user").await.severity, Severity::Warning);
+    assert!(locks(options.user("postgres")).diagnose().await.unwrap().iter().all(|finding| finding.about != "user"));
 }
 
 /// What makes each finding appear and vanish, here or in the tests of poolers and versions.

@@ -16,4 +16,5 @@ mod regressions;
 mod sessions;
 mod tokens;
 mod user_connection;
+mod versions;
 mod waiting;

@@ -34,7 +34,7 @@ async fn statement_pooler_is_refused() {
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     set_mode(&pool, "statement").await;
     let error = locks(at(pool.port()).scope(Scope::Transaction)).mutex("m").acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["single statements", "pool_mode=transaction"]);
+    says(&error, ErrorKind::Misconfigured, &["statement mode", "pool_mode=transaction"]);
 }
 
 /// Each acquire repeats the check, which detects a pooler that changes its mode.

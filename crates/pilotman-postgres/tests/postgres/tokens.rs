@@ -54,6 +54,8 @@ async fn dropped_or_reset_sequence_is_repaired() {
             assert!(next > last, "{next} after {last}: {change}, {scope:?}");
             last = next;
         }
+        let findings = locks.diagnose().await.unwrap();
+        assert!(findings.iter().any(|finding| finding.to_string().contains("lost fencing tokens")), "{findings:?}");
         // The repair also works beside an existing hold.
         let guard = locks.mutex("kept").acquire().await.unwrap();
         admin.batch_execute("drop sequence pilotman_fencing_token").await.unwrap();

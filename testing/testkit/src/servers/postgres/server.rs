@@ -67,7 +67,12 @@ impl Postgres {
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start_with(encryption: Encryption, settings: &[&str]) -> io::Result<Self> {
         let home = servers::home("postgres")?;
-        let release = Release::new(servers::program, &super::INITDB, &super::SERVER)?;
+        let super::Other { initdb, server } = match std::env::var(super::RELEASE_VARIABLE).as_deref() {
+            Ok("postgres-oldest") => super::OLDEST_RELEASE,
+            Ok("postgres-newest") => super::NEWEST_RELEASE,
+            _ => super::Other { initdb: super::INITDB, server: super::SERVER },
+        };
+        let release = Release::new(servers::program, &initdb, &server)?;
         Self::launch(release, encryption, settings, home.path(), Some(home.clone()))
     }
 

@@ -1,0 +1,26 @@
+//! Repeats the tests that depend on the server's behaviour on its oldest and newest release.
+
+use std::process::Command;
+
+use pilotman_testkit::servers::is_skipped;
+use pilotman_testkit::servers::postgres::RELEASE_VARIABLE;
+
+#[test]
+#[ignore = "long: repeats six modules on two more servers"]
+fn oldest_and_newest_release_behave_alike() {
+    for release in ["postgres-oldest", "postgres-newest"].into_iter().filter(|release| !is_skipped(release)) {
+        let mut tests = Command::new(std::env::current_exe().unwrap());
+        tests.args([
+            "connecting::",
+            "doctor::",
+            "pooler::",
+            "sessions::",
+            "tokens::",
+            "waiting::",
+            "--include-ignored",
+        ]);
+        // That test needs a standby, which only Debian's programs can create.
+        tests.args(["--skip", "findings_appear_and_vanish"]).env(RELEASE_VARIABLE, release);
+        assert!(tests.status().unwrap().success(), "{release}");
+    }
+}
