@@ -35,7 +35,6 @@ impl Default for Builder {
                 read_only: false,
                 login_failure: None,
                 route: None,
-                largest_packet: 32_767,
                 deadlock_interval: Duration::from_millis(500),
                 always_on: false,
                 engine_edition: 3,
@@ -74,13 +73,6 @@ impl Builder {
     /// What logins may do. Everything by default.
     pub fn permissions(mut self, permissions: Permissions) -> Self {
         self.settings.permissions = permissions;
-        self
-    }
-
-    /// The largest packet that the server agrees to, from 512 to 32767 bytes, which is the default. A client asks for
-    /// 4096 as a rule.
-    pub fn largest_packet(mut self, bytes: usize) -> Self {
-        self.settings.largest_packet = bytes.clamp(512, 32_767);
         self
     }
 

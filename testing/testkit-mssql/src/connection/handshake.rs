@@ -79,7 +79,7 @@ fn decide(
 ) -> io::Result<Option<Accepted>> {
     server.log(0, format!("LOGIN {} TO {}", login.user, login.database));
     let size = usize::try_from(login.packet_size).unwrap_or(0);
-    let packet_size = if size == 0 { FIRST_SIZE } else { size }.clamp(SMALLEST_PACKET, settings.largest_packet);
+    let packet_size = if size == 0 { FIRST_SIZE } else { size }.clamp(SMALLEST_PACKET, 32_767);
     match check(settings, &login) {
         Err(errors) => {
             let mut reply = Reply::default();
@@ -92,8 +92,8 @@ fn decide(
         }
         Ok((name, database)) => {
             let welcome = welcome(settings, &login, &database, packet_size);
-            let Login { host, program, process, .. } = login;
-            let identity = Identity { login: name, host, program, process, database, encrypted };
+            let Login { host, program, .. } = login;
+            let identity = Identity { login: name, host, program, database, encrypted };
             Ok(Some(Accepted { identity, packet_size, welcome }))
         }
     }

@@ -8,7 +8,7 @@ use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::thread;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use crate::engine::error::{Stop, killed};
 use crate::engine::faults::Fault;
@@ -126,13 +126,11 @@ impl Connection {
         }
         self.session.change(|activity| {
             activity.running = true;
-            activity.began = SystemTime::now();
             activity.idle_since = Instant::now();
         });
         let goes_on = self.carry_out(&request, message.reset, fault);
         self.session.change(|activity| {
             activity.running = false;
-            activity.ended = SystemTime::now();
             activity.idle_since = Instant::now();
         });
         goes_on

@@ -14,8 +14,6 @@ impl Run<'_> {
                 let timeout = number.filter(|timeout| *timeout >= -1);
                 self.state.lock_timeout =
                     timeout.ok_or_else(|| SqlError::new(102, "Incorrect syntax near 'LOCK_TIMEOUT'."))?;
-                let timeout = self.state.lock_timeout;
-                self.session.change(|activity| activity.lock_timeout = timeout);
             }
             "XACT_ABORT" => self.state.xact_abort = on,
             "NOCOUNT" => self.state.no_count = on,

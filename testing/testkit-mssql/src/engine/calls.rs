@@ -84,10 +84,9 @@ impl Run<'_> {
             parameters.push(Parameter { name: argument.name.clone(), value, out: argument.out });
         }
         let outcome = self.procedure(procedure, &parameters)?;
-        self.state.error = 0;
         if let Some(error) = outcome.error {
             // A transaction that is to be aborted by any error is so by this one.
-            if (self.trying > 0 || self.state.xact_abort) && error.class > MOST_INFORMING {
+            if self.state.xact_abort && error.class > MOST_INFORMING {
                 return Err(error.into());
             }
             self.say(&error);
@@ -108,7 +107,6 @@ impl Run<'_> {
     /// An error, or information.
     fn say(&mut self, said: &SqlError) {
         if said.class > MOST_INFORMING {
-            self.state.error = said.number;
             self.reply.error(said);
         } else {
             self.reply.info(said);

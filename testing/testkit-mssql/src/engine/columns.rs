@@ -2,7 +2,7 @@
 
 use super::run::Run;
 use super::views::Column;
-use crate::sql::ast::{Expression, Item, Operator, Select};
+use crate::sql::ast::{Expression, Operator};
 use crate::wire::types::{Type, Value};
 
 /// What is selected from, by alias.
@@ -17,7 +17,6 @@ impl Run<'_> {
             Expression::Variable(name) => self.variables.get(name).map(|(kind, _)| *kind),
             Expression::Global(name) => Some(match name.as_str() {
                 "spid" => Type::SmallInt,
-                "version" | "servername" | "servicename" => Type::Text(Some(300)),
                 _ => Type::Int,
             }),
             Expression::Column(alias, name) => {
@@ -30,12 +29,8 @@ impl Run<'_> {
                 found.or(Some(Type::Text(Some(128))))
             }
             Expression::Call(name, arguments) => self.type_of_call(name, arguments, shapes),
-            Expression::Not(_)
-            | Expression::IsNull(..)
-            | Expression::In(..)
-            | Expression::Like(..)
-            | Expression::Exists(_) => Some(Type::Bit),
-            Expression::Negative(inner) | Expression::Binary(inner) => self.type_of(inner, shapes),
+            Expression::Not(_) | Expression::Exists(_) => Some(Type::Bit),
+            Expression::Negative(inner) => self.type_of(inner, shapes),
             Expression::Operation(operator, left, right) => match operator {
                 Operator::Add | Operator::Subtract | Operator::Multiply | Operator::Divide | Operator::Modulo => {
                     wider(self.type_of(left, shapes), self.type_of(right, shapes))
@@ -51,35 +46,19 @@ impl Run<'_> {
                 let found = self.server.sequences().get(&self.state.database, name).map(|sequence| sequence.kind);
                 found.or(Some(Type::BigInt))
             }
-            Expression::Query(select) => self.type_of_query(select),
             Expression::Count => Some(Type::Int),
-        }
-    }
-
-    fn type_of_query(&self, select: &Select) -> Option<Type> {
-        match select.items.first() {
-            Some(Item::Value(value, _)) => self.type_of(value, &[]),
-            _ => None,
         }
     }
 
     fn type_of_call(&self, name: &str, arguments: &[Expression], shapes: &Shapes<'_>) -> Option<Type> {
         let own = name.rsplit('.').next().unwrap_or(name).to_uppercase();
         match own.as_str() {
-            "DATEDIFF" | "DB_ID" | "OBJECT_ID" | "LEN" | "DATALENGTH" | "CHARINDEX" | "HAS_PERMS_BY_NAME"
-            | "ERROR_NUMBER" | "ERROR_SEVERITY" | "ERROR_STATE" | "ERROR_LINE" | "IS_SRVROLEMEMBER" | "IS_MEMBER"
-            | "SESSIONPROPERTY" | "SCHEMA_ID" => Some(Type::Int),
+            "DATEDIFF" | "DB_ID" | "OBJECT_ID" | "LEN" | "HAS_PERMS_BY_NAME" => Some(Type::Int),
             "XACT_STATE" | "APPLOCK_TEST" => Some(Type::SmallInt),
-            "FN_HADR_IS_PRIMARY_REPLICA" => Some(Type::Bit),
-            "GETDATE" | "GETUTCDATE" | "SYSDATETIME" | "SYSUTCDATETIME" => Some(Type::DateTime),
-            "NEWID" => Some(Type::Guid),
-            "ISNULL" | "COALESCE" | "NULLIF" => arguments.iter().find_map(|argument| self.type_of(argument, shapes)),
-            "IIF" => {
-                let branches = arguments.iter().skip(1);
-                branches.map(|value| self.type_of(value, shapes)).fold(None, wider)
-            }
+            "SYSUTCDATETIME" => Some(Type::DateTime),
+            "ISNULL" => arguments.iter().find_map(|argument| self.type_of(argument, shapes)),
             // Their real type depends on what is asked for.
-            "SERVERPROPERTY" | "DATABASEPROPERTYEX" | "CONNECTIONPROPERTY" => None,
+            "SERVERPROPERTY" | "DATABASEPROPERTYEX" => None,
             _ => Some(Type::Text(Some(4000))),
         }
     }

@@ -41,7 +41,6 @@ impl Run<'_> {
             Expression::Global(name) => self.global(name),
             Expression::Column(alias, name) => match row.column(alias.as_deref(), name) {
                 Some(value) => Ok(value.clone()),
-                None if alias.is_none() => self.bare(name),
                 None => Err(no_column(name).into()),
             },
             Expression::Call(name, arguments) => self.function(name, arguments, row),
@@ -55,38 +54,11 @@ impl Run<'_> {
                 value => Value::Int(-value.whole()),
             }),
             Expression::Operation(operator, left, right) => self.operation(*operator, left, right, row),
-            Expression::IsNull(inner, not) => {
-                let null = self.evaluate(inner, row)? == Value::Null;
-                Ok(Value::Bit(null != *not))
-            }
-            Expression::In(left, list, not) => {
-                let value = self.evaluate(left, row)?;
-                let mut found = false;
-                for item in list {
-                    let item = self.evaluate(item, row)?;
-                    found |= compare(&value, &item, false) == Some(Ordering::Equal);
-                }
-                Ok(if value == Value::Null { Value::Null } else { Value::Bit(found != *not) })
-            }
-            Expression::Like(left, pattern, not) => {
-                let (text, pattern) = (self.evaluate(left, row)?, self.evaluate(pattern, row)?);
-                if text == Value::Null || pattern == Value::Null {
-                    return Ok(Value::Null);
-                }
-                let text: Vec<char> = text.text().to_lowercase().chars().collect();
-                let pattern: Vec<char> = pattern.text().to_lowercase().chars().collect();
-                Ok(Value::Bit(like(&text, &pattern) != *not))
-            }
             Expression::Cast(inner, kind) => Ok(cast(&self.evaluate(inner, row)?, *kind)),
-            Expression::Case { of, when, otherwise } => self.case(of.as_deref(), when, otherwise.as_deref(), row),
+            Expression::Case { when, otherwise } => self.case(when, otherwise.as_deref(), row),
             Expression::NextValue(name) => Ok(Value::Int(self.next_value(name)?)),
             Expression::Exists(select) => Ok(Value::Bit(!self.rows(select)?.1.is_empty())),
-            Expression::Query(select) => {
-                let first = self.rows(select)?.1.into_iter().next();
-                Ok(first.and_then(|row| row.into_iter().next()).unwrap_or(Value::Null))
-            }
             Expression::Count => Err(SqlError::new(10752, "COUNT is served as the only value of a SELECT.").into()),
-            Expression::Binary(inner) => self.evaluate(inner, row),
         }
     }
 
@@ -97,7 +69,6 @@ impl Run<'_> {
         right: &Expression,
         row: &Row<'_>,
     ) -> Result<Value, Stop> {
-        let binary = matches!(left, Expression::Binary(_)) || matches!(right, Expression::Binary(_));
         let left = self.evaluate(left, row)?;
         // What is decided isn't asked: a function on the right may have an effect.
         match (operator, &left) {
@@ -118,12 +89,12 @@ impl Run<'_> {
                 false => Value::Bit(false),
             }),
             _ if left == Value::Null || right == Value::Null => Ok(Value::Null),
-            Operator::Equal => Ok(order(&left, &right, binary, |order| order == Ordering::Equal)),
-            Operator::Unequal => Ok(order(&left, &right, binary, |order| order != Ordering::Equal)),
-            Operator::Less => Ok(order(&left, &right, binary, |order| order == Ordering::Less)),
-            Operator::AtMost => Ok(order(&left, &right, binary, |order| order != Ordering::Greater)),
-            Operator::Greater => Ok(order(&left, &right, binary, |order| order == Ordering::Greater)),
-            Operator::AtLeast => Ok(order(&left, &right, binary, |order| order != Ordering::Less)),
+            Operator::Equal => Ok(order(&left, &right, |order| order == Ordering::Equal)),
+            Operator::Unequal => Ok(order(&left, &right, |order| order != Ordering::Equal)),
+            Operator::Less => Ok(order(&left, &right, |order| order == Ordering::Less)),
+            Operator::AtMost => Ok(order(&left, &right, |order| order != Ordering::Greater)),
+            Operator::Greater => Ok(order(&left, &right, |order| order == Ordering::Greater)),
+            Operator::AtLeast => Ok(order(&left, &right, |order| order != Ordering::Less)),
             Operator::Add | Operator::Subtract | Operator::Multiply | Operator::Divide | Operator::Modulo => {
                 Ok(arithmetic(operator, &left, &right)?)
             }
@@ -132,19 +103,12 @@ impl Run<'_> {
 
     fn case(
         &mut self,
-        of: Option<&Expression>,
         when: &[(Expression, Expression)],
         otherwise: Option<&Expression>,
         row: &Row<'_>,
     ) -> Result<Value, Stop> {
-        let of = of.map(|of| self.evaluate(of, row)).transpose()?;
         for (condition, value) in when {
-            let condition = self.evaluate(condition, row)?;
-            let chosen = match &of {
-                Some(of) => compare(of, &condition, false) == Some(Ordering::Equal),
-                None => truth(&condition),
-            };
-            if chosen {
+            if truth(&self.evaluate(condition, row)?) {
                 return self.evaluate(value, row);
             }
         }
@@ -152,15 +116,14 @@ impl Run<'_> {
     }
 }
 
-fn order(left: &Value, right: &Value, binary: bool, holds: impl Fn(Ordering) -> bool) -> Value {
-    compare(left, right, binary).map_or(Value::Null, |order| Value::Bit(holds(order)))
+fn order(left: &Value, right: &Value, holds: impl Fn(Ordering) -> bool) -> Value {
+    compare(left, right).map_or(Value::Null, |order| Value::Bit(holds(order)))
 }
 
 /// As the default collation compares: without regard to case and to blanks at the end.
-pub(super) fn compare(left: &Value, right: &Value, binary: bool) -> Option<Ordering> {
+fn compare(left: &Value, right: &Value) -> Option<Ordering> {
     match (left, right) {
         (Value::Null, _) | (_, Value::Null) => None,
-        (Value::Text(left), Value::Text(right)) if binary => Some(left.trim_end().cmp(right.trim_end())),
         (Value::Text(left), Value::Text(right)) => {
             Some(left.trim_end().to_lowercase().cmp(&right.trim_end().to_lowercase()))
         }
@@ -200,15 +163,4 @@ fn arithmetic(operator: Operator, left: &Value, right: &Value) -> Result<Value, 
     result
         .map(Value::Int)
         .ok_or_else(|| SqlError::new(8115, "Arithmetic overflow error converting expression to data type bigint."))
-}
-
-/// `%` is anything, `_` one sign, `[x]` the sign itself.
-fn like(text: &[char], pattern: &[char]) -> bool {
-    match pattern {
-        [] => text.is_empty(),
-        ['%', rest @ ..] => (0..=text.len()).any(|skipped| like(&text[skipped..], rest)),
-        ['[', sign, ']', rest @ ..] => text.first() == Some(sign) && like(&text[1..], rest),
-        ['_', rest @ ..] => !text.is_empty() && like(&text[1..], rest),
-        [sign, rest @ ..] => text.first() == Some(sign) && like(&text[1..], rest),
-    }
 }

@@ -2,8 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::error::{Stop, no_column, no_function};
-use super::evaluate::{Row, compare, truth};
+use super::error::{Stop, no_function};
+use super::evaluate::Row;
 use super::procedures::{no_transaction, principal};
 use super::run::Run;
 use crate::locks::{Key, Mode, Owner};
@@ -11,23 +11,14 @@ use crate::sql::ast::Expression;
 use crate::wire::tokens::SqlError;
 use crate::wire::types::Value;
 
-/// What `@@VERSION` begins with, as the server names itself.
-const VERSION: &str = "Microsoft SQL Server 2019 (stand-in of a test kit) - 15.0.2000.0";
-
 impl Run<'_> {
     pub(super) fn global(&mut self, name: &str) -> Result<Value, Stop> {
         let number = |number: i64| Ok(Value::Int(number));
         match name {
             "spid" => number(self.session.id.into()),
             "trancount" => number(self.state.transactions.into()),
-            "error" => number(self.state.error.into()),
-            "rowcount" => number(i64::try_from(self.state.rows).unwrap_or(i64::MAX)),
             "lock_timeout" => number(self.state.lock_timeout),
-            "nestlevel" => number(self.depth.into()),
             "max_connections" => number(32_767),
-            "options" => number(0),
-            "version" => Ok(Value::Text(VERSION.to_owned())),
-            "servername" | "servicename" => Ok(Value::Text(crate::NAME.to_owned())),
             _ => {
                 self.server.log_unknown(format!("@@{name}"));
                 Err(super::error::no_variable(&format!("@@{name}")).into())
@@ -35,21 +26,11 @@ impl Run<'_> {
         }
     }
 
-    /// A word that is neither in quotes nor a column: some functions have no parentheses.
-    pub(super) fn bare(&mut self, name: &str) -> Result<Value, Stop> {
-        match name.to_uppercase().as_str() {
-            "SYSTEM_USER" => Ok(Value::Text(self.session.login.clone())),
-            "CURRENT_USER" | "SESSION_USER" | "USER" => Ok(Value::Text("dbo".to_owned())),
-            "CURRENT_TIMESTAMP" => Ok(now()),
-            _ => Err(no_column(name).into()),
-        }
-    }
-
     pub(super) fn function(&mut self, name: &str, arguments: &[Expression], row: &Row<'_>) -> Result<Value, Stop> {
         let own = name.rsplit('.').next().unwrap_or(name).to_uppercase();
         // These look at an argument only when they need it.
         match (own.as_str(), arguments) {
-            ("COALESCE" | "ISNULL", arguments) => {
+            ("ISNULL", arguments) => {
                 for argument in arguments {
                     let value = self.evaluate(argument, row)?;
                     if value != Value::Null {
@@ -61,10 +42,6 @@ impl Run<'_> {
             ("DATEDIFF", [Expression::Column(None, part), from, to]) => {
                 let (from, to) = (self.evaluate(from, row)?, self.evaluate(to, row)?);
                 return difference(part, &from, &to).ok_or_else(|| no_function(name).into());
-            }
-            ("IIF", [condition, yes, no]) => {
-                let chosen = if truth(&self.evaluate(condition, row)?) { yes } else { no };
-                return self.evaluate(chosen, row);
             }
             _ => {}
         }
@@ -140,67 +117,26 @@ impl Run<'_> {
 
     fn about_session(&self, name: &str, values: &[Value]) -> Option<Value> {
         let text = |text: &str| Some(Value::Text(text.to_owned()));
-        let caught = self.state.caught.as_ref();
         match (name, values) {
             ("XACT_STATE", []) => Some(Value::Int((self.state.transactions > 0).into())),
-            ("SUSER_SNAME" | "SUSER_NAME" | "ORIGINAL_LOGIN", []) => text(&self.session.login),
-            ("USER_NAME" | "SCHEMA_NAME", []) => text("dbo"),
-            ("HOST_NAME", []) => text(&self.session.host),
-            ("APP_NAME" | "PROGRAM_NAME", []) => text(&self.session.program),
-            ("ERROR_NUMBER", []) => Some(caught.map_or(Value::Null, |error| Value::Int(error.number.into()))),
-            ("ERROR_MESSAGE", []) => Some(caught.map_or(Value::Null, |error| Value::Text(error.message.clone()))),
-            ("ERROR_SEVERITY", []) => Some(caught.map_or(Value::Null, |error| Value::Int(error.class.into()))),
-            ("ERROR_STATE", []) => Some(caught.map_or(Value::Null, |error| Value::Int(error.state.into()))),
-            ("ERROR_PROCEDURE", []) => Some(caught.map_or(Value::Null, |error| Value::Text(error.procedure.clone()))),
+            ("SUSER_SNAME", []) => text(&self.session.login),
+            ("SCHEMA_NAME", []) => text("dbo"),
             _ => None,
         }
     }
 }
 
-/// Functions of their arguments alone.
+/// Functions that don't depend on the session.
 fn of_text(name: &str, values: &[Value]) -> Option<Value> {
-    let null = values.contains(&Value::Null);
-    let text = |text: String| Some(Value::Text(text));
-    let count = |count: usize| Some(Value::Int(i64::try_from(count).unwrap_or(i64::MAX)));
-    let signs = |value: &Value| value.text().chars().collect::<Vec<char>>();
-    let place = |value: &Value| usize::try_from(value.whole().max(0)).unwrap_or(0);
     match (name, values) {
-        ("CONCAT", values) => text(values.iter().map(Value::text).collect()),
-        ("GETDATE" | "GETUTCDATE" | "SYSDATETIME" | "SYSUTCDATETIME", []) => Some(now()),
-        ("NULLIF", [left, right]) => {
-            let same = compare(left, right, false) == Some(std::cmp::Ordering::Equal);
-            Some(if same { Value::Null } else { left.clone() })
-        }
-        (
-            "SUBSTRING" | "LEFT" | "RIGHT" | "LEN" | "DATALENGTH" | "UPPER" | "LOWER" | "LTRIM" | "RTRIM" | "TRIM"
-            | "CHARINDEX" | "REPLACE" | "QUOTENAME",
-            [_, ..],
-        ) if null => Some(Value::Null),
-        ("SUBSTRING", [value, start, length]) => {
-            // The first sign is 1. What lies before it counts, too.
-            let end = start.whole().saturating_add(length.whole()).saturating_sub(1);
-            let skipped = place(&Value::Int(start.whole().saturating_sub(1)));
-            let taken = place(&Value::Int(end)).saturating_sub(skipped);
-            text(signs(value).into_iter().skip(skipped).take(taken).collect())
-        }
-        ("LEFT", [value, length]) => text(signs(value).into_iter().take(place(length)).collect()),
+        ("SYSUTCDATETIME", []) => Some(now()),
+        ("RIGHT" | "LEN", _) if values.contains(&Value::Null) => Some(Value::Null),
         ("RIGHT", [value, length]) => {
-            let signs = signs(value);
-            text(signs[signs.len().saturating_sub(place(length))..].iter().collect())
+            let chars: Vec<char> = value.text().chars().collect();
+            let start = chars.len().saturating_sub(usize::try_from(length.whole()).unwrap_or(0));
+            Some(Value::Text(chars[start..].iter().collect()))
         }
-        ("LEN", [value]) => count(value.text().trim_end_matches(' ').encode_utf16().count()),
-        ("DATALENGTH", [value]) => count(value.text().encode_utf16().count() * 2),
-        ("UPPER", [value]) => text(value.text().to_uppercase()),
-        ("LOWER", [value]) => text(value.text().to_lowercase()),
-        ("LTRIM", [value]) => text(value.text().trim_start().to_owned()),
-        ("RTRIM", [value]) => text(value.text().trim_end().to_owned()),
-        ("TRIM", [value]) => text(value.text().trim().to_owned()),
-        ("CHARINDEX", [wanted, value]) => {
-            let (wanted, value) = (wanted.text().to_lowercase(), value.text().to_lowercase());
-            count(value.find(&wanted).map_or(0, |place| value[..place].chars().count() + 1))
-        }
-        ("REPLACE", [value, old, new]) => text(value.text().replace(&old.text(), &new.text())),
-        ("QUOTENAME", [value]) => text(format!("[{}]", value.text().replace(']', "]]"))),
+        ("LEN", [value]) => value.text().trim_end_matches(' ').encode_utf16().count().try_into().ok().map(Value::Int),
         _ => None,
     }
 }
@@ -223,7 +159,7 @@ fn now() -> Value {
 const DAYS_BEFORE_1970: i32 = 25_567;
 
 /// Days since 1900-01-01, and 1/300 seconds.
-pub(super) fn moment(time: SystemTime) -> (i32, u32) {
+fn moment(time: SystemTime) -> (i32, u32) {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let seconds = since.as_secs();
     let days = i32::try_from(seconds / 86_400).unwrap_or(0) + DAYS_BEFORE_1970;

@@ -29,13 +29,11 @@ pub(crate) struct Run<'a> {
     pub(crate) variables: BTreeMap<String, (Type, Value)>,
     /// How many procedures and dynamic batches this is in.
     pub(crate) depth: u32,
-    /// Whether an error goes to a `CATCH` block.
-    pub(crate) trying: u32,
 }
 
 impl<'a> Run<'a> {
     pub(crate) fn new(server: &'a Server, session: &'a Session, state: &'a mut State, reply: &'a mut Reply) -> Self {
-        Self { server, session, state, reply, variables: BTreeMap::new(), depth: 0, trying: 0 }
+        Self { server, session, state, reply, variables: BTreeMap::new(), depth: 0 }
     }
 
     /// Carries out a request.
@@ -50,14 +48,13 @@ impl<'a> Run<'a> {
                 self.tell(&error);
                 Ok(())
             }
-            Err(Stop::Abort | Stop::Return | Stop::Break | Stop::Continue) => Ok(()),
+            Err(Stop::Abort) => Ok(()),
             other => other,
         }
     }
 
     /// Tells an error, and that its statement is done.
     pub(crate) fn tell(&mut self, error: &SqlError) {
-        self.state.error = error.number;
         self.reply.error(error);
         self.done(None);
     }
@@ -101,10 +98,7 @@ impl<'a> Run<'a> {
         self.depth -= 1;
         (self.state.xact_abort, self.state.no_count) = (xact_abort, no_count);
         let variables = std::mem::replace(&mut self.variables, own);
-        match result {
-            Ok(()) | Err(Stop::Return) => Ok(variables),
-            Err(stop) => Err(stop),
-        }
+        result.map(|()| variables)
     }
 
     pub(super) fn all(&mut self, statements: &[Statement]) -> Result<(), Stop> {
@@ -114,7 +108,7 @@ impl<'a> Run<'a> {
             }
             match self.statement(statement) {
                 Ok(()) => {}
-                Err(Stop::Failed(error)) if self.trying == 0 => {
+                Err(Stop::Failed(error)) => {
                     self.tell(&error);
                     if self.state.xact_abort {
                         if self.state.transactions > 0 {
@@ -140,20 +134,6 @@ impl<'a> Run<'a> {
                 return chosen.map_or(Ok(()), |chosen| self.all(std::slice::from_ref(chosen)));
             }
             Statement::While { condition, body } => return self.turns(condition, body),
-            Statement::Break => return Err(Stop::Break),
-            Statement::Continue => return Err(Stop::Continue),
-            Statement::Return(None) => return Err(Stop::Return),
-            Statement::Return(Some(_)) => {
-                let message = "A RETURN statement with a return value cannot be used in this context.";
-                return Err(SqlError::new(178, message).class(15).into());
-            }
-            Statement::Try { body, catch } => return self.attempt(body, catch),
-            Statement::Throw(thrown) => return self.throw(thrown.as_ref()),
-            Statement::RaiseError(parts) => return self.raise(parts),
-            Statement::Print(text) => {
-                let text = self.value(text)?.text();
-                self.reply.info(&SqlError::new(0, text).class(0));
-            }
             Statement::Declare(declared) => {
                 for (name, kind, value) in declared {
                     let value = value.as_ref().map_or(Ok(Value::Null), |value| self.value(value))?;
@@ -170,11 +150,6 @@ impl<'a> Run<'a> {
             Statement::Call { result, procedure, arguments } => {
                 return self.local_call(result.as_deref(), procedure, arguments);
             }
-            Statement::Dynamic(text) => {
-                let text = self.value(text)?.text();
-                self.deeper(&text, BTreeMap::new())?;
-                return Ok(());
-            }
             Statement::Begin => self.begin(),
             Statement::Commit => self.commit()?,
             Statement::Rollback => self.rollback()?,
@@ -189,7 +164,6 @@ impl<'a> Run<'a> {
             Statement::AlterSequence { name, increment, restart } => self.alter_sequence(name, *increment, *restart)?,
             Statement::DropSequence { name, if_exists } => self.drop_sequence(name, *if_exists)?,
         }
-        self.state.error = 0;
         self.done(None);
         Ok(())
     }
@@ -217,74 +191,9 @@ impl<'a> Run<'a> {
             if !self.condition(condition)? {
                 return Ok(());
             }
-            match self.all(std::slice::from_ref(body)) {
-                Ok(()) | Err(Stop::Continue) => {}
-                Err(Stop::Break) => return Ok(()),
-                Err(stop) => return Err(stop),
-            }
+            self.all(std::slice::from_ref(body))?;
         }
         Err(SqlError::new(50_000, "The stand-in doesn't go on with a loop of so many turns.").into())
-    }
-
-    fn attempt(&mut self, body: &[Statement], catch: &[Statement]) -> Result<(), Stop> {
-        self.trying += 1;
-        let result = self.all(body);
-        self.trying -= 1;
-        match result {
-            Err(Stop::Failed(error)) => {
-                self.state.error = error.number;
-                let before = self.state.caught.replace(error);
-                let result = self.all(catch);
-                self.state.caught = before;
-                result
-            }
-            other => other,
-        }
-    }
-
-    fn throw(&mut self, thrown: Option<&(Expression, Expression, Expression)>) -> Result<(), Stop> {
-        let error = match thrown {
-            None => {
-                let outside = || {
-                    SqlError::new(10704, "To rethrow an error, a THROW statement must be used inside a CATCH block.")
-                };
-                self.state.caught.clone().unwrap_or_else(outside)
-            }
-            Some((number, message, state)) => {
-                let number = i32::try_from(self.value(number)?.whole()).unwrap_or(50_000);
-                let message = self.value(message)?.text();
-                let state = u8::try_from(self.value(state)?.whole()).unwrap_or(1);
-                SqlError::new(number, message).state(state)
-            }
-        };
-        if self.trying > 0 {
-            return Err(error.into());
-        }
-        self.tell(&error);
-        Err(Stop::Abort)
-    }
-
-    fn raise(&mut self, parts: &[Expression]) -> Result<(), Stop> {
-        let mut values = Vec::new();
-        for part in parts {
-            values.push(self.value(part)?);
-        }
-        let small = |value: Option<&Value>| value.and_then(|value| u8::try_from(value.whole()).ok());
-        let class = small(values.get(1)).unwrap_or(16);
-        let error = match &values[0] {
-            Value::Int(number) => {
-                let number = i32::try_from(*number).unwrap_or(50_000);
-                SqlError::new(number, format!("Error {number}, raised by a batch."))
-            }
-            text => SqlError::new(50_000, text.text()),
-        };
-        let error = error.class(class).state(small(values.get(2)).unwrap_or(1));
-        if class > 10 {
-            return Err(error.into());
-        }
-        self.reply.info(&error);
-        self.done(None);
-        Ok(())
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use crate::wire::packet::Message;
 
@@ -33,9 +33,6 @@ pub(crate) struct Activity {
     pub(crate) database: String,
     pub(crate) running: bool,
     pub(crate) transactions: u32,
-    pub(crate) lock_timeout: i64,
-    pub(crate) began: SystemTime,
-    pub(crate) ended: SystemTime,
     pub(crate) idle_since: Instant,
 }
 
@@ -45,10 +42,8 @@ pub(crate) struct Session {
     pub(crate) login: String,
     pub(crate) host: String,
     pub(crate) program: String,
-    pub(crate) process: u32,
     pub(crate) client: SocketAddr,
     pub(crate) encrypted: bool,
-    pub(crate) logged_in: SystemTime,
     pub(crate) deadlock_priority: AtomicI32,
     /// With the server's lock table: something happened that ends a wait.
     pub(crate) woken: Condvar,
@@ -68,7 +63,6 @@ pub(crate) struct Identity {
     pub(crate) login: String,
     pub(crate) host: String,
     pub(crate) program: String,
-    pub(crate) process: u32,
     pub(crate) database: String,
     pub(crate) encrypted: bool,
 }
@@ -79,25 +73,15 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Session {
     pub(crate) fn new(id: i32, identity: Identity, stream: TcpStream, client: SocketAddr) -> Self {
-        let now = SystemTime::now();
-        let activity = Activity {
-            database: identity.database,
-            running: false,
-            transactions: 0,
-            lock_timeout: -1,
-            began: now,
-            ended: now,
-            idle_since: Instant::now(),
-        };
+        let activity =
+            Activity { database: identity.database, running: false, transactions: 0, idle_since: Instant::now() };
         Self {
             id,
             login: identity.login,
             host: identity.host,
             program: identity.program,
-            process: identity.process,
             client,
             encrypted: identity.encrypted,
-            logged_in: now,
             deadlock_priority: AtomicI32::new(0),
             woken: Condvar::new(),
             stream,

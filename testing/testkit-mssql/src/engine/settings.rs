@@ -48,7 +48,6 @@ pub(crate) struct Settings {
     pub(crate) read_only: bool,
     pub(crate) login_failure: Option<SqlError>,
     pub(crate) route: Option<(String, u16)>,
-    pub(crate) largest_packet: usize,
     pub(crate) deadlock_interval: Duration,
     pub(crate) always_on: bool,
     pub(crate) engine_edition: i64,

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 
 use crate::locks::Owner;
-use crate::wire::tokens::SqlError;
 
 /// A statement that `sp_prepare` or `sp_prepexec` keeps.
 #[derive(Debug, Clone)]
@@ -25,12 +24,6 @@ pub(crate) struct State {
     pub(crate) xact_abort: bool,
     /// Statements of procedures don't tell that they are done.
     pub(crate) no_count: bool,
-    /// `@@ERROR`.
-    pub(crate) error: i32,
-    /// `@@ROWCOUNT`.
-    pub(crate) rows: u64,
-    /// What a `CATCH` block sees.
-    pub(crate) caught: Option<SqlError>,
     pub(crate) prepared: HashMap<i64, Prepared>,
 }
 
@@ -43,9 +36,6 @@ impl State {
             lock_timeout: -1,
             xact_abort: false,
             no_count: false,
-            error: 0,
-            rows: 0,
-            caught: None,
             prepared: HashMap::new(),
         }
     }

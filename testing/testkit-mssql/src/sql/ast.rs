@@ -14,16 +14,6 @@ pub(crate) enum Statement {
         condition: Expression,
         body: Box<Self>,
     },
-    Break,
-    Continue,
-    Return(Option<Expression>),
-    Try {
-        body: Vec<Self>,
-        catch: Vec<Self>,
-    },
-    Throw(Option<(Expression, Expression, Expression)>),
-    RaiseError(Vec<Expression>),
-    Print(Expression),
     Declare(Vec<(String, Type, Option<Expression>)>),
     Set(String, Expression),
     Option(String, Vec<String>),
@@ -33,7 +23,6 @@ pub(crate) enum Statement {
         procedure: String,
         arguments: Vec<Argument>,
     },
-    Dynamic(Expression),
     Begin,
     Commit,
     Rollback,
@@ -74,20 +63,10 @@ pub(crate) struct Argument {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Select {
-    pub(crate) top: Option<Expression>,
-    pub(crate) items: Vec<Item>,
+    /// The values, with the names of their columns.
+    pub(crate) items: Vec<(Expression, String)>,
     pub(crate) from: Vec<Source>,
     pub(crate) condition: Option<Expression>,
-    pub(crate) order: Vec<(Expression, bool)>,
-}
-
-#[derive(Debug, Clone)]
-pub(crate) enum Item {
-    /// `*`, or `alias.*`.
-    All(Option<String>),
-    Value(Expression, String),
-    /// `@variable = value`.
-    Assign(String, Expression),
 }
 
 /// A view to read from, with how it is joined to those before it.
@@ -111,22 +90,15 @@ pub(crate) enum Expression {
     Not(Box<Self>),
     Negative(Box<Self>),
     Operation(Operator, Box<Self>, Box<Self>),
-    IsNull(Box<Self>, bool),
-    In(Box<Self>, Vec<Self>, bool),
-    Like(Box<Self>, Box<Self>, bool),
     Cast(Box<Self>, Type),
     Case {
-        of: Option<Box<Self>>,
         when: Vec<(Self, Self)>,
         otherwise: Option<Box<Self>>,
     },
     NextValue(String),
     Exists(Box<Select>),
-    Query(Box<Select>),
     /// `COUNT(*)`.
     Count,
-    /// A comparison by bytes instead of one that ignores case.
-    Binary(Box<Self>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

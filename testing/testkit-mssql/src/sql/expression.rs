@@ -58,26 +58,6 @@ impl Parser {
                 return Ok(operation(operator, left, self.sum(depth)?));
             }
         }
-        if self.word("IS") {
-            let not = self.word("NOT");
-            self.need_word("NULL")?;
-            return Ok(Expression::IsNull(Box::new(left), not));
-        }
-        let not = (self.is_word(1, "IN") || self.is_word(1, "LIKE") || self.is_word(1, "BETWEEN")) && self.word("NOT");
-        if self.word("IN") {
-            self.need("(")?;
-            let list = self.list(depth)?;
-            return Ok(Expression::In(Box::new(left), list, not));
-        }
-        if self.word("LIKE") {
-            return Ok(Expression::Like(Box::new(left), Box::new(self.sum(depth)?), not));
-        }
-        if self.word("BETWEEN") {
-            let low = operation(Operator::AtLeast, left.clone(), self.sum(depth)?);
-            self.need_word("AND")?;
-            let both = operation(Operator::And, low, operation(Operator::AtMost, left, self.sum(depth)?));
-            return Ok(if not { Expression::Not(Box::new(both)) } else { both });
-        }
         Ok(left)
     }
 
@@ -116,22 +96,12 @@ impl Parser {
         if self.skip("+") {
             return self.unary(depth + 1);
         }
-        let value = self.primary(depth + 1)?;
-        if self.word("COLLATE") {
-            let collation = self.name()?;
-            let binary = collation.to_ascii_uppercase().contains("_BIN");
-            return Ok(if binary { Expression::Binary(Box::new(value)) } else { value });
-        }
-        Ok(value)
+        self.primary(depth + 1)
     }
 
     fn primary(&mut self, depth: usize) -> Parsed<Expression> {
         if self.skip("(") {
-            let inner = if self.is_word(0, "SELECT") {
-                Expression::Query(Box::new(self.select(depth)?))
-            } else {
-                self.or(depth)?
-            };
+            let inner = self.or(depth)?;
             self.need(")")?;
             return Ok(inner);
         }
@@ -184,7 +154,7 @@ impl Parser {
                 self.need(")")?;
                 return Ok(Expression::Exists(Box::new(select)));
             }
-            if self.word("CAST") || self.word("TRY_CAST") {
+            if self.word("CAST") {
                 self.need("(")?;
                 let value = self.or(depth)?;
                 self.need_word("AS")?;
@@ -192,18 +162,7 @@ impl Parser {
                 self.need(")")?;
                 return Ok(Expression::Cast(Box::new(value), kind));
             }
-            if self.word("CONVERT") {
-                self.need("(")?;
-                let kind = self.kind()?;
-                self.need(",")?;
-                let value = self.or(depth)?;
-                if self.skip(",") {
-                    self.number()?;
-                }
-                self.need(")")?;
-                return Ok(Expression::Cast(Box::new(value), kind));
-            }
-            if (self.is_word(0, "COUNT") || self.is_word(0, "COUNT_BIG")) && self.is_sign(2, "*") {
+            if self.is_word(0, "COUNT") && self.is_sign(2, "*") {
                 for _ in 0..3 {
                     self.next();
                 }
@@ -211,8 +170,7 @@ impl Parser {
                 return Ok(Expression::Count);
             }
         }
-        let left = self.is_word(0, "LEFT") && self.is_sign(1, "(");
-        if reserved(self.peek()) && !left {
+        if reserved(self.peek()) {
             return Err(self.unexpected());
         }
         self.column_or_call(depth)
@@ -243,7 +201,6 @@ impl Parser {
     }
 
     fn case(&mut self, depth: usize) -> Parsed<Expression> {
-        let of = if self.is_word(0, "WHEN") { None } else { Some(Box::new(self.or(depth)?)) };
         let mut when = Vec::new();
         while self.word("WHEN") {
             let condition = self.or(depth)?;
@@ -252,7 +209,7 @@ impl Parser {
         }
         let otherwise = if self.word("ELSE") { Some(Box::new(self.or(depth)?)) } else { None };
         self.need_word("END")?;
-        Ok(Expression::Case { of, when, otherwise })
+        Ok(Expression::Case { when, otherwise })
     }
 }
 

@@ -1,6 +1,6 @@
-//! `SELECT`, with sources, joins, a condition and an order.
+//! `SELECT`, with sources, joins and a condition.
 
-use super::ast::{Expression, Item, Select, Source};
+use super::ast::{Expression, Select, Source};
 use super::expression::reserved;
 use super::lexer::Token;
 use super::parser::{Parsed, Parser};
@@ -14,16 +14,6 @@ impl Parser {
             return Err(self.unexpected());
         }
         self.need_word("SELECT")?;
-        let top = if self.word("TOP") {
-            let bracket = self.skip("(");
-            let count = self.expression()?;
-            if bracket {
-                self.need(")")?;
-            }
-            Some(count)
-        } else {
-            None
-        };
         let mut items = Vec::new();
         loop {
             items.push(self.item()?);
@@ -33,46 +23,10 @@ impl Parser {
         }
         let from = if self.word("FROM") { self.sources()? } else { Vec::new() };
         let condition = if self.word("WHERE") { Some(self.expression()?) } else { None };
-        let mut order = Vec::new();
-        if self.words(&["ORDER", "BY"]) {
-            loop {
-                let by = self.expression()?;
-                let down = self.word("DESC");
-                if !down {
-                    self.word("ASC");
-                }
-                order.push((by, down));
-                if !self.skip(",") {
-                    break;
-                }
-            }
-        }
-        Ok(Select { top, items, from, condition, order })
+        Ok(Select { items, from, condition })
     }
 
-    fn item(&mut self) -> Parsed<Item> {
-        if self.skip("*") {
-            return Ok(Item::All(None));
-        }
-        if self.is_sign(1, ".") && self.is_sign(2, "*") {
-            let alias = self.name()?;
-            self.skip(".");
-            self.skip("*");
-            return Ok(Item::All(Some(alias)));
-        }
-        if matches!(self.peek(), Some(Token::Variable(name)) if !name.starts_with("@@")) && self.is_sign(1, "=") {
-            let name = self.variable()?;
-            self.need("=")?;
-            return Ok(Item::Assign(name, self.expression()?));
-        }
-        if matches!(self.peek(), Some(Token::Word(_) | Token::Name(_)))
-            && self.is_sign(1, "=")
-            && !reserved(self.peek())
-        {
-            let name = self.name()?;
-            self.need("=")?;
-            return Ok(Item::Value(self.expression()?, name));
-        }
+    fn item(&mut self) -> Parsed<(Expression, String)> {
         let value = self.expression()?;
         let name = if self.word("AS") {
             match self.peek() {
@@ -90,7 +44,7 @@ impl Parser {
         } else {
             String::new()
         };
-        Ok(Item::Value(value, name))
+        Ok((value, name))
     }
 
     fn alias_follows(&self) -> bool {
@@ -129,11 +83,6 @@ impl Parser {
         let view = path.join(".");
         self.word("AS");
         let alias = if self.alias_follows() { self.name()? } else { path.last().cloned().unwrap_or_default() };
-        if self.word("WITH") {
-            self.need("(")?;
-            self.name()?;
-            self.need(")")?;
-        }
         Ok(Source { view, alias, on: None, outer })
     }
 }

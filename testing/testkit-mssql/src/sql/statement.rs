@@ -35,24 +35,6 @@ impl Parser {
         if self.is_word(0, "SELECT") {
             return Ok(Statement::Select(Box::new(self.select(0)?)));
         }
-        if self.word("BREAK") {
-            return Ok(Statement::Break);
-        }
-        if self.word("CONTINUE") {
-            return Ok(Statement::Continue);
-        }
-        if self.word("RETURN") {
-            return self.returned();
-        }
-        if self.word("THROW") {
-            return self.throw();
-        }
-        if self.word("RAISERROR") {
-            return self.raise();
-        }
-        if self.word("PRINT") {
-            return Ok(Statement::Print(self.expression()?));
-        }
         if self.word("DECLARE") {
             return self.declare();
         }
@@ -100,16 +82,6 @@ impl Parser {
             self.own_name();
             return Ok(Statement::Begin);
         }
-        if self.word("TRY") {
-            let body = self.until_end(depth)?;
-            self.need_word("TRY")?;
-            self.skip(";");
-            self.need_word("BEGIN")?;
-            self.need_word("CATCH")?;
-            let catch = self.until_end(depth)?;
-            self.need_word("CATCH")?;
-            return Ok(Statement::Try { body, catch });
-        }
         Ok(Statement::Block(self.until_end(depth)?))
     }
 
@@ -137,35 +109,6 @@ impl Parser {
         Ok(Statement::If { condition, then, otherwise })
     }
 
-    fn returned(&mut self) -> Parsed<Statement> {
-        let nothing = self.at_end() || self.is_sign(0, ";") || reserved(self.peek());
-        Ok(Statement::Return(if nothing { None } else { Some(self.expression()?) }))
-    }
-
-    fn throw(&mut self) -> Parsed<Statement> {
-        if self.at_end() || self.is_sign(0, ";") || reserved(self.peek()) {
-            return Ok(Statement::Throw(None));
-        }
-        let number = self.expression()?;
-        self.need(",")?;
-        let message = self.expression()?;
-        self.need(",")?;
-        Ok(Statement::Throw(Some((number, message, self.expression()?))))
-    }
-
-    fn raise(&mut self) -> Parsed<Statement> {
-        self.need("(")?;
-        let mut parts = vec![self.expression()?];
-        while self.skip(",") {
-            parts.push(self.expression()?);
-        }
-        self.need(")")?;
-        if self.word("WITH") {
-            self.name()?;
-        }
-        Ok(Statement::RaiseError(parts))
-    }
-
     fn declare(&mut self) -> Parsed<Statement> {
         let mut declared = Vec::new();
         loop {
@@ -183,13 +126,6 @@ impl Parser {
     fn set(&mut self) -> Parsed<Statement> {
         if matches!(self.peek(), Some(Token::Variable(_))) {
             let name = self.variable()?;
-            for (sign, operator) in [("+=", super::ast::Operator::Add), ("-=", super::ast::Operator::Subtract)] {
-                if self.skip(sign) {
-                    let old = Box::new(Expression::Variable(name.clone()));
-                    let value = Expression::Operation(operator, old, Box::new(self.expression()?));
-                    return Ok(Statement::Set(name, value));
-                }
-            }
             self.need("=")?;
             return Ok(Statement::Set(name, self.expression()?));
         }
@@ -216,11 +152,6 @@ impl Parser {
     }
 
     fn call(&mut self) -> Parsed<Statement> {
-        if self.skip("(") {
-            let text = self.expression()?;
-            self.need(")")?;
-            return Ok(Statement::Dynamic(text));
-        }
         let result = if matches!(self.peek(), Some(Token::Variable(_))) {
             let name = self.variable()?;
             self.need("=")?;

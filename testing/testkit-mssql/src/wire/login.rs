@@ -23,7 +23,6 @@ pub(crate) struct Login {
     pub(crate) token: Option<String>,
     /// It asks for Windows authentication.
     pub(crate) integrated: bool,
-    pub(crate) process: u32,
 }
 
 impl fmt::Debug for Login {
@@ -44,7 +43,7 @@ pub(crate) fn parse(body: &[u8]) -> io::Result<Login> {
     let version = fixed.u32()?;
     let packet_size = fixed.u32()?;
     let _program_version = fixed.u32()?;
-    let process = fixed.u32()?;
+    let _process = fixed.u32()?;
     let _connection = fixed.u32()?;
     let _flags_1 = fixed.u8()?;
     let flags_2 = fixed.u8()?;
@@ -64,7 +63,7 @@ pub(crate) fn parse(body: &[u8]) -> io::Result<Login> {
     let database = text(body, field()?)?;
     let token = if flags_3 & USES_EXTENSIONS != 0 { token(body, extension)? } else { None };
     let integrated = flags_2 & 0x80 != 0;
-    Ok(Login { version, packet_size, host, user, password, program, database, token, integrated, process })
+    Ok(Login { version, packet_size, host, user, password, program, database, token, integrated })
 }
 
 fn slice(body: &[u8], (offset, length): (usize, usize), unit: usize) -> io::Result<&[u8]> {
