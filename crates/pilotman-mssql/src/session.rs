@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pilotman_core::clock::Sleep;
+use pilotman_core::backend::{OPERATION_LIMIT, within};
 use pilotman_core::{Error, Result};
-use pilotman_session::{Granted, Session, Stop, Tokens};
+use pilotman_session::{Stop, Tokens};
 
 use crate::connect::{Connector, Identity};
 use crate::driver::{Client, Row, Value};
@@ -17,8 +17,6 @@ use crate::request::Mode;
 use crate::statements::{GET, MODE, RELEASE, release_all};
 use crate::wire::Tiberius;
 
-/// How long the server may take to acknowledge a cancelled wait.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest wait of one call for an upgrade.
 const UPGRADE_SLICE: Duration = Duration::from_millis(250);
 /// The server's value for no time limit.
@@ -144,12 +142,8 @@ impl MsSqlSession {
     /// Cancels a stopped wait on the server. If the response is incomplete, the session is lost.
     async fn cancel(&mut self) {
         let Ok(environment) = self.connector.environment.get() else { return self.mark_lost() };
-        let late = Sleep::new(environment.clock.clone(), CANCEL_TIMEOUT);
-        let cancelled = tokio::select! {
-            biased;
-            cancelled = self.client.cancel() => cancelled,
-            () = late => Err(Failure::unexpected_reply("the server didn't acknowledge a cancellation")),
-        };
+        let late = || Err(Failure::unexpected_reply("the server didn't acknowledge a cancellation"));
+        let cancelled = within(&environment.clock, OPERATION_LIMIT, self.client.cancel()).await.unwrap_or_else(late);
         if let Err(failure) = cancelled {
             tracing::debug!(%failure, "can't cancel a wait; closing its session");
             self.mark_lost();
@@ -229,16 +223,12 @@ impl MsSqlSession {
         let slice = UPGRADE_SLICE.min(beat / 4);
         let limit = Millis(i32::try_from(slice.as_millis()).unwrap_or(i32::MAX).max(1));
         while !stop.is_requested() {
-            let late = Sleep::new(clock.clone(), beat.saturating_add(slice));
-            let asked = tokio::select! {
-                biased;
-                asked = self.ask(name, Mode::Exclusive.name(), limit, None) => asked?,
-                () = late => {
-                    self.mark_lost();
-                    return Err(failure::lost(Failure::unexpected_reply("the server didn't answer an upgrade in time")));
-                }
+            let ask = self.ask(name, Mode::Exclusive.name(), limit, None);
+            let Some(asked) = within(&clock, beat.saturating_add(slice), ask).await else {
+                self.mark_lost();
+                return Err(failure::lost(Failure::unexpected_reply("the server didn't answer an upgrade in time")));
             };
-            if asked == LockResult::Granted {
+            if asked? == LockResult::Granted {
                 return Ok(true);
             }
         }

@@ -4,13 +4,15 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::{Clock, Sleep};
 use pilotman_session::Stop;
 use tiberius::{ColumnData, Command, CommandItem, Config, Query};
 use tokio::net::TcpStream;
-use tokio_util::compat::Compat;
+use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt};
 use tracing::Dispatch;
+use tracing::instrument::WithSubscriber;
 
 use crate::driver::{Arguments, Client, Row, Value};
 use crate::failure::{Failure, catch_panic};

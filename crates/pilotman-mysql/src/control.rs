@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
+use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, Result};
 
@@ -13,8 +14,6 @@ use crate::connect::{Connector, Identity, Server, Snapshot};
 use crate::failure::{self, catch_panic};
 use crate::statements::text;
 
-/// The time limit for ending a statement or session.
-const CONTROL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often ending a session is tried in any case. After that, it is tried only while the backend exists.
 const MIN_ATTEMPTS: u32 = 5;
 /// The most attempts, which take an hour. By then, the server has noticed the lost connection, or never will.
@@ -58,9 +57,9 @@ impl Control {
         const SQL: &str =
             "SELECT ID, HOST, COMMAND FROM information_schema.PROCESSLIST WHERE USER=SUBSTRING_INDEX(USER(),'@',1)";
         let connector = self.connector.clone();
-        let late = || Error::unavailable(format!("the server didn't answer within {CONTROL_TIMEOUT:?}"));
+        let late = || Error::unavailable(format!("the server didn't answer within {OPERATION_LIMIT:?}"));
         let rows = async { catch_panic(self.conn.query::<Row, _>(SQL)).await.map_err(failure::of_statement) };
-        let rows = connector.environment.within(CONTROL_TIMEOUT, rows, late).await?;
+        let rows = connector.environment.within(OPERATION_LIMIT, rows, late).await?;
         let read = |row: &Row| Some((text(row, 0)?.parse().ok()?, (text(row, 1)?, text(row, 2)?)));
         Ok(rows.iter().filter_map(read).collect())
     }
@@ -76,7 +75,7 @@ impl Control {
     /// Returns whether the session existed.
     async fn kill(mut self, what: &str, identity: &Identity) -> Result<bool> {
         let connector = self.connector.clone();
-        let late = || Error::unavailable(format!("the server didn't run KILL {what} within {CONTROL_TIMEOUT:?}"));
+        let late = || Error::unavailable(format!("the server didn't run KILL {what} within {OPERATION_LIMIT:?}"));
         let id = identity.id;
         let work = async {
             if self.command_of(identity).await?.is_none() {
@@ -85,7 +84,7 @@ impl Control {
             catch_panic(self.conn.query_drop(format!("KILL {what} {id}"))).await.map_err(failure::of_statement)?;
             Ok(true)
         };
-        connector.environment.within(CONTROL_TIMEOUT, work, late).await
+        connector.environment.within(OPERATION_LIMIT, work, late).await
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use pilotman_core::clock::Sleep;
+use pilotman_core::backend::within;
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::{EnvironmentCell, Host, Tokens, allow_inline, catch_panic, connect_any};
 use tokio::sync::{Notify, watch};
@@ -190,12 +190,7 @@ impl Connector {
             first_row(&messages)?.get(0)?.parse::<i32>().ok()
         };
         // A pooler without a free session makes the second connection wait.
-        let late = Sleep::new(self.environment.get()?.clock.clone(), PROBE_TIMEOUT);
-        tokio::select! {
-            biased;
-            other = other => Ok(other == Some(process)),
-            () = late => Ok(false),
-        }
+        Ok(within(&self.environment.get()?.clock, PROBE_TIMEOUT, other).await.flatten() == Some(process))
     }
 
     fn config(&self) -> Result<Config> {

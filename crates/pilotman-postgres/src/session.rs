@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, Result};
 use pilotman_session::{Host, Stop};
@@ -19,9 +20,6 @@ use crate::options::Scope;
 use crate::request::{Mode, PostgresRequest};
 use crate::statements;
 use crate::wire;
-
-/// The time limit for a cancel request.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A session that acquires and releases locks.
 pub(crate) struct PostgresSession {
@@ -139,12 +137,9 @@ impl PostgresSession {
             return Err(Error::unsupported("the server sent no key for cancel requests"));
         };
         let work = wire::cancel(&self.connector.postgres, &self.host, self.identity.address, key);
-        let late = Sleep::new(self.connector.environment.get()?.clock.clone(), CANCEL_TIMEOUT);
-        tokio::select! {
-            biased;
-            done = work => done,
-            () = late => Err(Error::unavailable(format!("the server didn't accept a cancel request within {CANCEL_TIMEOUT:?}"))),
-        }
+        let late =
+            || Error::unavailable(format!("the server didn't accept a cancel request within {OPERATION_LIMIT:?}"));
+        self.connector.environment.within(OPERATION_LIMIT, work, late).await
     }
 
     /// Converts an error, and runs `release` to undo anything that the server granted before it.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use pilotman_core::backend::next_pause;
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
@@ -13,7 +14,7 @@ use tokio::task::JoinHandle;
 
 use crate::SessionOptions;
 use crate::connect_gate::ConnectGate;
-use crate::driver::{Driver, Session};
+use crate::driver::{Driver, Request, Session};
 use crate::environment::EnvironmentCell;
 use crate::inline::allow_inline;
 use crate::registry::{Registry, SessionDropGuard};
@@ -101,14 +102,12 @@ impl<D: Driver> Pool<D> {
     }
 
     pub(crate) fn pause(&self) -> Result<Sleep> {
-        self.pause_of(RETRY_INTERVAL)
-    }
-
-    /// Returns a sleep of `shortest` to twice that time.
-    pub(crate) fn pause_of(&self, shortest: Duration) -> Result<Sleep> {
-        let environment = self.environment.get()?;
-        let jitter = environment.random.next() % (shortest.as_nanos() as u64).max(1);
-        Ok(Sleep::new(environment.clock.clone(), shortest + Duration::from_nanos(jitter)))
+        self.environment.sleep(next_pause(
+            self.environment.random(),
+            RETRY_INTERVAL,
+            RETRY_INTERVAL,
+            2 * RETRY_INTERVAL,
+        ))
     }
 
     /// Returns the session for an attempt that doesn't wait. Sessions with holds come first, because waits need the

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, Grant, Outcome};
+use pilotman_core::backend::{Attempt, Grant, Outcome, next_pause};
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::sync::{SemaphorePermit, oneshot};
 
@@ -15,8 +15,8 @@ use crate::sessions::{SessionReply, Sessions, grant, is_session_failure};
 /// A wait that lasted this long shows that the server works, however it ended.
 const STABLE_WAIT: Duration = Duration::from_secs(1);
 
-/// The first pause between polls. Each further pause is up to twice as long.
-const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The shortest pause between polls.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The result of queueing for a permit to wait on the server.
 enum QueueResult<'a> {
@@ -89,14 +89,14 @@ impl<D: Driver> Sessions<D> {
     /// Polls until the lock is granted. Attempts have no timeout of their own, because it takes a while to open many
     /// sessions.
     async fn poll(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Grant> {
-        let longest = attempt.spec.options.retry.map_or(RETRY_INTERVAL, |longest| longest / 2);
-        let mut pause = FIRST_POLL_INTERVAL.min(longest);
+        let longest = attempt.spec.options.retry.unwrap_or(2 * RETRY_INTERVAL);
+        let mut pause = MIN_POLL_INTERVAL;
         loop {
             if let Outcome::Granted(grant) = self.try_acquire(attempt, request).await? {
                 return Ok(grant);
             }
-            self.0.pause_of(pause)?.await;
-            pause = (pause * 2).min(longest);
+            pause = next_pause(self.0.environment.random(), pause, MIN_POLL_INTERVAL, longest);
+            self.0.environment.sleep(pause)?.await;
         }
     }
 

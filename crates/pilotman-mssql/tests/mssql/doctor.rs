@@ -83,7 +83,9 @@ async fn doctor_checks_the_token_sequence() {
     let finding = tokens().await;
     assert!(finding.severity == Severity::Warning && finding.what.contains("went back"), "{finding:?}");
     locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
-    assert_eq!(tokens().await.severity, Severity::Fine);
+    assert!(tokens().await.what.contains("lost fencing tokens"), "this process remembers the loss");
+    let findings = crate::common::locks(&server).diagnose().await.unwrap();
+    assert!(findings.iter().any(|finding| finding.about == "tokens" && finding.severity == Severity::Fine));
     nothing_left(&server).await;
 }
 
