@@ -117,8 +117,9 @@ pub(crate) fn of_connecting(host: &str, user: &str, error: DriversError) -> Erro
     };
     let text = |what: &str| format!("{host} {what}: {} ({})", shown(&said.message), said.code);
     match said.code {
-        ACCESS_DENIED | 1698 => Error::misconfigured(text(&format!("refuses the user {user:?}")))
-            .with_advice("check the user, the password and the user's allowed hosts"),
+        ACCESS_DENIED | 1698 => Error::misconfigured(text(&format!("refuses the user {user:?}"))).with_advice(
+            "check the user, the password, the user's allowed hosts, and whether it needs a client certificate",
+        ),
         DATABASE_DENIED => Error::misconfigured(text("denies the user access to the database")),
         UNKNOWN_DATABASE => Error::misconfigured(text("has no such database"))
             .with_advice("use an existing database; only fencing tokens need one"),

@@ -126,10 +126,14 @@ impl Connector {
         let (encrypted, mut address) = (connected.encrypted, connected.address);
         let (client, mut connection, cancel_key) = match self.log_in(host, connected).await {
             // `pg_hba.conf` may accept only unencrypted connections. Retry without TLS, as libpq does.
-            Err((_, true)) if encrypted && self.postgres.tls == TlsMode::Prefer => {
+            Err((with_tls, true)) if encrypted && self.postgres.tls == TlsMode::Prefer => {
                 let connected = wire::connect_with(&self.postgres, TlsMode::Disable, host, address).await?;
                 address = connected.address;
-                self.log_in(host, connected).await
+                match self.log_in(host, connected).await {
+                    // Only the first refusal can name a missing client certificate.
+                    Err((without_tls, true)) => Err((with_tls.with_source(without_tls), true)),
+                    logged_in => logged_in,
+                }
             }
             logged_in => logged_in,
         }

@@ -324,3 +324,18 @@ async fn proxy_is_refused_unless_trusted() {
         drop((guard, taken));
     }
 }
+
+/// The server answers as it does for a wrong password.
+#[tokio::test]
+async fn advice_for_a_refused_login_names_the_client_certificate() {
+    for port in both() {
+        let user = unique("x509");
+        let create = format!("CREATE USER '{user}'@'%' IDENTIFIED BY 'x' REQUIRE X509");
+        SqlSession::admin(port).await.value(&create).await;
+        let error = locks_of(options(port).user(user).password("x")).check().await.unwrap_err();
+        assert!(
+            error.kind() == ErrorKind::Misconfigured && error.to_string().contains("client certificate"),
+            "{error}"
+        );
+    }
+}

@@ -206,3 +206,20 @@ fn backend_that_was_not_started_is_an_error() {
 fn block_on<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
 }
+
+#[cfg(feature = "thin")]
+#[test]
+fn pooled_server_behind_an_alias_is_rejected() {
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/oracle");
+    // The driver finds `tnsnames.ora` only through the environment.
+    if std::env::var("TNS_ADMIN").as_deref() != Ok(directory) {
+        let mut test = std::process::Command::new(std::env::current_exe().unwrap());
+        let output = test.arg("pooled_server_behind_an_alias").env("TNS_ADMIN", directory).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
+        return;
+    }
+    let backend = |alias| OracleBackend::new(Oracle::new(alias).unwrap().user("APP").password("x"));
+    backend("OWN").unwrap();
+    let error = backend("DRCP").unwrap_err();
+    assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains("pooled server"), "{error}");
+}

@@ -114,7 +114,7 @@ async fn doctor_reports_the_pooler() {
         (at(server.port()), Severity::Fine, "no pooler"),
         (at(in_sessions.port()).trust_pooler(true), Severity::Note, "options claim"),
         (at(in_transactions.port()).scope(Scope::Transaction), Severity::Warning, "each hold"),
-        (at(server.port()).scope(Scope::Transaction), Severity::Note, "transactions"),
+        (at(server.port()).scope(Scope::Transaction), Severity::Note, "own transaction"),
     ] {
         let findings = locks(options).diagnose().await.unwrap();
         let finding = findings.iter().find(|finding| finding.about == "pooler").unwrap();
