@@ -172,6 +172,7 @@ mod tests {
     fn urls_match_typed_options() {
         let host = |host: &str| MySql::host(host).unwrap();
         assert_parses("mysql://h", host("h"));
+        assert_parses("mysql://h?ssl-mode=DISABLED", host("h").tls(TlsMode::Disable));
         assert_parses("mysql://u@h:1/db", host("h:1").user("u").database("db"));
         assert_parses("mariadb://us%2Fer:p%40ss@[::1]:7/a", host("[::1]:7").user("us/er").password("x").database("a"));
         assert_parses("mysql://a:1,b/db", MySql::hosts(["a:1", "b"]).unwrap().database("db"));

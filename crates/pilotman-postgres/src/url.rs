@@ -272,6 +272,14 @@ mod tests {
     }
 
     #[test]
+    fn libpq_options_are_applied() {
+        let postgres =
+            Postgres::from_url("postgres://h?connect_timeout=7&application_name=app&options=-c%20a%3Db").unwrap();
+        assert_eq!(postgres.connect_timeout, Duration::from_secs(7));
+        assert_eq!((&*postgres.application_name, postgres.startup_options.as_deref()), ("app", Some("-c a=b")));
+    }
+
+    #[test]
     fn invalid_urls_are_explained() {
         for (text, expected) in [
             ("postgres://", "names no host"),

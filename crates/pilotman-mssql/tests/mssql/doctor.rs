@@ -49,6 +49,7 @@ fn of<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
 async fn findings_appear_and_vanish() {
     let server = server();
     let locks = locks(&server);
+    assert!(of(&locks.diagnose().await.unwrap(), "waiting").what.contains("worker thread of the server, up to 16"));
     for (about, usual, change, (severity, then)) in FINDINGS {
         for is_changed in [false, true, false] {
             server.permissions(ALL);

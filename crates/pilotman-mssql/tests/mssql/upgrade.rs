@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use pilotman_core::{LossReason, Release};
+use pilotman_core::{LossReason, Primitive, Release};
 use pilotman_testkit_mssql::{Fault, LockRow, Mode};
 
-use crate::common::{heartbeat, locks, locks_of, nothing_left, options, server, soon, until};
+use crate::common::{connection, heartbeat, locks, locks_of, nothing_left, options, server, soon, until};
 
 #[tokio::test]
 async fn upgradeable_read_has_its_own_session() {
@@ -166,4 +166,16 @@ async fn dotnet_rw_locks_exclude_mutexes() {
     assert!(dotnet.rw_lock("m").try_write().await.unwrap().is_none(), "the same program got both locks");
     mutex.release().await.unwrap();
     nothing_left(&server).await;
+}
+
+#[tokio::test]
+async fn holder_that_waits_for_its_upgrade_is_counted_once() {
+    let server = server();
+    let locks = locks_of(options(&server).dotnet_rw(true));
+    let _read = locks.rw_lock("r").read().await.unwrap();
+    let mut other = connection(&server).await;
+    let sql = "EXEC sp_getapplock 'r', 'Update', 'Session'; EXEC sp_getapplock 'r', 'Exclusive', 'Session'";
+    tokio::spawn(async move { other.execute(sql, &[]).await });
+    until("the upgrade waits", || server.locks().iter().any(|row| !row.granted)).await;
+    assert_eq!(locks.inspect("r", Primitive::Read).await.unwrap().holders.len(), 2);
 }
