@@ -83,7 +83,7 @@ impl Kind {
     }
 }
 
-/// A request without its wait.
+/// The parameters of an acquire, except for how long it waits.
 #[derive(Debug, Clone)]
 struct Plan {
     name: String,
@@ -275,13 +275,13 @@ form!(blocking, [pilotman_core::blocking], [], [], with_cancel);
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
     pub(crate) locks: Locks,
-    pub(crate) surface: Api,
+    pub(crate) api: Api,
 }
 
 impl Client {
     /// Returns the same locks, addressed by their physical names.
     pub(crate) fn with_physical_names(&self) -> Self {
-        Self { locks: self.locks.with_physical_names(), surface: self.surface.clone() }
+        Self { locks: self.locks.with_physical_names(), api: self.api.clone() }
     }
 
     pub(crate) fn lock(&self, kind: Kind, name: &str) -> Lock {
@@ -316,35 +316,35 @@ impl Client {
     }
 
     pub(crate) fn inspect(&self, kind: &Kind, name: &str) -> Result<pilotman_core::backend::Inspection> {
-        match &self.surface {
+        match &self.api {
             Api::Async(handle) => handle.block_on(self.locks.inspect(name, kind.primitive())),
             Api::Blocking => self.blocking().inspect(name, kind.primitive()),
         }
     }
 
     pub(crate) fn list(&self) -> Result<Vec<pilotman_core::backend::Inspection>> {
-        match &self.surface {
+        match &self.api {
             Api::Async(handle) => handle.block_on(self.locks.list()),
             Api::Blocking => self.blocking().list(),
         }
     }
 
     pub(crate) fn force_release(&self, kind: &Kind, name: &str) -> Result<Vec<pilotman_core::backend::Holder>> {
-        match &self.surface {
+        match &self.api {
             Api::Async(handle) => handle.block_on(self.locks.force_release(name, kind.primitive())),
             Api::Blocking => self.blocking().force_release(name, kind.primitive()),
         }
     }
 
     pub(crate) fn check(&self) -> Result<()> {
-        match &self.surface {
+        match &self.api {
             Api::Async(handle) => handle.block_on(self.locks.check()),
             Api::Blocking => self.blocking().check(),
         }
     }
 
     pub(crate) fn close(&self) {
-        match &self.surface {
+        match &self.api {
             Api::Async(handle) => handle.block_on(self.locks.close()),
             Api::Blocking => self.blocking().close(),
         }
@@ -393,8 +393,8 @@ impl Lock {
 
     /// Calls one of the four acquire methods.
     pub(crate) fn get(&self, wait: Wait) -> Result<Option<Hold>> {
-        let Self { client: Client { locks, surface }, plan } = self.clone();
-        match surface {
+        let Self { client: Client { locks, api }, plan } = self.clone();
+        match api {
             Api::Async(handle) => {
                 let task = handle.spawn(async move { asynchronous::acquire(&locks, &plan, wait).await });
                 // Pass a panic of the task on to the case.
@@ -456,7 +456,7 @@ impl Lock {
         }
     }
 
-    /// Waits until others, which are acquiring the lock, have it.
+    /// Waits until another client's pending acquire has taken the lock.
     #[track_caller]
     pub(crate) fn becomes_taken(&self) {
         let start = Instant::now();
@@ -483,8 +483,8 @@ impl Lock {
     /// Starts an acquire without waiting for its task or thread, which calls `on_start` first.
     pub(crate) fn spawn(&self, wait: Wait, on_start: impl FnOnce() + Send + 'static) -> Pending {
         let (sender, arrived) = mpsc::channel();
-        let Self { client: Client { locks, surface }, mut plan } = self.clone();
-        match surface {
+        let Self { client: Client { locks, api }, mut plan } = self.clone();
+        match api {
             Api::Async(handle) => {
                 let for_task = handle.clone();
                 let task = handle.spawn(async move {
@@ -522,7 +522,7 @@ impl Lock {
     }
 }
 
-/// In milliseconds: the maximum of all backends in this program.
+/// The settle time in milliseconds: the maximum over all backends in this program.
 static SETTLE: AtomicU64 = AtomicU64::new(120);
 
 /// Returns the time after which a started wait has certainly joined the queue.

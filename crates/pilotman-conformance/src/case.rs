@@ -21,7 +21,7 @@ pub(crate) enum Forms {
 pub(crate) struct Case {
     pub(crate) group: &'static str,
     pub(crate) name: &'static str,
-    /// The claims that it needs and tests, by their names in [`Capabilities::claims`].
+    /// The claims that the case needs and tests, by their names in [`Capabilities::claims`].
     pub(crate) needs: &'static [&'static str],
     pub(crate) forms: Forms,
     pub(crate) run: Run,
@@ -113,7 +113,7 @@ pub(crate) struct Variant {
     pub(crate) form: Form,
     exclusive: Option<Exclusive>,
     pub(crate) needs: Vec<&'static str>,
-    /// Whether it takes as long as a lease.
+    /// Whether the case has to wait for a lease to be renewed or to expire.
     pub(crate) waits_for_leases: bool,
     case: Run,
 }

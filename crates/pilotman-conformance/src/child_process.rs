@@ -88,13 +88,13 @@ impl ChildProcess {
         }
     }
 
-    /// Waits until it holds the lock. Returns the token, if there is one.
+    /// Waits until the child holds the lock. Returns its token, if any.
     #[track_caller]
     pub(crate) fn acquired(&self) -> Option<u64> {
         self.expect("acquired").parse().ok()
     }
 
-    /// Returns whether it prints nothing within this time.
+    /// Returns whether the child prints nothing for `time`.
     pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
         self.lines.recv_timeout(time).is_err()
     }
@@ -104,7 +104,7 @@ impl ChildProcess {
         writeln!(commands, "{command}").and_then(|()| commands.flush()).expect("a command to the other process");
     }
 
-    /// Tells it to release, and waits for that.
+    /// Makes the child release the lock, and waits for it to exit.
     #[track_caller]
     pub(crate) fn release(mut self) {
         self.command("release");
@@ -112,17 +112,16 @@ impl ChildProcess {
         self.wait_for_exit();
     }
 
-    /// Tells it to exit without a release.
+    /// Makes the child exit without releasing the lock.
     pub(crate) fn abandon(&mut self) {
         self.command("abandon");
     }
 
-    /// Kills it.
     pub(crate) fn kill(&mut self) {
         self.child.kill().expect("to kill the other process");
     }
 
-    /// Waits for its exit, and panics if that was not successful.
+    /// Waits for the child to exit, and panics if it failed.
     #[track_caller]
     pub(crate) fn wait_for_exit(mut self) {
         drop(self.commands.take());
@@ -133,7 +132,7 @@ impl ChildProcess {
 
 impl Drop for ChildProcess {
     fn drop(&mut self) {
-        // It may have ended already, but must not remain as a zombie.
+        // The child may have exited already. Reap it either way.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -15,7 +15,7 @@ use crate::under_test::{LoseHold, UnderTest};
 /// The time limit for steps that take milliseconds on an idle machine.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// See the [module](self).
+/// Gives a case its clients and unique names, and checks for leftover holds when the case ends.
 pub(crate) struct Ctx {
     pub(crate) under_test: Arc<UnderTest>,
     pub(crate) place: String,
@@ -68,7 +68,7 @@ impl Ctx {
         self.client_with(LockOptions::default())
     }
 
-    /// Returns locks with the short lease, if the backend has leases. What only a renewal can find is then found soon.
+    /// Returns a client with the short lease, if the backend has leases, so that renewals detect a loss quickly.
     pub(crate) fn brief_client(&self) -> Client {
         let mut options = LockOptions::default();
         options.lease = self.capabilities.lease.map(|_| self.lease());
@@ -79,8 +79,8 @@ impl Ctx {
         // If waiters poll, cases with many clients would take minutes with the default interval, and prove no more.
         options.retry = Some(Duration::from_millis(50));
         let locks = Locks::builder_shared(self.under_test.backend(&self.place)).options(options).build();
-        // Connect now, because that may take long on a busy machine and is not part of the cases. They notice errors
-        // themselves.
+        // Connect up front, so that a slow connection doesn't count against a case's timeouts. Any error will recur in
+        // the case itself.
         drop(pilotman_core::blocking::Locks::from(locks.clone()).check());
         Client { locks, surface: self.surface() }
     }

@@ -1,6 +1,6 @@
 //! A backend that injects faults between the engine and another backend.
 //!
-//! [`Faulty`] forwards every call to the inner backend. It hides that this one is local, so the engine treats it like a
+//! [`Faulty`] forwards every call to the inner backend. It hides whether that backend is local, so the engine treats it like a
 //! server. [`Faults`] sets the faults of each operation at any time, and logs the calls.
 //!
 //! ```
@@ -91,13 +91,13 @@ impl Operation {
 /// The fault of a call.
 #[derive(Debug, Clone)]
 enum Fault {
-    /// It hangs until the fault is healed, and is not forwarded before.
+    /// The call hangs, and is only forwarded once the fault is healed.
     Hang,
-    /// It fails without being forwarded: a number of times, or until the fault is healed.
+    /// The call fails without being forwarded, either a number of times or until the fault is healed.
     Fail(Error, Option<usize>),
-    /// It is forwarded after this delay.
+    /// The call is forwarded after this delay.
     Delay(Duration),
-    /// It is forwarded, but returns after this delay. `None`: it never returns, even if the fault is healed.
+    /// The call is forwarded, but its reply is delayed. `None` drops the reply for good.
     DelayReply(Option<Duration>),
 }
 
@@ -341,7 +341,7 @@ impl fmt::Debug for Faults {
     }
 }
 
-/// A backend with faults; see the [module](self).
+/// A backend wrapper that injects faults. The [module docs](self) have an example.
 #[derive(Debug)]
 pub struct Faulty {
     inner: Arc<dyn Backend>,
@@ -384,7 +384,7 @@ impl Faulty {
         self
     }
 
-    /// Returns the control of the faults and the log of calls.
+    /// Returns the handle that sets faults and reads the call log.
     pub fn faults(&self) -> Faults {
         self.faults.clone()
     }

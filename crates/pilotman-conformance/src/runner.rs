@@ -14,7 +14,7 @@ use crate::child_process;
 use crate::context::{Ctx, random};
 use crate::under_test::UnderTest;
 
-/// The time limit of a case. One that takes longer hangs.
+/// A case that takes longer than this is considered hung.
 const CASE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The number of names that the quick tier holds at once.
@@ -158,21 +158,21 @@ fn trials_of(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (Vec<T
 
 /// Cases with many locks or callers. They run one at a time, because several would exceed the limit of open files or
 /// overload a slow server.
-const CROWDS: [&str; 5] = [
+const HEAVY_CASES: [&str; 5] = [
     "a_prefix_is_another_name",
     "many_names_at_once",
     "many_waiters_on_one_name",
     "odd_names_are_different_locks",
     "parallelism",
 ];
-static CROWD: Mutex<()> = Mutex::new(());
+static HEAVY_CASE_MUTEX: Mutex<()> = Mutex::new(());
 
 fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Variant) -> Trial {
     let (under_test, place) = (under_test.clone(), place.clone());
     let name = format!("{prefix}{}", variant.name);
     Trial::ignorable_test(name.clone(), move || {
-        let is_crowd = CROWDS.iter().any(|case| variant.name.ends_with(case));
-        let _turn = is_crowd.then(|| CROWD.lock().unwrap_or_else(PoisonError::into_inner));
+        let is_heavy = HEAVY_CASES.iter().any(|case| variant.name.ends_with(case));
+        let _turn = is_heavy.then(|| HEAVY_CASE_MUTEX.lock().unwrap_or_else(PoisonError::into_inner));
         // Run the case on its own thread, to detect a hang.
         let (sender, done) = std::sync::mpsc::channel();
         let case = std::thread::Builder::new().name(name).spawn(move || {

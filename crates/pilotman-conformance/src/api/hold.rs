@@ -92,7 +92,7 @@ impl Hold {
     pub(crate) fn into_async_guard(self) -> pilotman_core::Guard {
         match self.0 {
             Inner::Async(asynchronous::Hold::Plain(guard), _) => guard,
-            _ => panic!("only for plain holds of the async surface"),
+            _ => panic!("only for plain holds of the async API"),
         }
     }
 }

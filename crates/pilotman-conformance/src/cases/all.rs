@@ -27,7 +27,7 @@ fn sorted_and_without_duplicates(ctx: &Ctx) {
     let mut sorted = vec![name("B"), name("a"), name("b"), name("é")];
     sorted.sort_unstable();
     let all = ctx.handle().block_on(client.locks.acquire_all(&given)).unwrap();
-    assert_eq!(all.names().collect::<Vec<_>>(), sorted, "by the bytes of the names");
+    assert_eq!(all.names().collect::<Vec<_>>(), sorted, "names should be sorted bytewise");
     assert_eq!(all.state(), HoldState::Held);
     sorted.iter().for_each(|name| client.mutex(name).must_be_taken());
     assert_eq!(ctx.handle().block_on(all.release()).unwrap(), Release::Released);
@@ -89,7 +89,7 @@ fn loss_of_one_is_told(ctx: &Ctx) {
     let hold = lock.take();
     assert_eq!(hold.lost_within(Duration::from_millis(50)), None);
     assert!(ctx.lose(&lock, &hold));
-    hold.lost_within(STEP_TIMEOUT).expect("the loss of one is a loss");
+    hold.lost_within(STEP_TIMEOUT).expect("losing one of the locks should be reported");
     assert_eq!(hold.state(), HoldState::Lost);
     assert!(matches!(hold.try_release().unwrap(), Release::AlreadyLost(_)));
     assert_eq!(

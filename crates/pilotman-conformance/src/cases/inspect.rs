@@ -31,7 +31,7 @@ fn holders(client: &Client, kind: &Kind, name: &str) -> usize {
 }
 
 #[track_caller]
-fn becomes(client: &Client, kind: &Kind, name: &str, count: usize) {
+fn wait_for_holders(client: &Client, kind: &Kind, name: &str, count: usize) {
     eventually(STEP_TIMEOUT, "the backend reports all holders", || match holders(client, kind, name) {
         found if found == count => Ok(()),
         found => Err(format!("{found} instead of {count}")),
@@ -45,10 +45,10 @@ fn shows_the_holder(ctx: &Ctx, x: Exclusive) {
         kind => kind,
     };
     let others = if x == Exclusive::Semaphore5 { 4 } else { 0 };
-    becomes(&other, &kind, &name, others);
+    wait_for_holders(&other, &kind, &name, others);
     let hold = x.lock(&client, &name).take();
-    for looking in [&client, &other] {
-        becomes(looking, &kind, &name, others + 1);
+    for inspector in [&client, &other] {
+        wait_for_holders(inspector, &kind, &name, others + 1);
     }
     let found = other.inspect(&kind, &name).unwrap();
     assert!(!found.physical.is_empty());
@@ -59,7 +59,7 @@ fn shows_the_holder(ctx: &Ctx, x: Exclusive) {
         assert!(tokens.is_empty() || tokens.contains(&token), "{found:?} doesn't contain the token {token}");
     }
     hold.release();
-    becomes(&other, &kind, &name, others);
+    wait_for_holders(&other, &kind, &name, others);
 }
 
 fn shows_readers(ctx: &Ctx) {
@@ -72,16 +72,16 @@ fn shows_readers(ctx: &Ctx) {
         found => Err(format!("{found}")),
     });
     first.release();
-    becomes(&client, &Kind::Reader, &name, 1);
+    wait_for_holders(&client, &Kind::Reader, &name, 1);
     second.release();
-    becomes(&client, &Kind::Reader, &name, 0);
+    wait_for_holders(&client, &Kind::Reader, &name, 0);
 }
 
 fn a_free_name_has_no_holder(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
     assert_eq!(holders(&client, &Kind::Mutex, &name), 0, "nobody has ever used it");
     client.mutex(&name).take().release();
-    becomes(&client, &Kind::Mutex, &name, 0);
+    wait_for_holders(&client, &Kind::Mutex, &name, 0);
 }
 
 fn list_has_what_is_held(ctx: &Ctx) {

@@ -64,11 +64,15 @@ fn loss_is_told_before_others_hold(ctx: &Ctx) {
     faults.hang_all();
     let waiter = other.mutex(&name).start_waiting();
     let reason = hold.lost_within(ctx.lease() + STEP_TIMEOUT).expect("the loss is reported");
-    let told = Instant::now();
+    let reported_at = Instant::now();
     assert_eq!(reason, LossReason::Expired);
     let (next, got) = waiter.hold_within(ctx.lease() + STEP_TIMEOUT);
     // Different threads measured the two times, so allow a small difference.
-    assert!(told <= got + Duration::from_millis(20), "reported {:?} after another holder had the lock", told - got);
+    assert!(
+        reported_at <= got + Duration::from_millis(20),
+        "reported {:?} after another holder had the lock",
+        reported_at - got
+    );
     assert_eq!(hold.guard().remaining(), Some(Duration::ZERO));
     faults.heal();
     assert_eq!(hold.try_release().unwrap(), Release::AlreadyLost(LossReason::Expired));

@@ -90,7 +90,7 @@ fn an_old_witness_is_harmless(ctx: &Ctx, x: Exclusive) {
     hold.release();
     assert_eq!(old.state(), HoldState::Released);
     let newer = lock.take();
-    assert_eq!(old.state(), HoldState::Released, "the witness belongs to the hold, not to the name");
+    assert_eq!(old.state(), HoldState::Released, "the handle belongs to the hold, not to the name");
     assert_eq!(old.ensure_held().unwrap_err().kind(), ErrorKind::Lost);
     drop((old.clone(), old, lost));
     assert_eq!(newer.state(), HoldState::Held);

@@ -25,50 +25,50 @@ fn freed_within(ctx: &Ctx) -> Duration {
 fn excludes(ctx: &Ctx, x: Exclusive) {
     let (client, name) = (ctx.client(), x.name(ctx));
     let lock = x.lock(&client, &name);
-    let taker = ChildProcess::start(ctx, lock.kind(), &name, &Task::Hold);
-    taker.acquired();
+    let child = ChildProcess::start(ctx, lock.kind(), &name, &Task::Hold);
+    child.acquired();
     lock.must_be_taken();
     let waiter = lock.start_waiting();
     assert!(waiter.is_waiting());
-    taker.release();
+    child.release();
     waiter.hold_within(STEP_TIMEOUT).0.release();
 }
 
 fn waits_for_us(ctx: &Ctx, x: Exclusive) {
     let (client, name) = (ctx.client(), x.name(ctx));
     let hold = x.lock(&client, &name).take();
-    let taker = ChildProcess::start(ctx, &x.kind(&name), &name, &Task::Hold);
-    assert!(taker.is_silent_for(Duration::from_millis(300)), "the lock is held here");
+    let child = ChildProcess::start(ctx, &x.kind(&name), &name, &Task::Hold);
+    assert!(child.is_silent_for(Duration::from_millis(300)), "the lock is held here");
     hold.release();
-    taker.acquired();
+    child.acquired();
     x.lock(&client, &name).must_be_taken();
-    taker.release();
+    child.release();
 }
 
 fn waiting_while_held(ctx: &Ctx, lock: &Lock) -> (ChildProcess, Pending) {
-    let taker = ChildProcess::start(ctx, lock.kind(), lock.name(), &Task::Hold);
-    taker.acquired();
+    let child = ChildProcess::start(ctx, lock.kind(), lock.name(), &Task::Hold);
+    child.acquired();
     let waiter = lock.start_waiting();
     assert!(waiter.is_waiting(), "the other process holds the lock");
-    (taker, waiter)
+    (child, waiter)
 }
 
 fn exit_without_release(ctx: &Ctx, x: Exclusive) {
     let (client, name) = (ctx.client(), x.name(ctx));
-    let (mut taker, waiter) = waiting_while_held(ctx, &x.lock(&client, &name));
+    let (mut child, waiter) = waiting_while_held(ctx, &x.lock(&client, &name));
     let start = Instant::now();
-    taker.abandon();
+    child.abandon();
     let (hold, at) = waiter.hold_within(freed_within(ctx));
     println!("free {:?} after the exit", at - start);
     hold.release();
-    taker.wait_for_exit();
+    child.wait_for_exit();
 }
 
 fn kill(ctx: &Ctx, x: Exclusive) {
     let (client, name) = (ctx.client(), x.name(ctx));
-    let (mut taker, waiter) = waiting_while_held(ctx, &x.lock(&client, &name));
+    let (mut child, waiter) = waiting_while_held(ctx, &x.lock(&client, &name));
     let start = Instant::now();
-    taker.kill();
+    child.kill();
     let (hold, at) = waiter.hold_within(freed_within(ctx));
     println!("free {:?} after the kill", at - start);
     hold.release();
@@ -80,7 +80,7 @@ fn no_update_is_lost(ctx: &Ctx) {
     let name = ctx.mutex_name();
     let file = std::env::temp_dir().join(format!("pilotman-{name}"));
     std::fs::write(&file, "0\n").expect("a temporary file");
-    let takers: Vec<_> = (0..PROCESSES)
+    let children: Vec<_> = (0..PROCESSES)
         .map(|_| ChildProcess::start(ctx, &Kind::Mutex, &name, &Task::Count { rounds: ROUNDS, file: &file }))
         .collect();
     // This process counts, too.
@@ -93,8 +93,8 @@ fn no_update_is_lost(ctx: &Ctx) {
         std::fs::write(&file, format!("{}\n{tokens}", count + 1)).expect("the file");
         hold.release();
     }
-    for taker in takers {
-        taker.wait_for_exit();
+    for child in children {
+        child.wait_for_exit();
     }
     let text = std::fs::read_to_string(&file).expect("the file");
     std::fs::remove_file(&file).expect("the file");

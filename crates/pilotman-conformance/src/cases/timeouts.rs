@@ -64,7 +64,7 @@ fn a_hung_server_does_not_hang_an_acquire(ctx: &Ctx) {
         let (limit, start) = (Duration::from_millis(millis), Instant::now());
         let got = client.mutex(&name).get(Wait::For(limit));
         let taken = start.elapsed();
-        let error = got.expect_err("no response says that others have the lock");
+        let error = got.expect_err("an outage must not look like contention");
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         println!("a timeout of {limit:?} on a hung server took {taken:?}");
         assert!(taken < limit + MAX_DELAY, "a timeout of {limit:?} on a hung server took {taken:?}");
@@ -79,19 +79,19 @@ fn outage_is_no_contention(ctx: &Ctx) {
     client.mutex(&name).take().release();
     let limit = Duration::from_millis(100);
     let outage = || Error::unavailable("stopped by the test");
-    let faults_of_it: [(&str, &dyn Fn(Operation)); 3] = [
+    let outages: [(&str, &dyn Fn(Operation)); 3] = [
         ("hangs", &|operation| faults.hang(operation)),
         ("refuses", &|operation| faults.fail(operation, outage())),
         ("responds late", &|operation| faults.delay(operation, limit + MAX_DELAY)),
     ];
-    for (fault, begin) in faults_of_it {
+    for (fault, begin) in outages {
         [Operation::TryAcquire, Operation::Enqueue, Operation::Watch].into_iter().for_each(begin);
         for wait in [Wait::For(limit), Wait::Timeout(limit)] {
             // Use new names each time, because a late response grants the lock to a waiter of the same name.
             let names = [ctx.mutex_name(), ctx.mutex_name(), ctx.mutex_name()];
             for lock in [client.mutex(&names[0]), client.all(&[&names[1], &names[2]])] {
                 let start = Instant::now();
-                let error = lock.get(wait).expect_err("no response says that others have the lock");
+                let error = lock.get(wait).expect_err("an outage must not look like contention");
                 let taken = start.elapsed();
                 assert_eq!(error.kind(), ErrorKind::Unavailable, "the server {fault}: {error}");
                 assert!(taken < limit + MAX_DELAY, "the server {fault}: a timeout of {limit:?} took {taken:?}");

@@ -81,9 +81,9 @@ fn increase_over_processes(ctx: &Ctx) {
     };
     for _ in 0..2 {
         tokens.push(mine());
-        let taker = ChildProcess::start(ctx, &Kind::Mutex, &name, &Task::Hold);
-        tokens.push(taker.acquired().expect("the other process has a token"));
-        taker.release();
+        let child = ChildProcess::start(ctx, &Kind::Mutex, &name, &Task::Hold);
+        tokens.push(child.acquired().expect("the other process has a token"));
+        child.release();
     }
     tokens.push(mine());
     check_increase(&tokens);
@@ -138,7 +138,7 @@ fn stay_with_a_hold(ctx: &Ctx) {
         let (token, held) = (hold.fenced_token(), hold.guard().held());
         assert_eq!(held.token(), Some(token));
         hold.release();
-        assert_eq!(held.token(), Some(token), "a witness keeps the token of its hold");
+        assert_eq!(held.token(), Some(token), "a handle keeps the token of its hold");
     }
     assert!(client.mutex(&name).fenced().name() == name);
 }

@@ -42,15 +42,15 @@ fn readers_beside_one_upgradeable(ctx: &Ctx) {
     late.release();
 }
 
-/// Long enough for a server to say that there are readers, on a busy machine too.
-const ANSWERED: Duration = Duration::from_millis(500);
+/// Long enough for a server to report that there are readers, even on a busy machine.
+const UPGRADE_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn upgrade_waits_for_readers(ctx: &Ctx) {
     let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Upgradeable));
     let reader = other.reader(&name).take();
     let mut upgradeable = one.upgradeable(&name).take();
     assert!(!upgradeable.upgrade(Wait::Try), "a reader is there");
-    assert!(!upgradeable.upgrade(Wait::For(ANSWERED)), "a reader is there");
+    assert!(!upgradeable.upgrade(Wait::For(UPGRADE_TIMEOUT)), "a reader is there");
     reader.release();
     assert!(upgradeable.upgrade(Wait::Try), "nobody else is there");
     for client in [&one, &other] {
@@ -99,7 +99,7 @@ fn an_upgrade_that_timed_out_leaves_a_read(ctx: &Ctx) {
     let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Upgradeable));
     let reader = other.reader(&name).take();
     let mut upgradeable = one.upgradeable(&name).take();
-    assert!(!upgradeable.upgrade(Wait::For(ANSWERED)));
+    assert!(!upgradeable.upgrade(Wait::For(UPGRADE_TIMEOUT)));
     assert_eq!(upgradeable.state(), HoldState::Held);
     other.reader(&name).take().release();
     other.upgradeable(&name).must_be_taken();

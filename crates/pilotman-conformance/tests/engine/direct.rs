@@ -124,7 +124,7 @@ fn dropped_attempt_and_release_leave_nothing() {
     }
 }
 
-/// The release of what the failed attempt may have got continues in the background.
+/// The cleanup of the failed attempt continues in the background.
 #[test]
 fn the_timeout_holds_while_an_attempt_is_withdrawn() {
     let world = direct_world();

@@ -9,7 +9,7 @@ use pilotman_core::{ErrorKind, Guard, HoldState, LossReason, Release};
 use crate::world::*;
 
 #[test]
-fn the_first_renewal_is_at_a_third_and_the_next_ones_too() {
+fn lease_is_renewed_every_third_of_its_length() {
     let world = world();
     let guard = world.take("a");
     world.advance_to(10 * SECOND - MILLI);
@@ -22,7 +22,7 @@ fn the_first_renewal_is_at_a_third_and_the_next_ones_too() {
 }
 
 #[test]
-fn renewals_of_many_go_out_together() {
+fn renewals_are_batched() {
     let world = world();
     let guards: Vec<_> = (0..200)
         .map(|i| {
