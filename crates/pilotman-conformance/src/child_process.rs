@@ -173,7 +173,7 @@ fn run(backends: &[UnderTest], command: &Value) -> Result<(), String> {
     let mut options = LockOptions::default();
     options.lease = command["lease_ms"].as_u64().map(Duration::from_millis);
     let locks = Locks::builder_shared(under_test.backend(&text("place")?)).options(options).build();
-    let client = Client { locks, surface: Api::Blocking };
+    let client = Client { locks, api: Api::Blocking };
     let fenced = command["fenced"] == json!(true) && !matches!(kind, Kind::Upgradeable | Kind::All(_));
     let mut lock = client.lock(kind, &text("name")?);
     if fenced {

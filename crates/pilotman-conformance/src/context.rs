@@ -56,7 +56,7 @@ impl Ctx {
         self.runtime.handle()
     }
 
-    fn surface(&self) -> Api {
+    fn api(&self) -> Api {
         match self.form {
             Form::Async => Api::Async(self.runtime.handle().clone()),
             Form::Blocking => Api::Blocking,
@@ -82,14 +82,14 @@ impl Ctx {
         // Connect up front, so that a slow connection doesn't count against a case's timeouts. Any error will recur in
         // the case itself.
         drop(pilotman_core::blocking::Locks::from(locks.clone()).check());
-        Client { locks, surface: self.surface() }
+        Client { locks, api: self.api() }
     }
 
     /// Returns locks on a new backend behind a [`Faulty`].
     pub(crate) fn faulty(&self) -> (Client, Faults) {
         let backend = Faulty::over(self.under_test.backend(&self.place));
         let faults = backend.faults();
-        (Client { locks: Locks::new(backend), surface: self.surface() }, faults)
+        (Client { locks: Locks::new(backend), api: self.api() }, faults)
     }
 
     /// Returns a new name.
@@ -181,9 +181,9 @@ impl Ctx {
             drop(hold);
         }
         // A task that still runs and holds a lock counts as left behind.
-        let surface = Api::Blocking;
+        let api = Api::Blocking;
         let locks = Locks::builder_shared(self.under_test.backend(&self.place)).build();
-        let client = Client { locks, surface };
+        let client = Client { locks, api };
         let used = self.used.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner());
         // If there are thousands of names, check some of them.
         let step = (used.len() / 50).max(1);

@@ -70,8 +70,8 @@ fn is_not_told_after_a_release(ctx: &Ctx, x: Exclusive) {
         }
         let lost = hold.guard().lost();
         hold.release();
-        let told = ctx.handle().block_on(async { tokio::time::timeout(Duration::from_millis(150), lost).await });
-        assert!(told.is_err(), "a release is not a loss: {told:?}");
+        let reported = ctx.handle().block_on(async { tokio::time::timeout(Duration::from_millis(150), lost).await });
+        assert!(reported.is_err(), "a release is not a loss: {reported:?}");
     }
 }
 
@@ -175,8 +175,8 @@ fn hold_at_most(ctx: &Ctx) {
     let hold = client.mutex(&name).hold_at_most(limit).take();
     let waiter = other.mutex(&name).start_waiting();
     assert_eq!(hold.lost_within(STEP_TIMEOUT), Some(LossReason::HoldLimit));
-    let told = start.elapsed();
-    assert!(told >= limit, "a limit of {limit:?} ended after {told:?}");
+    let reported = start.elapsed();
+    assert!(reported >= limit, "a limit of {limit:?} ended after {reported:?}");
     assert_eq!(hold.state(), HoldState::Lost);
     let (next, _) = waiter.hold_within(STEP_TIMEOUT);
     assert_eq!(hold.try_release().unwrap(), Release::AlreadyLost(LossReason::HoldLimit));
