@@ -1,4 +1,4 @@
-//! Processes whose tasks take one lock in turns, and what that comes to.
+//! Runs worker processes that contend for one lock, and aggregates their results.
 
 use std::future::Future;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -11,19 +11,19 @@ use tokio::task::JoinSet;
 use crate::history::{Hold, Summary};
 use crate::{Failure, figure, machine_time, quantile};
 
-/// Who takes a lock again and again: one task.
+/// A task that repeatedly acquires and releases a lock.
 pub trait Contender: Send + 'static {
-    /// Waits for the lock. Its token, or 0 where there is none.
+    /// Waits for the lock. Returns the fencing token, or 0 if there is none.
     fn take(&mut self) -> impl Future<Output = Result<u64, Failure>> + Send;
 
-    /// Gives it back.
-    fn give_back(&mut self) -> impl Future<Output = Result<(), Failure>> + Send;
+    /// Releases the lock.
+    fn release(&mut self) -> impl Future<Output = Result<(), Failure>> + Send;
 }
 
-/// What one process does.
+/// The parameters of a worker process.
 #[derive(Debug, Clone)]
 pub struct Work {
-    /// With what: a word that only the measuring program understands.
+    /// The implementation to measure. Each benchmark defines its own names.
     pub side: String,
     /// Where the servers listen.
     pub ports: Vec<u16>,
@@ -31,9 +31,9 @@ pub struct Work {
     pub tasks: usize,
     /// How long each hold lasts.
     pub hold: Duration,
-    /// Each task takes the lock until so much time has passed, or so many times.
+    /// Each task stops after this time or after `rounds` holds, whichever comes first.
     pub time: Duration,
-    /// See [`Self::time`].
+    /// The maximum number of holds per task.
     pub rounds: usize,
 }
 
@@ -60,7 +60,7 @@ impl Work {
     }
 }
 
-/// The process, seen from the one that started it.
+/// A handle to a worker process.
 #[derive(Debug)]
 pub struct Worker {
     process: Child,
@@ -69,11 +69,11 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Starts this program again, with `worker` as its first argument, and waits until it has its connections.
+    /// Spawns this program with `worker` as its first argument, and waits until it has connected.
     ///
     /// # Errors
     ///
-    /// When it doesn't come so far.
+    /// If the worker fails to start or connect.
     pub fn start(work: &Work) -> Result<Self, Failure> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("worker").args(work.arguments()).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -89,20 +89,20 @@ impl Worker {
         Ok(worker)
     }
 
-    /// Lets it begin.
+    /// Signals the worker to start contending.
     ///
     /// # Errors
     ///
-    /// When it has ended.
+    /// If the worker has exited.
     pub fn go(&mut self) -> io::Result<()> {
         writeln!(self.input, "go")
     }
 
-    /// Its holds, when it has ended.
+    /// Waits for the worker to exit, and returns its holds.
     ///
     /// # Errors
     ///
-    /// When it failed.
+    /// If the worker failed.
     pub fn holds(mut self, process: usize) -> Result<Vec<Hold>, Failure> {
         let mut text = String::new();
         self.output.read_to_string(&mut text)?;
@@ -116,7 +116,7 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // It has ended, unless something failed; then its end is all there is left to see to.
+        // The worker is only still running after a failure. Kill it in that case.
         let ended = self.process.try_wait().and_then(|status| match status {
             Some(_) => Ok(()),
             None => self.process.kill().and_then(|()| self.process.wait()).map(drop),
@@ -127,11 +127,11 @@ impl Drop for Worker {
     }
 }
 
-/// The process itself: its arguments are those after `worker`.
+/// The entry point of a worker process. Takes the arguments after `worker`.
 ///
 /// # Errors
 ///
-/// Whatever `connect` and the contenders return.
+/// Any error of `connect` or of a contender.
 pub fn run<C: Contender, F: Future<Output = Result<Vec<C>, Failure>>>(
     arguments: &[&str],
     connect: impl FnOnce(Work) -> F,
@@ -155,7 +155,7 @@ async fn contend<C: Contender>(
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
     if line != "go\n" {
-        return Err("nobody says when to start any more".into());
+        return Err("the parent process sent no start signal".into());
     }
     let mut tasks: JoinSet<_> = contenders.into_iter().map(|contender| take_turns(contender, work.clone())).collect();
     let mut holds = Vec::new();
@@ -176,17 +176,17 @@ async fn take_turns(mut contender: impl Contender, work: Work) -> Result<Vec<Hol
             tokio::time::sleep(work.hold).await;
         }
         let released = machine_time();
-        contender.give_back().await?;
+        contender.release().await?;
         holds.push(Hold { process: 0, asked, acquired, released, token });
     }
     Ok(holds)
 }
 
-/// What several runs of one side come to.
+/// The combined results of several runs of one implementation.
 #[derive(Debug, Default)]
 pub struct Turns {
     all: Summary,
-    /// Of all servers together, divided by their number.
+    /// The mean number of requests per server.
     requests: f64,
     holds: usize,
     time: Duration,
@@ -194,11 +194,11 @@ pub struct Turns {
 }
 
 impl Turns {
-    /// Lets so many processes contend. `requests` tells how many requests all servers together have had so far, or zero.
+    /// Runs one turn with this number of workers. `requests` returns the servers' total request count, or zero.
     ///
     /// # Errors
     ///
-    /// When a process fails, or what they tell is not of a lock.
+    /// If a worker fails, or the history shows overlapping holds or decreasing tokens.
     pub fn take(
         &mut self,
         processes: usize,
@@ -223,23 +223,23 @@ impl Turns {
         Ok(())
     }
 
-    /// From a release to the acquire of another process, in milliseconds: the value below which this share of them lies.
+    /// Returns a quantile of the cross-process hand-off latency, in milliseconds.
     pub fn elsewhere(&self, share: f64) -> f64 {
         quantile(&self.all.elsewhere, share)
     }
 
-    /// Requests to each server for each hold.
+    /// Returns the number of requests per server and hold.
     pub fn requests_each(&self) -> f64 {
         self.requests / self.holds as f64
     }
 
-    /// The longest wait by the mean wait: of the turns the one in the middle, for the longest of all waits is the
-    /// machine's doing.
+    /// Returns the ratio of the longest wait to the mean wait. Uses the median over the turns, because the overall
+    /// maximum mostly reflects machine noise.
     pub fn unfairness(&self) -> f64 {
         quantile(&self.unfairness, 0.5)
     }
 
-    /// Prints what is not compared with anything.
+    /// Prints the absolute figures.
     pub fn report(&self, what: &str) {
         let all = &self.all;
         figure(&format!("{what}-elsewhere-p50"), self.elsewhere(0.5), "ms");
@@ -254,7 +254,7 @@ impl Turns {
     }
 }
 
-/// Prints what all rows say of a contended lock: ours against another.
+/// Prints the standard contention figures for pilotman and a baseline.
 pub fn compare(what: &str, ours: &Turns, other: &Turns, name: &str) {
     figure(&format!("{what}-p50"), ours.elsewhere(0.5) / other.elsewhere(0.5), "×");
     figure(&format!("{what}-p99"), ours.elsewhere(0.99), "ms");

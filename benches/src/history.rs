@@ -1,36 +1,36 @@
-//! Who held the lock when, over all processes, and what that says.
+//! The history of a lock's holds across processes, and statistics derived from it.
 
 use std::time::Duration;
 
 use crate::{Failure, milliseconds};
 
-/// One hold. Times are the machine's.
+/// One hold. Times come from the system-wide monotonic clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Hold {
-    /// Which process it was.
+    /// The index of the holder's process.
     pub process: usize,
     /// When the acquire was called.
     pub asked: Duration,
-    /// When it had returned.
+    /// When the acquire returned.
     pub acquired: Duration,
     /// When the release was called.
     pub released: Duration,
-    /// 0 for the bare list, which has none.
+    /// The fencing token, or 0 if there is none.
     pub token: u64,
 }
 
 impl Hold {
-    /// As the process tells it, without which one it is.
+    /// Serializes the hold, without its process index.
     pub fn line(&self) -> String {
         let Self { asked, acquired, released, token, .. } = self;
         format!("{} {} {} {token}", asked.as_nanos(), acquired.as_nanos(), released.as_nanos())
     }
 
-    /// What [`Self::line`] wrote.
+    /// Parses the output of [`Self::line`].
     ///
     /// # Errors
     ///
-    /// When it is something else.
+    /// If the line is malformed.
     pub fn parse(process: usize, line: &str) -> Result<Self, Failure> {
         let numbers: Vec<u64> = line.split(' ').map(str::parse).collect::<Result<_, _>>()?;
         let [asked, acquired, released, token] = numbers[..] else {
@@ -41,23 +41,23 @@ impl Hold {
     }
 }
 
-/// What a history amounts to. Times in milliseconds.
+/// The latencies in a history, in milliseconds.
 #[derive(Debug, Default)]
 pub struct Summary {
-    /// From the start of a release to the return of the acquire of another process.
+    /// Cross-process hand-offs, from the start of a release to the return of the next acquire.
     pub elsewhere: Vec<f64>,
-    /// The same, where the next holder is of the same process.
+    /// Hand-offs within one process.
     pub here: Vec<f64>,
     /// How long each acquire took.
     pub waits: Vec<f64>,
 }
 
 impl Summary {
-    /// Puts the holds in order. Of the last `tail` holds nothing counts: towards the end fewer and fewer wait.
+    /// Summarizes a history. Ignores the last `tail` holds, because contention drops towards the end.
     ///
     /// # Errors
     ///
-    /// If two held the lock at once, or a later holder had a smaller token: then it is no lock that was measured.
+    /// If two holds overlap or a token decreases.
     pub fn of(mut holds: Vec<Hold>, tail: usize) -> Result<Self, Failure> {
         holds.sort_by_key(|hold| hold.acquired);
         let mut summary = Self::default();
@@ -67,7 +67,7 @@ impl Summary {
                 return Err(format!("two held the lock at once: {before:?} and {after:?}").into());
             }
             if after.token < before.token {
-                return Err(format!("the token went back: {before:?} and {after:?}").into());
+                return Err(format!("the token decreased: {before:?} and {after:?}").into());
             }
         }
         holds.truncate(holds.len().saturating_sub(tail));
@@ -80,19 +80,19 @@ impl Summary {
         Ok(summary)
     }
 
-    /// Adds what another run came to.
+    /// Adds the samples of another run.
     pub fn append(&mut self, mut other: Self) {
         self.elsewhere.append(&mut other.elsewhere);
         self.here.append(&mut other.here);
         self.waits.append(&mut other.waits);
     }
 
-    /// Not a number if there were no holds.
+    /// Returns the mean wait, or NaN if there were no holds.
     pub fn mean_wait(&self) -> f64 {
         self.waits.iter().sum::<f64>() / self.waits.len() as f64
     }
 
-    /// 0 if there were no holds.
+    /// Returns the longest wait, or 0 if there were no holds.
     pub fn longest_wait(&self) -> f64 {
         self.waits.iter().copied().fold(0.0, f64::max)
     }
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_are_between_neighbours_whatever_the_order_they_come_in() {
+    fn gaps_are_computed_in_acquire_order() {
         let holds = vec![hold(1, 0, 20, 30, 2), hold(0, 0, 5, 10, 1), hold(1, 25, 34, 40, 2), hold(0, 0, 50, 60, 3)];
         let summary = Summary::of(holds.clone(), 0).unwrap();
         assert_eq!((summary.elsewhere.as_slice(), summary.here.as_slice()), (&[10.0, 10.0][..], &[4.0][..]));
@@ -118,13 +118,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_lock_is_refused() {
+    fn overlapping_holds_and_decreasing_tokens_are_rejected() {
         assert!(Summary::of(vec![hold(0, 0, 5, 10, 1), hold(1, 0, 9, 12, 2)], 0).is_err());
         assert!(Summary::of(vec![hold(0, 0, 5, 10, 2), hold(1, 0, 11, 12, 1)], 0).is_err());
     }
 
     #[test]
-    fn a_line_is_read_as_it_was_written() {
+    fn hold_round_trips_through_its_line() {
         let read = Hold::parse(3, &hold(0, 1, 2, 3, 4).line()).unwrap();
         assert_eq!((read.process, read.line()), (3, "1000000 2000000 3000000 4".to_owned()));
         assert!(Hold::parse(0, "1 2 3").is_err() && Hold::parse(0, "a b c d").is_err());

@@ -1,4 +1,4 @@
-//! What the measuring programs share: figures, clocks, printing.
+//! Statistics, clocks and output shared by the benchmarks.
 
 #![forbid(unsafe_code)]
 
@@ -10,7 +10,7 @@ mod sides;
 
 pub use sides::{Sides, micros};
 
-/// Why a measuring program stopped.
+/// An error that aborts a benchmark.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// Prints one figure, as `cargo xtask bench` reads it.
@@ -18,25 +18,25 @@ pub fn figure(name: &str, value: f64, unit: &str) {
     println!("{}", serde_json::json!({ "name": name, "value": value, "unit": unit }));
 }
 
-/// Gives a lock back, which must have been held to this moment.
+/// Releases a blocking guard.
 ///
 /// # Errors
 ///
-/// When it had been lost: then the figures mean nothing.
-pub fn give_back_blocking(guard: pilotman::blocking::Guard) -> Result<(), Failure> {
-    returned(guard.release()?)
+/// If the release fails or the lock was lost, which invalidates the measurement.
+pub fn release_blocking(guard: pilotman::blocking::Guard) -> Result<(), Failure> {
+    check_released(guard.release()?)
 }
 
-/// Gives a lock back, which must have been held to this moment.
+/// Releases a guard.
 ///
 /// # Errors
 ///
-/// When it had been lost: then the figures mean nothing.
-pub async fn give_back(guard: pilotman::Guard) -> Result<(), Failure> {
-    returned(guard.release().await?)
+/// If the release fails or the lock was lost, which invalidates the measurement.
+pub async fn release(guard: pilotman::Guard) -> Result<(), Failure> {
+    check_released(guard.release().await?)
 }
 
-fn returned(release: pilotman::Release) -> Result<(), Failure> {
+fn check_released(release: pilotman::Release) -> Result<(), Failure> {
     match release {
         pilotman::Release::Released => Ok(()),
         pilotman::Release::AlreadyLost(reason) => Err(format!("the lock was lost: {reason:?}").into()),
@@ -54,7 +54,7 @@ pub fn quantile(values: &[f64], share: f64) -> f64 {
     sorted[((sorted.len() - 1) as f64 * share).round() as usize]
 }
 
-/// The value in the middle.
+/// Returns the median.
 ///
 /// # Panics
 ///
@@ -106,7 +106,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn processor_time_grows_with_work_and_machine_time_with_both() {
+    fn processor_time_and_machine_time_advance() {
         let (machine, processor) = (machine_time(), processor_time());
         let mut sum = 0_u64;
         for i in 0..1_000_000_u64 {

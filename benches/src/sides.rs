@@ -1,10 +1,10 @@
-//! Times side by side.
+//! Compares pilotman's timings with a baseline.
 
 use std::time::Instant;
 
 use crate::{figure, median};
 
-/// Our time for a pair beside that of the bare commands, round by round.
+/// Per-round times of an acquire and release, compared with the bare commands.
 #[derive(Debug, Default)]
 pub struct Sides {
     ours: Vec<f64>,
@@ -13,7 +13,7 @@ pub struct Sides {
 }
 
 impl Sides {
-    /// One round, in microseconds.
+    /// Records one round. Times are in microseconds.
     pub fn add(&mut self, ours: f64, bare: f64) {
         self.ours.push(ours);
         self.ratios.push(ours / bare);
@@ -28,7 +28,7 @@ impl Sides {
     }
 }
 
-/// The time since `start` for each of so many, in microseconds.
+/// Returns the time since `start` divided by `pairs`, in microseconds.
 pub fn micros(start: Instant, pairs: u32) -> f64 {
     start.elapsed().as_secs_f64() * 1e6 / f64::from(pairs)
 }

@@ -1,4 +1,4 @@
-//! The Azure backend against the bare requests of the same client, on an Azurite of our own.
+//! Benchmarks the Azure backend against bare SDK requests, on a private Azurite.
 
 #[cfg(unix)]
 #[path = "azure/pair.rs"]
@@ -9,7 +9,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => pair::measure(61),
-        // For whoever works on it.
+        // A quick run for development.
         ["short"] => pair::measure(5),
         _ => Err("the only part is: short".into()),
     }
@@ -17,6 +17,6 @@ fn main() -> Result<(), pilotman_bench::Failure> {
 
 #[cfg(not(unix))]
 fn main() {
-    eprintln!("the server that this measures against is not started on this system");
+    eprintln!("this benchmark is not supported on this platform");
     std::process::exit(1);
 }

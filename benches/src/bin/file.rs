@@ -1,4 +1,4 @@
-//! The file backend against bare `flock`, and how fast a waiter of another process wakes.
+//! Benchmarks the file backend against bare `flock`, and measures cross-process wakeup latency.
 
 #[cfg(unix)]
 #[path = "file/pair.rs"]
@@ -16,7 +16,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
             let directory = tempfile::tempdir()?;
             wake::measure(&format!("file://{}", directory.path().display())).map(drop)
         }
-        // How this program starts itself as the other process.
+        // The benchmark spawns itself as the holder process.
         ["hold", url] => wake::hold(url),
         _ => Err("this program takes no arguments".into()),
     }

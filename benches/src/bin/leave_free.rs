@@ -1,4 +1,5 @@
-//! What a program that polls gets of a mutex that six of `pilotman` always want, with `leave-free=20%`, and what that costs these.
+//! Measures `leave-free=20%`: how often a polling client gets a mutex that six pilotman clients contend for, and how
+//! much throughput those six lose.
 
 #[cfg(unix)]
 fn main() -> Result<(), pilotman_bench::Failure> {
@@ -7,7 +8,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
 
 #[cfg(not(unix))]
 fn main() {
-    eprintln!("the programs that this measures against are not started on this system");
+    eprintln!("this benchmark is not supported on this platform");
     std::process::exit(1);
 }
 
@@ -16,13 +17,13 @@ mod unix {
     use std::time::{Duration, Instant};
 
     use pilotman::{Locks, Primitive};
-    use pilotman_bench::{Failure, figure, give_back};
+    use pilotman_bench::{Failure, figure, release};
     use pilotman_testkit::plain_lock::PlainLock;
     use pilotman_testkit::servers::redis::Node;
     use tokio::runtime::Runtime;
     use tokio::task::JoinSet;
 
-    const OURS: usize = 6;
+    const CLIENTS: usize = 6;
     const HOLD: Duration = Duration::from_millis(20);
     const TIME: Duration = Duration::from_secs(24);
 
@@ -32,8 +33,8 @@ mod unix {
         let file = format!("file://{}?", directory.path().display());
         let path = runtime.block_on(async {
             let locks = Locks::connect(&file).await?;
-            // It makes the file.
-            give_back(locks.mutex("m").acquire().await?).await?;
+            // The first acquire creates the lock file.
+            release(locks.mutex("m").acquire().await?).await?;
             Ok::<_, Failure>(locks.physical_name("m", Primitive::Mutex)?)
         })?;
         measure(&runtime, "file", &file, PlainLock::file(path.as_ref())?)?;
@@ -46,7 +47,7 @@ mod unix {
     }
 
     fn measure(runtime: &Runtime, name: &str, url: &str, mut plain: PlainLock) -> Result<(), Failure> {
-        // Nodes that are new to each other take a moment to agree.
+        // Warm up: a new quorum takes a moment to agree on its members.
         runtime.block_on(contend(url, TIME / 24))?;
         let without = runtime.block_on(contend(url, TIME / 4))?;
         let polling = runtime.spawn_blocking(move || plain.poll(TIME, || {}));
@@ -57,18 +58,17 @@ mod unix {
         Ok(())
     }
 
-    /// Lets as many as there are take the mutex again and again, each with a backend of its own. Returns the seconds for each
-    /// hold.
+    /// Runs the contending clients, each with its own backend. Returns the mean seconds per hold.
     async fn contend(url: &str, time: Duration) -> Result<f64, Failure> {
         let mut ours = JoinSet::new();
-        for _ in 0..OURS {
+        for _ in 0..CLIENTS {
             let locks = Locks::connect(url).await?;
             ours.spawn(async move {
                 let (start, mut holds) = (Instant::now(), 0_u32);
                 while start.elapsed() < time {
                     let guard = locks.mutex("m").acquire().await?;
                     tokio::time::sleep(HOLD).await;
-                    give_back(guard).await?;
+                    release(guard).await?;
                     holds += 1;
                 }
                 Ok::<_, Failure>(holds)

@@ -1,19 +1,19 @@
-//! What a held lock weighs, and what idle locks cost.
+//! Measures the memory per held lock and the CPU use of idle locks.
 
-#![allow(unsafe_code)] // An allocator can't be written without.
+#![allow(unsafe_code)] // `GlobalAlloc` is an unsafe trait.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicI64, Ordering};
 
 /// The system's allocator, counting the bytes that are in use.
-struct Counting;
+struct CountingAllocator;
 
 static IN_USE: AtomicI64 = AtomicI64::new(0);
 
 // SAFETY: every call goes to the system's allocator unchanged; counting allocates nothing.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller keeps the promises that this function asks for, and they are the same.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
         let block = unsafe { System.alloc(layout) };
         if !block.is_null() {
             IN_USE.fetch_add(layout.size() as i64, Ordering::Relaxed);
@@ -29,7 +29,7 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 #[cfg(unix)]
 fn main() -> Result<(), pilotman_bench::Failure> {
@@ -37,7 +37,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
     idle()
 }
 
-/// 10 000 locks held at once. The names are made before, the guards count.
+/// Measures 10 000 locks held at once. The guards are counted, but the input names are not.
 #[cfg(unix)]
 fn held() -> Result<(), pilotman_bench::Failure> {
     use pilotman::blocking::{Guard, Locks};
@@ -45,7 +45,7 @@ fn held() -> Result<(), pilotman_bench::Failure> {
 
     let locks = Locks::connect("memory://")?;
     let names: Vec<String> = (0..COUNT).map(|number| format!("invoice:{number}")).collect();
-    pilotman_bench::give_back_blocking(locks.mutex("first").acquire()?)?;
+    pilotman_bench::release_blocking(locks.mutex("first").acquire()?)?;
 
     let before = IN_USE.load(Ordering::Relaxed);
     let guards: Vec<Guard> = names.iter().map(|name| locks.mutex(name).acquire()).collect::<Result<_, _>>()?;
@@ -57,7 +57,7 @@ fn held() -> Result<(), pilotman_bench::Failure> {
     Ok(())
 }
 
-/// Locks that have been used in every way, and are now not used.
+/// Measures CPU use while previously used locks sit idle.
 #[cfg(unix)]
 fn idle() -> Result<(), pilotman_bench::Failure> {
     use std::thread;
@@ -75,7 +75,7 @@ fn idle() -> Result<(), pilotman_bench::Failure> {
         assert!(waited.is_none(), "the lock was held");
         drop(guard);
     }
-    // What goes on behind a drop or a time-out ends first.
+    // Let the background cleanup finish first.
     thread::sleep(Duration::from_millis(500));
     let before = processor_time();
     thread::sleep(Duration::from_secs(2));
@@ -85,6 +85,6 @@ fn idle() -> Result<(), pilotman_bench::Failure> {
 
 #[cfg(not(unix))]
 fn main() {
-    eprintln!("this measures processor time, which it can't on this system");
+    eprintln!("this benchmark needs a CPU clock, which this platform lacks");
     std::process::exit(1);
 }

@@ -1,4 +1,4 @@
-//! The os backend against a bare semaphore of the kernel with undo, and how fast a waiter of another process wakes.
+//! Benchmarks the os backend against a bare System V semaphore, and measures cross-process wakeup latency.
 
 #[cfg(target_os = "linux")]
 #[path = "os/flock.rs"]
@@ -26,7 +26,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
             pilotman_bench::figure("wake-crash-against-flock", ours / bare, "×");
             Ok(())
         }
-        // How this program starts itself as the other process.
+        // The benchmark spawns itself as the holder process.
         ["hold", url] => wake::hold(url),
         ["flock", path] => flock::hold(path),
         _ => Err("this program takes no arguments".into()),

@@ -1,4 +1,4 @@
-//! The PostgreSQL backend against the bare statements of the same driver, on one server of our own.
+//! Benchmarks the PostgreSQL backend against bare statements from the same driver, on a private server.
 
 #[cfg(unix)]
 #[path = "postgres/bare.rs"]
@@ -20,11 +20,11 @@ fn main() -> Result<(), pilotman_bench::Failure> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     if let ["worker", ref work @ ..] = arguments[..] {
-        // How this program starts itself as one of the processes that contend.
+        // The benchmark spawns itself as a worker process.
         return hand_off::work(work);
     }
     let server = Postgres::start(&[])?;
-    // One part by itself is for whoever works on it.
+    // Parts can be run individually during development.
     let parts = if arguments.is_empty() { vec!["pair", "hand-off"] } else { arguments };
     for part in parts {
         match part {
@@ -38,6 +38,6 @@ fn main() -> Result<(), pilotman_bench::Failure> {
 
 #[cfg(not(unix))]
 fn main() {
-    eprintln!("the server that this measures against is not started on this system");
+    eprintln!("this benchmark is not supported on this platform");
     std::process::exit(1);
 }

@@ -1,4 +1,4 @@
-//! The Redis backend against the bare commands of the same client, on one server of our own.
+//! Benchmarks the Redis backend against bare commands from the same client, on a private server.
 
 #[cfg(unix)]
 #[path = "redis/bare.rs"]
@@ -39,12 +39,12 @@ fn main() -> Result<(), pilotman_bench::Failure> {
             waiters::measure()?;
             renewal::measure("renewal", 1)
         }
-        // One part by itself, for whoever works on it.
+        // Parts can be run individually during development.
         ["pair"] => pair::measure(1, ""),
         ["hand-off"] => hand_off::measure("hand-off", 1),
         ["waiters"] => waiters::measure(),
         ["renewal"] => renewal::measure("renewal", 1),
-        // How this program starts itself as one of the processes that contend.
+        // The benchmark spawns itself as a worker process.
         ["worker", ref work @ ..] => worker::run(work),
         _ => Err("the parts are: pair, hand-off, waiters, renewal".into()),
     }
@@ -52,6 +52,6 @@ fn main() -> Result<(), pilotman_bench::Failure> {
 
 #[cfg(not(unix))]
 fn main() {
-    eprintln!("the server that this measures against is not started on this system");
+    eprintln!("this benchmark is not supported on this platform");
     std::process::exit(1);
 }

@@ -1,5 +1,5 @@
-//! The quorum of Redis nodes against the bare commands of the same client, sent to all nodes at once: three nodes, and
-//! five. Most of it is what the row `redis` measures with one.
+//! Benchmarks quorums of three and five Redis nodes against bare commands sent to all nodes concurrently. Shares most
+//! of its code with the `redis` benchmark.
 
 #[cfg(unix)]
 #[allow(dead_code, reason = "the row redis uses the rest")]
@@ -43,10 +43,10 @@ fn main() -> Result<(), pilotman_bench::Failure> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     if let ["worker", ref work @ ..] = arguments[..] {
-        // How this program starts itself as one of the processes that contend.
+        // The benchmark spawns itself as a worker process.
         return worker::run(work);
     }
-    // One part by itself is for whoever works on it.
+    // Parts can be run individually during development.
     let parts = if arguments.is_empty() { vec!["pair", "hung", "hand-off", "renewal"] } else { arguments };
     for part in parts {
         for (nodes, end) in SIZES {
@@ -64,6 +64,6 @@ fn main() -> Result<(), pilotman_bench::Failure> {
 
 #[cfg(not(unix))]
 fn main() {
-    eprintln!("the servers that this measures against are not started on this system");
+    eprintln!("this benchmark is not supported on this platform");
     std::process::exit(1);
 }

@@ -1,4 +1,4 @@
-//! `pilotman run x -- true` against `flock x true`, in turns.
+//! Compares `pilotman run x -- true` with `flock x true`.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -18,7 +18,7 @@ fn main() -> Result<(), Failure> {
     let directory = tempfile::tempdir()?;
     let (mut ratios, mut ours_ms, mut flock_ms) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..WARM_UP + ROUNDS {
-        // Who is first changes, so that a drift of the machine's speed meets both.
+        // Alternate the order, so that changes in machine speed affect both sides equally.
         let (ours, flock) = if round % 2 == 0 {
             let ours = ours(&pilotman, directory.path())?;
             (ours, flock(directory.path())?)

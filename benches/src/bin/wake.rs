@@ -1,4 +1,4 @@
-//! From the start of a release, or of a kill, in one process to the return of the waiting acquire in another.
+//! Measures wakeup latency: the time from a holder's release or death until a waiter in another process has the lock.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -6,13 +6,13 @@ use std::thread;
 use std::time::Duration;
 
 use pilotman::blocking::{Locks, Mutex};
-use pilotman_bench::{Failure, figure, give_back_blocking, machine_time, milliseconds, quantile};
+use pilotman_bench::{Failure, figure, machine_time, milliseconds, quantile, release_blocking};
 
 const RELEASES: u64 = 151;
 const CRASHES: u64 = 51;
 const NAME: &str = "wake";
 
-/// Measures both on the backend of a URL; returns the median after a crash.
+/// Measures both cases on the backend at `url`. Returns the median latency after a crash.
 pub(crate) fn measure(url: &str) -> Result<f64, Failure> {
     let mutex = Locks::connect(url)?.mutex(NAME);
 
@@ -33,25 +33,25 @@ fn report(what: &str, waits: &[f64]) {
     figure(&format!("wake-{what}-longest"), quantile(waits, 1.0), "ms");
 }
 
-/// How long the holder waits before it gives the lock back: long enough for the waiter to be asleep, and never the
-/// same, so that a waiter that polls can't be in step with it.
+/// Returns how long the holder keeps the lock: long enough for the waiter to fall asleep, and varied so that a polling
+/// waiter can't synchronize with it.
 fn pause(round: u64) -> Duration {
     Duration::from_micros(10_000 + round * 7_919 % 20_000)
 }
 
 fn after_release(mutex: &Mutex, holder: &mut Holder, round: u64) -> Result<f64, Failure> {
-    holder.tell(&format!("hold {}", pause(round).as_micros()))?;
+    holder.send(&format!("hold {}", pause(round).as_micros()))?;
     holder.expect("held")?;
     let guard = mutex.acquire()?;
     let acquired = machine_time();
     let released = Duration::from_nanos(holder.answer()?.parse()?);
-    give_back_blocking(guard)?;
+    release_blocking(guard)?;
     Ok(milliseconds(acquired.saturating_sub(released)))
 }
 
 fn after_crash(mutex: &Mutex, url: &str, round: u64) -> Result<f64, Failure> {
     let mut holder = Holder::start(url)?;
-    holder.tell("hold for ever")?;
+    holder.send("hold for ever")?;
     holder.expect("held")?;
     let killer = thread::spawn(move || -> Result<Duration, Failure> {
         thread::sleep(pause(round));
@@ -62,11 +62,11 @@ fn after_crash(mutex: &Mutex, url: &str, round: u64) -> Result<f64, Failure> {
     let guard = mutex.acquire()?;
     let acquired = machine_time();
     let killed = killer.join().map_err(|_| "the killing thread panicked")??;
-    give_back_blocking(guard)?;
+    release_blocking(guard)?;
     Ok(milliseconds(acquired.saturating_sub(killed)))
 }
 
-/// This program again, as the process that holds the lock.
+/// A child process that holds the lock.
 struct Holder {
     process: Child,
     input: ChildStdin,
@@ -82,7 +82,7 @@ impl Holder {
         Ok(Self { process, input, output })
     }
 
-    fn tell(&mut self, line: &str) -> Result<(), Failure> {
+    fn send(&mut self, line: &str) -> Result<(), Failure> {
         writeln!(self.input, "{line}")?;
         Ok(())
     }
@@ -101,7 +101,7 @@ impl Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        // It may have been killed already; then there is only the exit status to collect.
+        // The process may have been killed already, but must still be reaped.
         let ended = self.process.kill().and_then(|()| self.process.wait());
         if let Err(error) = ended {
             eprintln!("the holding process was left running: {error}");
@@ -109,7 +109,7 @@ impl Drop for Holder {
     }
 }
 
-/// The other process: takes the lock when told, and gives it back after a pause.
+/// The entry point of the holder process. For each input line, acquires the lock and releases it after a pause.
 pub(crate) fn hold(url: &str) -> Result<(), Failure> {
     let mutex = Locks::connect(url)?.mutex(NAME);
     for line in std::io::stdin().lines() {
@@ -123,7 +123,7 @@ pub(crate) fn hold(url: &str) -> Result<(), Failure> {
         };
         thread::sleep(Duration::from_micros(pause));
         let start = machine_time();
-        give_back_blocking(guard)?;
+        release_blocking(guard)?;
         println!("{}", start.as_nanos());
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The ZooKeeper backend against the bare requests and the lock of the same client, on one server of our own.
+//! Benchmarks the ZooKeeper backend against the same client's bare requests and built-in lock, on a private server.
 
 #[cfg(unix)]
 #[path = "zookeeper/hand_off.rs"]
@@ -16,7 +16,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let (pairs, hand_offs) = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => (400, 400),
-        // For whoever works on it.
+        // A quick run for development.
         ["short"] => (50, 50),
         _ => return Err("the only part is: short".into()),
     };
@@ -26,6 +26,6 @@ fn main() -> Result<(), pilotman_bench::Failure> {
 
 #[cfg(not(unix))]
 fn main() {
-    eprintln!("the server that this measures against is not started on this system");
+    eprintln!("this benchmark is not supported on this platform");
     std::process::exit(1);
 }

@@ -1,4 +1,4 @@
-//! An uncontended acquire and release against the bare acquire and release of a lease, in turns.
+//! Compares an uncontended acquire and release with bare lease requests, in alternating rounds.
 
 use std::time::{Duration, Instant};
 
@@ -23,11 +23,11 @@ pub(crate) fn measure(rounds: usize) -> Result<(), Failure> {
     let server = Azurite::start(Mode::Plain)?;
     let endpoint = server.endpoint();
     let runtime = Runtime::new()?;
-    // Callers are tasks of a runtime, not the thread that waits for it.
+    // Measure in a spawned task, like a real caller, and not on the `block_on` thread.
     runtime.block_on(async { tokio::spawn(alone(endpoint, rounds)).await? })
 }
 
-/// A client of the SDK, as both sides have one.
+/// Creates an SDK client. Both sides use the same configuration.
 fn client(endpoint: &str) -> Result<BlobContainerClient, Failure> {
     let version = "2019-12-12";
     let end = to_rfc3339(&(OffsetDateTime::now_utc() + Duration::from_secs(3600)).replace_nanosecond(0)?);
@@ -56,12 +56,12 @@ async fn alone(endpoint: String, rounds: usize) -> Result<(), Failure> {
         let bare = micros(start);
         let start = Instant::now();
         for _ in 0..PAIRS {
-            take_and_give_back(&kept_pair).await?;
+            acquire_and_release(&kept_pair).await?;
         }
         let kept = micros(start);
         let start = Instant::now();
         for _ in 0..PAIRS {
-            take_and_give_back(&made_pair).await?;
+            acquire_and_release(&made_pair).await?;
         }
         let made = micros(start);
         let start = Instant::now();
@@ -69,7 +69,7 @@ async fn alone(endpoint: String, rounds: usize) -> Result<(), Failure> {
             released(with_token.acquire().await?.release().await?)?;
         }
         let token = micros(start);
-        // Connections and lazy set-up are paid in the first round.
+        // The first round is a warm-up.
         if round > 0 {
             bare_us.push(bare);
             pair.add(kept, bare);
@@ -93,7 +93,7 @@ async fn bare_lease(blob: &BlobClient) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn take_and_give_back(mutex: &Mutex) -> Result<(), Failure> {
+async fn acquire_and_release(mutex: &Mutex) -> Result<(), Failure> {
     released(mutex.acquire().await?.release().await?)
 }
 
@@ -104,7 +104,7 @@ fn released(release: Release) -> Result<(), Failure> {
     }
 }
 
-/// Our time for a pair beside that of the bare requests, round by round.
+/// Per-round times of pilotman, and their ratios to the bare requests.
 #[derive(Default)]
 struct Sides {
     ours: Vec<f64>,

@@ -1,11 +1,11 @@
-//! The bare statements.
+//! The baseline: bare SQL statements.
 
 use pilotman_bench::Failure;
 use pilotman_mysql::mysql_async::prelude::Queryable;
 use pilotman_mysql::mysql_async::{Conn, OptsBuilder};
 use pilotman_testkit::servers::mysql::{DATABASE, LOCKER, PASSWORD};
 
-/// A connection that locks by hand.
+/// A connection that calls the lock functions directly.
 pub(crate) struct Bare(Conn);
 
 impl Bare {

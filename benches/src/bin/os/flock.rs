@@ -1,4 +1,4 @@
-//! The same with a bare `flock` that blocks: from the kill of its holder to the return of the call.
+//! The baseline for crash recovery: the time from killing a holder until a blocked `flock` call returns.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -12,7 +12,7 @@ use rustix::fs::{FlockOperation, flock};
 
 const CRASHES: u64 = 51;
 
-/// Measures it; the median is returned too.
+/// Prints and returns the median latency in milliseconds.
 pub(crate) fn measure(path: &Path) -> Result<f64, Failure> {
     let crashes = (0..CRASHES).map(|round| after_crash(path, round)).collect::<Result<Vec<_>, _>>()?;
     let median = quantile(&crashes, 0.5);
@@ -39,7 +39,7 @@ fn after_crash(path: &Path, round: u64) -> Result<f64, Failure> {
     Ok(milliseconds(acquired.saturating_sub(killed)))
 }
 
-/// The other process.
+/// The entry point of the holder process.
 pub(crate) fn hold(path: &str) -> Result<(), Failure> {
     let file = File::create(path)?;
     flock(&file, FlockOperation::LockExclusive)?;

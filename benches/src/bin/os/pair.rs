@@ -1,28 +1,28 @@
-//! An uncontended acquire and release, and bare `semop` calls with undo, in turns.
+//! Compares an uncontended acquire and release with bare `semop` calls that use `SEM_UNDO`.
 
 use std::time::Instant;
 
 use pilotman::blocking::{Locks, Mutex};
-use pilotman_bench::{Failure, figure, give_back_blocking, median};
+use pilotman_bench::{Failure, figure, median, release_blocking};
 
 use crate::semop::Semaphore;
 
 const ROUNDS: usize = 2001;
-// A round is much shorter than a slice of the scheduler: most rounds are not interrupted, however busy the machine is.
+// A round is much shorter than a time slice, so most rounds run uninterrupted even on a busy machine.
 const PAIRS: u32 = 50;
 
-/// Measures; the figure is the median over the rounds, each with both sides one after the other.
+/// Runs both sides in each round, and prints the medians.
 pub(crate) fn measure(url: &str) -> Result<(), Failure> {
     let semaphore = Semaphore::new()?;
     let locks = Locks::connect(url)?;
     let mutex = locks.mutex("pair");
-    // Caches and lazy set-up are paid before.
+    // Warm up.
     bare(&semaphore)?;
     ours(&mutex)?;
 
     let (mut ratios, mut ours_ns, mut bare_ns) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..ROUNDS {
-        // Who is first changes, so that a drift of the machine's speed meets both.
+        // Alternate the order, so that changes in machine speed affect both sides equally.
         let (bare, ours) = if round % 2 == 0 {
             let bare = bare(&semaphore)?;
             (bare, ours(&mutex)?)
@@ -46,17 +46,17 @@ fn bare(semaphore: &Semaphore) -> Result<f64, Failure> {
         semaphore.add(-1)?;
         semaphore.add(1)?;
     }
-    Ok(each(start))
+    Ok(nanos_per_pair(start))
 }
 
 fn ours(mutex: &Mutex) -> Result<f64, Failure> {
     let start = Instant::now();
     for _ in 0..PAIRS {
-        give_back_blocking(mutex.acquire()?)?;
+        release_blocking(mutex.acquire()?)?;
     }
-    Ok(each(start))
+    Ok(nanos_per_pair(start))
 }
 
-fn each(start: Instant) -> f64 {
+fn nanos_per_pair(start: Instant) -> f64 {
     start.elapsed().as_nanos() as f64 / f64::from(PAIRS)
 }

@@ -2,12 +2,12 @@
 
 use pilotman_bench::Failure;
 
-/// Removed when it is dropped: such a thing outlives all processes otherwise.
+/// A semaphore that is removed on drop, because it would otherwise outlive the process.
 pub(crate) struct Semaphore(i32);
 
 impl Semaphore {
     pub(crate) fn new() -> Result<Self, Failure> {
-        // SAFETY: makes a semaphore that nobody else knows of.
+        // SAFETY: `semget` takes no pointers.
         #[allow(unsafe_code)]
         let id = unsafe { libc::semget(libc::IPC_PRIVATE, 1, 0o600) };
         if id < 0 {
@@ -20,7 +20,7 @@ impl Semaphore {
 
     pub(crate) fn add(&self, number: i16) -> Result<(), Failure> {
         let mut operation = libc::sembuf { sem_num: 0, sem_op: number, sem_flg: libc::SEM_UNDO as i16 };
-        // SAFETY: one operation, which lives as long as the call.
+        // SAFETY: the pointer refers to one operation, which outlives the call.
         #[allow(unsafe_code)]
         let result = unsafe { libc::semop(self.0, &raw mut operation, 1) };
         if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error().into()) }
@@ -29,7 +29,7 @@ impl Semaphore {
 
 impl Drop for Semaphore {
     fn drop(&mut self) {
-        // SAFETY: removes what `new` made.
+        // SAFETY: `IPC_RMID` takes no further argument, and this value owns the semaphore.
         #[allow(unsafe_code)]
         let result = unsafe { libc::semctl(self.0, 0, libc::IPC_RMID) };
         if result != 0 {

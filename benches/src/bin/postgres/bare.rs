@@ -1,10 +1,10 @@
-//! The bare statements.
+//! The baseline: bare SQL statements.
 
 use pilotman_bench::Failure;
 use pilotman_postgres::tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD};
 
-/// A connection that locks by hand.
+/// A connection that calls the lock functions directly.
 pub(crate) struct Bare(Client);
 
 impl Bare {
@@ -44,7 +44,7 @@ impl Bare {
     }
 }
 
-/// Any number, as long as others don't use it.
+/// Hashes a name to an advisory lock key. Any key will do that nothing else uses.
 fn key(name: &str) -> i64 {
     name.bytes().fold(0, |key, byte| key * 31 + i64::from(byte))
 }

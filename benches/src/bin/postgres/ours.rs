@@ -1,4 +1,4 @@
-//! Locks of our own on the server.
+//! Connects pilotman to the benchmark server.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use pilotman_postgres::{Postgres, PostgresBackend};
 use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD};
 use tokio::runtime::Handle;
 
-/// Locks with connections of their own, and how many these are. They live on this runtime, or on the library's own thread.
+/// Returns new locks and a function that counts their sessions. Without `runtime`, they use the I/O thread.
 pub(crate) async fn locks(
     port: u16,
     runtime: Option<Handle>,

@@ -1,4 +1,4 @@
-//! The bare commands of the same client.
+//! The baseline: bare commands from the same Redis client.
 
 use std::future::Future;
 
@@ -11,17 +11,17 @@ const LEASE_MS: u64 = 30_000;
 const RELEASE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 const TOKEN: &str = "token";
 
-/// A connection as fast as the client has it.
+/// Opens a connection with the client's fastest settings.
 pub(crate) async fn connect(port: u16) -> Result<MultiplexedConnection, Failure> {
     let info = format!("redis://127.0.0.1:{port}").into_connection_info()?;
     let settings = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP3);
     let info = info.set_redis_settings(settings).set_tcp_settings(TcpSettings::default().set_nodelay(true));
-    // A time-out would cost a timer for each command, and would end a `BLPOP`.
+    // A timeout would cost a timer for each command, and would end a `BLPOP`.
     let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
     Ok(Client::open(info)?.get_multiplexed_async_connection_with_config(&config).await?)
 }
 
-/// A lock as one writes it by hand.
+/// A minimal lock: `SET NX` to acquire, and a script to release.
 pub(crate) struct BareLock {
     connection: MultiplexedConnection,
     hash: String,
@@ -35,7 +35,7 @@ impl BareLock {
         Ok(Self { connection, hash, key: key.to_owned(), owner: format!("{:032x}", std::process::id()) })
     }
 
-    /// Locks with these keys, on a connection that they share.
+    /// Creates one lock per key, all on one connection.
     pub(crate) async fn some(ports: &[u16], keys: &[String]) -> Result<Vec<Self>, Failure> {
         let [port] = ports else { return Err("this row has one server".into()) };
         let connection = connect(*port).await?;
@@ -46,7 +46,7 @@ impl BareLock {
         Ok(locks)
     }
 
-    /// Whether it was free.
+    /// Tries to acquire the lock, and returns whether that succeeded.
     pub(crate) fn take(&self) -> impl Future<Output = Result<bool, Failure>> + Send + use<> {
         let mut set = redis::cmd("SET");
         set.arg(&self.key).arg(&self.owner).arg("NX").arg("PX").arg(LEASE_MS);
@@ -57,8 +57,8 @@ impl BareLock {
         }
     }
 
-    /// Whether it was ours.
-    pub(crate) fn give_back(&self) -> impl Future<Output = Result<bool, Failure>> + Send + use<> {
+    /// Releases the lock, and returns whether this owner held it.
+    pub(crate) fn release(&self) -> impl Future<Output = Result<bool, Failure>> + Send + use<> {
         let mut delete = redis::cmd("EVALSHA");
         delete.arg(&self.hash).arg(1).arg(&self.key).arg(&self.owner);
         let mut connection = self.connection.clone();
@@ -69,21 +69,21 @@ impl BareLock {
     }
 
     pub(crate) async fn pair(&mut self) -> Result<(), Failure> {
-        match (self.take().await?, self.give_back().await?) {
+        match (self.take().await?, self.release().await?) {
             (true, true) => Ok(()),
             _ => Err("somebody else uses the key of the bare commands".into()),
         }
     }
 }
 
-/// A lock as a list with one element, for which all wait in the server.
+/// A lock built from a one-element list. Waiters block in `BLPOP`.
 pub(crate) struct Queue {
     connection: MultiplexedConnection,
     key: String,
 }
 
 impl Queue {
-    /// Nobody else may use the connection: waiting blocks it.
+    /// Needs a dedicated connection, because waiting blocks it.
     pub(crate) fn new(connection: MultiplexedConnection, key: &str) -> Self {
         Self { connection, key: key.to_owned() }
     }
@@ -93,7 +93,7 @@ impl Queue {
         Ok(())
     }
 
-    pub(crate) async fn give_back(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn release(&mut self) -> Result<(), Failure> {
         let _: u64 = redis::cmd("RPUSH").arg(&self.key).arg(TOKEN).query_async(&mut self.connection).await?;
         Ok(())
     }

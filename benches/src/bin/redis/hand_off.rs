@@ -1,5 +1,5 @@
-//! One lock that 4 processes with 4 tasks each want all the time, against a bare list with one element for which 16
-//! connections wait.
+//! Measures hand-offs among 4 processes with 4 tasks each. The baseline is 16 connections that block on a one-element
+//! list.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use crate::worker::{LIST, Side};
 
 const PROCESSES: usize = 4;
 const TASKS: usize = 4;
-/// Both sides run in turns.
+/// How many times the two sides alternate.
 const TURNS: usize = 3;
 const TURN: Duration = Duration::from_millis(600);
 
-/// On so many servers, each of which is asked for every hand-off; the list is on one of them.
+/// Runs the benchmark on `nodes` servers. Every hand-off involves all of them, but the baseline uses only one.
 pub(crate) fn measure(what: &str, nodes: usize) -> Result<(), Failure> {
     variant(what, nodes, Duration::ZERO)?;
     variant(&format!("{what}-1ms"), nodes, Duration::from_millis(1))

@@ -1,10 +1,10 @@
-//! Locks of our own on the server.
+//! Connects pilotman to the benchmark server.
 
 use pilotman_bench::Failure;
 use pilotman_core::Locks;
 use pilotman_redis::{RedisBackend, RedisNode};
 
-/// Locks with a connection of their own.
+/// Creates a `Locks` with its own connection.
 pub(crate) async fn locks(ports: &[u16]) -> Result<Locks, Failure> {
     let [port] = ports else { return Err("this row has one server".into()) };
     let locks = Locks::new(RedisBackend::new(RedisNode::endpoint(format!("127.0.0.1:{port}"))?)?);

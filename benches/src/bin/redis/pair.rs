@@ -1,9 +1,9 @@
-//! An uncontended acquire and release against the bare commands, in turns: one task alone, and 64 at once.
+//! Compares an uncontended acquire and release with the bare commands, for one task and for 64 concurrent tasks.
 
 use std::future::Future;
 use std::time::Instant;
 
-use pilotman_bench::{Failure, Sides, figure, give_back, median, micros};
+use pilotman_bench::{Failure, Sides, figure, median, micros, release};
 use pilotman_core::{Locks, Mutex};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
@@ -16,17 +16,17 @@ const PAIRS: u32 = 40;
 const TASKS: usize = 64;
 const PAIRS_OF_TASK: u32 = 10;
 
-/// On so many servers; the names of the figures end with `end`.
-pub(crate) fn measure(nodes: usize, end: &'static str) -> Result<(), Failure> {
+/// Runs the benchmark on `nodes` servers, and appends `suffix` to the name of each figure.
+pub(crate) fn measure(nodes: usize, suffix: &'static str) -> Result<(), Failure> {
     let servers = server::start(nodes)?;
     let runtime = Runtime::new()?;
     let ports = server::ports(&servers);
-    // Callers are tasks of a runtime, not the thread that waits for it.
-    runtime.block_on(async { tokio::spawn(alone(ports.clone(), end)).await? })?;
-    runtime.block_on(async { tokio::spawn(together(ports.clone(), end)).await? })
+    // Measure in a spawned task, like a real caller, and not on the `block_on` thread.
+    runtime.block_on(async { tokio::spawn(alone(ports.clone(), suffix)).await? })?;
+    runtime.block_on(async { tokio::spawn(together(ports.clone(), suffix)).await? })
 }
 
-async fn alone(ports: Vec<u16>, end: &str) -> Result<(), Failure> {
+async fn alone(ports: Vec<u16>, suffix: &str) -> Result<(), Failure> {
     let locks = ours::locks(&ports).await?;
     let mutex = locks.mutex("pair");
     let mut bare = Bare::some(&ports, &["bare".to_owned()]).await?.remove(0);
@@ -46,28 +46,28 @@ async fn alone(ports: Vec<u16>, end: &str) -> Result<(), Failure> {
         let tried = micros(start, PAIRS);
         let start = Instant::now();
         for _ in 0..PAIRS {
-            give_back(mutex.acquire().await?).await?;
+            release(mutex.acquire().await?).await?;
         }
         let acquired = micros(start, PAIRS);
-        // Caches and lazy set-up are paid in the first round.
+        // The first round is a warm-up.
         if round > 0 {
             bare_us.push(bare);
             once.add(tried, bare);
             waiting.add(acquired, bare);
         }
     }
-    figure(&format!("pair{end}-bare"), median(&bare_us), "µs");
-    once.report(&format!("try-pair{end}"));
-    waiting.report(&format!("pair{end}"));
+    figure(&format!("pair{suffix}-bare"), median(&bare_us), "µs");
+    once.report(&format!("try-pair{suffix}"));
+    waiting.report(&format!("pair{suffix}"));
     locks.close().await;
     Ok(())
 }
 
 async fn try_pair(mutex: &Mutex) -> Result<(), Failure> {
-    give_back(mutex.try_acquire().await?.ok_or("the lock was not free")?).await
+    release(mutex.try_acquire().await?.ok_or("the lock was not free")?).await
 }
 
-async fn together(ports: Vec<u16>, end: &str) -> Result<(), Failure> {
+async fn together(ports: Vec<u16>, suffix: &str) -> Result<(), Failure> {
     let locks = ours::locks(&ports).await?;
     let keys: Vec<String> = (0..TASKS).map(|task| format!("bare:{task}")).collect();
     let mut bare_locks = Bare::some(&ports, &keys).await?;
@@ -88,9 +88,9 @@ async fn together(ports: Vec<u16>, end: &str) -> Result<(), Failure> {
             ours_us.push(ours);
         }
     }
-    figure(&format!("64-tasks{end}"), median(&ratios), "×");
-    figure(&format!("64-tasks{end}-bare"), median(&bare_us), "µs");
-    figure(&format!("64-tasks{end}-pilotman"), median(&ours_us), "µs");
+    figure(&format!("64-tasks{suffix}"), median(&ratios), "×");
+    figure(&format!("64-tasks{suffix}-bare"), median(&bare_us), "µs");
+    figure(&format!("64-tasks{suffix}-pilotman"), median(&ours_us), "µs");
     locks.close().await;
     Ok(())
 }
@@ -98,12 +98,12 @@ async fn together(ports: Vec<u16>, end: &str) -> Result<(), Failure> {
 async fn our_pairs(locks: Locks, task: usize) -> Result<(), Failure> {
     let mutex = locks.mutex(format!("pair:{task}"));
     for _ in 0..PAIRS_OF_TASK {
-        give_back(mutex.acquire().await?).await?;
+        release(mutex.acquire().await?).await?;
     }
     Ok(())
 }
 
-/// Runs all tasks at once; the time for each pair of all of them, and what they had at their end.
+/// Runs all tasks concurrently. Returns the mean time per pair and the tasks' results.
 async fn all<F, T>(work: impl Iterator<Item = F> + Send) -> Result<(f64, Vec<T>), Failure>
 where
     F: Future<Output = Result<T, Failure>> + Send + 'static,

@@ -1,9 +1,9 @@
-//! 10 000 held leases of 30 s: what it takes to keep them.
+//! Measures the cost of renewing 10 000 leases of 30 s.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-use pilotman_bench::{Failure, figure, give_back, processor_time, thread_time};
+use pilotman_bench::{Failure, figure, processor_time, release, thread_time};
 use pilotman_core::{Guard, HoldState, Locks};
 use pilotman_testkit::servers::redis::Reply;
 use tokio::runtime::Runtime;
@@ -14,16 +14,16 @@ use crate::server::{self, Server};
 
 const LEASES: usize = 10_000;
 const LEASE: Duration = Duration::from_secs(30);
-/// Leases are renewed this often, so that a stretch of this length has one renewal of each.
+/// The renewal interval. A measurement of this length sees each lease renewed once.
 const PERIOD: Duration = Duration::from_secs(10);
-/// The stretch begins half a period after the acquires.
+/// The measurement starts half a period after the acquires.
 const SETTLE: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_secs(1);
-/// Less than this is left only where a renewal came more than a second late.
-const LEAST_LEFT: Duration = Duration::from_millis(18_500);
-const AT_ONCE: usize = 100;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A lease only drops below this if its renewal is more than a second late.
+const MIN_REMAINING: Duration = Duration::from_millis(18_500);
+const BATCH_SIZE: usize = 100;
 
-/// On so many servers, each of which has all of them.
+/// Runs the benchmark on `nodes` servers, each of which stores every lease.
 pub(crate) fn measure(what: &str, nodes: usize) -> Result<(), Failure> {
     let servers = server::start(nodes)?;
     command(&servers, &["CONFIG", "SET", "slowlog-max-len", "1000000"])?;
@@ -32,7 +32,7 @@ pub(crate) fn measure(what: &str, nodes: usize) -> Result<(), Failure> {
     let start = Instant::now();
     let guards = runtime.block_on(acquire_all(&locks))?;
     figure(&format!("{what}-acquired-in"), start.elapsed().as_secs_f64() * 1e3, "ms");
-    // Everything that runs now is the library.
+    // From here on, all other threads belong to the library.
     drop(runtime);
     thread::sleep(SETTLE.saturating_sub(start.elapsed()));
 
@@ -42,12 +42,12 @@ pub(crate) fn measure(what: &str, nodes: usize) -> Result<(), Failure> {
     let (process, thread) = (processor_time(), thread_time());
     let mut late = 0;
     while begun.elapsed() < PERIOD {
-        thread::sleep(LOOK.min(PERIOD.saturating_sub(begun.elapsed())));
+        thread::sleep(CHECK_INTERVAL.min(PERIOD.saturating_sub(begun.elapsed())));
         let left = |guard: &Guard| guard.remaining().unwrap_or(LEASE);
-        late = late.max(guards.iter().filter(|guard| left(guard) < LEAST_LEFT).count());
+        late = late.max(guards.iter().filter(|guard| left(guard) < MIN_REMAINING).count());
     }
     let took = begun.elapsed();
-    // Looking at the guards is ours, not the library's.
+    // Don't charge the library for the time that this thread spent checking guards.
     let used = (processor_time() - process).saturating_sub(thread_time() - thread);
     command(&servers, &["CONFIG", "SET", "slowlog-log-slower-than", "-1"])?;
     let (mut connections, mut scripts) = (0, Vec::new());
@@ -63,12 +63,12 @@ pub(crate) fn measure(what: &str, nodes: usize) -> Result<(), Failure> {
     figure(&format!("{what}-scripts"), scripts.len() as f64, "scripts");
     figure(&format!("{what}-lost"), lost as f64, "leases");
     figure(&format!("{what}-late"), late as f64, "leases");
-    // Each that is not there any more is an error.
+    // Release every lock, and fail if any was lost.
     Runtime::new()?.block_on(async {
         let mut guards = guards.into_iter();
-        // No more at a time than were acquired: what is measured is not how all are given back at once.
+        // Release in batches: a burst of releases is not what this benchmark measures.
         while guards.len() > 0 {
-            let mut tasks: JoinSet<_> = guards.by_ref().take(AT_ONCE).map(give_back).collect();
+            let mut tasks: JoinSet<_> = guards.by_ref().take(BATCH_SIZE).map(release).collect();
             while let Some(ended) = tasks.join_next().await {
                 ended??;
             }
@@ -84,9 +84,9 @@ fn command(servers: &[Server], command: &[&str]) -> Result<(), Failure> {
 
 async fn acquire_all(locks: &Locks) -> Result<Vec<Guard>, Failure> {
     let mut guards = Vec::with_capacity(LEASES);
-    for first in (0..LEASES).step_by(AT_ONCE) {
+    for first in (0..LEASES).step_by(BATCH_SIZE) {
         let mut tasks = JoinSet::new();
-        for number in first..first + AT_ONCE {
+        for number in first..first + BATCH_SIZE {
             let mutex = locks.mutex(format!("invoice:{number}")).lease(LEASE);
             tasks.spawn(async move { mutex.acquire().await });
         }
@@ -97,7 +97,7 @@ async fn acquire_all(locks: &Locks) -> Result<Vec<Guard>, Failure> {
     Ok(guards)
 }
 
-/// How many keys each script had that was run since the log was emptied.
+/// Returns the key count of each script call since the slow log was reset.
 fn keys_of_scripts(server: &Server) -> Result<Vec<i64>, Failure> {
     let log = server.command(&["SLOWLOG", "GET", "-1"])?;
     let mut keys = Vec::new();

@@ -1,4 +1,4 @@
-//! A server of our own, and what it counts.
+//! A private Redis server and its statistics.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,8 +6,8 @@ use std::io;
 use pilotman_bench::Failure;
 use pilotman_testkit::servers::redis::{Node, Reply};
 
-/// What our scripts call: the server counts it like requests. `INFO` is how we ask.
-const NO_REQUESTS: [&str; 25] = [
+/// Commands to exclude from the request count: those that scripts call, and the benchmark's own `INFO`.
+const IGNORED_COMMANDS: [&str; 25] = [
     "del",
     "exists",
     "get",
@@ -35,22 +35,21 @@ const NO_REQUESTS: [&str; 25] = [
     "zscore",
 ];
 
-/// So many servers.
+/// Starts `count` servers.
 pub(crate) fn start(count: usize) -> io::Result<Vec<Server>> {
     (0..count).map(|_| Server::start()).collect()
 }
 
-/// Where they listen.
 pub(crate) fn ports(servers: &[Server]) -> Vec<u16> {
     servers.iter().map(Server::port).collect()
 }
 
-/// How many requests clients have made to all of them.
+/// Returns the total number of client requests to these servers.
 pub(crate) fn requests(servers: &[Server]) -> Result<u64, Failure> {
     servers.iter().map(Server::requests).sum()
 }
 
-/// Ends when it is dropped.
+/// A server that is killed on drop.
 pub(crate) struct Server {
     node: Node,
 }
@@ -68,20 +67,24 @@ impl Server {
         self.node.cli(command)
     }
 
-    /// Lets it answer nobody, or go on.
+    /// Freezes or resumes the server.
     pub(crate) fn freeze(&mut self, frozen: bool) -> io::Result<()> {
         if frozen { self.node.freeze() } else { self.node.thaw() }
     }
 
-    /// How many clients are connected, without the one that asks.
+    /// Returns the number of connected clients, excluding this query's connection.
     pub(crate) fn connections(&self) -> Result<u64, Failure> {
         Ok(self.node.info("connected_clients")?.parse::<u64>()? - 1)
     }
 
-    /// How many requests clients have made, as far as they are other than what scripts call.
+    /// Returns the number of client requests, excluding the commands that scripts call.
     pub(crate) fn requests(&self) -> Result<u64, Failure> {
         let calls = self.calls()?;
-        Ok(calls.iter().filter(|(command, _)| !NO_REQUESTS.contains(&command.as_str())).map(|(_, calls)| calls).sum())
+        Ok(calls
+            .iter()
+            .filter(|(command, _)| !IGNORED_COMMANDS.contains(&command.as_str()))
+            .map(|(_, calls)| calls)
+            .sum())
     }
 
     fn calls(&self) -> Result<BTreeMap<String, u64>, Failure> {

@@ -1,25 +1,25 @@
-//! What the processes that contend do.
+//! The worker processes of the contention benchmarks.
 
 use std::time::Duration;
 
 use pilotman_bench::contend::{self, Contender, Work};
-use pilotman_bench::{Failure, give_back};
+use pilotman_bench::{Failure, release};
 use pilotman_core::{Guard, Mutex};
 
 use crate::bare::{self, Queue};
 use crate::ours;
 
-/// The lock that all contend for.
+/// The name of the contended lock.
 pub(crate) const NAME: &str = "contended";
-/// The list, with another name so that the keys differ.
+/// The key of the baseline list, which must differ from the lock's.
 pub(crate) const LIST: &str = "list";
 
-/// What is measured.
+/// The implementation to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     /// The tasks of a process share their connection.
     Pilotman,
-    /// Each task is a process's only one, as far as the server and the library can see.
+    /// Each task has its own `Locks`, as if it were a separate process.
     PilotmanEach,
     /// A bare list, on the first server.
     List,
@@ -39,12 +39,12 @@ impl Side {
     }
 }
 
-/// The process itself.
+/// The entry point of a worker process.
 pub(crate) fn run(arguments: &[&str]) -> Result<(), Failure> {
     contend::run(arguments, contenders)
 }
 
-async fn contenders(work: Work) -> Result<Vec<Taker>, Failure> {
+async fn contenders(work: Work) -> Result<Vec<LockClient>, Failure> {
     let sides = [Side::Pilotman, Side::PilotmanEach, Side::List];
     let side = sides.into_iter().find(|side| side.word() == work.side).ok_or("the side is not known")?;
     let first = work.ports.first().ok_or("there is no server")?;
@@ -52,23 +52,23 @@ async fn contenders(work: Work) -> Result<Vec<Taker>, Failure> {
         Side::Pilotman => Some(ours::locks(&work.ports).await?),
         _ => None,
     };
-    let mut takers = Vec::new();
+    let mut clients = Vec::new();
     for _ in 0..work.tasks {
-        takers.push(match (side, &shared) {
-            (Side::List, _) => Taker::List(Queue::new(bare::connect(*first).await?, LIST)),
-            (_, Some(locks)) => Taker::Pilotman(locks.mutex(NAME), None),
-            (_, None) => Taker::Pilotman(ours::locks(&work.ports).await?.mutex(NAME), None),
+        clients.push(match (side, &shared) {
+            (Side::List, _) => LockClient::List(Queue::new(bare::connect(*first).await?, LIST)),
+            (_, Some(locks)) => LockClient::Pilotman(locks.mutex(NAME), None),
+            (_, None) => LockClient::Pilotman(ours::locks(&work.ports).await?.mutex(NAME), None),
         });
     }
-    Ok(takers)
+    Ok(clients)
 }
 
-enum Taker {
+enum LockClient {
     Pilotman(Mutex, Option<Guard>),
     List(Queue),
 }
 
-impl Contender for Taker {
+impl Contender for LockClient {
     async fn take(&mut self) -> Result<u64, Failure> {
         match self {
             Self::Pilotman(mutex, held) => {
@@ -79,10 +79,10 @@ impl Contender for Taker {
         }
     }
 
-    async fn give_back(&mut self) -> Result<(), Failure> {
+    async fn release(&mut self) -> Result<(), Failure> {
         match self {
-            Self::Pilotman(_, held) => give_back(held.take().ok_or("there is nothing to give back")?).await,
-            Self::List(queue) => queue.give_back().await,
+            Self::Pilotman(_, held) => release(held.take().ok_or("there is nothing to release")?).await,
+            Self::List(queue) => queue.release().await,
         }
     }
 }

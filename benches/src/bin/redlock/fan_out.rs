@@ -1,4 +1,4 @@
-//! The bare commands on all nodes at once, over one connection to each.
+//! The baseline: bare commands sent to all nodes concurrently, over one connection each.
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -7,16 +7,16 @@ use pilotman_bench::Failure;
 
 use crate::bare::{self, BareLock};
 
-/// A lock on several nodes as one writes it by hand: taken and given back when more than half of them have said so.
+/// A minimal quorum lock. An acquire or release completes once a majority has confirmed it.
 pub(crate) struct BareQuorum {
     nodes: Vec<BareLock>,
-    // What came too late to count is waited for with what is asked next. Dropping it could keep it from being sent.
-    asked: FuturesUnordered<BoxFuture<'static, (u64, Result<bool, Failure>)>>,
+    // Stragglers stay here and are polled in the next round. Dropping them could keep them from being sent.
+    in_flight: FuturesUnordered<BoxFuture<'static, (u64, Result<bool, Failure>)>>,
     round: u64,
 }
 
 impl BareQuorum {
-    /// Locks with these keys, which share a connection to each node.
+    /// Creates one lock per key. The locks share one connection to each node.
     pub(crate) async fn some(ports: &[u16], keys: &[String]) -> Result<Vec<Self>, Failure> {
         let mut connections = Vec::with_capacity(ports.len());
         for port in ports {
@@ -28,7 +28,7 @@ impl BareQuorum {
             for connection in &connections {
                 nodes.push(BareLock::new(connection.clone(), key).await?);
             }
-            locks.push(Self { nodes, asked: FuturesUnordered::new(), round: 0 });
+            locks.push(Self { nodes, in_flight: FuturesUnordered::new(), round: 0 });
         }
         Ok(locks)
     }
@@ -36,26 +36,27 @@ impl BareQuorum {
     pub(crate) async fn pair(&mut self) -> Result<(), Failure> {
         self.round += 1;
         let round = self.round;
-        self.asked.extend(self.nodes.iter().map(|node| {
+        self.in_flight.extend(self.nodes.iter().map(|node| {
             let taken = node.take();
             Box::pin(async move { (round, taken.await) }) as BoxFuture<'static, _>
         }));
         self.quorum().await?;
         self.round += 1;
         let round = self.round;
-        self.asked.extend(self.nodes.iter().map(|node| {
-            let given_back = node.give_back();
-            Box::pin(async move { (round, given_back.await) }) as BoxFuture<'static, _>
+        self.in_flight.extend(self.nodes.iter().map(|node| {
+            let released = node.release();
+            Box::pin(async move { (round, released.await) }) as BoxFuture<'static, _>
         }));
         self.quorum().await
     }
 
-    /// Waits until more than half of the nodes have said yes.
+    /// Waits until a majority has confirmed the current round.
     async fn quorum(&mut self) -> Result<(), Failure> {
         let mut yes = 0;
         while yes <= self.nodes.len() / 2 {
-            let (round, said) = self.asked.next().await.ok_or("somebody else uses the key of the bare commands")?;
-            if said? && round == self.round {
+            let (round, reply) =
+                self.in_flight.next().await.ok_or("somebody else uses the key of the bare commands")?;
+            if reply? && round == self.round {
                 yes += 1;
             }
         }

@@ -1,20 +1,20 @@
-//! What an acquire takes while one node hangs, beside what it takes while all answer.
+//! Compares the latency of a quorum that has one hung node with that of a healthy quorum.
 
 use std::time::{Duration, Instant};
 
-use pilotman_bench::{Failure, figure, give_back, milliseconds, quantile};
+use pilotman_bench::{Failure, figure, milliseconds, quantile, release};
 use pilotman_core::Mutex;
 use tokio::runtime::Runtime;
 
 use crate::ours;
 use crate::server::{self, Server};
 
-/// Both are measured in turns.
+/// How many times the two sides alternate.
 const TURNS: usize = 3;
 const PAIRS: usize = 250;
-/// Between pairs, so that a hang is longer than the library waits for an answer.
+/// The pause between pairs, which makes each hang outlast the library's request timeout.
 const PAUSE: Duration = Duration::from_millis(10);
-/// After a hang the node is connected again, and gets what it missed.
+/// Time for a resumed node to reconnect and catch up.
 const RECOVERY: Duration = Duration::from_secs(1);
 
 pub(crate) fn measure(nodes: usize, end: &str) -> Result<(), Failure> {
@@ -22,11 +22,11 @@ pub(crate) fn measure(nodes: usize, end: &str) -> Result<(), Failure> {
     let runtime = Runtime::new()?;
     let locks = runtime.block_on(ours::locks(&server::ports(&servers)))?;
     let (mut all_up, mut one_hung) = (Sides::default(), Sides::default());
-    // Caches and lazy set-up are paid before.
+    // Warm up.
     acquires(&runtime, locks.mutex("hung"), &mut Sides::default())?;
     for turn in 0..TURNS {
         acquires(&runtime, locks.mutex("hung"), &mut all_up)?;
-        // Each time another one.
+        // Hang a different node each time.
         let at = turn % nodes;
         hang(&mut servers, at, true)?;
         acquires(&runtime, locks.mutex("hung"), &mut one_hung)?;
@@ -51,7 +51,7 @@ fn hang(servers: &mut [Server], at: usize, frozen: bool) -> Result<(), Failure> 
     Ok(servers.get_mut(at).ok_or("there is no such server")?.freeze(frozen)?)
 }
 
-/// In milliseconds.
+/// Latencies in milliseconds.
 #[derive(Default)]
 struct Sides {
     acquires: Vec<f64>,
@@ -60,7 +60,7 @@ struct Sides {
 
 fn acquires(runtime: &Runtime, mutex: Mutex, into: &mut Sides) -> Result<(), Failure> {
     let measured = runtime.block_on(async {
-        // Callers are tasks of the runtime, not the thread that waits for it.
+        // Measure in a spawned task, like a real caller, and not on the `block_on` thread.
         tokio::spawn(async move {
             let mut sides = Sides::default();
             for _ in 0..PAIRS {
@@ -68,7 +68,7 @@ fn acquires(runtime: &Runtime, mutex: Mutex, into: &mut Sides) -> Result<(), Fai
                 let guard = mutex.acquire().await?;
                 sides.acquires.push(milliseconds(start.elapsed()));
                 let start = Instant::now();
-                give_back(guard).await?;
+                release(guard).await?;
                 sides.releases.push(milliseconds(start.elapsed()));
                 tokio::time::sleep(PAUSE).await;
             }

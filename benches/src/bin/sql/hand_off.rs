@@ -1,9 +1,9 @@
-//! One lock that 4 processes with 4 tasks each want all the time, against 16 connections that wait for it in bare statements.
+//! Measures hand-offs among 4 processes with 4 tasks each. The baseline is 16 connections that use bare statements.
 
 use std::time::Duration;
 
 use pilotman_bench::contend::{self, Contender, Turns, Work};
-use pilotman_bench::{Failure, give_back};
+use pilotman_bench::{Failure, release};
 use pilotman_core::{Guard, Mutex};
 
 use crate::bare::Bare;
@@ -11,7 +11,7 @@ use crate::ours;
 
 const PROCESSES: usize = 4;
 const TASKS: usize = 4;
-/// Both sides run in turns.
+/// How many times the two sides alternate.
 const TURNS: usize = 3;
 const TURN: Duration = Duration::from_millis(600);
 const NAME: &str = "contended";
@@ -33,7 +33,7 @@ fn variant(what: &str, port: u16, hold: Duration) -> Result<(), Failure> {
         rounds: usize::MAX,
     };
     let (mut bare, mut ours) = (Turns::default(), Turns::default());
-    // What the servers count is not the same for all of them: nothing is counted here.
+    // Requests aren't counted, because the servers' statistics aren't comparable.
     for _ in 0..TURNS {
         bare.take(PROCESSES, &work(BARE), || Ok(0))?;
         ours.take(PROCESSES, &work(PILOTMAN), || Ok(0))?;
@@ -42,31 +42,31 @@ fn variant(what: &str, port: u16, hold: Duration) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The process itself.
+/// The entry point of a worker process.
 pub(crate) fn work(arguments: &[&str]) -> Result<(), Failure> {
     contend::run(arguments, contenders)
 }
 
-async fn contenders(work: Work) -> Result<Vec<Taker>, Failure> {
+async fn contenders(work: Work) -> Result<Vec<LockClient>, Failure> {
     let port = *work.ports.first().ok_or("there is no server")?;
     let (locks, _) = ours::locks(port, None).await?;
-    let mut takers = Vec::new();
+    let mut clients = Vec::new();
     for _ in 0..work.tasks {
-        takers.push(match work.side.as_str() {
-            PILOTMAN => Taker::Pilotman(locks.mutex(NAME), None),
-            BARE => Taker::Bare(Bare::connect(port).await?),
-            side => return Err(format!("{side:?} is no side").into()),
+        clients.push(match work.side.as_str() {
+            PILOTMAN => LockClient::Pilotman(locks.mutex(NAME), None),
+            BARE => LockClient::Bare(Bare::connect(port).await?),
+            side => return Err(format!("unknown side {side:?}").into()),
         });
     }
-    Ok(takers)
+    Ok(clients)
 }
 
-enum Taker {
+enum LockClient {
     Pilotman(Mutex, Option<Guard>),
     Bare(Bare),
 }
 
-impl Contender for Taker {
+impl Contender for LockClient {
     async fn take(&mut self) -> Result<u64, Failure> {
         match self {
             Self::Pilotman(mutex, held) => *held = Some(mutex.acquire().await?),
@@ -75,9 +75,9 @@ impl Contender for Taker {
         Ok(0)
     }
 
-    async fn give_back(&mut self) -> Result<(), Failure> {
+    async fn release(&mut self) -> Result<(), Failure> {
         match self {
-            Self::Pilotman(_, held) => give_back(held.take().ok_or("there is nothing to give back")?).await,
+            Self::Pilotman(_, held) => release(held.take().ok_or("there is nothing to release")?).await,
             Self::Bare(bare) => bare.unlock(BARE).await,
         }
     }

@@ -1,8 +1,8 @@
-//! An uncontended acquire and release against the two bare statements on one connection of the same driver, in turns.
+//! Compares an uncontended acquire and release with two bare statements from the same driver.
 
 use std::time::Instant;
 
-use pilotman_bench::{Failure, Sides, figure, give_back, micros};
+use pilotman_bench::{Failure, Sides, figure, micros, release};
 use pilotman_core::Mutex;
 use tokio::runtime::{Handle, Runtime};
 
@@ -12,12 +12,12 @@ use crate::ours;
 const ROUNDS: usize = 61;
 // Short, so that most rounds are not disturbed by other work on the machine.
 const PAIRS: u32 = 40;
-/// So many locks are held at once.
+/// The number of locks to hold while counting connections.
 const HELD: usize = 1000;
 
 pub(crate) fn measure(port: u16) -> Result<(), Failure> {
     let runtime = Runtime::new()?;
-    // Callers are tasks of a runtime, not the thread that waits for it.
+    // Measure in a spawned task, like a real caller, and not on the `block_on` thread.
     runtime.block_on(async { tokio::spawn(alone(port)).await? })?;
     runtime.block_on(async { tokio::spawn(held(port)).await? })
 }
@@ -36,12 +36,12 @@ async fn alone(port: u16) -> Result<(), Failure> {
         let bare = micros(start, PAIRS);
         let start = Instant::now();
         for _ in 0..PAIRS {
-            give_back(mutex.try_acquire().await?.ok_or("the lock was not free")?).await?;
+            release(mutex.try_acquire().await?.ok_or("the lock was not free")?).await?;
         }
         let tried = micros(start, PAIRS);
         let acquired = pairs(&mutex).await?;
         let acquired_here = pairs(&here).await?;
-        // Caches and lazy set-up are paid in the first round.
+        // The first round is a warm-up.
         if round > 0 {
             once.add(tried, bare);
             waiting.add(acquired, bare);
@@ -56,11 +56,11 @@ async fn alone(port: u16) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What an acquire and a release take, in microseconds.
+/// Returns the mean time of an acquire and release, in microseconds.
 async fn pairs(mutex: &Mutex) -> Result<f64, Failure> {
     let start = Instant::now();
     for _ in 0..PAIRS {
-        give_back(mutex.acquire().await?).await?;
+        release(mutex.acquire().await?).await?;
     }
     Ok(micros(start, PAIRS))
 }
@@ -73,7 +73,7 @@ async fn held(port: u16) -> Result<(), Failure> {
     }
     figure("held-connections", sessions() as f64, "connections");
     for guard in guards {
-        give_back(guard).await?;
+        release(guard).await?;
     }
     locks.close().await;
     Ok(())

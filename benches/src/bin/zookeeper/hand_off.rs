@@ -1,4 +1,4 @@
-//! One lock that several sessions want all the time, against the lock of the same client.
+//! Measures hand-offs among several sessions. The baseline is the client's built-in lock.
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -11,29 +11,29 @@ use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode, LockOptions
 use crate::pair::{connect, locks};
 
 const SESSIONS: usize = 8;
-/// Both sides run in turns.
+/// How many times the two sides alternate.
 const TURNS: usize = 3;
 const THEIRS: &str = "/theirs";
 
-/// From when a release started to when the lock was somebody else's.
+/// Records the time from the start of each release to the next acquire.
 #[derive(Clone, Default)]
 struct Times(Arc<Mutex<(Option<Instant>, Vec<f64>)>>);
 
 impl Times {
-    fn got(&self) {
-        let mut times = self.0.lock().expect("nobody panics");
+    fn on_acquire(&self) {
+        let mut times = self.0.lock().expect("mutex poisoned");
         if let Some(start) = times.0.take() {
             times.1.push(start.elapsed().as_secs_f64() * 1e3);
         }
     }
 
-    fn releases(&self) {
-        self.0.lock().expect("nobody panics").0 = Some(Instant::now());
+    fn on_release(&self) {
+        self.0.lock().expect("mutex poisoned").0 = Some(Instant::now());
     }
 
-    /// Those of one turn; the first may be from the time when not all were there.
+    /// Takes the samples of one turn. The first few may predate full contention.
     fn take(&self) -> Vec<f64> {
-        let mut times = self.0.lock().expect("nobody panics");
+        let mut times = self.0.lock().expect("mutex poisoned");
         times.0 = None;
         std::mem::take(&mut times.1)
     }
@@ -47,9 +47,11 @@ pub(crate) async fn measure(address: &str, each: usize) -> Result<(), Failure> {
     let (mut theirs, mut ours) = (Vec::new(), Vec::new());
     let times = Times::default();
     for _ in 0..TURNS {
-        try_join_all(clients.iter().map(|client| tokio::spawn(of_client(client.clone(), times.clone(), each)))).await?;
+        try_join_all(clients.iter().map(|client| tokio::spawn(run_baseline(client.clone(), times.clone(), each))))
+            .await?;
         theirs.extend(times.take());
-        try_join_all(everybody.iter().map(|locks| tokio::spawn(of_ours(locks.clone(), times.clone(), each)))).await?;
+        try_join_all(everybody.iter().map(|locks| tokio::spawn(run_pilotman(locks.clone(), times.clone(), each))))
+            .await?;
         ours.extend(times.take());
     }
     figure("hand-off", median(&ours) / median(&theirs), "×");
@@ -60,23 +62,23 @@ pub(crate) async fn measure(address: &str, each: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn of_client(client: Client, times: Times, count: usize) {
+async fn run_baseline(client: Client, times: Times, count: usize) {
     for _ in 0..count {
-        let prefix = LockPrefix::new_curator(THEIRS, "lock-").expect("it is a path");
+        let prefix = LockPrefix::new_curator(THEIRS, "lock-").expect("invalid lock path");
         let options = LockOptions::new(Acls::anyone_all());
-        let lock = client.lock(prefix, b"", options).await.expect("the lock is given in the end");
-        times.got();
-        times.releases();
-        client.delete(lock.lock_path(), None).await.expect("it is held");
+        let lock = client.lock(prefix, b"", options).await.expect("acquire failed");
+        times.on_acquire();
+        times.on_release();
+        client.delete(lock.lock_path(), None).await.expect("release failed");
     }
 }
 
-async fn of_ours(locks: Locks, times: Times, count: usize) {
+async fn run_pilotman(locks: Locks, times: Times, count: usize) {
     let mutex = locks.mutex("ours");
     for _ in 0..count {
-        let guard = mutex.acquire().await.expect("the lock is given in the end");
-        times.got();
-        times.releases();
-        assert_eq!(guard.release().await.expect("it is given back"), Release::Released);
+        let guard = mutex.acquire().await.expect("acquire failed");
+        times.on_acquire();
+        times.on_release();
+        assert_eq!(guard.release().await.expect("release failed"), Release::Released);
     }
 }

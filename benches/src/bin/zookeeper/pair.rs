@@ -1,4 +1,4 @@
-//! Acquire and release of a free lock, against create, children and delete, one after the other.
+//! Compares an uncontended acquire and release with bare create, list and delete requests in sequence.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use pilotman_core::{Locks, Release};
 use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode};
 use pilotman_zookeeper::{ZooKeeper, ZooKeeperBackend};
 
-/// Both sides run in turns.
+/// How many times the two sides alternate.
 const TURNS: usize = 5;
 const SESSION: Duration = Duration::from_secs(30);
 const BARE: &str = "/bare";
@@ -17,7 +17,7 @@ pub(crate) async fn measure(address: &str, pairs: usize) -> Result<(), Failure> 
     client.create(BARE, b"", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
     let locks = locks(address)?;
     let (mut bare, mut ours) = (Vec::new(), Vec::new());
-    // The first of each makes what is missing.
+    // Warm up, which also creates any missing parent nodes.
     bare_pair(&client).await?;
     our_pair(&locks).await?;
     for _ in 0..TURNS {
