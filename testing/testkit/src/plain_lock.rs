@@ -10,11 +10,11 @@ use crate::servers::redis::{Client, Node, Reply};
 
 /// How long the program holds the lock.
 const HOLD: Duration = Duration::from_millis(20);
-/// The shortest and longest pause between two attempts. All pauses in between are equally frequent.
+/// The range of the pause between two attempts. Pauses are uniformly distributed.
 const MIN_SLEEP: f64 = 0.010;
 const MAX_SLEEP: f64 = 0.800;
 
-/// See the [module](self).
+/// A minimal polling client for a Redis key or a lock file.
 #[derive(Debug)]
 pub enum PlainLock {
     /// A key with an expiry, on more than half of these nodes.

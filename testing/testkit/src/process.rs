@@ -21,7 +21,7 @@ pub struct Process {
     name: String,
     child: Child,
     log: PathBuf,
-    /// Whether the watchdog watches it.
+    /// Whether the process is registered with the watchdog.
     watched: bool,
     /// Set for a server whose children leave its group.
     #[cfg(unix)]
@@ -101,7 +101,7 @@ impl Process {
         }
     }
 
-    /// Returns its exit status, or `None` while it runs.
+    /// Returns the process's exit status, or `None` while it runs.
     ///
     /// # Errors
     ///
@@ -110,11 +110,11 @@ impl Process {
         self.poll()
     }
 
-    /// Waits for at most this time until it ends by itself.
+    /// Waits for the process to exit, with a timeout.
     ///
     /// # Errors
     ///
-    /// Fails if it still runs after that time.
+    /// Fails if the process still runs after that time.
     pub fn wait_exit(&mut self, within: Duration) -> io::Result<ExitStatus> {
         let start = Instant::now();
         loop {
@@ -157,7 +157,7 @@ impl Process {
         Ok(status)
     }
 
-    /// Checks whether it has ended, and reaps it if so.
+    /// Checks whether the process has ended, and reaps it if so.
     fn poll(&mut self) -> io::Result<Option<ExitStatus>> {
         let status = self.child.try_wait()?;
         if status.is_some() {
@@ -173,7 +173,7 @@ impl Process {
         Ok(())
     }
 
-    /// Removes it from the watchdog, because its id may be reused from now on.
+    /// Removes the process from the watchdog, because its id may be reused from now on.
     fn forget(&mut self) {
         if !std::mem::take(&mut self.watched) {
             return;
@@ -198,12 +198,12 @@ impl Process {
 
 #[cfg(unix)]
 impl Process {
-    /// Freezes it with `SIGSTOP` to its group, like a hung server, and returns when it has stopped. [`Self::thaw`]
+    /// Freezes the process with `SIGSTOP` to its group, like a hung server, and returns when it has stopped. [`Self::thaw`]
     /// continues it.
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the process has ended.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.signal_running(rustix::process::Signal::STOP)?;
         let stopped = self.stop_children()?;
@@ -218,7 +218,7 @@ impl Process {
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the process has ended.
     pub fn thaw(&mut self) -> io::Result<()> {
         if let Some(stopped) = self.children.as_mut().and_then(|children| children.stopped.take()) {
             stopped.thaw()?;
@@ -250,7 +250,8 @@ impl Process {
         self
     }
 
-    /// Sends a signal that ends it only to this process, and kills it after [`GRACE`]. Thaws it first if necessary.
+    /// Sends a terminating signal to this process only, not its group, and kills it after [`GRACE`]. Thaws it first if
+    /// necessary.
     pub(crate) fn end_with(&mut self, signal: rustix::process::Signal) -> io::Result<ExitStatus> {
         if let Some(status) = self.poll()? {
             return Ok(status);
@@ -306,7 +307,7 @@ impl Drop for Process {
 ///
 /// # Errors
 ///
-/// Fails if it can't be started or returns an error. The error contains its output.
+/// Fails if the process can't be started or returns an error. The error contains its output.
 #[cfg(unix)]
 pub(crate) fn output(command: &mut Command) -> io::Result<String> {
     let program = command.get_program().to_string_lossy().into_owned();

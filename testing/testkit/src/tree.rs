@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// An uninterruptible wait that lasts longer than this is not for a disk.
+/// An uninterruptible sleep that lasts longer than this is assumed not to be disk I/O.
 const MAX_DISK_WAIT: Duration = Duration::from_millis(300);
 /// The time limit for actions of the kernel.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,18 +61,18 @@ impl Stopped {
         }
     }
 
-    /// Continues them.
+    /// Resumes the stopped processes.
     pub(crate) fn thaw(self) -> io::Result<()> {
         self.entries.iter().try_for_each(|entry| signal(entry.id, Signal::CONT))?;
         self.forget()
     }
 
-    /// Kills them. Their parents must end before [`Self::wait_gone`] can return.
+    /// Kills the processes. Their parents must end before [`Self::wait_gone`] can return.
     pub(crate) fn kill(&self) -> io::Result<()> {
         self.entries.iter().try_for_each(|entry| signal(entry.id, Signal::KILL))
     }
 
-    /// Waits until they have ended and released their shared resources.
+    /// Waits until the processes have ended and released their shared resources.
     pub(crate) fn wait_gone(self) -> io::Result<()> {
         let start = Instant::now();
         while self.entries.iter().any(|entry| entry_of(entry.id).is_some_and(|now| now.state != 'Z')) {
@@ -115,7 +115,7 @@ fn is_still(entry: &Entry, asleep: bool) -> bool {
 fn signal(id: i32, signal: Signal) -> io::Result<()> {
     let Some(pid) = Pid::from_raw(id) else { return Ok(()) };
     match kill_process(pid, signal) {
-        // It ended just before its parent stopped.
+        // The process ended just before its parent stopped.
         Err(rustix::io::Errno::SRCH) => Ok(()),
         done => Ok(done?),
     }
@@ -148,7 +148,7 @@ fn entry_of(id: i32) -> Option<Entry> {
 }
 
 fn parse(id: i32, stat: &str) -> Option<Entry> {
-    // The name before it may contain any character.
+    // The process name, which comes first, may contain any character.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     let state = fields.next()?.chars().next()?;
     Some(Entry { id, state, parent: fields.next()?.parse().ok()?, group: fields.next()?.parse().ok()? })

@@ -15,7 +15,7 @@ const QUIET: Duration = Duration::from_millis(20);
 /// How often a blocked write checks whether the connection was cut.
 const WRITE_SLICE: Duration = Duration::from_millis(20);
 
-/// See the [module](self). Its sockets are closed when its four threads have ended.
+/// One proxied connection. Its sockets are closed when its four threads have ended.
 #[derive(Debug)]
 pub(super) struct Connection {
     client: TcpStream,

@@ -240,7 +240,7 @@ impl Drop for Proxy {
         self.state.stop.store(true, Ordering::SeqCst);
         self.refuse();
         if let Some(acceptor) = self.acceptor.take() {
-            // It panics only if a thread can't be started, and has printed that.
+            // The thread only panics if it can't spawn another one, and the panic has already been printed.
             let _ = acceptor.join();
         }
         for connection in lock(&self.state.connections).drain(..).filter_map(|connection| connection.upgrade()) {
@@ -258,7 +258,7 @@ impl State {
     }
 }
 
-/// No panic can leave the contents half changed.
+/// Locks a mutex, ignoring poisoning: no panic can leave the data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

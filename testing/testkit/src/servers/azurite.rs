@@ -24,7 +24,7 @@ pub const KEY: &str = "cHctbG9ja2VyLXB3LWxvY2tlci1wdy1sb2NrZXItcHc=";
 /// The container in all URLs. A test must create it.
 pub const CONTAINER: &str = "locks";
 
-/// The time limit for its start: it is a big program for Node.js.
+/// The startup timeout. Azurite is a large Node.js program and starts slowly.
 const READY: Duration = Duration::from_secs(60);
 
 const PROGRAM: Program = Program { command: "azurite-blob", package: Package::Npm("azurite@3.35.0"), also_in: &[] };
@@ -107,17 +107,17 @@ impl Azurite {
         self.port
     }
 
-    /// Returns its certificates, and the authority that a client must trust. `None`: it has no TLS.
+    /// Returns the server's certificates, and the authority that a client must trust. `None`: it has no TLS.
     pub fn certificates(&self) -> Option<Certificates> {
         let home = self.home.as_ref().filter(|_| self.mode == Mode::Tokens)?;
         Some(Certificates::of(home.path()))
     }
 
-    /// Freezes it with `SIGSTOP`: its sockets stay open, but it doesn't respond.
+    /// Freezes the server with `SIGSTOP`: its sockets stay open, but it doesn't respond.
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the server has ended.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
@@ -126,12 +126,12 @@ impl Azurite {
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the server has ended.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
 
-    /// Kills it with `SIGKILL`.
+    /// Kills the server with `SIGKILL`.
     ///
     /// # Errors
     ///
@@ -140,11 +140,11 @@ impl Azurite {
         self.process.kill()
     }
 
-    /// Starts it again on the same port, without its data.
+    /// Starts the server again on the same port, without its data.
     ///
     /// # Errors
     ///
-    /// Fails if it doesn't start.
+    /// Fails if the server doesn't start.
     pub fn restart(&mut self) -> io::Result<()> {
         self.process.kill()?;
         let Some(home) = self.home.clone() else {

@@ -83,7 +83,7 @@ pub fn shared(name: &str) -> io::Result<Shared> {
     Ok(Shared { urls: running.urls().to_vec(), directory: running.directory().to_owned() })
 }
 
-/// Returns [`shared`] server of this name. If its tests are skipped, prints that and returns `None`.
+/// Returns the [`shared`] server of this name. If its tests are skipped, prints that and returns `None`.
 ///
 /// # Panics
 ///

@@ -12,9 +12,9 @@ use crate::{process, user};
 /// MariaDB or MySQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flavour {
-    /// MariaDB of Debian.
+    /// MariaDB from Debian.
     MariaDb,
-    /// MySQL of conda-forge.
+    /// MySQL from conda-forge.
     MySql,
 }
 

@@ -116,7 +116,7 @@ impl MySql {
         &self.directory
     }
 
-    /// Returns its Unix socket.
+    /// Returns the server's Unix socket.
     pub fn socket(&self) -> PathBuf {
         socket(&self.directory)
     }
@@ -126,7 +126,7 @@ impl MySql {
         self.process.log()
     }
 
-    /// Returns its certificates, and the authority that a client must trust. `None`: it has no TLS.
+    /// Returns the server's certificates, and the authority that a client must trust. `None`: it has no TLS.
     pub fn certificates(&self) -> Option<Certificates> {
         (self.encryption != Encryption::Off).then(|| Certificates::of(&self.directory))
     }
@@ -147,11 +147,11 @@ impl MySql {
         self.programs.bare_client()
     }
 
-    /// Freezes it with `SIGSTOP`: its sockets stay open, but it doesn't respond.
+    /// Freezes the server with `SIGSTOP`: its sockets stay open, but it doesn't respond.
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the server has ended.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
@@ -160,12 +160,12 @@ impl MySql {
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the server has ended.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
 
-    /// Kills it with `SIGKILL`.
+    /// Kills the server with `SIGKILL`.
     ///
     /// # Errors
     ///
@@ -174,7 +174,7 @@ impl MySql {
         self.process.kill()
     }
 
-    /// Shuts it down with `SIGTERM`, as an administrator would, and waits for its end.
+    /// Shuts the server down with `SIGTERM`, as an administrator would, and waits for its end.
     ///
     /// # Errors
     ///
@@ -183,11 +183,11 @@ impl MySql {
         self.process.terminate()
     }
 
-    /// Kills it if it runs, and starts it again with the same port, arguments and data.
+    /// Kills the server if it is running, and restarts it with the same port, arguments and data.
     ///
     /// # Errors
     ///
-    /// Fails if it doesn't start, or another process keeps the port.
+    /// Fails if the server doesn't start, or another process keeps the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         let (programs, directory) = (&self.programs, &self.directory);
@@ -278,7 +278,7 @@ fn run(
     };
     let log = directory.join("log");
     let mut process = Process::spawn(name, command, &log)?;
-    // The log shows that it has its port. A response on the port could come from another process.
+    // Check the log to see that the port is bound. A response on the port could come from another process.
     process.wait_ready(READY, || {
         std::fs::read(&log).is_ok_and(|text| {
             let text = String::from_utf8_lossy(&text);

@@ -19,7 +19,7 @@ use crate::{servers, user};
 /// How long a client keeps a connection of the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pooling {
-    /// While it is connected.
+    /// Until the client disconnects.
     Session,
     /// For one transaction, so that clients share the locks of a session.
     Transaction,
@@ -83,25 +83,25 @@ impl PgBouncer {
         self.process.log()
     }
 
-    /// Freezes it with `SIGSTOP`: its sockets stay open, but it doesn't respond.
+    /// Freezes the server with `SIGSTOP`: its sockets stay open, but it doesn't respond.
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the server has ended.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
 
-    /// Continues it after a freeze.
+    /// Continues the server after a freeze.
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the server has ended.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
 
-    /// Kills it with `SIGKILL`.
+    /// Kills the server with `SIGKILL`.
     ///
     /// # Errors
     ///
@@ -110,11 +110,11 @@ impl PgBouncer {
         self.process.kill()
     }
 
-    /// Kills it if it runs, and starts it again on the same port.
+    /// Kills the server if it is running, and restarts it on the same port.
     ///
     /// # Errors
     ///
-    /// Fails if it doesn't start, or another process keeps the port.
+    /// Fails if the server doesn't start, or another process keeps the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         self.process = port::on_same(|| run(&self.program, self.pooling, self.behind, &self.directory, self.port))?;
@@ -168,7 +168,7 @@ fn run(program: &Path, pooling: Pooling, behind: u16, directory: &Path, port: u1
     command.arg(configuration);
     let log = directory.join("log");
     let mut process = Process::spawn("pgbouncer", command, &log)?;
-    // The log shows that it has its port. A response on the port could come from another process.
+    // Check the log to see that the port is bound. A response on the port could come from another process.
     process.wait_ready(READY, || fs::read_to_string(&log).is_ok_and(|text| text.contains("process up:")))?;
     Ok(process)
 }

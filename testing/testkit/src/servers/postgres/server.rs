@@ -168,7 +168,7 @@ impl Postgres {
         self.process.log()
     }
 
-    /// Returns its certificates, and the authority that a client must trust. `None`: it has no TLS.
+    /// Returns the server's certificates, and the authority that a client must trust. `None`: it has no TLS.
     pub fn certificates(&self) -> Option<Certificates> {
         (self.encryption != Encryption::Off).then(|| Certificates::of(&self.directory))
     }
@@ -183,11 +183,11 @@ impl Postgres {
         process::output(&mut self.release.psql(&self.directory, self.port, text))
     }
 
-    /// Freezes it and all its connections with `SIGSTOP`: the sockets stay open, but it doesn't respond.
+    /// Freezes the server and all its connections with `SIGSTOP`: the sockets stay open, but it doesn't respond.
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the server has ended.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
@@ -196,12 +196,12 @@ impl Postgres {
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the server has ended.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
 
-    /// Kills it and all its connections with `SIGKILL`.
+    /// Kills the server and all its connections with `SIGKILL`.
     ///
     /// # Errors
     ///
@@ -212,7 +212,7 @@ impl Postgres {
         Ok(status)
     }
 
-    /// Shuts it down with `SIGINT`, which doesn't wait for clients, and waits for its end.
+    /// Shuts the server down with `SIGINT`, which doesn't wait for clients, and waits for its end.
     ///
     /// # Errors
     ///
@@ -221,11 +221,11 @@ impl Postgres {
         self.process.end_with(Signal::INT)
     }
 
-    /// Kills it if it runs, and starts it again with the same port, settings and data.
+    /// Kills the server if it is running, and restarts it with the same port, settings and data.
     ///
     /// # Errors
     ///
-    /// Fails if it doesn't start, or another process keeps the port.
+    /// Fails if the server doesn't start, or another process keeps the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         let (release, directory) = (&self.release, &self.directory);

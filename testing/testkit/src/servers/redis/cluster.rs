@@ -50,7 +50,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails if it doesn't start or can't join.
+    /// Fails if the node doesn't start or can't join.
     pub fn add(&mut self) -> io::Result<usize> {
         let directory = self.directory.join(format!("node-{}", self.nodes.len()));
         let node = Node::launch(self.setup.clone(), &directory, None)?;
@@ -64,7 +64,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails if it doesn't start or can't join.
+    /// Fails if the node doesn't start or can't join.
     pub fn add_replica(&mut self, of: usize) -> io::Result<usize> {
         let (added, primary) = (self.add()?, self.id(of)?);
         eventually("the node becomes a replica", || {
@@ -100,7 +100,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails if it doesn't respond.
+    /// Fails if the node doesn't respond.
     pub fn id(&self, node: usize) -> io::Result<String> {
         Ok(self.nodes[node].cli(&["CLUSTER", "MYID"])?.to_string())
     }

@@ -162,7 +162,7 @@ impl Node {
         value.map(str::to_owned).ok_or_else(|| io::Error::other(format!("INFO has no field {field:?}")))
     }
 
-    /// Kills it with `SIGKILL`.
+    /// Kills the server with `SIGKILL`.
     ///
     /// # Errors
     ///
@@ -171,7 +171,7 @@ impl Node {
         self.process.kill()
     }
 
-    /// Shuts it down with `SIGTERM`, as an administrator would, and waits for its end.
+    /// Shuts the server down with `SIGTERM`, as an administrator would, and waits for its end.
     ///
     /// # Errors
     ///
@@ -184,7 +184,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails if it was not started with [`Self::start_with_clock`].
+    /// Fails if the server was not started with [`Self::start_with_clock`].
     pub fn step_clock(&self, seconds: i64) -> io::Result<()> {
         let Some(clock) = &self.setup.clock else {
             return Err(io::Error::other("this node uses the system clock; start it with start_with_clock"));
@@ -192,11 +192,11 @@ impl Node {
         clock.set(clock.offset()? + seconds)
     }
 
-    /// Freezes it with `SIGSTOP`: its sockets stay open, but it doesn't respond.
+    /// Freezes the server with `SIGSTOP`: its sockets stay open, but it doesn't respond.
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the server has ended.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
@@ -205,17 +205,17 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the server has ended.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
 
-    /// Kills it if it runs, and starts it again with the same port, arguments and directory. It loses the data in its
+    /// Kills the server if it is running, and restarts it with the same port, arguments and directory. It loses the data in its
     /// memory, unless its arguments make it write that to disk.
     ///
     /// # Errors
     ///
-    /// Fails if it doesn't start, or another process keeps the port.
+    /// Fails if the server doesn't start, or another process keeps the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         let start = Instant::now();

@@ -32,7 +32,7 @@ impl Replicated {
     ///
     /// # Errors
     ///
-    /// Fails if they are not installed or don't start.
+    /// Fails if the servers are not installed or don't start.
     pub fn start_release(release: ServerRelease, replicas: usize, extra: &[&str]) -> io::Result<Self> {
         let home = super::home()?;
         let setup = release.setup(extra)?;

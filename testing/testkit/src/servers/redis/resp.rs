@@ -24,7 +24,7 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// Returns the text, if it is one.
+    /// Returns the text of a string or status reply.
     pub fn text(&self) -> Option<&str> {
         if let Self::Text(text) = self { Some(text) } else { None }
     }
@@ -38,7 +38,7 @@ impl Reply {
         }
     }
 
-    /// Returns the elements of an array. Returns none if it is not an array.
+    /// Returns the elements of an array, or an empty slice for any other reply.
     pub fn items(&self) -> &[Reply] {
         if let Self::Array(items) = self { items } else { &[] }
     }

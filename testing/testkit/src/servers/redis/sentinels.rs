@@ -26,7 +26,7 @@ pub struct Sentinels {
 }
 
 impl Sentinels {
-    /// Starts them with these additional arguments for the data servers, and waits until they all know each other.
+    /// Starts the servers with these additional arguments for the data servers, and waits until they all know each other.
     ///
     /// # Errors
     ///
@@ -39,7 +39,7 @@ impl Sentinels {
     ///
     /// # Errors
     ///
-    /// Fails if they are not installed or don't start.
+    /// Fails if the servers are not installed or don't start.
     pub fn start_release(release: ServerRelease, extra: &[&str]) -> io::Result<Self> {
         let home = super::home()?;
         launch(release.setup(&[])?, extra, home.path(), Some(home.clone()))

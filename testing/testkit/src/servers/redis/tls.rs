@@ -35,7 +35,7 @@ impl Tls {
     ///
     /// # Errors
     ///
-    /// Fails if it is not installed or doesn't start.
+    /// Fails if the server is not installed or doesn't start.
     pub fn start(extra: &[&str]) -> io::Result<Self> {
         let home = super::home()?;
         let setup = Setup::new(super::program(&super::REDIS)?);

@@ -133,7 +133,7 @@ impl ZooKeeper {
         self.setup.secure_port
     }
 
-    /// Returns its certificates, if it has any, and the authority that a client must trust.
+    /// Returns the server's certificates, if it has any, and the authority that a client must trust.
     pub fn certificates(&self) -> Certificates {
         Certificates::of(&self.setup.directory)
     }
@@ -143,7 +143,7 @@ impl ZooKeeper {
         self.process.log()
     }
 
-    /// Returns its role. `None`: it serves no clients at the moment.
+    /// Returns the server's role. `None`: it serves no clients at the moment.
     pub fn mode(&self) -> Option<Mode> {
         words::mode(self.port())
     }
@@ -152,18 +152,18 @@ impl ZooKeeper {
     ///
     /// # Errors
     ///
-    /// Fails if it doesn't respond.
+    /// Fails if the server doesn't respond.
     pub fn received(&self) -> io::Result<u64> {
         let answer = words::ask(self.port(), "srvr")?;
         let count = answer.lines().find_map(|line| line.strip_prefix("Received: ")?.trim().parse().ok());
         count.ok_or_else(|| io::Error::other(format!("no count: {answer}")))
     }
 
-    /// Freezes it with `SIGSTOP`: its sockets stay open, but it doesn't respond.
+    /// Freezes the server with `SIGSTOP`: its sockets stay open, but it doesn't respond.
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the server has ended.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
@@ -172,12 +172,12 @@ impl ZooKeeper {
     ///
     /// # Errors
     ///
-    /// Fails if it has ended.
+    /// Fails if the server has ended.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
 
-    /// Kills it with `SIGKILL`.
+    /// Kills the server with `SIGKILL`.
     ///
     /// # Errors
     ///
@@ -186,11 +186,11 @@ impl ZooKeeper {
         self.process.kill()
     }
 
-    /// Kills it if it runs, and starts it again with the same port and data. Returns when it serves clients.
+    /// Kills the server if it is running, and restarts it with the same port and data. Returns when it serves clients.
     ///
     /// # Errors
     ///
-    /// Fails if it doesn't start, or another process keeps the port.
+    /// Fails if the server doesn't start, or another process keeps the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         self.process = port::on_same(|| self.setup.run(|_| true))?;
