@@ -35,7 +35,7 @@ impl Labels {
         if text.len() > Self::MAX_LENGTH {
             let (length, longest) = (text.len(), Self::MAX_LENGTH);
             return Err(Error::misconfigured(format!(
-                "the labels have {length} characters, and {longest} are possible"
+                "the labels have {length} characters, but the limit is {longest}"
             ))
             .with_advice("use fewer labels or shorter ones"));
         }
@@ -52,7 +52,7 @@ fn label(key: &str, value: &str) -> Result<String> {
     let advise = |error: Error| error.with_advice("write KEY=VALUE, such as deploy=blue");
     let in_key = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_' | '/');
     if key.is_empty() || !key.chars().all(in_key) {
-        return Err(advise(Error::misconfigured("the key of a label has letters, digits and -._/ only")));
+        return Err(advise(Error::misconfigured("a label key may only contain letters, digits and -._/")));
     }
     let words: Vec<&str> = value.split(' ').filter(|word| !word.is_empty()).collect();
     if words.is_empty() || !words.iter().all(|word| word.bytes().all(|byte| byte.is_ascii_graphic())) {

@@ -109,7 +109,7 @@ impl fmt::Display for Vote {
         match self {
             Self::Granted => f.write_str("granted"),
             Self::Conflicted => f.write_str("others have it"),
-            Self::SetAside => f.write_str("has no say at the moment"),
+            Self::SetAside => f.write_str("quarantined"),
             Self::Failed(error) => write!(f, "{error}"),
             Self::Open => f.write_str("no answer yet"),
         }

@@ -1,4 +1,4 @@
-//! Children made by `fork`, which have the memory of their parent but not its threads.
+//! Tests of forked children, which inherit the parent's memory but not its threads.
 #![cfg(unix)]
 #![allow(unsafe_code)]
 
@@ -18,23 +18,23 @@ use pilotman_core::clock::{Clock, SystemClock};
 use pilotman_core::{Capabilities, ErrorKind, LockOptions, Locks, Result, Target};
 use pollster::block_on;
 
-/// One test only: a fork while another test runs could copy a mutex that nobody in the child ever unlocks.
+/// This must be the only test in the binary: forking during another test could copy a locked mutex.
 #[test]
-fn a_forked_child_starts_anew() {
+fn forked_child_is_independent_of_its_parent() {
     a_child_can_make_locks_of_its_own();
     a_child_does_not_set_the_timer_of_its_parent();
-    a_child_does_not_undo_what_its_parent_asked_for();
+    a_child_does_not_cancel_requests_of_its_parent();
 }
 
-/// Its callers make their requests themselves, and get no answer but to their first attempt.
+/// A direct backend that grants the first attempt and never answers another direct request.
 #[derive(Debug, Default)]
-struct Silent {
+struct SilentBackend {
     is_held: AtomicBool,
-    /// So many requests came from the engine's own thread.
+    /// The number of background releases and abandons.
     undone: Arc<AtomicU32>,
 }
 
-impl Backend for Silent {
+impl Backend for SilentBackend {
     fn kind(&self) -> &'static str {
         "silent"
     }
@@ -76,7 +76,7 @@ impl Backend for Silent {
     }
 }
 
-impl DirectBackend for Silent {
+impl DirectBackend for SilentBackend {
     fn try_acquire<'a>(&'a self, _: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>> {
         match self.is_held.swap(true, Ordering::SeqCst) {
             true => Box::pin(pending()),
@@ -89,8 +89,8 @@ impl DirectBackend for Silent {
     }
 }
 
-fn a_child_does_not_undo_what_its_parent_asked_for() {
-    let backend = Silent::default();
+fn a_child_does_not_cancel_requests_of_its_parent() {
+    let backend = SilentBackend::default();
     let undone = backend.undone.clone();
     let locks = Locks::new(backend);
     let guard = block_on(locks.mutex("a").acquire()).unwrap();
@@ -103,13 +103,13 @@ fn a_child_does_not_undo_what_its_parent_asked_for() {
         std::thread::sleep(Duration::from_millis(100));
         undone.load(Ordering::SeqCst) == 0
     });
-    assert_eq!(child.join(), Some(0), "the connection is the parent's");
+    assert_eq!(child.join(), Some(0), "the child must not use the parent's connection");
 }
 
 fn a_child_can_make_locks_of_its_own() {
     let locks = Locks::memory();
     let _held = block_on(locks.mutex("a").acquire()).unwrap();
-    // The thread for timers runs before the fork, so that the child could take it for its own.
+    // Start the timer thread before the fork, so that the child inherits its stale state.
     assert!(block_on(locks.mutex("a").try_acquire_for(Duration::from_millis(20))).unwrap().is_none());
     let child = Child::fork(|| {
         let refused = block_on(locks.mutex("b").try_acquire()).is_err_and(|error| error.kind() == ErrorKind::Closed);
@@ -118,7 +118,7 @@ fn a_child_can_make_locks_of_its_own() {
         let timed_out = block_on(own.mutex("a").try_acquire_for(Duration::from_millis(20)));
         refused && held.is_ok() && matches!(timed_out, Ok(None))
     });
-    assert_eq!(child.join(), Some(0), "the child has locks of its own, and time-outs that end");
+    assert_eq!(child.join(), Some(0), "new locks and their timeouts should work in the child");
 }
 
 fn a_child_does_not_set_the_timer_of_its_parent() {
@@ -126,10 +126,10 @@ fn a_child_does_not_set_the_timer_of_its_parent() {
     let far = clock.arm(clock.now().after(Duration::from_secs(3600)), Waker::noop().clone());
     let (mut is_armed, mut armed) = std::io::pipe().unwrap();
     let child = Child::fork(|| {
-        let told = is_armed.read_exact(&mut [0]).is_ok();
+        let is_signalled = is_armed.read_exact(&mut [0]).is_ok();
         let clock = SystemClock::new();
         clock.arm(clock.now().after(Duration::from_secs(600)), Waker::noop().clone());
-        told
+        is_signalled
     });
     let flag = Arc::new(Flag::default());
     clock.arm(clock.now().after(Duration::from_secs(1)), flag.clone().into());
@@ -137,7 +137,7 @@ fn a_child_does_not_set_the_timer_of_its_parent() {
     assert_eq!(child.join(), Some(0));
     let start = Instant::now();
     while !flag.is_set() {
-        assert!(start.elapsed() < LONG, "the alarm of the parent rings when it was to, whatever the child does");
+        assert!(start.elapsed() < LONG, "the child must not delay the parent's alarm");
         std::thread::sleep(Duration::from_millis(5));
     }
     clock.disarm(far);
@@ -150,15 +150,15 @@ struct Child {
 }
 
 impl Child {
-    /// Runs `work` in a child, which exits with 0 if that is true.
+    /// Runs `work` in a child, which exits with 0 if `work` returns `true`.
     fn fork(work: impl FnOnce() -> bool) -> Self {
-        // SAFETY: the child runs `work` on the one thread that it has and leaves by `_exit`, so that no destructor or
-        // exit handler of the parent runs in it. Memory may be allocated there: the C library sees to that in `fork`.
-        // No other thread of this program is in the middle of anything then, as there is but this one test.
+        // SAFETY: the child runs `work` and leaves through `_exit`, so none of the parent's destructors or exit
+        // handlers run. The C library keeps the allocator usable across `fork`. This is the only test in the binary, so
+        // no other thread is busy.
         match unsafe { libc::fork() } {
             0 => {
                 let good = catch_unwind(AssertUnwindSafe(work)).unwrap_or(false);
-                // SAFETY: ends this process, and touches nothing before.
+                // SAFETY: `_exit` has no preconditions.
                 unsafe { libc::_exit(i32::from(!good)) }
             }
             pid if pid > 0 => Self { pid, ended: false },
@@ -166,12 +166,12 @@ impl Child {
         }
     }
 
-    /// How the child ended; `None` if it hangs.
+    /// Returns the child's wait status, or `None` if it hangs.
     fn join(mut self) -> Option<i32> {
         let start = Instant::now();
         while start.elapsed() < LONG {
             let mut status = 0;
-            // SAFETY: a child of this process that nobody else waits for, and a status that lives long enough.
+            // SAFETY: `status` outlives the call, and nothing else waits for this child.
             if unsafe { libc::waitpid(self.pid, &raw mut status, libc::WNOHANG) } == self.pid {
                 self.ended = true;
                 return Some(status);
@@ -185,7 +185,7 @@ impl Child {
 impl Drop for Child {
     fn drop(&mut self) {
         if !self.ended {
-            // SAFETY: as it has not been waited for, the child is there, if only as a zombie, and no other has its id.
+            // SAFETY: the child has not been reaped, so its pid can't have been reused.
             unsafe {
                 libc::kill(self.pid, libc::SIGKILL);
                 libc::waitpid(self.pid, std::ptr::null_mut(), 0);

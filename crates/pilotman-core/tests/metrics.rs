@@ -1,4 +1,4 @@
-//! What is counted and measured with the feature `metrics`.
+//! Tests of the `metrics` feature.
 #![cfg(feature = "metrics")]
 
 #[path = "common/mod.rs"]
@@ -14,14 +14,14 @@ use metrics::{
 };
 use pilotman_core::{Locks, Primitive};
 
-/// Adds up what is recorded, by name and labels. Of a histogram it counts the values.
+/// A recorder that sums values by name and labels. For histograms, it counts the samples.
 #[derive(Clone, Default)]
 struct Sums(Arc<Mutex<BTreeMap<String, f64>>>, Arc<Mutex<BTreeSet<String>>>);
 
 struct Cell(Sums, String);
 
 impl Sums {
-    /// Those of this process.
+    /// Returns the global recorder, installing it on first use.
     fn get() -> &'static Self {
         static SUMS: OnceLock<Sums> = OnceLock::new();
         SUMS.get_or_init(|| {
@@ -35,8 +35,8 @@ impl Sums {
         self.0.lock().unwrap()
     }
 
-    fn of(&self, figure: &str) -> f64 {
-        self.all().get(figure).copied().unwrap_or_default()
+    fn of(&self, metric: &str) -> f64 {
+        self.all().get(metric).copied().unwrap_or_default()
     }
 
     fn cell(&self, key: &Key) -> Arc<Cell> {
@@ -115,7 +115,7 @@ impl Recorder for Sums {
 }
 
 #[tokio::test]
-async fn every_figure_is_recorded_under_its_name() {
+async fn every_metric_is_recorded_and_described() {
     let sums = Sums::get();
     let locks = Locks::memory();
     let mutex = locks.mutex("a").lease(Duration::from_millis(60));
@@ -131,7 +131,7 @@ async fn every_figure_is_recorded_under_its_name() {
     locks.force_release("a", Primitive::Mutex).await.unwrap();
     guard.lost().await;
     drop(guard);
-    for figure in [
+    for metric in [
         "pilotman_attempts_total{backend=memory,outcome=acquired,primitive=mutex}",
         "pilotman_holds{backend=memory,primitive=mutex}",
         "pilotman_wait_seconds{backend=memory,primitive=mutex}",
@@ -142,64 +142,64 @@ async fn every_figure_is_recorded_under_its_name() {
         "pilotman_losses_total{backend=memory,cause=gone,primitive=mutex}",
         "pilotman_queue_length{backend=memory,primitive=mutex}",
     ] {
-        assert!(sums.all().contains_key(figure), "{figure} is missing in {:#?}", sums.all());
+        assert!(sums.all().contains_key(metric), "{metric} is missing in {:#?}", sums.all());
     }
     let described = sums.1.lock().unwrap().clone();
-    for figure in sums.all().keys() {
-        let name = figure.split('{').next().unwrap();
+    for metric in sums.all().keys() {
+        let name = metric.split('{').next().unwrap();
         assert!(described.contains(name), "{name} is not described");
     }
 }
 
-/// Each step on a backend of this kind, whose figures nobody else touches.
+/// Checks the exact counts after each step. No other test may use the same `kind` and `primitive`.
 async fn adds_up(kind: &str, locks: Locks, primitive: Primitive) {
     let sums = Sums::get();
-    let figure = |name: &str, more: &str| {
+    let metric = |name: &str, more: &str| {
         let mut labels = vec![format!("backend={kind}"), format!("primitive={primitive}")];
         labels.extend((!more.is_empty()).then(|| more.to_owned()));
         labels.sort();
         sums.of(&format!("{name}{{{}}}", labels.join(",")))
     };
-    let attempts = |outcome: &str| figure("pilotman_attempts_total", &format!("outcome={outcome}"));
+    let attempts = |outcome: &str| metric("pilotman_attempts_total", &format!("outcome={outcome}"));
     let lock = locks.lock("a", primitive);
     let guard = lock.acquire().await.unwrap();
-    assert_eq!((attempts("acquired"), figure("pilotman_holds", "")), (1.0, 1.0));
+    assert_eq!((attempts("acquired"), metric("pilotman_holds", "")), (1.0, 1.0));
     // Contention within this process.
     assert!(lock.try_acquire().await.unwrap().is_none());
     assert!(lock.try_acquire_for(Duration::from_millis(10)).await.unwrap().is_none());
     lock.acquire_timeout(Duration::from_millis(10)).await.unwrap_err();
     assert_eq!(attempts("contended"), 3.0);
-    let waits = figure("pilotman_wait_seconds", "");
+    let waits = metric("pilotman_wait_seconds", "");
     {
         let mut dropped = Box::pin(lock.acquire());
         assert!(poll_once(dropped.as_mut()).is_pending());
     }
-    assert_eq!((attempts("cancelled"), figure("pilotman_wait_seconds", "")), (1.0, waits + 1.0));
+    assert_eq!((attempts("cancelled"), metric("pilotman_wait_seconds", "")), (1.0, waits + 1.0));
     // A hand-off.
     let mut next = Box::pin(lock.acquire_timeout(LONG));
     assert!(poll_once(next.as_mut()).is_pending());
     drop(guard);
     drop(within_long(next).await.unwrap());
-    assert_eq!((attempts("acquired"), figure("pilotman_hand_off_seconds", "")), (2.0, 1.0));
-    assert_eq!(figure("pilotman_wait_seconds", ""), waits + 2.0);
-    assert_eq!((figure("pilotman_hold_seconds", ""), figure("pilotman_holds", "")), (2.0, 0.0));
-    // A loss is one, and the end of the hold, however often it is looked at.
+    assert_eq!((attempts("acquired"), metric("pilotman_hand_off_seconds", "")), (2.0, 1.0));
+    assert_eq!(metric("pilotman_wait_seconds", ""), waits + 2.0);
+    assert_eq!((metric("pilotman_hold_seconds", ""), metric("pilotman_holds", "")), (2.0, 0.0));
+    // A loss counts once, however often the guard is checked.
     let guard = lock.acquire_timeout(LONG).await.unwrap();
     locks.force_release("a", primitive).await.unwrap();
     guard.ensure_held().unwrap_err();
     guard.ensure_held().unwrap_err();
-    assert_eq!((figure("pilotman_losses_total", "cause=gone"), figure("pilotman_holds", "")), (1.0, 0.0));
+    assert_eq!((metric("pilotman_losses_total", "cause=gone"), metric("pilotman_holds", "")), (1.0, 0.0));
     drop(guard);
-    assert_eq!((attempts("acquired"), figure("pilotman_hold_seconds", "")), (3.0, 3.0));
-    assert_eq!((figure("pilotman_losses_total", "cause=gone"), figure("pilotman_holds", "")), (1.0, 0.0));
+    assert_eq!((attempts("acquired"), metric("pilotman_hold_seconds", "")), (3.0, 3.0));
+    assert_eq!((metric("pilotman_losses_total", "cause=gone"), metric("pilotman_holds", "")), (1.0, 0.0));
 }
 
 #[tokio::test]
-async fn figures_add_up_on_a_local_backend() {
+async fn metrics_add_up_on_a_local_backend() {
     adds_up("memory", Locks::memory(), Primitive::Write).await;
 }
 
 #[tokio::test]
-async fn figures_add_up_on_a_remote_backend() {
+async fn metrics_add_up_on_a_remote_backend() {
     adds_up("scripted", Locks::new(Scripted::remote().0), Primitive::Write).await;
 }

@@ -1,5 +1,5 @@
-//! A backend that fails when it is told to, and ways to wait without guessing how long.
-// Each test binary uses a part of this.
+//! A backend with scripted failures, and helpers that wait without fixed sleeps.
+// No test binary uses every helper.
 #![allow(dead_code)]
 
 use std::future::Future;
@@ -16,10 +16,10 @@ use pilotman_core::backend::{
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{Capabilities, Error, LockOptions, Result, Target};
 
-/// So long may take what happens at once on an idle machine.
+/// A generous timeout for steps that are instant on an idle machine.
 pub(crate) const LONG: Duration = Duration::from_secs(20);
 
-/// What a [`Scripted`] backend is to do, and what it did.
+/// The planned failures and the call log of a [`Scripted`] backend.
 #[derive(Debug, Default)]
 pub(crate) struct Script {
     panic_in: Mutex<Option<&'static str>>,
@@ -32,22 +32,22 @@ pub(crate) struct Script {
 }
 
 impl Script {
-    /// The next call of this operation panics.
+    /// Makes the next call of this operation panic.
     pub(crate) fn panic_in(&self, operation: &'static str) {
         *self.panic_in.lock().unwrap() = Some(operation);
     }
 
-    /// Attempts to acquire this name fail.
+    /// Makes attempts to acquire this name fail.
     pub(crate) fn refuse(&self, name: &'static str) {
         *self.refuse.lock().unwrap() = Some(name);
     }
 
-    /// The next token for a hold that is handed on can't be made.
+    /// Makes creating the token for the next hand-off fail.
     pub(crate) fn refuse_token(&self) {
         self.refuse_token.store(true, Ordering::SeqCst);
     }
 
-    /// Requests get no answer from now on.
+    /// Makes all further attempts hang.
     pub(crate) fn hang(&self) {
         self.hang.store(true, Ordering::SeqCst);
     }
@@ -62,17 +62,17 @@ impl Script {
         }
     }
 
-    /// The next attempt is made, but fails.
+    /// Makes the next attempt take effect but return an error.
     pub(crate) fn lose_answer(&self) {
         self.lose_answer.store(true, Ordering::SeqCst);
     }
 
-    /// Releases in the background take this long from now on.
+    /// Delays all further background releases by `time`.
     pub(crate) fn release_takes(&self, time: Duration) {
         *self.release_takes.lock().unwrap() = time;
     }
 
-    /// The releases, abandons, observations and closes so far.
+    /// Returns the calls of `release`, `abandon`, `observe` and `close` so far.
     pub(crate) fn log(&self) -> Vec<&'static str> {
         self.log.lock().unwrap().clone()
     }
@@ -90,11 +90,11 @@ impl Script {
 
     fn enter(&self, operation: &'static str) {
         let panics = self.panic_in.lock().unwrap().take_if(|planned| *planned == operation).is_some();
-        assert!(!panics, "told to panic in {operation}");
+        assert!(!panics, "scripted panic in {operation}");
     }
 }
 
-/// The memory backend behind a script, and so that the engine takes it for remote if wished.
+/// Wraps the memory backend with a [`Script`]. Can appear to the engine as either local or remote.
 #[derive(Debug)]
 pub(crate) struct Scripted {
     inner: MemoryBackend,
@@ -113,7 +113,7 @@ impl Scripted {
         Self::new(MemoryBackend::new(), false)
     }
 
-    /// As [`Self::remote`], on a space that others see too.
+    /// A remote backend in a shared namespace.
     pub(crate) fn remote_shared(space: &str) -> (Self, Arc<Script>) {
         Self::new(MemoryBackend::shared(space), false)
     }
@@ -240,14 +240,14 @@ impl LocalBackend for Scripted {
     }
 }
 
-/// Polls once, for a future that is to begin waiting before the test goes on.
+/// Polls a future once, so that it starts waiting before the test continues.
 pub(crate) fn poll_once<T>(work: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> Poll<T> {
     work.poll(&mut Context::from_waker(Waker::noop()))
 }
 
-/// What is expected to end. A hang becomes a failure.
+/// Awaits `work`, and panics if it hangs.
 pub(crate) async fn within_long<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(LONG, work).await.expect("this has ended in time")
+    tokio::time::timeout(LONG, work).await.expect("timed out")
 }
 
 /// Waits for a condition.
@@ -259,14 +259,14 @@ pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> b
     }
 }
 
-/// Runs what may hang for ever on a thread of its own. A hang becomes a failure.
+/// Runs `work` on a new thread, and panics if it hangs.
 pub(crate) fn on_a_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(work()));
-    receiver.recv_timeout(LONG).expect("this has ended in time, and without a panic")
+    receiver.recv_timeout(LONG).expect("the thread hung or panicked")
 }
 
-/// Notes that it was woken.
+/// A waker that records whether it was woken.
 #[derive(Debug, Default)]
 pub(crate) struct Flag(AtomicBool);
 

@@ -1,4 +1,4 @@
-//! The engine on the memory backend, as a user sees it.
+//! Tests of the engine through the public API, on the memory backend.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,7 +22,7 @@ async fn one_holder_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn many_tasks_are_served_and_never_together() {
+async fn many_tasks_get_the_lock_one_at_a_time() {
     let locks = Locks::memory();
     let inside = Arc::new(AtomicUsize::new(0));
     let mut tasks = Vec::new();
@@ -43,7 +43,7 @@ async fn many_tasks_are_served_and_never_together() {
 }
 
 #[tokio::test]
-async fn a_time_out_returns_and_leaves_nothing() {
+async fn timed_out_acquire_leaves_nothing_behind() {
     let locks = Locks::memory();
     let guard = locks.mutex("a").acquire().await.unwrap();
     let error = locks.mutex("a").acquire_timeout(Duration::from_millis(30)).await.unwrap_err();
@@ -70,18 +70,18 @@ async fn two_users_of_a_shared_space_exclude_each_other() {
 }
 
 #[test]
-fn a_lease_is_told_lost_before_it_ends_for_others() {
-    // The renewals run on a runtime that nobody drives, so they never happen; the loss must be told all the same.
+fn loss_is_reported_before_the_lease_expires_at_the_backend() {
+    // This runtime is never driven, so no renewal runs. The loss must still be reported.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let clock = ManualClock::new();
     let locks = Locks::builder(MemoryBackend::new()).clock(clock.clone()).runtime(runtime.handle().clone()).build();
     let guard = pollster::block_on(locks.mutex("a").lease(Duration::from_secs(10)).acquire()).unwrap();
-    let told = Arc::new(AtomicUsize::new(0));
+    let reported = Arc::new(AtomicUsize::new(0));
     let waiter = std::thread::spawn({
-        let (lost, told) = (guard.lost(), told.clone());
+        let (lost, reported) = (guard.lost(), reported.clone());
         move || {
             assert_eq!(pollster::block_on(lost), LossReason::Expired);
-            told.store(1, Ordering::SeqCst);
+            reported.store(1, Ordering::SeqCst);
         }
     });
     clock.advance(Duration::from_millis(9_800));
@@ -90,7 +90,7 @@ fn a_lease_is_told_lost_before_it_ends_for_others() {
     clock.advance(Duration::from_millis(99));
     waiter.join().unwrap();
     assert_eq!(guard.state(), HoldState::Lost);
-    // For others it is still taken: the loss was told first.
+    // The backend still has the hold, so the loss was reported in time.
     assert_eq!(pollster::block_on(locks.inspect("a", Primitive::Mutex)).unwrap().holders.len(), 1);
     assert_eq!(guard.ensure_held().unwrap_err().kind(), ErrorKind::Lost);
     assert_eq!(pollster::block_on(guard.release()).unwrap(), Release::AlreadyLost(LossReason::Expired));
@@ -104,7 +104,7 @@ fn leases_are_renewed_while_the_callers_runtime_is_blocked() {
     let lease = Duration::from_secs(30);
     runtime.block_on(async {
         let guard = locks.mutex("a").lease(lease).acquire().await.unwrap();
-        // Longer than the lease, while nothing but this runs here.
+        // Block the runtime for two full leases.
         for renewals in 1..=6 {
             clock.advance(lease / 3);
             let start = Instant::now();
@@ -119,7 +119,7 @@ fn leases_are_renewed_while_the_callers_runtime_is_blocked() {
 }
 
 #[tokio::test]
-async fn held_for_as_long_as_allowed() {
+async fn hold_at_most_ends_the_hold() {
     let locks = Locks::memory();
     let guard = locks.mutex("a").hold_at_most(Duration::from_millis(50)).acquire().await.unwrap();
     assert_eq!(guard.lost().await, LossReason::HoldLimit);
@@ -148,7 +148,7 @@ async fn an_upgrade_waits_for_readers() {
     let mut guard = lock.upgradeable_read().await.unwrap();
     assert!(!guard.try_upgrade().await.unwrap());
     assert!(!guard.try_upgrade_for(Duration::from_millis(30)).await.unwrap());
-    assert!(lock.try_read().await.unwrap().is_some(), "an upgrade that was given up keeps nobody out");
+    assert!(lock.try_read().await.unwrap().is_some(), "a timed-out upgrade must not block readers");
     let upgrade = async { guard.upgrade().await };
     let release = async {
         eventually("an upgrade that waits keeps readers out", async || lock.try_read().await.unwrap().is_none()).await;
@@ -162,7 +162,7 @@ async fn an_upgrade_waits_for_readers() {
 }
 
 #[tokio::test]
-async fn several_at_once_or_none() {
+async fn acquire_all_takes_all_locks_or_none() {
     let locks = Locks::memory();
     let both = locks.acquire_all(["b", "a", "b"]).await.unwrap();
     assert_eq!(both.names().collect::<Vec<_>>(), ["a", "b"]);
@@ -217,13 +217,13 @@ fn locks_that_nobody_uses_set_no_alarms() {
     let clock = ManualClock::new();
     let locks = Locks::builder(MemoryBackend::new()).clock(clock.clone()).build();
     drop(pollster::block_on(locks.mutex("a").acquire()).unwrap());
-    // What was prepared for the lock is kept for a moment.
+    // The registry keeps an idle lock until its next sweep.
     clock.advance(Duration::from_secs(5));
     assert_eq!(clock.next_alarm(), None);
 }
 
 #[test]
-fn futures_can_be_sent() {
+fn futures_are_send() {
     fn send<T: Send>(value: T) -> T {
         value
     }
@@ -235,7 +235,7 @@ fn futures_can_be_sent() {
     drop(send(locks.close()));
 }
 
-/// They are moved on each call, and callers keep them in their own futures.
+/// Size matters because these futures are moved on each call and embedded in callers' futures.
 #[test]
 fn futures_are_small() {
     let locks = Locks::new(MemoryBackend::new());

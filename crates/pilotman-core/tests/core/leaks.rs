@@ -1,4 +1,4 @@
-//! What is dropped, fails or panics leaves nothing behind, and nothing out of order.
+//! Tests that cancellations, failures and panics leak nothing and leave locks usable.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -10,34 +10,34 @@ use pilotman_core::clock::{Alarm, Clock, ManualClock, Time};
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{HoldState, Locks, blocking};
 
-/// A manual clock that knows how many alarms are set.
+/// A manual clock that counts its pending alarms.
 #[derive(Debug)]
-struct Counting {
+struct CountingClock {
     inner: Arc<ManualClock>,
     alarms: Arc<()>,
 }
 
-struct Counted(Waker, #[expect(dead_code, reason = "counted by being there")] Arc<()>);
+struct CountedWaker(Waker, #[expect(dead_code, reason = "only held for its reference count")] Arc<()>);
 
-impl Wake for Counted {
+impl Wake for CountedWaker {
     fn wake(self: Arc<Self>) {
         self.0.wake_by_ref();
     }
 }
 
-impl Counting {
+impl CountingClock {
     fn alarms(&self) -> usize {
         Arc::strong_count(&self.alarms) - 1
     }
 }
 
-impl Clock for Counting {
+impl Clock for CountingClock {
     fn now(&self) -> Time {
         self.inner.now()
     }
 
     fn arm(&self, at: Time, waker: Waker) -> Alarm {
-        self.inner.arm(at, Waker::from(Arc::new(Counted(waker, self.alarms.clone()))))
+        self.inner.arm(at, Waker::from(Arc::new(CountedWaker(waker, self.alarms.clone()))))
     }
 
     fn disarm(&self, alarm: Alarm) {
@@ -48,11 +48,11 @@ impl Clock for Counting {
 #[test]
 fn alarms_do_not_pile_up() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let clock = Arc::new(Counting { inner: ManualClock::new(), alarms: Arc::default() });
+    let clock = Arc::new(CountingClock { inner: ManualClock::new(), alarms: Arc::default() });
     let locks = Locks::builder(MemoryBackend::new()).clock(clock.clone()).runtime(runtime.handle().clone()).build();
     let acquire =
         |name, lease| runtime.block_on(locks.mutex(name).lease(Duration::from_secs(lease)).acquire()).unwrap();
-    // Short leases come and go beside a long one, whose alarm they overtake each time.
+    // Each short lease supersedes the alarm of the long one.
     let long = acquire("long", 30);
     for _ in 0..300 {
         drop(acquire("short", 3));
@@ -70,7 +70,7 @@ fn alarms_do_not_pile_up() {
 }
 
 #[tokio::test]
-async fn a_wait_for_a_loss_that_is_dropped_leaves_no_waker() {
+async fn dropped_lost_future_removes_its_waker() {
     let locks = Locks::memory();
     let guard = locks.mutex("a").acquire().await.unwrap();
     for _ in 0..10 {
@@ -85,7 +85,7 @@ async fn a_wait_for_a_loss_that_is_dropped_leaves_no_waker() {
 }
 
 #[test]
-fn nobody_watches_a_hold_that_was_released() {
+fn released_hold_is_not_observed() {
     let (backend, script) = Scripted::local();
     let locks = Locks::new(backend);
     let guard = pollster::block_on(locks.mutex("a").acquire()).unwrap();
@@ -95,7 +95,7 @@ fn nobody_watches_a_hold_that_was_released() {
         assert!(poll_once(lost.as_mut()).is_pending());
     }
     assert_eq!(script.log(), ["release"]);
-    // And one that is held is watched, once for all who wait.
+    // A live hold is observed once, however many tasks wait for its loss.
     let guard = pollster::block_on(locks.mutex("a").acquire()).unwrap();
     for mut lost in [Box::pin(guard.lost()), Box::pin(guard.lost())] {
         assert!(poll_once(lost.as_mut()).is_pending());
@@ -104,7 +104,7 @@ fn nobody_watches_a_hold_that_was_released() {
 }
 
 #[tokio::test]
-async fn a_cancel_token_keeps_nothing_of_a_wait_that_is_over() {
+async fn cancel_token_drops_the_waker_of_a_finished_wait() {
     let locks = blocking::Locks::memory();
     let token = blocking::CancelToken::new();
     let guard = locks.mutex("a").acquire().unwrap();
@@ -120,7 +120,7 @@ async fn a_cancel_token_keeps_nothing_of_a_wait_that_is_over() {
 }
 
 #[tokio::test]
-async fn an_attempt_that_panics_keeps_nobody_else_out() {
+async fn panicking_attempt_does_not_block_the_lock() {
     for operation in ["try_acquire", "enqueue"] {
         let (backend, script) = Scripted::remote();
         let locks = Locks::new(backend);
@@ -135,7 +135,7 @@ async fn an_attempt_that_panics_keeps_nobody_else_out() {
 }
 
 #[tokio::test]
-async fn a_release_that_panics_keeps_nobody_out_for_longer_than_the_lease() {
+async fn lock_is_free_after_its_lease_if_the_release_panics() {
     let (backend, script) = Scripted::remote();
     let locks = Locks::new(backend);
     let mutex = locks.mutex("a").lease(Duration::from_secs(2));
@@ -146,7 +146,7 @@ async fn a_release_that_panics_keeps_nobody_out_for_longer_than_the_lease() {
 }
 
 #[test]
-fn a_name_whose_preparation_panics_spoils_no_other() {
+fn panic_in_prepare_does_not_affect_other_locks() {
     let (backend, script) = Scripted::remote();
     let locks = Locks::new(backend);
     script.panic_in("prepare");
@@ -156,7 +156,7 @@ fn a_name_whose_preparation_panics_spoils_no_other() {
 }
 
 #[tokio::test]
-async fn an_attempt_of_unknown_outcome_is_given_back() {
+async fn attempt_with_unknown_outcome_is_abandoned() {
     let (backend, script) = Scripted::local();
     let locks = Locks::new(backend);
     script.lose_answer();
@@ -172,10 +172,10 @@ fn a_short_lease_does_not_cut_short_the_release_of_a_long_one() {
     let locks = Locks::builder(backend).runtime(runtime.handle().clone()).build();
     let lock = |name, lease| locks.mutex(name).lease(lease);
     runtime.block_on(async {
-        // Longer than the whole test: what is not released stays taken.
+        // The lease outlasts the test, so only a release can free the lock.
         let long = lock("long", 3 * LONG).acquire().await.unwrap();
         let short = lock("short", Duration::from_secs(3)).acquire().await.unwrap();
-        // More than one operation on the short lease may take, and less than one on the long lease.
+        // This exceeds the operation timeout of the short lease, but not that of the long one.
         script.release_takes(Duration::from_millis(700));
         drop((long, short));
         let outside = Locks::new(MemoryBackend::shared("short and long")).mutex("long");

@@ -1,4 +1,4 @@
-//! Losses: who is told, when, and what becomes of those who wait behind a lost hold.
+//! Tests of how a loss is reported, and how it affects waiters.
 
 use std::future::Future;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -12,13 +12,13 @@ use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{ErrorKind, Held, HoldState, Locks, LossReason, Primitive};
 
 #[tokio::test]
-async fn a_loss_is_told_even_if_the_guard_is_dropped_first() {
+async fn loss_is_reported_after_the_guard_is_dropped() {
     let locks = Locks::memory();
     let guard = locks.mutex("a").lease(Duration::from_secs(10)).acquire().await.unwrap();
     let (held, mut lost) = (guard.held(), Box::pin(guard.lost()));
     assert!(poll_once(lost.as_mut()).is_pending());
     locks.force_release("a", Primitive::Mutex).await.unwrap();
-    // Work that runs under the lock does this when somebody else noticed the loss before it.
+    // The guard's owner may drop it before other tasks have seen the loss.
     drop(guard);
     assert_eq!(held.state(), HoldState::Lost);
     assert_eq!(poll_once(lost.as_mut()), Poll::Ready(LossReason::Gone));
@@ -36,7 +36,7 @@ async fn a_holder_learns_that_another_user_broke_its_lock() {
 }
 
 #[tokio::test]
-async fn those_who_wait_do_not_get_the_loss_of_the_holder() {
+async fn waiters_do_not_inherit_a_lost_hold() {
     let locks = Locks::memory();
     let mutex = locks.mutex("a");
     let guard = mutex.acquire().await.unwrap();
@@ -53,7 +53,7 @@ async fn those_who_wait_do_not_get_the_loss_of_the_holder() {
 }
 
 #[tokio::test]
-async fn an_upgraded_hold_is_not_handed_on_as_a_read() {
+async fn upgraded_hold_is_not_handed_off_as_a_read() {
     let locks = Locks::memory();
     let lock = locks.rw_lock("a");
     let mut guard = lock.upgradeable_read().await.unwrap();
@@ -63,8 +63,8 @@ async fn an_upgraded_hold_is_not_handed_on_as_a_read() {
     drop(guard);
     let next = within_long(waiting).await.unwrap();
     assert!(!next.is_upgraded());
-    // Still a write at the backend, it would keep them out.
-    assert!(lock.try_read_for(LONG).await.unwrap().is_some(), "readers may come in");
+    // If the backend still had the write, it would block this reader.
+    assert!(lock.try_read_for(LONG).await.unwrap().is_some(), "readers should be admitted");
 }
 
 #[tokio::test]
@@ -77,11 +77,11 @@ async fn several_locks_are_held_together_or_not_at_all() {
     assert_eq!(locks.force_release("a", Primitive::Mutex).await.unwrap().len(), 1);
     drop(last);
     assert_eq!(within_long(all).await.unwrap_err().kind(), ErrorKind::Lost);
-    assert!(locks.list().await.unwrap().is_empty(), "the others are given back");
+    assert!(locks.list().await.unwrap().is_empty(), "the other lock should be released");
 }
 
 #[tokio::test]
-async fn nothing_remains_of_a_lost_lease() {
+async fn remaining_is_zero_after_a_loss() {
     let locks = Locks::memory();
     let guard = locks.mutex("a").lease(Duration::from_secs(60)).acquire().await.unwrap();
     locks.force_release("a", Primitive::Mutex).await.unwrap();
@@ -90,40 +90,40 @@ async fn nothing_remains_of_a_lost_lease() {
 }
 
 #[tokio::test]
-async fn what_remains_ends_with_the_time_that_one_may_hold() {
+async fn remaining_is_capped_by_hold_at_most() {
     let locks = Locks::memory();
     let limit = Duration::from_secs(60);
     let guard = locks.mutex("a").hold_at_most(limit).acquire().await.unwrap();
-    let remaining = guard.remaining().expect("the hold ends some day");
+    let remaining = guard.remaining().expect("the hold should have a deadline");
     assert!(remaining <= limit && remaining > Duration::ZERO, "{remaining:?}");
 }
 
 #[tokio::test]
-async fn the_longest_lease_is_not_over_at_once() {
+async fn maximum_lease_does_not_overflow() {
     let locks = Locks::memory();
     let guard = locks.mutex("a").lease(Duration::MAX).acquire().await.unwrap();
     assert_eq!(guard.state(), HoldState::Held);
 }
 
-/// A task that panics when it is woken.
-struct Bomb;
+/// A waker that panics when woken.
+struct PanickingWaker;
 
-impl Wake for Bomb {
+impl Wake for PanickingWaker {
     fn wake(self: Arc<Self>) {
         panic!("this waker always panics");
     }
 }
 
 #[test]
-fn a_waker_that_panics_keeps_no_other_loss_from_being_told() {
-    // The renewals run on a runtime that nobody drives, so both leases end, and at the same moment.
+fn panicking_waker_does_not_suppress_other_losses() {
+    // This runtime is never driven, so all leases expire at the same moment.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let clock = ManualClock::new();
     let locks = Locks::builder(MemoryBackend::new()).clock(clock.clone()).runtime(runtime.handle().clone()).build();
     let acquire = |name| pollster::block_on(locks.mutex(name).lease(Duration::from_secs(10)).acquire()).unwrap();
     let guards = [acquire("a"), acquire("b"), acquire("c")];
     let flags = [Arc::new(Flag::default()), Arc::new(Flag::default())];
-    let wakers = [flags[0].clone().into(), Waker::from(Arc::new(Bomb)), flags[1].clone().into()];
+    let wakers = [flags[0].clone().into(), Waker::from(Arc::new(PanickingWaker)), flags[1].clone().into()];
     let mut lost = guards.each_ref().map(|guard| Box::pin(guard.lost()));
     for (lost, waker) in lost.iter_mut().zip(&wakers) {
         assert!(lost.as_mut().poll(&mut Context::from_waker(waker)).is_pending());
@@ -132,7 +132,7 @@ fn a_waker_that_panics_keeps_no_other_loss_from_being_told() {
     assert!(flags.iter().all(|flag| flag.is_set()), "{flags:?}");
 }
 
-/// Keeps the thread that rings alarms busy, so that those which come due meanwhile ring together.
+/// Blocks the timer thread, so that the alarms that become due meanwhile fire in one batch.
 struct Gate {
     reached: Sender<()>,
     open: Mutex<Receiver<()>>,
@@ -147,42 +147,42 @@ impl Wake for Gate {
 }
 
 #[tokio::test]
-async fn an_alarm_that_panics_keeps_no_other_from_ringing() {
+async fn panicking_alarm_does_not_suppress_other_alarms() {
     let clock = SystemClock::new();
     let ((reached, is_reached), (open, is_open)) = (channel(), channel());
     clock.arm(clock.now(), Waker::from(Arc::new(Gate { reached, open: Mutex::new(is_open) })));
     is_reached.recv_timeout(LONG).unwrap();
     let (same, later) = (Arc::new(Flag::default()), Arc::new(Flag::default()));
     let now = clock.now();
-    clock.arm(now, Waker::from(Arc::new(Bomb)));
+    clock.arm(now, Waker::from(Arc::new(PanickingWaker)));
     clock.arm(now, same.clone().into());
     drop(open);
-    eventually("the alarm behind the panic rings", async || same.is_set()).await;
+    eventually("the next alarm in the batch should fire", async || same.is_set()).await;
     clock.arm(clock.now(), later.clone().into());
-    eventually("the clock goes on", async || later.is_set()).await;
+    eventually("later alarms should fire", async || later.is_set()).await;
 }
 
-/// A task that asks for the state of the lock when it is dropped.
-struct LooksWhenDropped(Held);
+/// A waker that reads the state of the hold when it is dropped.
+struct ReadStateOnDrop(Held);
 
-impl Wake for LooksWhenDropped {
+impl Wake for ReadStateOnDrop {
     fn wake(self: Arc<Self>) {}
 }
 
-impl Drop for LooksWhenDropped {
+impl Drop for ReadStateOnDrop {
     fn drop(&mut self) {
         self.0.state();
     }
 }
 
-/// As when the future moves to another task.
+/// A waker is replaced when its future moves to another task.
 #[test]
-fn a_waker_may_look_at_the_lock_when_another_takes_its_place() {
+fn replaced_waker_can_read_the_hold_state_on_drop() {
     on_a_thread(|| {
         let locks = Locks::memory();
         let guard = pollster::block_on(locks.mutex("a").acquire()).unwrap();
         let mut lost = Box::pin(guard.lost());
-        let waker = Waker::from(Arc::new(LooksWhenDropped(guard.held())));
+        let waker = Waker::from(Arc::new(ReadStateOnDrop(guard.held())));
         assert!(lost.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
         drop(waker);
         assert!(lost.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
@@ -190,15 +190,15 @@ fn a_waker_may_look_at_the_lock_when_another_takes_its_place() {
 }
 
 #[test]
-fn a_waker_may_look_at_the_lock_when_it_is_dropped() {
+fn removed_waker_can_read_the_hold_state_on_drop() {
     for guard_first in [false, true] {
         on_a_thread(move || {
             let locks = Locks::memory();
             let guard = pollster::block_on(locks.mutex("a").acquire()).unwrap();
-            let waker = Waker::from(Arc::new(LooksWhenDropped(guard.held())));
+            let waker = Waker::from(Arc::new(ReadStateOnDrop(guard.held())));
             let mut lost = Box::pin(guard.lost());
             assert!(lost.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-            // The last one is the lock's own, dropped where it takes it out.
+            // Leave the last reference with the hold, so that the engine runs the destructor.
             drop(waker);
             if guard_first {
                 drop(guard);

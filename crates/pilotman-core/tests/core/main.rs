@@ -1,4 +1,4 @@
-//! The engine on scripted backends, and what it leaves behind.
+//! Integration tests of the engine, on the memory backend and on scripted backends.
 
 #[path = "../common/mod.rs"]
 mod common;

@@ -1,4 +1,4 @@
-//! Several names of one lock in one call, as some backends have them.
+//! Tests of `acquire_all` on a backend where several names refer to the same lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use pilotman_core::backend::{
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{Capabilities, LockOptions, Locks, Name, Result, Target};
 
-/// The memory backend with names that don't differ by their case.
+/// The memory backend with case-insensitive names.
 #[derive(Debug)]
 struct IgnoresCase(MemoryBackend);
 
@@ -104,11 +104,11 @@ async fn two_names_of_one_lock_are_acquired_once() {
 }
 
 #[test]
-fn calls_with_other_names_of_the_same_locks_do_not_deadlock() {
+fn calls_that_use_different_aliases_do_not_deadlock() {
     on_a_thread(|| {
         let locks = locks();
         std::thread::scope(|scope| {
-            // By their bytes the first call begins with the lock that the second call ends with.
+            // Sorted bytewise, the two calls acquire the same locks in opposite orders.
             for names in [[UPPER, "Z"], ["Z", LOWER]] {
                 let locks = &locks;
                 scope.spawn(move || {
@@ -133,7 +133,7 @@ async fn call_with_an_alias_times_out_and_leaves_nothing() {
         assert!(locks.try_acquire_all([LOWER, "m"]).await.unwrap().is_none());
         drop(guard);
         for name in [LOWER, "m"] {
-            // A place in the queue is left in the background.
+            // Wait, because the old queue entry is removed in the background.
             drop(locks.mutex(name).acquire_timeout(LONG).await.unwrap());
         }
     }

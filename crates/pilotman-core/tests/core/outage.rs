@@ -1,4 +1,4 @@
-//! A server that fails is not a lock that others hold.
+//! Tests that an outage is never reported as contention, nor the other way round.
 
 use std::time::{Duration, Instant};
 
@@ -12,13 +12,13 @@ const LIMIT: Duration = Duration::from_millis(100);
 async fn silent_server_is_unavailable() {
     let (backend, script) = Scripted::remote();
     let locks = Locks::new(backend);
-    // A session that was good.
+    // The server works at first.
     locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
     script.hang();
     let mutex = locks.mutex("a");
     let start = Instant::now();
     assert_eq!(mutex.try_acquire_for(LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
-    assert!(start.elapsed() >= LIMIT, "it may answer until then");
+    assert!(start.elapsed() >= LIMIT, "the wait should last for the full timeout");
     let error = mutex.acquire_timeout(LIMIT).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(!error.to_string().contains("others"), "{error}");
@@ -29,7 +29,7 @@ async fn silent_server_is_unavailable() {
 }
 
 #[tokio::test]
-async fn attempt_beside_a_silent_one_is_unavailable() {
+async fn concurrent_attempts_on_a_silent_server_are_all_unavailable() {
     let (backend, script) = Scripted::remote();
     let mutex = Locks::new(backend).mutex("a").lease(Duration::from_secs(1));
     script.hang();
@@ -41,7 +41,7 @@ async fn attempt_beside_a_silent_one_is_unavailable() {
 }
 
 #[tokio::test]
-async fn lock_of_others_is_contended() {
+async fn lock_held_elsewhere_is_contended() {
     let (backend, script) = Scripted::remote_shared("held by others");
     let (locks, outside) = (Locks::new(backend), Locks::new(MemoryBackend::shared("held by others")));
     let _theirs = outside.mutex("a").acquire().await.unwrap();
@@ -51,13 +51,13 @@ async fn lock_of_others_is_contended() {
     let limit = Duration::from_secs(1);
     assert!(mutex.try_acquire_for(limit).await.unwrap().is_none());
     assert_eq!(mutex.acquire_timeout(limit).await.unwrap_err().kind(), ErrorKind::TimedOut);
-    // Each wait needs an answer of its own.
+    // Contention seen by an earlier wait doesn't count.
     script.hang();
     assert_eq!(mutex.try_acquire_for(LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
 #[tokio::test]
-async fn waiter_that_comes_late_hears_of_others_too() {
+async fn late_waiter_also_sees_contention() {
     let (backend, _) = Scripted::remote_shared("late waiter");
     let (locks, outside) = (Locks::new(backend), Locks::new(MemoryBackend::shared("late waiter")));
     let theirs = outside.mutex("a").acquire().await.unwrap();
@@ -84,7 +84,7 @@ async fn hold_of_this_process_is_contended_whatever_the_server_does() {
     let _reader = locks.rw_lock("b").read().await.unwrap();
     script.hang();
     assert!(locks.mutex("a").try_acquire().await.unwrap().is_none());
-    // With other options it is another queue.
+    // Different options use a different lock queue.
     for mutex in [locks.mutex("a"), locks.mutex("a").hold_at_most(LONG)] {
         assert!(mutex.try_acquire_for(LIMIT).await.unwrap().is_none());
     }

@@ -1,4 +1,4 @@
-//! A system that refuses threads, timers or descriptors is an error, not a panic and not a hang.
+//! Tests that running out of threads or descriptors causes an error instead of a panic or a hang.
 #![cfg(target_os = "linux")]
 
 use std::process::{Command, Stdio};
@@ -10,7 +10,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 const TEST: &str = "PILOTMAN_TEST_REFUSED";
 
-/// Runs one test of this program in a process of its own, where the system refuses something.
+/// Reruns a test in a child process that limits the resource named by `refused`.
 fn in_child(test: &str, refused: &str) {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", test, "--nocapture", "--test-threads=1"])
@@ -26,7 +26,7 @@ fn in_child(test: &str, refused: &str) {
         }
         if start.elapsed() > LONG {
             child.kill().unwrap();
-            panic!("without {refused} it hangs");
+            panic!("the child hung without {refused}");
         }
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -36,7 +36,7 @@ fn limit(resource: Resource, most: u64) {
     setrlimit(resource, Rlimit { current: Some(most), maximum: getrlimit(resource).maximum }).unwrap();
 }
 
-/// The limit that leaves this many numbers for new descriptors.
+/// Returns the descriptor limit that leaves room for `spare` more.
 fn limit_with_spare(spare: usize) -> u64 {
     let open: Vec<u64> = std::fs::read_dir("/proc/self/fd")
         .unwrap()
@@ -67,15 +67,16 @@ fn refused_descriptors_and_threads_are_unavailable() {
         None => limit(Resource::As, address_space() + (1 << 20)),
     }
     let (local, remote) = (Locks::memory(), Locks::new(Scripted::remote().0));
-    let guard = pollster::block_on(local.mutex("a").acquire()).expect("it needs nothing of the system");
+    let guard = pollster::block_on(local.mutex("a").acquire())
+        .expect("an uncontended local acquire needs no threads or descriptors");
     let attempts = [
         pollster::block_on(local.mutex("a").try_acquire_for(Duration::from_millis(20))).map(drop),
         pollster::block_on(local.mutex("b").lease(LONG).acquire()).map(drop),
         pollster::block_on(remote.mutex("a").try_acquire()).map(drop),
         pollster::block_on(remote.mutex("a").acquire()).map(drop),
     ];
-    let errors = attempts.map(|attempt| attempt.expect_err("nobody could wait or renew"));
-    // What the system refuses now it may grant later.
+    let errors = attempts.map(|attempt| attempt.expect_err("waits and renewals need the background threads"));
+    // Locks must work again once the limits are lifted.
     limit(Resource::Nofile, all);
     setrlimit(Resource::As, Rlimit { current: None, maximum: None }).unwrap();
     for error in errors {

@@ -1,4 +1,4 @@
-//! A failed acquire releases what it took before it returns: its caller may end the process at once.
+//! Tests that a failed acquire cleans up before it returns, because its caller may exit immediately.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ async fn assert_free(outside: &Locks, name: &str) {
 }
 
 #[tokio::test]
-async fn one_failed_lock_of_several_releases_the_others_first() {
+async fn failed_acquire_all_releases_its_locks_before_returning() {
     let (locks, script, outside) = locks("one of several");
     script.refuse("c");
     script.release_takes(Duration::from_millis(50));
@@ -28,7 +28,7 @@ async fn one_failed_lock_of_several_releases_the_others_first() {
 }
 
 #[tokio::test]
-async fn attempt_without_its_token_is_released_first() {
+async fn failed_attempt_is_abandoned_before_returning() {
     let (locks, script, outside) = locks("without a token");
     for _ in 0..10 {
         script.lose_answer();
@@ -41,7 +41,7 @@ async fn attempt_without_its_token_is_released_first() {
 }
 
 #[tokio::test]
-async fn local_attempt_without_its_token_is_released_first() {
+async fn failed_local_attempt_is_abandoned_before_returning() {
     let (backend, script) = Scripted::local();
     let locks = Locks::new(backend);
     script.lose_answer();
@@ -51,7 +51,7 @@ async fn local_attempt_without_its_token_is_released_first() {
 }
 
 #[tokio::test]
-async fn hand_off_without_a_token_is_released_and_asked_for_anew() {
+async fn failed_hand_off_falls_back_to_a_new_attempt() {
     let (locks, script, outside) = locks("hand-off without a token");
     let mutex = locks.mutex("a");
     let guard = mutex.acquire().await.unwrap();

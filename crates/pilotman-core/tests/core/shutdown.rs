@@ -1,4 +1,4 @@
-//! Locks that are closed, and runtimes that end before them.
+//! Tests of `close`, and of runtimes that shut down while their locks are in use.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn an_acquire_does_not_hang_when_the_runtime_is_gone() {
     drop(runtime);
     let mutex = locks.mutex("a");
     on_a_thread(move || {
-        // The first one must not spoil the lock for those behind it.
+        // The first failure must not leave the lock reserved.
         for _ in 0..2 {
             assert!(pollster::block_on(mutex.try_acquire()).is_err());
         }
@@ -38,8 +38,8 @@ fn an_acquire_does_not_hang_when_the_runtime_is_gone() {
 }
 
 #[tokio::test]
-async fn closing_gives_back_before_it_closes_the_backend() {
-    // Often, for the two would race if nobody saw to their order.
+async fn close_abandons_waits_before_closing_the_backend() {
+    // Repeat to expose a race between the two steps.
     for round in 0..50 {
         let space = format!("closing {round}");
         let (backend, script) = Scripted::remote_shared(&space);
@@ -49,7 +49,7 @@ async fn closing_gives_back_before_it_closes_the_backend() {
             let mutex = locks.mutex("a");
             async move { mutex.acquire().await.map(drop) }
         });
-        is_waited_for(&outside).await;
+        wait_for_waiter(&outside).await;
         within_long(locks.close()).await;
         assert_eq!(script.log(), ["abandon", "close"]);
         assert_eq!(within_long(waiting).await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
@@ -61,12 +61,12 @@ async fn the_backend_is_closed_with_the_last_hold() {
     let (backend, script) = Scripted::remote();
     let locks = Locks::new(backend);
     let guard = locks.mutex("a").acquire().await.unwrap();
-    // With other options, so that it waits at the backend and not in the queue behind the guard.
+    // Use different options, so that the task waits at the backend instead of in the local queue.
     let waiting = tokio::spawn({
         let mutex = locks.mutex("a").hold_at_most(LONG);
         async move { mutex.acquire().await.map(drop) }
     });
-    is_waited_for(&locks).await;
+    wait_for_waiter(&locks).await;
     within_long(locks.close()).await;
     assert_eq!(script.log(), ["abandon"]);
     assert_eq!(within_long(waiting).await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
@@ -76,27 +76,30 @@ async fn the_backend_is_closed_with_the_last_hold() {
 }
 
 #[tokio::test]
-async fn closing_goes_on_when_its_future_is_dropped() {
+async fn close_continues_after_its_future_is_dropped() {
     for again in [false, true] {
         let (backend, script) = Scripted::remote();
         let locks = Locks::new(backend);
         let guard = locks.mutex("a").acquire().await.unwrap();
-        // So that the first close has something to wait for.
+        // Give the first `close` something to wait for.
         script.release_takes(Duration::from_millis(300));
         drop(guard);
         let mut close = Box::pin(locks.close());
-        // Whether it is over already is a matter of luck; the order is not.
+        // The poll may or may not complete. Only the order of the calls matters.
         let _ = poll_once(close.as_mut());
         drop(close);
         if again {
             within_long(locks.close()).await;
         }
-        eventually("the backend is closed, and after the release", async || script.log() == ["release", "close"]).await;
+        eventually("the backend is closed, and after the release", async || {
+            script.log() == ["release", "the backend should close after the release"]
+        })
+        .await;
     }
 }
 
 #[tokio::test]
-async fn closing_goes_on_when_its_future_is_dropped_while_waits_end() {
+async fn dropped_close_still_ends_waits_and_closes_the_backend() {
     let space = "closing and dropped";
     let (backend, script) = Scripted::remote_shared(space);
     let (locks, outside) = (Locks::new(backend), Locks::new(MemoryBackend::shared(space)));
@@ -104,17 +107,17 @@ async fn closing_goes_on_when_its_future_is_dropped_while_waits_end() {
     let mutex = locks.mutex("a");
     let mut waiting = Box::pin(mutex.acquire());
     assert!(poll_once(waiting.as_mut()).is_pending());
-    is_waited_for(&outside).await;
+    wait_for_waiter(&outside).await;
     let mut close = Box::pin(locks.close());
     let _ = poll_once(close.as_mut());
     drop(close);
-    // No hold ends here, with which the backend could be closed too.
+    // There is no hold whose release could close the backend, so `close` must have done it.
     eventually("the backend is closed", async || script.log() == ["abandon", "close"]).await;
     assert_eq!(within_long(waiting).await.unwrap_err().kind(), ErrorKind::Closed);
 }
 
-/// Until somebody waits at the backend for the mutex.
-async fn is_waited_for(locks: &Locks) {
+/// Waits until the mutex has a waiter at the backend.
+async fn wait_for_waiter(locks: &Locks) {
     eventually("somebody waits", async || {
         locks.inspect("a", Primitive::Mutex).await.unwrap().waiters.is_some_and(|waiters| waiters > 0)
     })

@@ -1,4 +1,4 @@
-//! What the events say.
+//! Tests of the tracing events.
 
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 
-/// Keeps each event as its message, with its token if it has one.
+/// Records the message of each event, followed by its token if it has one.
 #[derive(Clone, Default)]
 struct Events(Arc<Mutex<Vec<String>>>);
 
@@ -88,7 +88,7 @@ fn only_a_wait_for_others_is_logged_as_waiting() {
     let _theirs = pollster::block_on(outside.mutex("taken").acquire()).unwrap();
     let events = Events::default();
     tracing::subscriber::with_default(events.clone(), || {
-        // Everything runs on this thread, where the events are heard.
+        // Run everything on this thread, because the subscriber is thread-local.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let locks = Locks::builder(Scripted::remote_shared("logged").0).runtime(runtime.handle().clone()).build();
         runtime.block_on(async {
