@@ -1,7 +1,7 @@
 //! A backend that injects faults between the engine and another backend.
 //!
-//! [`Faulty`] forwards every call to the inner backend. It hides whether that backend is local, so the engine treats it like a
-//! server. [`Faults`] sets the faults of each operation at any time, and logs the calls.
+//! [`Faulty`] forwards every call to the inner backend. It hides whether that backend is local, so the engine treats it
+//! like a server. [`Faults`] sets the faults of each operation at any time, and logs the calls.
 //!
 //! ```
 //! use pilotman_conformance::faults::{Faulty, Operation};

@@ -1,4 +1,4 @@
-//! The same locks for code without `async`: the calls block this thread.
+//! The blocking API, for code without `async`.
 //!
 //! Uncontended calls on local backends (memory, files) are plain function calls: no runtime, no other thread. Waits can
 //! be ended from another thread with a [`CancelToken`].
@@ -36,7 +36,7 @@ macro_rules! setters {
     )*};
 }
 
-/// The methods of everything that has a name and can wait.
+/// Generates the methods shared by all named types that can wait.
 macro_rules! waits {
     () => {
         /// The name.
@@ -52,7 +52,7 @@ macro_rules! waits {
     };
 }
 
-/// Gives types the methods of their `async` forms.
+/// Implements `Deref` to the corresponding `async` type.
 macro_rules! derefs {
     ($($form:ident),*) => {$(
         impl Deref for $form {
@@ -77,10 +77,10 @@ pub use job::{Job, JobRun, JobStart};
 
 pub use self::Fenced as FencedLock;
 
-/// Blocks on a future; its timers and I/O are driven by threads of the library's own.
+/// Blocks on a future. The library's own threads drive its timers and I/O.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
-    // Most calls need no wait, and then no means to wait either.
+    // Most calls complete on the first poll, so skip the cost of creating a real waker.
     match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => done,
         Poll::Pending => pollster::block_on(future),
@@ -90,7 +90,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 /// Blocks on a wait, which the token can end.
 fn wait<T>(cancel: Option<&CancelToken>, future: impl Future<Output = Result<T>>) -> Result<T> {
     let Some(cancel) = cancel else { return block_on(future) };
-    // With a token that is cancelled already, nothing is attempted at all.
+    // Don't make an attempt if the token is already cancelled.
     if cancel.is_cancelled() {
         return Err(cancelled());
     }
@@ -126,7 +126,7 @@ impl From<crate::Locks> for Locks {
 }
 
 impl Locks {
-    /// The same locks for `async` code: both forms share everything.
+    /// Returns the `async` API of these locks. Both APIs share all state.
     pub fn as_async(&self) -> &crate::Locks {
         &self.0
     }
@@ -200,7 +200,7 @@ impl Locks {
     ///
     /// # Errors
     ///
-    /// As [`crate::Locks::try_acquire_all_for`], and `Cancelled`.
+    /// Any error of [`crate::Locks::try_acquire_all_for`], and `Cancelled`.
     pub fn try_acquire_all_for<I>(
         &self,
         names: I,
@@ -265,23 +265,23 @@ impl Locks {
     }
 }
 
-/// The methods that all locks share; `$guard` is made of what the `async` form returns.
+/// Generates the acquire methods. `$guard` wraps the guard of the `async` API.
 macro_rules! acquires {
     ($guard:ident) => {
-        /// Acquires the lock if it can be had now: exactly one attempt. `None`: others hold it.
+        /// Tries once to acquire the lock. Returns `None` if it is taken.
         ///
         /// # Errors
         ///
-        /// As the `async` form.
+        /// Any error of the `async` method.
         pub fn try_acquire(&self) -> Result<Option<$guard>> {
             Ok(block_on(self.inner.try_acquire())?.map($guard))
         }
 
-        /// Acquires the lock, waiting at most this long. `None`: that was not enough. [`Duration::MAX`] is no limit.
+        /// Waits up to `limit` for the lock. Returns `None` on timeout. [`Duration::MAX`] means no limit.
         ///
         /// # Errors
         ///
-        /// As the `async` form, and `Cancelled` by the token.
+        /// Any error of the `async` method, or `Cancelled` if the token is cancelled.
         pub fn try_acquire_for(&self, limit: Duration) -> Result<Option<$guard>> {
             Ok(wait(self.cancel.as_ref(), self.inner.try_acquire_for(limit))?.map($guard))
         }
@@ -290,7 +290,7 @@ macro_rules! acquires {
         ///
         /// # Errors
         ///
-        /// As the `async` form, and `Cancelled` by the token.
+        /// Any error of the `async` method, or `Cancelled` if the token is cancelled.
         pub fn acquire(&self) -> Result<$guard> {
             wait(self.cancel.as_ref(), self.inner.acquire()).map($guard)
         }
@@ -299,7 +299,7 @@ macro_rules! acquires {
         ///
         /// # Errors
         ///
-        /// As the `async` form: `TimedOut` if others held the lock all the time; and `Cancelled` by the token.
+        /// Any error of the `async` method, including `TimedOut`, or `Cancelled` if the token is cancelled.
         pub fn acquire_timeout(&self, limit: Duration) -> Result<$guard> {
             wait(self.cancel.as_ref(), self.inner.acquire_timeout(limit)).map($guard)
         }
@@ -318,7 +318,7 @@ macro_rules! options {
 
 macro_rules! fenced {
     () => {
-        /// The same lock, whose guards all have a fencing token.
+        /// Returns the same lock with guards that always have a fencing token.
         ///
         /// # Errors
         ///
@@ -327,12 +327,12 @@ macro_rules! fenced {
             Ok(Fenced { inner: self.inner.fenced()?, cancel: self.cancel.clone() })
         }
 
-        /// Acquires the lock, does the work, and releases. The work can't be interrupted: it asks its [`Held`] whether
-        /// the lock is still there.
+        /// Acquires the lock, runs `work`, and releases the lock. The work can't be interrupted, so it should check its
+        /// [`Held`] for a loss.
         ///
         /// # Errors
         ///
-        /// As [`Self::acquire`], and `Lost` if the lock was lost before the work was done.
+        /// Any error of [`Self::acquire`], and `Lost` if the lock was lost before the work was done.
         pub fn run<T>(&self, work: impl FnOnce(Held) -> T) -> Result<T> {
             let guard = self.acquire()?;
             let held = guard.held();
@@ -423,7 +423,7 @@ impl Semaphore {
     options!();
     fenced!();
 
-    /// How many permits there are.
+    /// Returns the number of permits.
     pub fn permits(&self) -> u32 {
         self.inner.permits()
     }
@@ -468,14 +468,14 @@ pub struct RwLock {
     cancel: Option<CancelToken>,
 }
 
-/// One kind of acquire of a reader-writer lock, in its four forms.
+/// Generates the four acquire methods for one side of a reader-writer lock.
 macro_rules! side {
     ($guard:ident, $what:literal, $now:ident, $within:ident, $ever:ident, $timeout:ident) => {
-        #[doc = concat!("Acquires a ", $what, " if it can be had now. `None`: others hold the lock.")]
+        #[doc = concat!("Acquires a ", $what, " if it is available now. `None`: others hold the lock.")]
         ///
         /// # Errors
         ///
-        /// As the `async` form.
+        /// Any error of the `async` method.
         pub fn $now(&self) -> Result<Option<$guard>> {
             Ok(block_on(self.inner.$now())?.map($guard))
         }
@@ -484,7 +484,7 @@ macro_rules! side {
         ///
         /// # Errors
         ///
-        /// As the `async` form, and `Cancelled` by the token.
+        /// Any error of the `async` method, or `Cancelled` if the token is cancelled.
         pub fn $within(&self, limit: Duration) -> Result<Option<$guard>> {
             Ok(wait(self.cancel.as_ref(), self.inner.$within(limit))?.map($guard))
         }
@@ -493,7 +493,7 @@ macro_rules! side {
         ///
         /// # Errors
         ///
-        /// As the `async` form, and `Cancelled` by the token.
+        /// Any error of the `async` method, or `Cancelled` if the token is cancelled.
         pub fn $ever(&self) -> Result<$guard> {
             wait(self.cancel.as_ref(), self.inner.$ever()).map($guard)
         }
@@ -502,7 +502,7 @@ macro_rules! side {
         ///
         /// # Errors
         ///
-        /// As the `async` form: `TimedOut` if that was not enough; and `Cancelled` by the token.
+        /// Any error of the `async` method, including `TimedOut`, or `Cancelled` if the token is cancelled.
         pub fn $timeout(&self, limit: Duration) -> Result<$guard> {
             wait(self.cancel.as_ref(), self.inner.$timeout(limit)).map($guard)
         }

@@ -1,4 +1,4 @@
-//! Fencing tokens on their way to the resource that compares them.
+//! Fencing tokens in a form that can be sent to the protected resource.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,18 +9,18 @@ use crate::{Error, ErrorKind, Name, Primitive, Result};
 mod gate;
 pub use gate::FenceGate;
 
-/// The longest [`Fence::source`], in bytes: tables of fences have a column for it.
+/// The maximum length of [`Fence::source`] in bytes. It must fit a column in the SQL fence tables.
 const LONGEST_SOURCE: usize = 64;
 
-/// A fencing token with all that a resource needs to compare it: the lock that it belongs to, and where it comes from.
+/// A fencing token together with its lock and source, which a resource needs to compare it.
 ///
-/// A holder that was stopped for a while can go on after its lock was lost, and write what nobody wants any more. So it sends
-/// its fence with each write. The resource remembers the newest fence that it has seen of this lock, and refuses older ones
-/// with [`ErrorKind::Stale`]. A fence is newer if its [epoch](Self::epoch) is greater, or if the epochs are equal and its
-/// [token](Self::token) is greater. An equal one is the same holder again, and passes.
+/// A paused holder can resume after losing its lock and write stale data. To prevent that, send a fence with each
+/// write. The resource remembers the newest fence of each lock, and rejects older ones with [`ErrorKind::Stale`].
+/// Fences are ordered by [epoch](Self::epoch), then by [token](Self::token). An equal fence comes from the same holder,
+/// and is accepted.
 ///
-/// [`Guard::fence`](crate::Guard::fence) and [`FencedGuard::fence`](crate::FencedGuard::fence) return it. It is independent of
-/// the guard, and can be sent to another service as a line of text that fits an HTTP header:
+/// [`Guard::fence`](crate::Guard::fence) and [`FencedGuard::fence`](crate::FencedGuard::fence) return it. It is
+/// independent of the guard, and can be sent to another service as a line of text that fits an HTTP header:
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -35,8 +35,8 @@ const LONGEST_SOURCE: usize = 64;
 /// # }
 /// ```
 ///
-/// Fence only what one holder at a time may write: a mutex, the write side of a reader-writer lock. Several readers or holders of
-/// a semaphore hold the lock side by side, and the newest would shut out the others.
+/// Only fence exclusive locks, such as a mutex or a write lock. With concurrent readers or permits, the newest holder
+/// would shut out the others.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(try_from = "Parts", into = "Parts"))]
 pub struct Fence {
@@ -47,13 +47,13 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Makes a fence of its parts, for a service that received them one by one, or for the tokens of another lock library.
-    /// `source` says where the tokens come from; see [`Self::source`].
+    /// Creates a fence from its parts, such as separate request fields or a token from another lock library. See
+    /// [`Self::source`] for `source`.
     ///
     /// # Errors
     ///
-    /// `InvalidName` if no lock can have this name. `Misconfigured` if the source is empty, longer than 64 bytes, or has control
-    /// characters.
+    /// `InvalidName` if no lock can have this name. `Misconfigured` if the source is empty, longer than 64 bytes, or
+    /// has control characters.
     pub fn new(lock: impl Into<Arc<str>>, source: impl Into<Arc<str>>, token: u64) -> Result<Self> {
         let (lock, source) = (Name::new(lock)?, source.into());
         let refuse = |why: &str| {
@@ -79,10 +79,10 @@ impl Fence {
         Self { lock: lock.clone(), source: format!("{backend}/{family}").into(), epoch: 0, token }
     }
 
-    /// The same fence in another epoch. All writers of a lock must use the same one. Default: 0.
+    /// Sets the epoch, which is 0 by default. All writers of a lock must use the same one.
     ///
-    /// Raise it by one, in the configuration of all writers, after the lock service has lost its tokens and gives smaller ones
-    /// than before. Then the resource accepts them again.
+    /// If the lock service loses its counters and issues smaller tokens, increment the epoch in every writer's
+    /// configuration. The resource then accepts the new tokens.
     #[must_use]
     pub fn with_epoch(self, epoch: u32) -> Self {
         Self { epoch, ..self }
@@ -93,8 +93,8 @@ impl Fence {
         self.lock.as_str()
     }
 
-    /// Where the token comes from: the backend and the kind of lock, such as `redis/mutex`. Tokens of different sources can't be
-    /// compared, so a resource remembers each of them by itself. All clients of a lock have the same source.
+    /// Returns the backend and the kind of lock, such as `redis/mutex`. Tokens from different sources can't be
+    /// compared, so a resource tracks each source separately. All clients of a lock have the same source.
     pub fn source(&self) -> &str {
         &self.source
     }
@@ -109,8 +109,8 @@ impl Fence {
         self.token
     }
 
-    /// Fails if this fence is older than the newest one that the resource has seen, which has this epoch and token. For a
-    /// resource that keeps them by its own means.
+    /// Fails if this fence is older than `seen_epoch` and `seen_token`. Use this if the resource stores the newest
+    /// fence itself.
     ///
     /// # Errors
     ///
@@ -138,7 +138,7 @@ impl Fence {
     }
 }
 
-/// One line of text in printable ASCII, as the query of a URL has it: `lock=NAME&source=SOURCE&epoch=EPOCH&token=TOKEN`.
+/// Formats the fence as a URL query in printable ASCII: `lock=NAME&source=SOURCE&epoch=EPOCH&token=TOKEN`.
 impl fmt::Display for Fence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (lock, source) = (Encoded(self.lock()), Encoded(&self.source));
@@ -146,19 +146,19 @@ impl fmt::Display for Fence {
     }
 }
 
-/// Reads what `Display` writes, with its parts in any order. Unknown ones are ignored, and a missing epoch is 0.
+/// Parses the `Display` format. Fields may come in any order, unknown ones are ignored, and the epoch defaults to 0.
 impl FromStr for Fence {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
         let refuse = |why: String| {
-            Error::misconfigured(format!("this is no fence: {why}"))
+            Error::misconfigured(format!("invalid fence: {why}"))
                 .with_advice("write it as lock=NAME&source=SOURCE&epoch=EPOCH&token=TOKEN, percent-encoded")
         };
         let (mut lock, mut source, mut epoch, mut token) = (None, None, None, None);
         for part in text.trim().split('&') {
             let (name, value) = part.split_once('=').ok_or_else(|| refuse("a part of it has no '='".into()))?;
-            let place = match name {
+            let field = match name {
                 "lock" => &mut lock,
                 "source" => &mut source,
                 "epoch" => &mut epoch,
@@ -166,18 +166,18 @@ impl FromStr for Fence {
                 _ => continue,
             };
             let value = decoded(value).ok_or_else(|| refuse(format!("its {name} is not percent-encoded UTF-8")))?;
-            if place.replace(value).is_some() {
+            if field.replace(value).is_some() {
                 return Err(refuse(format!("it has more than one {name}")));
             }
         }
-        let there = |value: Option<String>, name: &str| value.ok_or_else(|| refuse(format!("it has no {name}")));
-        let (lock, source, token) = (there(lock, "lock")?, there(source, "source")?, there(token, "token")?);
-        let token = number(&token).ok_or_else(|| refuse("its token is no number of 64 bits".into()))?;
+        let required = |value: Option<String>, name: &str| value.ok_or_else(|| refuse(format!("it has no {name}")));
+        let (lock, source, token) = (required(lock, "lock")?, required(source, "source")?, required(token, "token")?);
+        let token = number(&token).ok_or_else(|| refuse("its token is not an unsigned 64-bit integer".into()))?;
         let epoch = match epoch {
             Some(epoch) => number(&epoch).and_then(|epoch| u32::try_from(epoch).ok()),
             None => Some(0),
         };
-        let epoch = epoch.ok_or_else(|| refuse("its epoch is no number of 32 bits".into()))?;
+        let epoch = epoch.ok_or_else(|| refuse("its epoch is not an unsigned 32-bit integer".into()))?;
         Ok(Self::new(lock, source, token)?.with_epoch(epoch))
     }
 }
@@ -187,7 +187,7 @@ fn number(digits: &str) -> Option<u64> {
     digits.parse().ok().filter(|_| digits.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// Percent-encoded but for what has no meaning in a query, an HTTP header or a shell's word in quotes.
+/// Percent-encodes everything except characters that are safe in queries, HTTP headers and quoted shell words.
 struct Encoded<'a>(&'a str);
 
 impl fmt::Display for Encoded<'_> {
@@ -203,7 +203,7 @@ impl fmt::Display for Encoded<'_> {
     }
 }
 
-/// The text of a part. Other encoders write a space as a plus.
+/// Percent-decodes a field. Accepts `+` for a space, because other encoders produce it.
 fn decoded(text: &str) -> Option<String> {
     let mut bytes = text.bytes();
     let mut decoded = Vec::with_capacity(text.len());
@@ -221,7 +221,7 @@ fn decoded(text: &str) -> Option<String> {
     String::from_utf8(decoded).ok()
 }
 
-/// The parts as serde has them.
+/// The serde representation of a fence.
 #[cfg(feature = "serde")]
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Parts {

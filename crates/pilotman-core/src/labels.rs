@@ -28,7 +28,8 @@ impl Labels {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for other characters, an empty key or value, or labels of more than [`Self::MAX_LENGTH`] characters.
+    /// `Misconfigured` for other characters, an empty key or value, or labels of more than [`Self::MAX_LENGTH`]
+    /// characters.
     pub fn of<K: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (K, V)>) -> Result<Self> {
         let labels = pairs.into_iter().map(|(key, value)| label(key.as_ref(), value.as_ref()));
         let text = labels.collect::<Result<Vec<_>>>()?.join(" ");

@@ -16,10 +16,10 @@
 //!
 //! # Logs
 //!
-//! Events go to [`tracing`] with these fields: `lock.name`, `lock.backend`, `lock.primitive`, `lock.token`, `lock.queue`,
-//! `lock.loss`, `lock.remaining_ms`, `lock.local_hand_off`, `lock.count`, `lock.lease`, `error`; an acquire runs in the
-//! span `acquire`, a batch of renewals in `renew`, background work in `give_back`. Waiting, acquiring and releasing are `DEBUG`; a
-//! failed renewal, a loss and background errors are `WARN`.
+//! Events go to [`tracing`] with these fields: `lock.name`, `lock.backend`, `lock.primitive`, `lock.token`,
+//! `lock.queue`, `lock.loss`, `lock.remaining_ms`, `lock.local_hand_off`, `lock.count`, `lock.lease`, `error`; an
+//! acquire runs in the span `acquire`, a batch of renewals in `renew`, background work in `give_back`. Waiting,
+//! acquiring and releasing are `DEBUG`; a failed renewal, a loss and background errors are `WARN`.
 //!
 //! # Metrics
 //!

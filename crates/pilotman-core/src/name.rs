@@ -45,8 +45,8 @@ impl Name {
         Ok(Self { text: name, is_physical: false })
     }
 
-    /// Checks a physical name, as [`Backend::physical_name`](crate::backend::Backend::physical_name) returns it. Only for
-    /// backends with [`Capabilities::physical_names`](crate::Capabilities::physical_names).
+    /// Checks a physical name, as [`Backend::physical_name`](crate::backend::Backend::physical_name) returns it. Only
+    /// for backends with [`Capabilities::physical_names`](crate::Capabilities::physical_names).
     pub fn physical(name: impl Into<Arc<str>>) -> Result<Self> {
         Ok(Self { is_physical: true, ..Self::new(name)? })
     }

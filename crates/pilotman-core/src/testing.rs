@@ -1,4 +1,4 @@
-//! Locks for the tests of an application: the test decides who holds what, what fails, and what time it is.
+//! Locks for application tests, with control over contention, failures and time.
 //!
 //! ```
 //! # use pilotman_core as pilotman;
@@ -53,19 +53,19 @@ use crate::{Error, Guard, Locks, Primitive};
 /// Names whose acquires fail, with the error.
 pub(crate) type Failures = Arc<Mutex<HashMap<String, Error>>>;
 
-/// [`Locks`] without a server, and everything that can happen to them. See the [module](self).
+/// In-memory [`Locks`] that a test can hold, break or make fail. The [module docs](self) have an example.
 ///
 /// Time stands still: waits, leases and limits end when the test calls [`advance`](Self::advance).
 pub struct TestLocks {
     locks: Locks,
-    /// Another process, as it were.
+    /// Simulates another process.
     others: Locks,
     clock: Arc<ManualClock>,
     failures: Failures,
 }
 
 impl TestLocks {
-    /// Locks that nobody holds.
+    /// Creates test locks, all of which are free.
     pub fn new() -> Self {
         let (clock, failures) = (ManualClock::new(), Failures::default());
         let backend = MemoryBackend::failing(failures.clone());
@@ -80,7 +80,7 @@ impl TestLocks {
         self.locks.clone()
     }
 
-    /// Has another process hold a mutex until the guard is dropped.
+    /// Simulates another process holding a mutex until the guard is dropped.
     ///
     /// # Panics
     ///
@@ -90,7 +90,7 @@ impl TestLocks {
         guard.ok().flatten().unwrap_or_else(|| panic!("the mutex '{name}' is held already, or has a bad name"))
     }
 
-    /// Has whoever holds a mutex lose it.
+    /// Makes the holder of a mutex lose it.
     ///
     /// # Panics
     ///
@@ -100,17 +100,17 @@ impl TestLocks {
         assert!(broken.is_ok_and(|holders| !holders.is_empty()), "nobody holds the mutex '{name}'");
     }
 
-    /// Has each acquire of this name fail with this error, until [`restore`](Self::restore).
+    /// Makes every acquire of this name fail with `error`, until [`restore`](Self::restore) is called.
     pub fn fail(&self, name: &str, error: Error) {
         lock(&self.failures).insert(name.to_owned(), error);
     }
 
-    /// Ends what [`fail`](Self::fail) began.
+    /// Undoes [`fail`](Self::fail).
     pub fn restore(&self, name: &str) {
         lock(&self.failures).remove(name);
     }
 
-    /// Moves the time on.
+    /// Advances the clock.
     pub fn advance(&self, time: Duration) {
         self.clock.advance(time);
     }

@@ -198,8 +198,8 @@ impl Process {
 
 #[cfg(unix)]
 impl Process {
-    /// Freezes the process with `SIGSTOP` to its group, like a hung server, and returns when it has stopped. [`Self::thaw`]
-    /// continues it.
+    /// Freezes the process with `SIGSTOP` to its group, like a hung server, and returns when it has stopped.
+    /// [`Self::thaw`] continues it.
     ///
     /// # Errors
     ///

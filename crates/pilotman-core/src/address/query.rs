@@ -77,7 +77,7 @@ impl Query {
         position.map(|at| self.remaining.remove(at)).is_some()
     }
 
-    /// Takes an option for which the URL also has a place of its own, with the value `in_url`. Errors call it `what`.
+    /// Takes an option that can also appear elsewhere in the URL, where its value is `in_url`. Errors call it `what`.
     pub fn take_or(&mut self, option: UrlOption, in_url: Option<String>, what: &str) -> Result<Option<String>> {
         match (in_url, self.take(option)) {
             (Some(_), Some(_)) => {

@@ -138,8 +138,9 @@ pub enum Outcome {
 /// A successful acquire.
 #[derive(Default)]
 pub struct Grant {
-    /// The fencing token. It is required if the options ask for one. A backend that gives one with every hold may omit it
-    /// if the options [decline it](LockOptions::declines_token); the engine then never calls [`Backend::mint`] for the hold.
+    /// The fencing token. It is required if the options ask for one. A backend that gives one with every hold may omit
+    /// it if the options [decline it](LockOptions::declines_token); the engine then never calls [`Backend::mint`] for
+    /// the hold.
     pub token: Option<u64>,
     /// The start of the lease. `None` means the time of the engine's call, which is right for [`Backend::try_acquire`].
     /// If the server pushed the grant, use the send time of the last request that still found the lock taken.

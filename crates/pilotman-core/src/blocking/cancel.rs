@@ -39,7 +39,7 @@ struct Inner {
 }
 
 impl CancelToken {
-    /// A token that is not cancelled.
+    /// Creates a token that is not cancelled.
     pub fn new() -> Self {
         Self::default()
     }
@@ -51,18 +51,18 @@ impl CancelToken {
         wake_all(waiting);
     }
 
-    /// Whether it is cancelled.
+    /// Returns whether the token has been cancelled.
     pub fn is_cancelled(&self) -> bool {
         self.0.cancelled.load(Ordering::Acquire)
     }
 
-    /// Completes when it is cancelled.
+    /// Completes when the token is cancelled.
     pub(super) fn cancelled(&self) -> Cancelled<'_> {
         Cancelled { token: self, id: None }
     }
 }
 
-/// See [`CancelToken::cancelled`].
+/// The future returned by [`CancelToken::cancelled`].
 pub(super) struct Cancelled<'a> {
     token: &'a CancelToken,
     id: Option<u64>,
@@ -98,7 +98,7 @@ mod tests {
     use std::task::Waker;
 
     #[test]
-    fn a_token_keeps_nothing_of_waits_that_are_over() {
+    fn dropped_waits_remove_their_wakers() {
         let token = CancelToken::new();
         for _ in 0..10 {
             let mut wait = Box::pin(token.cancelled());

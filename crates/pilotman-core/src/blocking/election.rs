@@ -44,7 +44,7 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// As [`crate::Election::campaign`], and `Cancelled` by the token.
+    /// Any error of [`crate::Election::campaign`], or `Cancelled` if the token is cancelled.
     pub fn campaign(&self, value: impl Into<String> + Send) -> Result<Leadership> {
         wait(self.cancel.as_ref(), self.inner.campaign(value)).map(|won| Leadership(won, self.clone()))
     }
@@ -53,7 +53,7 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// As [`crate::Election::campaign`], and `Cancelled` by the token.
+    /// Any error of [`crate::Election::campaign`], or `Cancelled` if the token is cancelled.
     pub fn try_campaign_for(&self, value: impl Into<String> + Send, limit: Duration) -> Result<Option<Leadership>> {
         Ok(wait(self.cancel.as_ref(), self.inner.try_campaign_for(value, limit))?
             .map(|won| Leadership(won, self.clone())))
@@ -64,14 +64,14 @@ impl Election {
         block_on(self.inner.lead(&guard.0, value)).map(|term| Term(term, self.clone()))
     }
 
-    /// Campaigns, and does `work` while this process leads; again and again, until the work returns [`ControlFlow::Break`].
+    /// Campaigns repeatedly and runs `work` during each term, until the work returns [`ControlFlow::Break`].
     ///
-    /// The work can't be interrupted. It should call [`Term::stopping_within`] between its steps, and return when that says so.
-    /// All else is as in [`crate::Election::run`].
+    /// The work can't be interrupted. It should call [`Term::stopping_within`] between steps, and stop when that
+    /// returns `true`. Otherwise this behaves like [`crate::Election::run`].
     ///
     /// # Errors
     ///
-    /// As [`crate::Election::run`], and `Cancelled` by the token.
+    /// Any error of [`crate::Election::run`], or `Cancelled` if the token is cancelled.
     pub fn run<T>(&self, value: impl Into<String> + Send, mut work: impl FnMut(Term) -> ControlFlow<T>) -> Result<T> {
         let value = value.into();
         let mut pauses = 1;
@@ -112,22 +112,22 @@ impl Observer {
     ///
     /// # Errors
     ///
-    /// As [`crate::Observer::next`], and `Cancelled` by the token of the election.
+    /// Any error of [`crate::Observer::next`], or `Cancelled` if the election's token is cancelled.
     #[expect(clippy::should_implement_trait, reason = "it never ends, and its errors don't end it")]
     pub fn next(&mut self) -> Result<Option<Leader>> {
         wait(self.cancel.as_ref(), self.inner.next())
     }
 }
 
-/// The blocking form of [`crate::Term`], whose methods it has.
+/// The blocking form of [`crate::Term`], to which it dereferences.
 #[derive(Debug, Clone)]
 pub struct Term(crate::Term, Election);
 
 impl Term {
     /// Waits at most this long for a reason to stop the work, and returns whether there is one. Zero only checks.
     ///
-    /// The work must stop when the lock is lost or about to be, the [health check](Election::health) fails, or the token of
-    /// [`Election::with_cancel`] is cancelled.
+    /// The work must stop when the lock is lost or about to be, the [health check](Election::health) fails, or the
+    /// token of [`Election::with_cancel`] is cancelled.
     pub fn stopping_within(&self, limit: Duration) -> bool {
         let Self(term, Election { inner, cancel }) = self;
         let is_over = async { Ok(within(&term.clock(), limit, inner.term_over(term)).await.is_some()) };
@@ -145,7 +145,7 @@ impl Term {
     }
 }
 
-/// The blocking form of [`crate::Leadership`], whose methods it has.
+/// The blocking form of [`crate::Leadership`], to which it dereferences.
 #[derive(Debug)]
 #[must_use = "the process resigns as soon as this is dropped"]
 pub struct Leadership(crate::Leadership, Election);
@@ -156,7 +156,7 @@ impl Leadership {
         block_on(self.0.resign())
     }
 
-    /// A handle of the term, which can be cloned and kept.
+    /// Returns a cloneable handle to the term.
     pub fn term(&self) -> Term {
         Term(self.0.term(), self.1.clone())
     }

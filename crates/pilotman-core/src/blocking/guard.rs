@@ -4,7 +4,7 @@ use super::*;
 
 derefs!(Guard, FencedGuard, UpgradeableGuard, MultiGuard);
 
-/// The ways in which the guard of one lock ends.
+/// Generates the release and loss methods of a guard.
 macro_rules! ends {
     () => {
         /// Releases the lock, and returns whether it was held until now; see [`crate::Guard::release`].
@@ -17,14 +17,14 @@ macro_rules! ends {
             block_on(self.0.finish())
         }
 
-        /// Waits for the loss of the lock, at most this long.
+        /// Waits up to `limit` for the lock to be lost.
         pub fn lost_within(&self, limit: Duration) -> Option<LossReason> {
             block_on(within(&self.held().clock(), limit, self.lost()))
         }
     };
 }
 
-/// The blocking form of [`crate::Guard`], whose methods it has.
+/// The blocking form of [`crate::Guard`], to which it dereferences.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -47,7 +47,7 @@ impl Guard {
     ends!();
 }
 
-/// The blocking form of [`crate::FencedGuard`], whose methods it has.
+/// The blocking form of [`crate::FencedGuard`], to which it dereferences.
 #[derive(Debug)]
 #[must_use = "the lock is given back as soon as the guard is dropped"]
 pub struct FencedGuard(pub(super) crate::FencedGuard);
@@ -56,23 +56,23 @@ impl FencedGuard {
     ends!();
 }
 
-/// The blocking form of [`crate::UpgradeableGuard`], whose methods it has.
+/// The blocking form of [`crate::UpgradeableGuard`], to which it dereferences.
 #[derive(Debug)]
 #[must_use = "the lock is given back as soon as the guard is dropped"]
 pub struct UpgradeableGuard(pub(super) crate::UpgradeableGuard);
 
 impl UpgradeableGuard {
-    /// Makes it a write, waiting for the readers to leave; see [`crate::UpgradeableGuard::upgrade`].
+    /// Upgrades to a write, waiting for the readers to leave; see [`crate::UpgradeableGuard::upgrade`].
     pub fn upgrade(&mut self) -> Result<()> {
         block_on(self.0.upgrade())
     }
 
-    /// Makes it a write if there are no readers now.
+    /// Upgrades to a write if there are no readers now.
     pub fn try_upgrade(&mut self) -> Result<bool> {
         block_on(self.0.try_upgrade())
     }
 
-    /// Makes it a write, waiting for the readers to leave at most this long.
+    /// Upgrades to a write, waiting up to `limit` for the readers to leave.
     pub fn try_upgrade_for(&mut self, limit: Duration) -> Result<bool> {
         block_on(self.0.try_upgrade_for(limit))
     }
@@ -80,7 +80,7 @@ impl UpgradeableGuard {
     ends!();
 }
 
-/// The blocking form of [`crate::MultiGuard`], whose methods it has.
+/// The blocking form of [`crate::MultiGuard`], to which it dereferences.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -96,23 +96,23 @@ impl UpgradeableGuard {
 pub struct MultiGuard(pub(super) crate::MultiGuard);
 
 impl MultiGuard {
-    /// Gives all locks back; see [`crate::MultiGuard::release`].
+    /// Releases all locks; see [`crate::MultiGuard::release`].
     pub fn release(self) -> Result<Release> {
         block_on(self.0.release())
     }
 
-    /// Releases the lock, and fails if it had been lost before; see [`crate::MultiGuard::finish`].
+    /// Releases all locks, and fails if any had been lost; see [`crate::MultiGuard::finish`].
     pub fn finish(self) -> Result<()> {
         block_on(self.0.finish())
     }
 
-    /// Waits for the loss of one of the locks, at most this long; returns its name and the reason.
+    /// Waits up to `limit` for one of the locks to be lost. Returns its name and the reason.
     pub fn lost_within(&self, limit: Duration) -> Option<(String, LossReason)> {
         let clock = self.0.guards().first()?.held().clock();
         block_on(within(&clock, limit, self.0.lost()))
     }
 
-    /// The worst state of any of them.
+    /// Returns the worst state of the locks.
     pub fn state(&self) -> HoldState {
         self.0.state()
     }

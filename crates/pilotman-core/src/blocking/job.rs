@@ -35,12 +35,12 @@ impl Job {
 
     /// Runs `work` under the lock, or skips it.
     ///
-    /// The token that the work gets is cancelled when the time of [`at_most`](Self::at_most) is over, or when the lock is lost. The
-    /// work should return soon then. It can't be interrupted, and the lock is released when it has returned.
+    /// The work gets a token that is cancelled when [`at_most`](Self::at_most) elapses or the lock is lost, and should
+    /// then return promptly. It can't be interrupted, so the lock is only released when it returns.
     ///
     /// # Errors
     ///
-    /// As [`crate::Job::run`], and `Cancelled` by the token of [`Mutex::with_cancel`].
+    /// Any error of [`crate::Job::run`], or `Cancelled` if the token of [`Mutex::with_cancel`] is cancelled.
     pub fn run<F, R>(&self, work: F) -> Result<JobOutcome<R::Value>>
     where
         F: FnOnce(Held, CancelToken) -> R,
@@ -75,9 +75,9 @@ impl Job {
 /// The blocking form of [`crate::JobStart`].
 #[derive(Debug)]
 pub enum JobStart {
-    /// The run is on record and may begin.
+    /// The start has been recorded, and the work may begin.
     Started(JobRun),
-    /// The job ran less than [`at_least`](Job::at_least) ago: it is to be skipped.
+    /// The job ran less than [`at_least`](Job::at_least) ago, and must be skipped.
     Recent(LastRun),
 }
 
@@ -92,13 +92,13 @@ impl JobRun {
     }
 }
 
-/// Cancels a token when the time of a job is over or its lock is lost.
+/// Cancels a token when a job times out or loses its lock.
 struct Stop {
     token: CancelToken,
     held: Held,
     ends: Time,
     alarm: Option<crate::clock::Alarm>,
-    /// Keeps the waker with the hold.
+    /// Keeps the waker registered with the hold.
     _lost: Lost,
 }
 

@@ -1,7 +1,7 @@
 //! Finds the lock queue of a name.
 //!
-//! When the last handle of a lock is dropped, the registry keeps what the backend prepared for it, such as an open file.
-//! A program that asks for the lock by name each time then pays little more than one that keeps a handle.
+//! When the last handle of a lock is dropped, the registry keeps what the backend prepared for it, such as an open
+//! file. A program that asks for the lock by name each time then pays little more than one that keeps a handle.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Wake, Waker};

@@ -1,4 +1,4 @@
-//! Fences compared in memory.
+//! An in-memory fence check.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -7,11 +7,11 @@ use super::Fence;
 use crate::Result;
 use crate::sync::lock;
 
-/// Remembers the newest [`Fence`] of each lock, and refuses older ones. For a service that is itself the resource: it keeps its
-/// data in memory, or where nothing compares fences.
+/// Remembers the newest [`Fence`] of each lock, and rejects older ones. Use it in a service that keeps its data in
+/// memory, or in a store that can't compare fences.
 ///
-/// **Admit and write in one step.** Between the two, a newer holder could write, and the older write would come after it. So admit
-/// under the mutex, or in the task, that orders your writes:
+/// **Admit and write in one step.** Otherwise a newer holder could write in between, and then be overwritten. Call
+/// `admit` under the mutex, or in the task, that serializes your writes:
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -42,8 +42,8 @@ use crate::sync::lock;
 /// # }
 /// ```
 ///
-/// A gate forgets everything with its process. Data that outlives the process needs fences that do so, too: store
-/// [`fences`](Self::fences) with the data, and collect them into a gate at the next start.
+/// A gate is not persistent. If your data is, store the [`fences`](Self::fences) with it, and collect them into a new
+/// gate at startup.
 #[derive(Debug, Default)]
 pub struct FenceGate {
     /// The newest fence of each source, by the name of the lock.
@@ -60,7 +60,7 @@ impl FenceGate {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Stale`](crate::ErrorKind::Stale) if there was a newer one: don't write.
+    /// [`ErrorKind::Stale`](crate::ErrorKind::Stale) if a newer fence has been admitted. The caller must not write.
     pub fn admit(&self, fence: &Fence) -> Result<()> {
         let newest = &mut *lock(&self.newest);
         let of_lock = newest.entry(fence.lock.shared()).or_default();
@@ -90,7 +90,7 @@ impl FromIterator<Fence> for FenceGate {
     fn from_iter<I: IntoIterator<Item = Fence>>(fences: I) -> Self {
         let gate = Self::new();
         for fence in fences {
-            // An older one of the same lock changes nothing.
+            // Ignore fences that are older than one already seen.
             let _ = gate.admit(&fence);
         }
         gate

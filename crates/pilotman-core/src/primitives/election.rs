@@ -17,14 +17,14 @@ use crate::engine::select::{Either, either};
 use crate::sync::lock;
 use crate::{Error, ErrorKind, Fence, LossReason, Primitive, Result};
 
-/// How long a candidate rests after a term.
+/// The default pause after a term.
 const PAUSE: Duration = Duration::from_secs(1);
-/// After several short terms it rests longer, up to so many times as long.
-const MOST_PAUSES: u32 = 32;
+/// The maximum factor by which consecutive short terms lengthen the pause.
+const MAX_PAUSE_FACTOR: u32 = 32;
 /// The pause after a campaign that failed. It does not grow, because nobody leads meanwhile.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long it stays on record that a leader has resigned.
-const RESIGNED: Duration = Duration::from_secs(24 * 60 * 60);
+/// How long the record of a resignation is kept.
+const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The time between two calls of a health check.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -32,11 +32,11 @@ type Health = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// An election: one of the processes that campaign under a name leads, until it resigns, dies or loses contact.
 ///
-/// A leader holds the [`Mutex`] of the same name, and proclaims a value that others can read: its address, say. So `pilotman status`
-/// shows it, and a plain lock of this name keeps everybody from leading.
+/// The leader holds the [`Mutex`] of the same name, and proclaims a value that others can read, such as its address.
+/// `pilotman status` therefore shows the leader, and holding the plain mutex blocks all candidates.
 ///
-/// **Two processes may believe that they lead** for a moment: one that was paused or cut off may not know yet that its term is over.
-/// Only effects that compare the [token](Term::token) of the term are safe from that.
+/// **Two processes may believe that they lead** for a moment: one that was paused or cut off may not know yet that its
+/// term is over. Only effects that compare the [token](Term::token) of the term are safe from that.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -73,24 +73,26 @@ impl Election {
         self.mutex.name()
     }
 
-    /// The lease of a term; see [`Mutex::lease`]. The shorter it is, the sooner another process leads after the leader has died.
+    /// The lease of a term; see [`Mutex::lease`]. The shorter it is, the sooner another process leads after the leader
+    /// has died.
     ///
-    /// Files and databases have no leases, and refuse a campaign that sets one. A program for every backend leaves the lease to
-    /// the URL: `redis://127.0.0.1?lease=10s`.
+    /// Files and databases have no leases, and refuse a campaign that sets one. A program for every backend leaves the
+    /// lease to the URL: `redis://127.0.0.1?lease=10s`.
     #[must_use]
     pub fn lease(self, lease: Duration) -> Self {
         Self { mutex: self.mutex.lease(lease), ..self }
     }
 
-    /// The least time between two terms of this candidate in [`run`](Self::run), in which others can lead. Default: 1 s. It doubles
-    /// with each term that was shorter than that, up to 32 times. `run` refuses zero.
+    /// Sets the minimum time between two of this candidate's terms in [`run`](Self::run), which gives others a chance
+    /// to lead. The default is 1 s. Each term shorter than `pause` doubles the next wait, up to a factor of 32. `run`
+    /// rejects zero.
     #[must_use]
     pub fn pause(self, pause: Duration) -> Self {
         Self { pause, ..self }
     }
 
-    /// Asks `check` once a second whether this process is fit to lead. While it returns `false`, the process doesn't campaign; in
-    /// [`run`](Self::run), a leader resigns.
+    /// Sets a health check, which is called once a second. While it returns `false`, the process doesn't campaign, and
+    /// a leader in [`run`](Self::run) resigns.
     #[must_use]
     pub fn health(self, check: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self { health: Some(Arc::new(check)), ..self }
@@ -108,17 +110,18 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// As [`Lock::acquire`](crate::Lock::acquire), `Misconfigured` for a bad value, and `Unsupported` on backends without fencing tokens or records.
+    /// Any error of [`Lock::acquire`](crate::Lock::acquire), `Misconfigured` for a bad value, and `Unsupported` on
+    /// backends without fencing tokens or records.
     ///
     /// # Cost
     ///
-    /// That of a [fenced](crate::Lock::fenced) acquire, and a durable write.
+    /// A [fenced](crate::Lock::fenced) acquire and a durable write.
     pub async fn campaign(&self, value: impl Into<String> + Send) -> Result<Leadership> {
         let leadership = self.try_campaign_for(value, Duration::MAX).await?;
         leadership.ok_or_else(|| Error::new(ErrorKind::Internal, "a campaign without limit has ended"))
     }
 
-    /// As [`Self::campaign`], but waits at most this long. `None`: others led all the time. Zero is one attempt.
+    /// Campaigns for up to `limit`. Returns `None` on timeout. Zero makes one attempt.
     pub async fn try_campaign_for(
         &self,
         value: impl Into<String> + Send,
@@ -149,12 +152,13 @@ impl Election {
         Ok(Some(Leadership { guard, term }))
     }
 
-    /// Begins a term with a guard of this election's mutex that the caller already has, and proclaims `value`. The term lasts as long
-    /// as the guard. [`campaign`](Self::campaign) does both; this is for callers with their own way to acquire.
+    /// Starts a term with an existing guard of this election's mutex, and proclaims `value`. The term lasts as long as
+    /// the guard. Use this instead of [`campaign`](Self::campaign) to control how the mutex is acquired.
     ///
     /// # Errors
     ///
-    /// As [`Self::campaign`]; `Misconfigured` for the guard of another lock, and `Lost` if it is no longer held.
+    /// Any error of [`Self::campaign`]; `Misconfigured` for the guard of another lock, and `Lost` if it is no longer
+    /// held.
     ///
     /// # Cancel safety
     ///
@@ -182,16 +186,16 @@ impl Election {
         Err(later_record(token).with_lock(self.name()))
     }
 
-    /// Campaigns, and does `work` while this process leads; again and again, until the work returns [`ControlFlow::Break`].
+    /// Campaigns repeatedly and runs `work` during each term, until the work returns [`ControlFlow::Break`].
     ///
-    /// The work gets a handle of its term. With `Continue` the process resigns, rests for the [`pause`](Self::pause) and campaigns
-    /// again. It also does so when the term ends first: the lock is lost or about to be, or the [`health`](Self::health) check
-    /// fails; the work's future is dropped then. If the work panics, the process resigns, and the panic goes on. An outage of the
-    /// backend does not end it: the process campaigns again about once a second.
+    /// If the work returns `Continue`, the process resigns, waits for the [`pause`](Self::pause) and campaigns again.
+    /// If the lock is lost or about to be, or the [`health`](Self::health) check fails, the work's future is dropped
+    /// and the same happens. If the work panics, the process resigns and the panic propagates. During an outage, the
+    /// process retries about once a second.
     ///
     /// # Errors
     ///
-    /// As [`Self::campaign`], without those that pass by themselves.
+    /// Any error of [`Self::campaign`] that is not transient.
     ///
     /// # Cancel safety
     ///
@@ -199,7 +203,7 @@ impl Election {
     ///
     /// # Cost
     ///
-    /// That of [`Self::campaign`] and [`Leadership::resign`] for each term.
+    /// One [`Self::campaign`] and one [`Leadership::resign`] per term.
     pub async fn run<T, F, Fut>(&self, value: impl Into<String> + Send, mut work: F) -> Result<T>
     where
         F: FnMut(Term) -> Fut + Send,
@@ -221,7 +225,7 @@ impl Election {
         }
     }
 
-    /// Campaigns until that succeeds, or fails in a way that doesn't pass by itself.
+    /// Campaigns, retrying after transient errors.
     pub(crate) async fn campaign_again(&self, value: &str) -> Result<Leadership> {
         if self.pause.is_zero() {
             return Err(Error::misconfigured("the pause between two terms is zero")
@@ -239,15 +243,15 @@ impl Election {
         }
     }
 
-    /// Rests after a term that has begun then. Returns how many pauses the next rest takes.
+    /// Pauses after a term that started at `began`. Returns the backoff factor for the next pause.
     pub(crate) async fn rest(&self, began: crate::clock::Time, pauses: u32) -> u32 {
         let was_short = self.clock().now().since(began) < self.pause;
         let pauses = if was_short { pauses } else { 1 };
         self.sleep(self.pause.saturating_mul(pauses)).await;
-        (pauses * 2).min(MOST_PAUSES)
+        (pauses * 2).min(MAX_PAUSE_FACTOR)
     }
 
-    /// Sleeps up to a quarter longer than `least`, so that candidates that failed together don't come back together.
+    /// Sleeps for `least` plus up to 25% jitter, so that candidates don't retry in lockstep.
     fn sleep(&self, least: Duration) -> Sleep {
         let jitter = Duration::from_nanos(self.random() % (least.as_nanos() as u64 / 4).max(1));
         Sleep::new(self.clock().clone(), least.saturating_add(jitter))
@@ -274,12 +278,12 @@ impl Election {
 
     /// Returns the leader. `None`: nobody leads.
     ///
-    /// On backends that don't know the token of a holder (the databases), the last leader may be returned for the moment that a new
-    /// one takes to proclaim itself. There, a leader that died may also be returned while a plain lock of this name is held.
+    /// The SQL backends don't know a holder's token. They may return the previous leader until a new one has proclaimed
+    /// its value, or a dead leader while the plain mutex is held.
     ///
     /// # Errors
     ///
-    /// `Unsupported`, or whatever keeps the backend from answering.
+    /// `Unsupported`, or another error of the backend.
     ///
     /// # Cost
     ///
@@ -315,7 +319,7 @@ impl fmt::Debug for Election {
     }
 }
 
-/// A later holder has left a record, though this process holds the lock.
+/// Returns the error for finding a record with a later token while this process holds the lock.
 pub(super) fn later_record(token: u64) -> Error {
     Error::unavailable(format!(
         "a record with a later fencing token than {token} is there, though this process holds the lock"
@@ -340,7 +344,7 @@ fn check(value: &str) -> Result<()> {
     }
 }
 
-/// A term of a leader: a handle that can be cloned and kept. It does not keep the term from ending.
+/// A cloneable handle to a leader's term. Keeping it does not extend the term.
 ///
 /// Its other methods are those of [`Held`].
 #[derive(Clone)]
@@ -366,7 +370,7 @@ impl Term {
         self.0.held.fence_of(self.0.token)
     }
 
-    /// What was proclaimed last.
+    /// Returns the most recently proclaimed value.
     pub fn value(&self) -> String {
         lock(&self.0.proclaimed).0.clone()
     }
@@ -375,8 +379,8 @@ impl Term {
     ///
     /// # Errors
     ///
-    /// `Lost` if the term is over; nothing was replaced then. `Misconfigured` for a bad value; or whatever keeps the backend from
-    /// answering.
+    /// `Lost` if the term is over, in which case nothing is written. `Misconfigured` for an invalid value, or an error
+    /// of the backend.
     ///
     /// # Cancel safety
     ///
@@ -395,12 +399,12 @@ impl Term {
         }
     }
 
-    /// Makes others read that nobody leads, just before the guard of the term is released. Otherwise they may read of this leader
-    /// until the next one proclaims itself. [`Leadership::resign`] does so.
+    /// Clears the proclaimed value. Call this just before releasing the guard, or others may see this leader until the
+    /// next one proclaims its value. [`Leadership::resign`] calls it for you.
     ///
     /// # Errors
     ///
-    /// None: the next leader replaces what could not be withdrawn.
+    /// None. If the write fails, the next leader replaces the value.
     ///
     /// # Cancel safety
     ///
@@ -420,8 +424,8 @@ impl Term {
     async fn write(&self, value: String) -> Result<bool> {
         let revision = self.0.writes.fetch_add(1, Ordering::Relaxed).saturating_add(1);
         let version = RecordVersion { token: self.0.token, revision };
-        // Nobody reads that nobody leads, but for a while late writes of earlier leaders must find it.
-        let keep = value.is_empty().then_some(RESIGNED);
+        // Keep the empty record for a while as a tombstone, which rejects late writes from earlier leaders.
+        let keep = value.is_empty().then_some(TOMBSTONE_LIFETIME);
         let is_written = self.0.records.write(NewRecord { version, value: value.clone(), keep }).await?;
         let mut proclaimed = lock(&self.0.proclaimed);
         if is_written && revision > proclaimed.1 {
@@ -469,7 +473,7 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// A handle of the term, which can be cloned and kept.
+    /// Returns a cloneable handle to the term.
     pub fn term(&self) -> Term {
         self.term.clone()
     }
@@ -482,7 +486,7 @@ impl Leadership {
     ///
     /// # Cost
     ///
-    /// A durable write, and that of [`Guard::release`](crate::Guard::release).
+    /// A durable write, and one [`Guard::release`](crate::Guard::release).
     pub async fn resign(self) -> Result<Release> {
         self.term.withdraw().await;
         self.guard.release().await

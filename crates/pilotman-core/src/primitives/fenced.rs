@@ -40,7 +40,7 @@ impl Fenced {
     ///
     /// # Cost
     ///
-    /// As [`Lock::try_acquire`], and a durable write where tokens are not free.
+    /// One [`Lock::try_acquire`], plus a durable write if the backend creates tokens on request.
     pub async fn try_acquire(&self) -> Result<Option<FencedGuard>> {
         Ok(self.0.try_acquire().await?.map(FencedGuard))
     }
@@ -49,7 +49,7 @@ impl Fenced {
     ///
     /// # Cost
     ///
-    /// As [`Self::try_acquire`], and the wait.
+    /// One [`Self::try_acquire`], plus the wait.
     pub async fn try_acquire_for(&self, limit: Duration) -> Result<Option<FencedGuard>> {
         Ok(self.0.try_acquire_for(limit).await?.map(FencedGuard))
     }
@@ -58,7 +58,7 @@ impl Fenced {
     ///
     /// # Cost
     ///
-    /// As [`Lock::acquire`], and a durable write where tokens are not free.
+    /// One [`Lock::acquire`], plus a durable write if the backend creates tokens on request.
     pub async fn acquire(&self) -> Result<FencedGuard> {
         Ok(FencedGuard(self.0.acquire().await?))
     }
@@ -72,7 +72,7 @@ impl Fenced {
     ///
     /// # Cost
     ///
-    /// As [`Self::acquire`], and the release.
+    /// One [`Self::acquire`] and one release.
     pub async fn run<F, Fut, T>(&self, work: F) -> Result<T>
     where
         F: FnOnce(Held) -> Fut + Send,

@@ -85,7 +85,8 @@ impl Guard {
         self.0.token()
     }
 
-    /// Returns the fencing token with its lock and source, for a resource to compare. `None` if no token came with the hold.
+    /// Returns the fencing token with its lock and source, for a resource to compare. `None` if no token came with the
+    /// hold.
     pub fn fence(&self) -> Option<Fence> {
         self.held().fence()
     }

@@ -1,4 +1,4 @@
-//! Jobs that run in one place at a time, and at most once in a while.
+//! Scheduled jobs that run in one process at a time.
 
 use std::fmt;
 use std::future::Future;
@@ -16,7 +16,8 @@ use crate::{Error, Primitive, Result};
 /// An error of a job.
 type JobError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A scheduled job that runs under a mutex: skipped while others run it, at most once in a while, for a limited time.
+/// A scheduled job that runs under a mutex. It can be skipped if it is already running or ran recently, and can have a
+/// time limit.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -50,26 +51,26 @@ pub struct Job {
     retry_failed: bool,
 }
 
-/// What became of a [`Job`].
+/// The outcome of a [`Job`].
 #[derive(Debug)]
 #[non_exhaustive]
 #[must_use = "the job may have failed"]
 pub enum JobOutcome<T> {
     /// The job ran and returned this.
     Ran(T),
-    /// The job was skipped because others run it: this holder, where the backend can tell.
+    /// The job was skipped because it is already running. Contains the holder, if the backend reports it.
     SkippedHeld(Option<Holder>),
     /// The job was skipped because it ran less than [`at_least`](Job::at_least) ago.
     SkippedRecent(LastRun),
-    /// The job took longer than [`at_most`](Job::at_most). Async work was dropped then, which leaves no result. Blocking work was
-    /// asked to stop, kept the lock until it returned, and returned this.
+    /// The job exceeded [`at_most`](Job::at_most). Async work is dropped and has no result. Blocking work is asked to
+    /// stop and keeps the lock until it returns this value.
     Overran(Option<T>),
     /// The job ran and failed.
     Failed(Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl<T> JobOutcome<T> {
-    /// Whether the job did not run now.
+    /// Returns whether the job was skipped.
     pub fn is_skipped(&self) -> bool {
         matches!(self, Self::SkippedHeld(_) | Self::SkippedRecent(_))
     }
@@ -88,7 +89,7 @@ impl<T> fmt::Display for JobOutcome<T> {
                 }
             }
             Self::SkippedRecent(last) => write!(f, "skipped: {last}"),
-            Self::Overran(_) => f.write_str("the job took longer than it may"),
+            Self::Overran(_) => f.write_str("the job took longer than allowed"),
             Self::Failed(error) => write!(f, "the job failed: {error}"),
         }
     }
@@ -119,7 +120,7 @@ impl fmt::Display for LastRun {
 
 /// What the work of a [`Job`] can return: `()`, or a `Result` whose error makes the job [`Failed`](JobOutcome::Failed).
 pub trait JobReturn {
-    /// What a job that ran returns.
+    /// The value of a successful run.
     type Value;
 
     /// The value, or the error.
@@ -146,23 +147,23 @@ impl<T, E: Into<JobError>> JobReturn for std::result::Result<T, E> {
     }
 }
 
-/// What [`Job::start`] found.
+/// The result of [`Job::start`].
 #[derive(Debug)]
 pub enum JobStart {
-    /// The run is on record and may begin.
+    /// The start has been recorded, and the work may begin.
     Started(JobRun),
-    /// The job ran less than [`at_least`](Job::at_least) ago: it is to be skipped.
+    /// The job ran less than [`at_least`](Job::at_least) ago, and must be skipped.
     Recent(LastRun),
 }
 
-/// A run of a job that is on record. Without [`finish`](Self::finish) it counts as failed.
+/// A run whose start has been recorded. It counts as failed unless [`finish`](Self::finish) records a success.
 #[derive(Debug)]
 pub struct JobRun {
     record: Option<(Records, Duration)>,
     token: u64,
 }
 
-/// The beginning of a run.
+/// The result of `Job::begin`.
 pub(crate) enum Begun<T> {
     Skipped(JobOutcome<T>),
     Running(Guard, JobRun),
@@ -179,8 +180,9 @@ impl Job {
         Self { skip_if_held: true, ..self }
     }
 
-    /// Skips the job if it ran less than this long ago, on any machine. Use it where the clocks of several machines start the same
-    /// job. The time counts from when the job got the lock, by the clock of the server. All callers should give the same time.
+    /// Skips the job if it ran less than `interval` ago on any machine. Use this when several machines schedule the
+    /// same job. The interval starts when the job gets the lock, by the server's clock. All callers should use the same
+    /// interval.
     ///
     /// This is not the period of the schedule: a few minutes are enough for a nightly job. It must not be longer than
     /// [`at_most`](Self::at_most).
@@ -191,8 +193,8 @@ impl Job {
         Self { at_least: Some(interval), ..self }
     }
 
-    /// Ends the job after this time. Async work is dropped, and the lock is released then. Blocking work is asked to stop, and keeps
-    /// the lock until it returns.
+    /// Ends the job after this time. Async work is dropped, and the lock is released then. Blocking work is asked to
+    /// stop, and keeps the lock until it returns.
     #[must_use]
     pub fn at_most(self, limit: Duration) -> Self {
         Self { at_most: Some(limit), ..self }
@@ -221,7 +223,7 @@ impl Job {
         }
     }
 
-    /// Gets the lock and records the run, or tells why the job is skipped.
+    /// Acquires the lock and records the start, or returns the reason for skipping the job.
     pub(crate) async fn begin<T>(&self) -> Result<Begun<T>> {
         self.check()?;
         if self.at_least.is_none() {
@@ -243,18 +245,18 @@ impl Job {
         })
     }
 
-    /// Starts a run with a guard of this job's mutex that the caller already has: records the start, unless the job ran less than
-    /// [`at_least`](Self::at_least) ago. [`run`](Self::run) does all of this; `start` is for work that is no future, such as a child
-    /// process. The caller releases the guard.
+    /// Starts a run with an existing guard of this job's mutex. Records the start, unless the job ran less than
+    /// [`at_least`](Self::at_least) ago. Use this instead of [`run`](Self::run) for work that isn't a future, such as a
+    /// child process. The caller releases the guard.
     ///
     /// # Errors
     ///
-    /// As [`run`](Self::run); `Misconfigured` for the guard of another lock, and `Lost` if it is no longer held. The work must not
-    /// begin after an error: it might run twice.
+    /// Any error of [`run`](Self::run); `Misconfigured` for the guard of another lock, and `Lost` if it is no longer
+    /// held. The work must not begin after an error: it might run twice.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the start may or may not be on record.
+    /// If the future is dropped, the start may or may not be recorded.
     ///
     /// # Cost
     ///
@@ -293,7 +295,7 @@ impl Job {
         }
     }
 
-    /// Finds out who runs the job, for people.
+    /// Returns `SkippedHeld` with the current holder, if it can be determined.
     async fn held<T>(&self) -> JobOutcome<T> {
         let Ok(target) = self.mutex.target().cloned() else { return JobOutcome::SkippedHeld(None) };
         let engine = self.mutex.engine().clone();
@@ -306,9 +308,9 @@ impl Job {
     ///
     /// # Errors
     ///
-    /// Those of [`Lock::acquire`]; `Lost` if the lock was lost before the work was done, which is dropped then; `Misconfigured` for
-    /// times that are zero or contradict each other; `Unsupported` for [`at_least`](Self::at_least) on a backend without records. An
-    /// outage is an error, and never a reason to skip.
+    /// Any error of [`Lock::acquire`]. `Lost` if the lock is lost, in which case the work is dropped. `Misconfigured`
+    /// for zero or contradictory durations. `Unsupported` for [`at_least`](Self::at_least) on a backend without
+    /// records. An outage is an error, never a reason to skip.
     ///
     /// # Cancel safety
     ///
@@ -316,8 +318,8 @@ impl Job {
     ///
     /// # Cost
     ///
-    /// That of [`Lock::acquire`] and [`Guard::release`]; with [`at_least`](Self::at_least) a fencing token, a read and two durable
-    /// writes more.
+    /// One [`Lock::acquire`] and one [`Guard::release`]. [`at_least`](Self::at_least) adds a fencing token, a read and
+    /// two durable writes.
     pub async fn run<F, Fut>(&self, work: F) -> Result<JobOutcome<<Fut::Output as JobReturn>::Value>>
     where
         F: FnOnce(Held) -> Fut + Send,
@@ -356,18 +358,18 @@ impl JobRun {
     ///
     /// # Errors
     ///
-    /// Whatever keeps the backend from recording it. The run counts as failed then.
+    /// If the backend can't write the record. The run then counts as failed.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the end may or may not be on record.
+    /// If the future is dropped, the end may or may not be recorded.
     ///
     /// # Cost
     ///
     /// A durable write; nothing without [`at_least`](Job::at_least).
     pub async fn finish(self, succeeded: bool) -> Result<()> {
         let state = if succeeded { State::Succeeded } else { State::Failed };
-        // A later holder has written by now if this one has lost the lock.
+        // A rejected write is not an error: it means that a later holder has replaced the record.
         self.write(state).await.map(drop)
     }
 

@@ -221,8 +221,8 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Any error of [`Self::try_acquire_for`]. If the server can't be reached, the call fails, unless [`Self::retry_unreachable`]
-    /// is set. A wait that has begun survives an outage of 5 s.
+    /// Any error of [`Self::try_acquire_for`]. If the server can't be reached, the call fails, unless
+    /// [`Self::retry_unreachable`] is set. A wait that has begun survives an outage of 5 s.
     ///
     /// # Cost
     ///

@@ -1,4 +1,4 @@
-//! Who leads, as others see it.
+//! Watches an election for changes of the leader.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use crate::Result;
 use crate::backend::RecordVersion;
 use crate::clock::{Clock, Sleep, Time};
 
-/// The time between two looks of an observer. Up to a quarter more or less, so that many observers don't ask together.
+/// The poll interval. It varies by up to 25%, so that observers don't poll in lockstep.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The leader of an [`Election`], as it was when the backend was asked.
+/// A snapshot of the leader of an [`Election`].
 #[derive(Clone)]
 pub struct Leader {
     pub(super) value: String,
@@ -22,17 +22,17 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// What the leader has proclaimed.
+    /// Returns the value that the leader has proclaimed.
     pub fn value(&self) -> &str {
         &self.value
     }
 
-    /// The fencing token of its term.
+    /// Returns the fencing token of the leader's term.
     pub fn token(&self) -> u64 {
         self.version.token
     }
 
-    /// How old this answer is. The leader may have changed since.
+    /// Returns the age of this snapshot. The leader may have changed since.
     pub fn age(&self) -> Duration {
         self.clock.now().since(self.asked)
     }
@@ -63,10 +63,9 @@ impl fmt::Debug for Leader {
 #[derive(Debug)]
 pub struct Observer {
     election: Election,
-    /// When to ask next.
+    /// When to poll next.
     due: Time,
-    /// The version of what was reported last, and whether it was a leader. `None`: nothing was reported yet, or the last report was
-    /// an error.
+    /// The version last reported, or `Some(None)` for "no leader". `None` before the first report and after an error.
     reported: Option<Option<RecordVersion>>,
     newest: Option<RecordVersion>,
     is_cut_off: bool,
@@ -77,15 +76,16 @@ impl Observer {
         Self { election, due: Time::ZERO, reported: None, newest: None, is_cut_off: false }
     }
 
-    /// Waits for a change, and returns the leader then. `None`: nobody leads. The first call returns the leader of now.
+    /// Waits for a change and returns the new leader, or `None` if there is none. The first call returns the current
+    /// leader.
     ///
     /// The backend is asked about once a second. An older term never follows a newer one; terms that were shorter than the interval
     /// may be missed.
     ///
     /// # Errors
     ///
-    /// One error when the backend can't be reached any more. The next call waits until it can, and returns the leader then.
-    /// Each call returns an error that is not [retryable](crate::Error::is_retryable), such as a refused password.
+    /// An outage is reported once. The next call waits until the backend is reachable again. An error that is not
+    /// [retryable](crate::Error::is_retryable), such as a rejected password, is returned by every call.
     ///
     /// # Cancel safety
     ///

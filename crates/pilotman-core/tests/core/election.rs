@@ -1,4 +1,4 @@
-//! Elections under a clock that the test moves.
+//! Tests of elections under a manual clock.
 
 use std::future::{pending, poll_fn};
 use std::ops::ControlFlow;
@@ -18,7 +18,7 @@ use crate::common::{Scripted, poll_once, within_long};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Lets seconds pass, in which `run` must not end.
+/// Advances the clock, and asserts that `run` stays pending.
 fn pass<T>(test: &TestLocks, seconds: u32, mut run: Pin<&mut impl Future<Output = T>>) {
     for _ in 0..seconds * 4 {
         assert!(poll_once(run.as_mut()).is_pending());
@@ -90,7 +90,7 @@ fn longest_pause_does_not_overflow() {
 }
 
 #[tokio::test]
-async fn observer_repeats_an_error_that_is_no_outage() {
+async fn observer_repeats_a_permanent_error() {
     let mut observer = Locks::new(Scripted::local().0).election("a").observe();
     for _ in 0..2 {
         assert_eq!(within_long(observer.next()).await.unwrap_err().kind(), ErrorKind::Unsupported);

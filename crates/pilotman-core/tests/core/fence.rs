@@ -1,4 +1,4 @@
-//! Fences: their text, their order, and the gate.
+//! Tests of the format and order of fences, and of `FenceGate`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -31,14 +31,14 @@ fn guards_give_fences_that_name_lock_source_and_token() {
 }
 
 #[test]
-fn text_fits_a_header_and_comes_back() {
+fn text_is_header_safe_and_round_trips() {
     for lock in ["invoice:42", "a b", "a+b&c=d%;,\"\\", "Größe/東京\n\u{1b}", "%41"] {
         let fence = Fence::new(lock, "my locks/x", u64::MAX).unwrap().with_epoch(u32::MAX);
         let text = fence.to_string();
         assert!(text.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"\\,;+".contains(&byte)), "{text}");
         assert_eq!(text.parse::<Fence>().unwrap(), fence, "{text}");
     }
-    // As other encoders and later releases may write it.
+    // Other encoders and later releases may produce this form.
     let other = " token=7&lock=a+b%3a&source=redis%2Fmutex&later=x ";
     assert_eq!(other.parse::<Fence>().unwrap(), Fence::new("a b:", "redis/mutex", 7).unwrap());
 }
@@ -91,7 +91,7 @@ fn gate_refuses_older_fences_of_the_same_lock_and_source() {
 }
 
 #[test]
-fn gate_is_stored_and_filled_again() {
+fn gate_can_be_saved_and_restored() {
     let gate: FenceGate =
         [fence(7), fence(9), fence(8), Fence::new("other", "redis/mutex", 1).unwrap()].into_iter().collect();
     let mut stored = gate.fences();

@@ -21,7 +21,8 @@ pub const LOCKER: &str = "locker";
 pub const PASSWORD: &str = "pw-locker";
 /// The database in all URLs.
 pub const DATABASE: &str = "postgres";
-/// Set to `postgres-oldest` or `postgres-newest`, this variable makes [`Postgres`] start that release instead of Debian's.
+/// Set to `postgres-oldest` or `postgres-newest`, this variable makes [`Postgres`] start that release instead of
+/// Debian's.
 pub const RELEASE_VARIABLE: &str = "PILOTMAN_TEST_POSTGRES_RELEASE";
 
 /// The directories of PostgreSQL on Debian 12, and then on related distributions.

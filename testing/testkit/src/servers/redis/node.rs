@@ -210,8 +210,8 @@ impl Node {
         self.process.thaw()
     }
 
-    /// Kills the server if it is running, and restarts it with the same port, arguments and directory. It loses the data in its
-    /// memory, unless its arguments make it write that to disk.
+    /// Kills the server if it is running, and restarts it with the same port, arguments and directory. It loses the
+    /// data in its memory, unless its arguments make it write that to disk.
     ///
     /// # Errors
     ///
