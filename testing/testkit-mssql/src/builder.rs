@@ -1,4 +1,4 @@
-//! What a server is set to before it starts.
+//! Configures a server before it starts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,11 +8,11 @@ use crate::engine::settings::{Settings, User};
 use crate::stand_in::StandIn;
 use crate::{Encryption, Permissions};
 
-/// The login that there is by default.
+/// The default login.
 pub(crate) const USER: &str = "pilotman";
-/// Its password. Signs that a URL or a connection string has to quote belong into a test of their own.
+/// The default password. It needs no quoting in a URL or a connection string.
 pub(crate) const PASSWORD: &str = "Pilotman-1";
-/// The database that there is by default.
+/// The default database.
 pub(crate) const DATABASE: &str = "locks";
 
 /// Sets up a [`StandIn`].
@@ -45,57 +45,57 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// One more login, which may use the databases that are named. None: all.
+    /// Adds a login with access to `databases`, or to all databases if the list is empty.
     pub fn user(mut self, name: &str, password: &str, databases: &[&str]) -> Self {
         let databases = if databases.is_empty() { None } else { Some(databases.iter().map(|&it| it.into()).collect()) };
         self.settings.users.insert(name.to_owned(), User { password: password.to_owned(), databases });
         self
     }
 
-    /// One more access token (Entra), and the name that it stands for.
+    /// Adds an Entra access token for the login `name`.
     pub fn token(mut self, token: &str, name: &str) -> Self {
         self.settings.tokens.insert(token.to_owned(), name.to_owned());
         self
     }
 
-    /// One more database.
+    /// Adds a database.
     pub fn database(mut self, name: &str) -> Self {
         self.settings.databases.push(name.to_owned());
         self
     }
 
-    /// What the server says about encryption. [`Encryption::Off`] by default: as the client likes.
+    /// Sets the encryption mode. Default: [`Encryption::Off`], which lets the client choose.
     pub fn encryption(mut self, encryption: Encryption) -> Self {
         self.settings.encryption = encryption;
         self
     }
 
-    /// What logins may do. Everything by default.
+    /// Sets the permissions of all logins. Default: everything is allowed.
     pub fn permissions(mut self, permissions: Permissions) -> Self {
         self.settings.permissions = permissions;
         self
     }
 
-    /// How often deadlocks are looked for. Every half second by default. The real server does it every five seconds,
-    /// and more often after it has found one.
+    /// Sets the interval of deadlock detection. Default: 500 ms. The real server checks every five seconds, and more
+    /// often after a deadlock.
     pub fn deadlock_interval(mut self, interval: Duration) -> Self {
         self.settings.deadlock_interval = interval.max(Duration::from_millis(1));
         self
     }
 
-    /// The server says that it is part of an availability group. No by default.
+    /// Sets whether the server claims to be in an availability group. Default: `false`.
     pub fn always_on(mut self, on: bool) -> Self {
         self.settings.always_on = on;
         self
     }
 
-    /// What `SERVERPROPERTY('EngineEdition')` says: 3 is Enterprise, the default, and 5 Azure SQL Database.
+    /// Sets `SERVERPROPERTY('EngineEdition')`: 3 for Enterprise (the default), 5 for Azure SQL Database.
     pub fn engine_edition(mut self, edition: i64) -> Self {
         self.settings.engine_edition = edition;
         self
     }
 
-    /// Sessions that do nothing for so long are closed, as Azure SQL Database does. Never by default.
+    /// Closes sessions that are idle for `limit`, like Azure SQL Database. Default: no limit.
     pub fn idle_limit(mut self, limit: Duration) -> Self {
         self.settings.idle_limit = Some(limit);
         self
@@ -105,7 +105,7 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// When the port, its certificate or its threads can't be had.
+    /// Fails if the port can't be bound, or the certificate or threads can't be created.
     pub fn start(self) -> io::Result<StandIn> {
         StandIn::of(self.settings)
     }

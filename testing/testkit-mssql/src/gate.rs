@@ -1,9 +1,9 @@
-//! A server that stands still, goes on, and ends.
+//! Freezes, thaws and stops the server.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 
-/// What every thread of the server passes before it reads, writes or decides.
+/// A gate that every server thread passes before it reads, writes or grants a lock.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     closed: Mutex<bool>,
@@ -24,7 +24,7 @@ impl Gate {
         *self.closed.lock().unwrap_or_else(PoisonError::into_inner) = true;
     }
 
-    /// The server is at its end: nobody hears anything of it any more, and nobody waits here.
+    /// Marks the server as stopped. It sends nothing more, and the gate no longer blocks.
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::SeqCst);
         self.open();

@@ -1,8 +1,8 @@
 //! A stand-in for SQL Server.
 //!
-//! No SQL Server can be had where the tests run. This speaks its protocol (TDS 7.4) over a socket on loopback and keeps
-//! application locks as Microsoft documents them, so that a real driver and a real lock backend run against it. The
-//! README of the crate tells what is real, what isn't, and where each rule was taken from.
+//! The tests have no real SQL Server. This crate speaks TDS 7.4 on a loopback socket and implements application locks
+//! as Microsoft documents them, so the real driver and backend can run against it. The README lists what is simulated
+//! and the source of each rule.
 //!
 //! ```
 //! let server = pilotman_testkit_mssql::StandIn::start()?;
@@ -33,5 +33,5 @@ pub use stand_in::StandIn;
 pub use wire::prelogin::Encryption;
 pub use wire::tokens::SqlError;
 
-/// What the server calls itself.
+/// The server's name.
 const NAME: &str = "STANDIN";

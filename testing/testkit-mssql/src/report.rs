@@ -1,10 +1,10 @@
-//! What a test sees of the server.
+//! Snapshots of the server's state for tests.
 
 use std::net::SocketAddr;
 
 use crate::Mode;
 
-/// Whom a lock belongs to.
+/// The kind of owner that a lock has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockOwner {
     /// `@LockOwner = 'Session'`.
@@ -22,7 +22,7 @@ pub struct LockRow {
     pub principal: String,
     /// The database that it belongs to.
     pub database: String,
-    /// The mode: of a waiter, what it would hold.
+    /// The mode that is held, or that a waiter would hold.
     pub mode: Mode,
     /// `@LockOwner`.
     pub owner: LockOwner,
@@ -30,7 +30,7 @@ pub struct LockRow {
     pub session: i32,
     /// Whether it is held. If not, it is waited for.
     pub granted: bool,
-    /// How many releases the hold takes. 0 for a waiter.
+    /// The reference count, or 0 for a waiter.
     pub references: u32,
 }
 
@@ -41,9 +41,9 @@ pub struct SessionRow {
     pub id: i32,
     /// The login's name.
     pub login: String,
-    /// The client's host, as it says.
+    /// The host name that the client reports.
     pub host: String,
-    /// The application's name, as it says.
+    /// The application name that the client reports.
     pub program: String,
     /// The database.
     pub database: String,

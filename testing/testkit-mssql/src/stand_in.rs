@@ -1,4 +1,4 @@
-//! The server as a test has it.
+//! The handle through which a test controls the server.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +20,7 @@ use crate::report::{LockOwner, LockRow, SessionRow};
 use crate::wire::tls;
 use crate::{Fault, Mode, Permissions, SqlError};
 
-/// How long between two looks at idle sessions.
+/// The interval between checks for idle sessions.
 const TICK: Duration = Duration::from_millis(20);
 
 /// The connections that are open, by a number of their own.
@@ -42,7 +42,7 @@ impl StandIn {
     ///
     /// # Errors
     ///
-    /// When the port, its certificate or its threads can't be had.
+    /// Fails if the port can't be bound, or the certificate or threads can't be created.
     pub fn start() -> io::Result<Self> {
         Self::builder().start()
     }
@@ -70,7 +70,7 @@ impl StandIn {
         Ok(stand_in)
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -90,7 +90,7 @@ impl StandIn {
         format!("mssql://{USER}:{PASSWORD}@{}/{DATABASE}", self.address)
     }
 
-    /// The same as an ADO connection string, which trusts any certificate.
+    /// Returns an ADO connection string that trusts any certificate.
     pub fn ado(&self) -> String {
         let (host, port) = (self.address.ip(), self.address.port());
         format!(
@@ -124,7 +124,7 @@ impl StandIn {
         table.rows().into_iter().map(row).collect()
     }
 
-    /// Whether `session` holds `resource`, and how, as [`Self::locks`] has it.
+    /// Returns the mode in which `session` holds `resource`, if any.
     pub fn holds(&self, session: i32, resource: &str) -> Option<Mode> {
         let mut rows = self.locks().into_iter().filter(|row| row.granted);
         rows.find(|row| row.session == session && row.resource == resource).map(|row| row.mode)
@@ -154,83 +154,83 @@ impl StandIn {
         self.server.kill(session)
     }
 
-    /// Ends all sessions as `KILL` does. Tells how many.
+    /// Ends all sessions like `KILL`, and returns their number.
     pub fn kill_all(&self) -> usize {
         self.server.sessions().into_iter().filter(|session| self.server.kill(session.id)).count()
     }
 
-    /// The server stands still, as one that was stopped or cut off: it accepts connections no more, reads nothing, sends
-    /// nothing, and doesn't notice that clients are gone.
+    /// Simulates a suspended or unreachable server, which doesn't accept, read, send or notice disconnects.
     pub fn freeze(&self) {
         self.server.gate.close();
     }
 
-    /// The server goes on.
+    /// Resumes a frozen server.
     pub fn thaw(&self) {
         self.server.gate.open();
     }
 
-    /// What clients asked for so far, in order. Logins have session 0.
+    /// Returns the log of requests. Logins have session 0.
     pub fn statements(&self) -> Vec<Statement> {
         self.server.statements()
     }
 
-    /// Forgets what clients asked for so far.
+    /// Clears the log of requests.
     pub fn clear_statements(&self) {
         self.server.clear_statements();
     }
 
-    /// What the stand-in didn't understand: a test that expects nothing of the kind asserts that this is empty.
+    /// Returns the statements that the stand-in didn't understand.
     pub fn unknown_statements(&self) -> Vec<String> {
         self.server.unknown()
     }
 
-    /// The next statement whose text has `on` in it goes wrong. Several faults are kept in order; each comes once.
+    /// Injects a fault into the next statement that contains `on`. Faults fire in order, once each.
     pub fn fault(&self, on: &str, fault: Fault) {
         self.server.faults.plan(on.to_owned(), fault);
     }
 
-    /// The next acknowledgement of an attention goes wrong. [`Fault::CutBefore`] and [`Fault::Error`] mean nothing here.
+    /// Injects a fault into the next acknowledgement of an attention. [`Fault::CutBefore`] and [`Fault::Error`] have no
+    /// effect here.
     pub fn fault_attention(&self, fault: Fault) {
         self.server.faults.plan_attention(fault);
     }
 
-    /// Takes back all faults that didn't come yet.
+    /// Removes all pending faults.
     pub fn clear_faults(&self) {
         self.server.faults.clear();
     }
 
-    /// How many faults didn't come yet.
+    /// Returns the number of pending faults.
     pub fn pending_faults(&self) -> usize {
         self.server.faults.pending()
     }
 
-    /// From now on every login fails with this error; `None`: no more.
+    /// Makes all logins fail with this error. `None` turns this off.
     pub fn fail_logins(&self, error: Option<SqlError>) {
         self.server.set(|settings| settings.login_failure = error);
     }
 
-    /// From now on logins are sent to another server; `None`: no more.
+    /// Redirects logins to another server. `None` turns this off.
     pub fn route(&self, to: Option<(String, u16)>) {
         self.server.set(|settings| settings.route = to);
     }
 
-    /// Whether the database is read-only, as that of a secondary.
+    /// Sets whether the database is read-only, as on a secondary.
     pub fn read_only(&self, read_only: bool) {
         self.server.set(|settings| settings.read_only = read_only);
     }
 
-    /// What logins may do from now on.
+    /// Sets the permissions of all logins.
     pub fn permissions(&self, permissions: Permissions) {
         self.server.set(|settings| settings.permissions = permissions);
     }
 
-    /// Sessions that do nothing for so long are closed from now on; `None`: no more.
+    /// Closes sessions that are idle for `limit`. `None` turns this off.
     pub fn idle_limit(&self, limit: Option<Duration>) {
         self.server.set(|settings| settings.idle_limit = limit);
     }
 
-    /// Waits until `done` says so, at most `limit`. Tells whether it did.
+    /// Waits until `done` returns `true`. Returns `false` if `limit` passes first.
     pub fn wait_until(&self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> bool {
         let until = Instant::now() + limit;
         loop {
@@ -248,10 +248,10 @@ impl StandIn {
 impl Drop for StandIn {
     fn drop(&mut self) {
         self.server.gate.end();
-        // Who accepts is woken by one more connection. If it can't be had, the listener is gone already.
+        // Connect to wake the listener. If that fails, the listener has already exited.
         let _ = TcpStream::connect(self.address);
         for thread in self.threads.drain(..) {
-            // A thread that panicked has said so.
+            // A thread that panicked has already printed its message.
             let _ = thread.join();
         }
     }
@@ -274,7 +274,7 @@ fn accept(server: &Arc<Server>, listener: &TcpListener, streams: &Streams) {
         let (server, open) = (Arc::clone(server), Arc::clone(streams));
         let thread = thread::Builder::new().name(format!("mssql {client}"));
         let spawned = thread.spawn(move || {
-            // What a client did wrong ends its connection, and nothing else. A defect of the stand-in is told.
+            // A client's mistake ends only its connection. A bug in the stand-in is reported.
             let served = catch_unwind(AssertUnwindSafe(|| connection::serve(&server, &stream, client)));
             if served.is_err() {
                 server.log_unknown("the stand-in panicked".to_owned());
@@ -292,7 +292,7 @@ fn accept(server: &Arc<Server>, listener: &TcpListener, streams: &Streams) {
     }
 }
 
-/// The server's own work: deadlocks, and sessions that do nothing.
+/// Resolves deadlocks and closes idle sessions in the background.
 fn watch(server: &Server, interval: Duration) {
     let mut next = Instant::now() + interval;
     while !server.gate.ended() {

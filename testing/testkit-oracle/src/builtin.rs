@@ -12,7 +12,7 @@ use crate::plsql::{self, Call, Expression, Place, Sql, Statement};
 /// The day of the Julian calendar on which unix time begins.
 const DAY_OF_1970: u64 = 2_440_588;
 
-/// What a user may be denied.
+/// A privilege that a test can deny.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Privilege {
     /// EXECUTE on DBMS_LOCK.
@@ -111,7 +111,7 @@ impl Builtin {
         self.state().denied.insert(privilege);
     }
 
-    /// What `SYS_CONTEXT('USERENV', 'DATABASE_ROLE')` is; `PRIMARY` unless told otherwise.
+    /// Sets `SYS_CONTEXT('USERENV', 'DATABASE_ROLE')`. Default: `PRIMARY`.
     pub fn set_role(&self, role: &str) {
         self.state().role = Some(role.into());
     }
@@ -191,7 +191,7 @@ impl Run<'_> {
     }
 
     fn block(&mut self, statements: &[Statement]) -> Result<Outcome, OraError> {
-        // A block that names what its user may not use does nothing at all.
+        // If a block needs a missing privilege, none of it runs.
         let calls = |call: &Call| call.routine.starts_with("DBMS_LOCK.");
         let uses_locks = statements.iter().any(|statement| match statement {
             Statement::Call(call) | Statement::Assign(_, Expression::Call(call)) => calls(call),
@@ -223,7 +223,7 @@ impl Run<'_> {
     fn assign(&mut self, place: &Place, value: Value) {
         let value = if value == Value::Text(String::new()) { Value::Null } else { value };
         match place {
-            // A bind that the client didn't send is an error of its own, told when it's read.
+            // A missing bind is reported separately, when it is read.
             Place::Bind(number) => {
                 self.outs.iter_mut().skip(*number).take(1).for_each(|out| *out = Some(value.clone()))
             }
@@ -300,7 +300,7 @@ impl Run<'_> {
                         format!("ORU-10003: Unable to find or insert lock {name} into catalog dbms_lock_allocated"),
                     )
                 })?;
-                // It commits, as documented.
+                // The call commits, as documented.
                 self.database.locks.end_transaction(self.sid);
                 self.assign(place, Value::Text(handle));
             }
@@ -361,7 +361,7 @@ impl Run<'_> {
         for (index, (name, expression)) in call.arguments.iter().enumerate() {
             let name = match name {
                 None => *parameters.get(index).ok_or_else(|| wrong_arguments(call))?,
-                // The overload that takes a number of the user's.
+                // The overload that takes a user-chosen lock id.
                 Some(name) if name == "ID" && parameters[0] == "LOCKHANDLE" => "LOCKHANDLE",
                 Some(name) => *parameters.iter().find(|known| **known == name).ok_or_else(|| wrong_arguments(call))?,
             };

@@ -1,4 +1,4 @@
-//! One connection: a thread that reads packets, and one that carries out what they say.
+//! Serves one connection with two threads: one reads packets, the other executes calls.
 
 use std::collections::HashMap;
 use std::io::Write as _;
@@ -14,29 +14,29 @@ use crate::message::{self, Call, Cursor, Cursors, Execute};
 use crate::packet::{self, Length, Packet};
 use crate::password::{self, Challenge};
 use crate::server::{Session, Shared};
-use crate::ttc::{Reader, Unread, Writer};
+use crate::ttc::{ReadError, Reader, Writer};
 
 /// The client has interrupted a call.
 const INTERRUPTED: u32 = 1013;
 
-/// In the answer to a connection: it goes on with native encryption, or not at all.
+/// A flag in the accept packet: the server requires native encryption.
 const ENCRYPTION_REQUIRED: u8 = 0x10;
 
 const MARKER_BREAK: u8 = 1;
 const MARKER_RESET: u8 = 2;
 const MARKER_INTERRUPT: u8 = 3;
 
-/// Why a connection is over. What the client did wrong is noted in [`Shared`] before.
-struct Over;
+/// Signals that a connection has ended. Protocol errors are recorded in [`Shared`] first.
+struct Disconnected;
 
-type Step<T = ()> = Result<T, Over>;
+type Step<T = ()> = Result<T, Disconnected>;
 
 struct Connection {
     shared: Arc<Shared>,
     number: u64,
     stream: TcpStream,
     packets: Receiver<Packet>,
-    /// What was received of a message.
+    /// The bytes of an incomplete message.
     received: Vec<u8>,
     largest: usize,
     login: HashMap<String, String>,
@@ -59,7 +59,7 @@ pub(crate) fn serve(shared: &Arc<Shared>, number: u64, stream: TcpStream) {
     let _ = reader.join();
 }
 
-/// Hands on what the client sends; an interrupt takes effect at once.
+/// Forwards the client's packets. An interrupt takes effect immediately.
 fn read_packets(shared: &Shared, number: u64, mut stream: TcpStream, sid: &OnceLock<Sid>, to: &mpsc::Sender<Packet>) {
     loop {
         let packet = packet::read(&mut stream, Length::Long);
@@ -87,7 +87,7 @@ impl Connection {
         mut stream: TcpStream,
         sid: &Arc<OnceLock<Sid>>,
     ) -> Step<(Self, JoinHandle<()>)> {
-        let first = packet::read(&mut stream, Length::Short).ok().flatten().ok_or(Over)?;
+        let first = packet::read(&mut stream, Length::Short).ok().flatten().ok_or(Disconnected)?;
         shared.gate.pass(number);
         let body = first.body;
         let number_at = |at: usize| body.get(at..at + 2).map(|bytes| u16::from_be_bytes([bytes[0], bytes[1]]).into());
@@ -95,13 +95,13 @@ impl Connection {
             (first.kind, body.get(50..54), number_at(16), number_at(18))
         else {
             shared.note("not a packet that connects".into());
-            return Err(Over);
+            return Err(Disconnected);
         };
         let sdu = sdu.iter().fold(0, |value, byte| value << 8 | usize::from(*byte));
         // The data follow the packet when they are long. The offset counts from the beginning of the header.
         let mut data = body.get(usize::max(offset, 8) - 8..).unwrap_or_default().to_vec();
         while data.len() < length {
-            let next = packet::read(&mut stream, Length::Short).ok().flatten().ok_or(Over)?;
+            let next = packet::read(&mut stream, Length::Short).ok().flatten().ok_or(Disconnected)?;
             data.extend_from_slice(&next.body);
         }
         let (sender, packets) = mpsc::channel();
@@ -123,7 +123,7 @@ impl Connection {
             let text = b"(DESCRIPTION=(TMP=)(VSNNUM=0)(ERR=12514)(ERROR_STACK=(ERROR=(CODE=12514)(EMFI=4))))";
             let refusal = [&[0, 0], &(text.len() as u16).to_be_bytes()[..], text].concat();
             connection.send(Reply::Accept, &packet::write(packet::REFUSE, Length::Short, &refusal, usize::MAX))?;
-            return Err(Over);
+            return Err(Disconnected);
         }
         // Version 318: neither a mark at the end of a response nor a login in one message.
         let mut accept = vec![0; 37];
@@ -134,19 +134,19 @@ impl Connection {
         accept[24..28].copy_from_slice(&(connection.largest as u32).to_be_bytes());
         connection.send(Reply::Accept, &packet::write(packet::ACCEPT, Length::Short, &accept, usize::MAX))?;
         let (shared, sid) = (Arc::clone(shared), Arc::clone(sid));
-        let stream = connection.stream.try_clone().map_err(|_| Over)?;
+        let stream = connection.stream.try_clone().map_err(|_| Disconnected)?;
         let reader = thread::spawn(move || read_packets(&shared, number, stream, &sid, &sender));
         Ok((connection, reader))
     }
 
     /// One call.
     fn step(&mut self) -> Step {
-        let (asides, call) = self.receive()?;
-        for cursor in asides.closed_cursors {
+        let (piggybacks, call) = self.receive()?;
+        for cursor in piggybacks.closed_cursors {
             self.cursors.remove(&cursor);
         }
         if let Some(sid) = self.sid.get() {
-            self.shared.label(*sid, asides.labels);
+            self.shared.label(*sid, piggybacks.labels);
         }
         let (reply, answer) = match call {
             Call::Protocol => (Reply::Protocol, message::protocol()),
@@ -157,7 +157,7 @@ impl Connection {
                 None => {
                     let error = OraError::new(1017, "invalid username/password; logon denied");
                     self.reply(Reply::Login, message::failed(&error, 0))?;
-                    return Err(Over);
+                    return Err(Disconnected);
                 }
             },
             call => return self.session_call(call),
@@ -169,7 +169,7 @@ impl Connection {
     fn session_call(&mut self, call: Call) -> Step {
         let Some(&sid) = self.sid.get() else {
             self.shared.note("a call before the login".into());
-            return Err(Over);
+            return Err(Disconnected);
         };
         let shared = Arc::clone(&self.shared);
         let cursor = match &call {
@@ -189,29 +189,29 @@ impl Connection {
                 (Reply::Logoff, Ok(message::status()))
             }
             Call::Ping => (Reply::Ping, shared.database.check(sid).map(|()| message::status())),
-            Call::Protocol | Call::DataTypes | Call::Login { .. } => return Err(Over),
+            Call::Protocol | Call::DataTypes | Call::Login { .. } => return Err(Disconnected),
         };
         match result {
             Ok(answer) => self.reply(reply, answer),
             Err(error) => {
-                // An interrupt is answered so in any case.
+                // An interrupt is always answered with a marker.
                 if shared.settings.marks_errors || error.code == INTERRUPTED {
                     self.send(reply, &marker(MARKER_BREAK))?;
                     self.await_reset()?;
                 }
                 self.reply(reply, message::failed(&error, cursor))?;
-                if error.code == 28 { Err(Over) } else { Ok(()) }
+                if error.code == 28 { Err(Disconnected) } else { Ok(()) }
             }
         }
     }
 
     fn challenge(&mut self, user: &str, pairs: HashMap<String, String>) -> Writer {
         self.login = pairs;
-        // A user that doesn't exist is told nothing else than one that does.
+        // An unknown user gets the same kind of challenge as a known one.
         let verifier = self.shared.verifier(user);
         let challenge = verifier.challenge();
         if self.shared.settings.has_old_password {
-            // What a client of today can't do is not gone on with.
+            // Current clients don't support this verifier, so the rest of the login isn't implemented.
             return message::login(&[
                 ("AUTH_SESSKEY", password::hex(&[0; 48]), 0),
                 ("AUTH_VFR_DATA", password::hex(&[0; 10]), password::VERIFIER_11G),
@@ -277,7 +277,7 @@ impl Connection {
             cursor = self.last_cursor;
             self.cursors.insert(cursor, Cursor { sql, types: Vec::new(), inputs: Vec::new() });
         }
-        // The reader has looked for it.
+        // The message parser has checked that the cursor exists.
         let known = self.cursors.get_mut(&cursor).ok_or_else(|| OraError::new(1001, "invalid cursor"))?;
         if !types.is_empty() {
             known.types = types;
@@ -298,30 +298,30 @@ impl Connection {
         })
     }
 
-    /// The next message. It has no mark at its end: it's whole when it can be read.
-    fn receive(&mut self) -> Step<(message::Asides, Call)> {
+    /// Receives the next message. There is no terminator, so a message is complete once it parses.
+    fn receive(&mut self) -> Step<(message::Piggybacks, Call)> {
         loop {
             if !self.received.is_empty() {
                 let mut reader = Reader::new(&self.received);
                 match message::read(&mut reader, &self.cursors) {
                     Ok(_) if reader.left() > 0 => {
                         self.shared.note(format!("{} bytes after a message", reader.left()));
-                        return Err(Over);
+                        return Err(Disconnected);
                     }
                     Ok(message) => {
                         self.received.clear();
                         return Ok(message);
                     }
-                    Err(Unread::Malformed(what)) => {
+                    Err(ReadError::Malformed(what)) => {
                         self.shared.note(what);
-                        return Err(Over);
+                        return Err(Disconnected);
                     }
-                    Err(Unread::Short) => {}
+                    Err(ReadError::Short) => {}
                 }
             }
-            let packet = self.packets.recv().map_err(|_| Over)?;
+            let packet = self.packets.recv().map_err(|_| Disconnected)?;
             match packet.kind {
-                packet::DATA if packet.flags & packet::LAST != 0 => return Err(Over),
+                packet::DATA if packet.flags & packet::LAST != 0 => return Err(Disconnected),
                 packet::DATA => self.received.extend_from_slice(&packet.body),
                 packet::MARKER => {
                     self.received.clear();
@@ -335,13 +335,13 @@ impl Connection {
                 }
                 other => {
                     self.shared.note(format!("a packet of type {other}"));
-                    return Err(Over);
+                    return Err(Disconnected);
                 }
             }
         }
     }
 
-    /// What answers a marker that resets the connection.
+    /// Returns the reply to a reset marker.
     fn reset(&self) -> Vec<u8> {
         if let Some(sid) = self.sid.get() {
             self.shared.database.resume(*sid);
@@ -349,10 +349,10 @@ impl Connection {
         marker(MARKER_RESET)
     }
 
-    /// After a marker of the server's own: the client resets the connection.
+    /// Waits for the client to reset the connection after the server's marker.
     fn await_reset(&mut self) -> Step {
         loop {
-            let packet = self.packets.recv().map_err(|_| Over)?;
+            let packet = self.packets.recv().map_err(|_| Disconnected)?;
             if packet.kind == packet::MARKER && packet.body.get(2) == Some(&MARKER_RESET) {
                 let bytes = self.reset();
                 return self.send(Reply::Reset, &bytes);
@@ -369,15 +369,15 @@ impl Connection {
         let gate = &self.shared.gate;
         gate.pass(self.number);
         if gate.is_stopped() {
-            // Lest a waiter is told of a lock that a session has left as the server stopped.
-            return Err(Over);
+            // Don't send grants for locks that the server's shutdown has freed.
+            return Err(Disconnected);
         }
-        let mut write = |bytes: &[u8]| self.stream.write_all(bytes).map_err(|_| Over);
+        let mut write = |bytes: &[u8]| self.stream.write_all(bytes).map_err(|_| Disconnected);
         match gate.take(reply) {
             None => write(bytes),
             Some(Fault::Cut(count)) => {
                 write(&bytes[..count.min(bytes.len())])?;
-                Err(Over)
+                Err(Disconnected)
             }
             Some(Fault::Stall(count)) => {
                 let (now, later) = bytes.split_at(count.min(bytes.len()));

@@ -1,4 +1,4 @@
-//! What stands behind the protocol: sessions that execute statements.
+//! The interface between the protocol and the sessions that execute statements.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use crate::dbms_lock::Sid;
 /// A value of a bind or a column. TRUE and FALSE are the numbers 1 and 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// No value; an empty text is none either.
+    /// NULL, which includes the empty string.
     Null,
     /// A NUMBER without a fraction.
     Number(i64),
@@ -15,7 +15,7 @@ pub enum Value {
     Text(String),
 }
 
-/// What a bind is after a block: `None` if the block gave it no value.
+/// The value of a bind after a block, or `None` if the block didn't assign it.
 pub type Cell = Option<Value>;
 
 /// A column of a query.
@@ -27,7 +27,7 @@ pub struct Column {
     pub is_number: bool,
 }
 
-/// What came of a statement.
+/// The result of a statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// An anonymous block ended.
@@ -44,7 +44,7 @@ pub enum Outcome {
         /// The rows.
         rows: Vec<Vec<Value>>,
     },
-    /// Something else ended.
+    /// Any other statement completed.
     Done,
 }
 
@@ -80,7 +80,7 @@ pub trait Database: Send + Sync + 'static {
     /// A new session.
     fn open(&self) -> Sid;
 
-    /// The second number of a session, which tells it from an earlier one with the same `sid`.
+    /// Returns the serial number, which distinguishes sessions with the same `sid`.
     fn serial(&self, sid: Sid) -> u32;
 
     /// Executes a statement with its binds, in the order in which they first appear in it.
@@ -89,7 +89,7 @@ pub trait Database: Send + Sync + 'static {
     /// The database's own. After ORA-00028 (killed) the connection ends.
     fn execute(&self, sid: Sid, sql: &str, binds: &[Value]) -> Result<Outcome, OraError>;
 
-    /// Whether the session is well: asked by each call that executes nothing.
+    /// Checks that the session is alive. Used by calls that execute no statement.
     ///
     /// # Errors
     /// What ended it.
@@ -101,10 +101,10 @@ pub trait Database: Send + Sync + 'static {
     /// Ends the running call, and any that begins before [`Database::resume`], with ORA-01013.
     fn interrupt(&self, sid: Sid);
 
-    /// The client knows of the interrupt.
+    /// Clears an interrupt once the client has seen it.
     fn resume(&self, sid: Sid);
 
-    /// Ends the session on an administrator's behalf: what it calls is answered with ORA-00028.
+    /// Kills the session. Its calls then fail with ORA-00028.
     fn kill(&self, sid: Sid) -> bool;
 
     /// Ends the session.

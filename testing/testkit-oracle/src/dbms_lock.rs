@@ -1,7 +1,7 @@
-//! `DBMS_LOCK` as Oracle documents it: modes, their compatibility, time-outs, deadlocks, handles.
+//! `DBMS_LOCK` as Oracle documents it: modes, their compatibility, timeouts, deadlocks, handles.
 //!
-//! The documentation does not say in which order waiters are served. Here they are served first come, first served, and
-//! who converts a lock it holds goes before who requests one.
+//! The documentation doesn't specify the order of waiters. This table serves them in arrival order, with conversions
+//! before new requests.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 /// A session's number.
 pub type Sid = u32;
 
-/// What the functions answer.
+/// The return codes of the functions.
 pub mod answer {
     /// Granted, or released.
     pub const SUCCESS: i64 = 0;
@@ -27,7 +27,7 @@ pub mod answer {
     pub const HANDLE: i64 = 5;
 }
 
-/// A time-out, in seconds, of this or more is none.
+/// A timeout of at least this many seconds means no limit.
 pub const MAXWAIT: i64 = 32_767;
 /// The longest name, in bytes.
 pub const LONGEST_NAME: usize = 128;
@@ -76,7 +76,7 @@ impl Mode {
     }
 }
 
-/// Which lock is meant.
+/// Identifies a lock.
 #[derive(Clone, Copy, Debug)]
 pub enum Lock<'a> {
     /// By a number that the users have agreed on.
@@ -227,7 +227,7 @@ impl LockTable {
         self.settle(sid, id, granted, |queue| queue.owners.push(Owner { sid, mode, until_commit }))
     }
 
-    /// `CONVERT`; waits on the calling thread, and keeps the mode it has if it can't have the other.
+    /// `CONVERT`. Blocks the calling thread, and keeps the old mode on failure.
     ///
     /// # Errors
     /// What ended the session, or this call.
@@ -281,7 +281,7 @@ impl LockTable {
         self.changed.notify_all();
     }
 
-    /// What is held and waited for, by the locks' numbers; the waiters of a lock in their order.
+    /// Returns all holds and waits by lock id, with waiters in queue order.
     #[must_use]
     pub fn locks(&self) -> Vec<Entry> {
         let state = self.lock();
@@ -328,7 +328,7 @@ impl LockTable {
         }
     }
 
-    /// Takes the request out of the queue and, if it was granted, makes it so.
+    /// Dequeues the request, and records the hold if it was granted.
     fn settle(
         &self,
         sid: Sid,
@@ -372,7 +372,7 @@ impl State {
         }
     }
 
-    /// Who stands between a request in the queue and its grant.
+    /// Returns the sessions that block a queued request.
     fn blockers(&self, sid: Sid, id: i64) -> Vec<Sid> {
         let Some(queue) = self.locks.get(&id) else { return Vec::new() };
         let mut blockers = Vec::new();
@@ -390,7 +390,7 @@ impl State {
         blockers
     }
 
-    /// Whether a session waits, over others, for itself.
+    /// Returns whether a session transitively waits for itself.
     fn is_deadlock(&self, sid: Sid) -> bool {
         let waits = |sid: Sid| self.locks.keys().flat_map(move |id| self.blockers(sid, *id));
         let mut seen = Vec::new();

@@ -1,4 +1,4 @@
-//! What a test breaks: replies, connections, the whole server.
+//! Fault injection for replies, connections and the whole server.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -28,17 +28,17 @@ pub enum Reply {
     Reset,
 }
 
-/// What happens to a reply; the call itself is carried out.
+/// A fault in a reply. The call itself still executes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// So many bytes are sent, then the connection is closed, and the session ends.
+    /// Sends this many bytes, then closes the connection and ends the session.
     Cut(usize),
-    /// So many bytes are sent, then nothing: the connection hears and says nothing until the stand-in is
-    /// [thawed](crate::StandIn::thaw), and its session stays as it is.
+    /// Sends this many bytes, then stalls the connection until the stand-in is [thawed](crate::StandIn::thaw). The
+    /// session stays open.
     Stall(usize),
 }
 
-/// Whom the gate lets through.
+/// Blocks stalled connections, or all connections while the server is frozen.
 #[derive(Default)]
 pub(crate) struct Gate {
     state: Mutex<State>,
@@ -84,7 +84,7 @@ impl Gate {
         self.lock().stalled.len()
     }
 
-    /// A connection that is closed stands still no longer.
+    /// Unblocks a connection that was closed.
     pub(crate) fn release(&self, connection: u64) {
         self.lock().stalled.remove(&connection);
         self.changed.notify_all();
@@ -99,7 +99,7 @@ impl Gate {
         self.lock().is_stopped
     }
 
-    /// Waits while the server, or this connection, stands still.
+    /// Waits while the server is frozen or this connection is stalled.
     pub(crate) fn pass(&self, connection: u64) {
         let mut state = self.lock();
         while !state.is_stopped && (state.is_frozen || state.stalled.contains(&connection)) {

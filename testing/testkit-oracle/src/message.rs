@@ -1,9 +1,9 @@
-//! What the client sends once it's connected, read; and the messages that answer it.
+//! Parses the messages of a connected client and builds the replies.
 
 use std::collections::HashMap;
 
 use crate::database::{Cell, Column, OraError, Value};
-use crate::ttc::{Reader, Unread, Writer, decode_number, encode_number};
+use crate::ttc::{ReadError, Reader, Writer, decode_number, encode_number};
 
 const PROTOCOL: u8 = 1;
 const DATA_TYPES: u8 = 2;
@@ -53,19 +53,19 @@ pub(crate) struct Execute {
     pub(crate) sql: Option<String>,
     pub(crate) cursor: u16,
     pub(crate) executions: u64,
-    /// Of a cursor that is executed again as it was: empty.
+    /// Empty if a cursor is executed again unchanged.
     pub(crate) types: Vec<u8>,
     pub(crate) values: Vec<Value>,
 }
 
-/// What the client says besides calling a function.
+/// Data that the client piggybacks on a call.
 #[derive(Default)]
-pub(crate) struct Asides {
+pub(crate) struct Piggybacks {
     pub(crate) closed_cursors: Vec<u16>,
     pub(crate) labels: Vec<(&'static str, String)>,
 }
 
-/// What the server remembers of a statement.
+/// A parsed statement that the server keeps.
 pub(crate) struct Cursor {
     pub(crate) sql: String,
     pub(crate) types: Vec<u8>,
@@ -75,16 +75,16 @@ pub(crate) struct Cursor {
 
 pub(crate) type Cursors = HashMap<u16, Cursor>;
 
-pub(crate) fn read(reader: &mut Reader<'_>, cursors: &Cursors) -> Result<(Asides, Call), Unread> {
-    let mut asides = Asides::default();
+pub(crate) fn read(reader: &mut Reader<'_>, cursors: &Cursors) -> Result<(Piggybacks, Call), ReadError> {
+    let mut piggybacks = Piggybacks::default();
     loop {
         match reader.u8()? {
             PROTOCOL => {
                 reader.u8()?;
-                // The version's end, the driver's name and its end.
+                // Skip the zero-terminated version and driver name.
                 while reader.u8()? != 0 {}
                 while reader.u8()? != 0 {}
-                return Ok((asides, Call::Protocol));
+                return Ok((piggybacks, Call::Protocol));
             }
             DATA_TYPES => {
                 reader.bytes(5)?;
@@ -93,27 +93,27 @@ pub(crate) fn read(reader: &mut Reader<'_>, cursors: &Cursors) -> Result<(Asides
                 while reader.u16()? != 0 {
                     reader.bytes(6)?;
                 }
-                return Ok((asides, Call::DataTypes));
+                return Ok((piggybacks, Call::DataTypes));
             }
-            PIGGYBACK => read_aside(reader, &mut asides)?,
+            PIGGYBACK => read_piggyback(reader, &mut piggybacks)?,
             FUNCTION => {
                 let function = reader.u8()?;
                 reader.u8()?;
-                return Ok((asides, read_function(function, reader, cursors)?));
+                return Ok((piggybacks, read_function(function, reader, cursors)?));
             }
-            other => return Err(Unread::Malformed(format!("message {other}"))),
+            other => return Err(ReadError::Malformed(format!("message {other}"))),
         }
     }
 }
 
-fn read_aside(reader: &mut Reader<'_>, asides: &mut Asides) -> Result<(), Unread> {
+fn read_piggyback(reader: &mut Reader<'_>, piggybacks: &mut Piggybacks) -> Result<(), ReadError> {
     let function = reader.u8()?;
     reader.u8()?;
     match function {
         105 => {
             reader.u8()?;
             for _ in 0..reader.ub()? {
-                asides.closed_cursors.push(reader.ub()? as u16);
+                piggybacks.closed_cursors.push(reader.ub()? as u16);
             }
         }
         135 => {
@@ -137,15 +137,15 @@ fn read_aside(reader: &mut Reader<'_>, asides: &mut Asides) -> Result<(), Unread
                 given.extend(label.filter(|_| is_given).map(|label| (label, length)));
             }
             for (label, length) in given {
-                asides.labels.push((label, if length > 0 { reader.text()? } else { String::new() }));
+                piggybacks.labels.push((label, if length > 0 { reader.text()? } else { String::new() }));
             }
         }
-        other => return Err(Unread::Malformed(format!("piggyback {other}"))),
+        other => return Err(ReadError::Malformed(format!("piggyback {other}"))),
     }
     Ok(())
 }
 
-fn read_function(function: u8, reader: &mut Reader<'_>, cursors: &Cursors) -> Result<Call, Unread> {
+fn read_function(function: u8, reader: &mut Reader<'_>, cursors: &Cursors) -> Result<Call, ReadError> {
     Ok(match function {
         118 | 115 => {
             reader.u8()?;
@@ -167,7 +167,7 @@ fn read_function(function: u8, reader: &mut Reader<'_>, cursors: &Cursors) -> Re
             let cursor = reader.ub()? as u16;
             let executions = if function == 4 { reader.ub()? } else { reader.ub().map(|_| 1)? };
             reader.skip_ubs(2)?;
-            let known = cursors.get(&cursor).ok_or_else(|| Unread::Malformed(format!("no cursor {cursor}")))?;
+            let known = cursors.get(&cursor).ok_or_else(|| ReadError::Malformed(format!("no cursor {cursor}")))?;
             let mut values = vec![Value::Null; known.types.len()];
             if known.inputs.contains(&true) {
                 read_row_start(reader)?;
@@ -187,11 +187,11 @@ fn read_function(function: u8, reader: &mut Reader<'_>, cursors: &Cursors) -> Re
         14 => Call::Commit,
         15 => Call::Rollback,
         147 => Call::Ping,
-        other => return Err(Unread::Malformed(format!("function {other}"))),
+        other => return Err(ReadError::Malformed(format!("function {other}"))),
     })
 }
 
-fn read_execute(reader: &mut Reader<'_>, cursors: &Cursors) -> Result<Execute, Unread> {
+fn read_execute(reader: &mut Reader<'_>, cursors: &Cursors) -> Result<Execute, ReadError> {
     reader.ub()?;
     let cursor = reader.ub()? as u16;
     let has_sql = reader.u8()? != 0;
@@ -204,7 +204,7 @@ fn read_execute(reader: &mut Reader<'_>, cursors: &Cursors) -> Result<Execute, U
     let binds = reader.ub()? as usize;
     reader.bytes(5)?;
     if reader.u8()? != 0 {
-        return Err(Unread::Malformed("columns defined by the client".into()));
+        return Err(ReadError::Malformed("columns defined by the client".into()));
     }
     reader.skip_ubs(2)?;
     reader.bytes(3)?;
@@ -224,7 +224,7 @@ fn read_execute(reader: &mut Reader<'_>, cursors: &Cursors) -> Result<Execute, U
     let executions = reader.ub()?;
     reader.skip_ubs(11)?;
     if sql.is_none() && !cursors.contains_key(&cursor) {
-        return Err(Unread::Malformed(format!("no cursor {cursor}")));
+        return Err(ReadError::Malformed(format!("no cursor {cursor}")));
     }
     let mut types = Vec::new();
     for _ in 0..binds {
@@ -246,14 +246,14 @@ fn read_execute(reader: &mut Reader<'_>, cursors: &Cursors) -> Result<Execute, U
     Ok(Execute { sql, cursor, executions, types, values })
 }
 
-fn read_row_start(reader: &mut Reader<'_>) -> Result<(), Unread> {
+fn read_row_start(reader: &mut Reader<'_>) -> Result<(), ReadError> {
     match reader.u8()? {
         ROW => Ok(()),
-        other => Err(Unread::Malformed(format!("message {other} for a row of binds"))),
+        other => Err(ReadError::Malformed(format!("message {other} for a row of binds"))),
     }
 }
 
-fn read_value(reader: &mut Reader<'_>, kind: u8) -> Result<Value, Unread> {
+fn read_value(reader: &mut Reader<'_>, kind: u8) -> Result<Value, ReadError> {
     let bytes = reader.string()?;
     if bytes.is_empty() {
         return Ok(Value::Null);
@@ -261,9 +261,9 @@ fn read_value(reader: &mut Reader<'_>, kind: u8) -> Result<Value, Unread> {
     match kind {
         TYPE_NUMBER | TYPE_INTEGER => decode_number(&bytes).map(Value::Number),
         TYPE_VARCHAR | TYPE_CHAR => String::from_utf8(bytes).ok().map(Value::Text),
-        other => return Err(Unread::Malformed(format!("a bind of type {other}"))),
+        other => return Err(ReadError::Malformed(format!("a bind of type {other}"))),
     }
-    .ok_or_else(|| Unread::Malformed("a bind that isn't of its type".into()))
+    .ok_or_else(|| ReadError::Malformed("a bind that isn't of its type".into()))
 }
 
 pub(crate) fn protocol() -> Writer {
@@ -304,14 +304,14 @@ pub(crate) fn status() -> Writer {
     writer
 }
 
-/// The end of a call that failed; of a statement that the server still knows, with its cursor, which the client then closes.
+/// Builds an error reply. If the statement has a cursor, the reply includes it so that the client can close it.
 pub(crate) fn failed(error: &OraError, cursor: u16) -> Writer {
     let mut writer = Writer::default();
     end(&mut writer, cursor, 0, Some(error));
     writer
 }
 
-/// What an anonymous block gave: the values of its OUT binds, and which these are.
+/// Builds the reply to an anonymous block: the direction of each bind, and the OUT values.
 pub(crate) fn block(cursor: u16, types: &[u8], outs: &[Cell], inputs: &[bool]) -> Writer {
     let mut writer = Writer::default();
     if !outs.is_empty() {

@@ -12,7 +12,7 @@ pub(crate) const MARKER: u8 = 12;
 pub(crate) const LAST: u16 = 0x0040;
 
 const HEADER: usize = 8;
-/// No client of ours sends more in one packet.
+/// The maximum packet size. The tested clients stay below it.
 const LARGEST: usize = 1 << 21;
 
 /// How the length of a packet is written: in two bytes until the server has accepted, then in four.

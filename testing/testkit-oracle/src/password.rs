@@ -4,16 +4,16 @@ use aes::cipher::block_padding::NoPadding;
 use aes::cipher::{BlockModeDecrypt, BlockModeEncrypt, KeyIvInit};
 use sha2::{Digest, Sha512};
 
-/// What marks a 12c verifier in the answer to the first message.
+/// Identifies a 12c verifier in the reply to the first message.
 pub(crate) const VERIFIER_12C: u64 = 0x4815;
-/// What marks one of 11g.
+/// Identifies an 11g verifier.
 pub(crate) const VERIFIER_11G: u64 = 0x1B25;
-/// The server chooses. A real one takes 4096; tests log in often.
+/// A real server uses 4096 iterations. This one uses fewer because tests log in often.
 pub(crate) const ITERATIONS: u32 = 128;
 pub(crate) const SESSION_ITERATIONS: u32 = 3;
 const BLOCK: usize = 16;
 
-/// What a server keeps of a password.
+/// The stored form of a password.
 pub(crate) struct Verifier {
     pub(crate) salt: [u8; 16],
     hash: [u8; 32],
@@ -32,18 +32,18 @@ impl Verifier {
         Self { salt, hash }
     }
 
-    /// That of no password.
+    /// Returns a verifier that matches no password.
     pub(crate) fn decoy() -> Self {
         Self { salt: random(), hash: random() }
     }
 
-    /// What the server adds to a login.
+    /// Creates the server's challenge for a login.
     pub(crate) fn challenge(&self) -> Challenge {
         let half = random::<32>();
         Challenge { half, sent: encrypt(&self.hash, &half), salt: random() }
     }
 
-    /// The key that both sides share, if the client used this verifier's password: from its half of it.
+    /// Derives the shared key from the client's half. The keys match only if the client used the right password.
     pub(crate) fn shared_key(&self, challenge: &Challenge, half: &[u8]) -> Option<[u8; 32]> {
         let half = decrypt(&self.hash, half).filter(|half| half.len() == 32)?;
         let material = hex(&[half.as_slice(), challenge.half.as_slice()].concat());
@@ -60,7 +60,7 @@ pub(crate) struct Challenge {
     pub(crate) salt: [u8; 16],
 }
 
-/// The password inside what the client sent: after one random block, padded.
+/// Decrypts the client's password, which is padded and follows one random block.
 pub(crate) fn open(key: &[u8; 32], sealed: &[u8]) -> Option<Vec<u8>> {
     let mut plain = decrypt(key, sealed)?;
     let padding = usize::from(*plain.last()?);

@@ -1,4 +1,4 @@
-//! Reads the little of SQL and PL/SQL that the stand-in executes.
+//! Parses the subset of SQL and PL/SQL that the stand-in executes.
 
 use crate::database::OraError;
 

@@ -53,7 +53,7 @@ impl Default for Settings {
 pub struct Session {
     /// Its number.
     pub sid: Sid,
-    /// What tells it from an earlier session of this number.
+    /// Distinguishes the session from earlier ones with the same number.
     pub serial: u32,
     /// Its user, in capitals.
     pub user: String,
@@ -61,7 +61,7 @@ pub struct Session {
     pub program: String,
     /// The machine that it runs on.
     pub machine: String,
-    /// What the client has said of itself since: `client_identifier`, `module`, `action`, `client_info`, `db_op`.
+    /// The labels that the client has set: `client_identifier`, `module`, `action`, `client_info`, `db_op`.
     pub labels: HashMap<&'static str, String>,
 }
 
@@ -73,7 +73,7 @@ pub struct StandIn {
     listener: Option<JoinHandle<()>>,
 }
 
-/// What all connections share.
+/// The state that all connections share.
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) database: Arc<dyn Database>,
@@ -99,7 +99,7 @@ impl fmt::Debug for StandIn {
 }
 
 impl StandIn {
-    /// Starts one.
+    /// Starts a server with the default settings.
     ///
     /// # Errors
     /// There is no free port, or no thread to be had.
@@ -107,7 +107,7 @@ impl StandIn {
         Self::start_with(Settings::default())
     }
 
-    /// Starts one that behaves so.
+    /// Starts a server with the given settings.
     ///
     /// # Errors
     /// As [`StandIn::start`].
@@ -128,7 +128,7 @@ impl StandIn {
         Ok(Self { shared, builtin, address, listener: Some(listener) })
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -141,7 +141,7 @@ impl StandIn {
         format!("oracle://{user}:{password}@{}/{service}", self.address)
     }
 
-    /// How it behaves.
+    /// Returns the settings.
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.shared.settings
@@ -196,7 +196,7 @@ impl StandIn {
         self.shared.gate.inject(reply, fault);
     }
 
-    /// How many connections stand still because of [`Fault::Stall`].
+    /// Returns the number of connections that [`Fault::Stall`] blocks.
     #[must_use]
     pub fn stalled(&self) -> usize {
         self.shared.gate.stalled()
@@ -207,7 +207,7 @@ impl StandIn {
         self.builtin.deny(privilege);
     }
 
-    /// What the database says that its role is; `PRIMARY` unless told otherwise.
+    /// Sets the role that the database reports. Default: `PRIMARY`.
     pub fn set_role(&self, role: &str) {
         self.builtin.set_role(role);
     }
@@ -224,7 +224,7 @@ impl StandIn {
         self.builtin.unknown_statements()
     }
 
-    /// What clients sent that the stand-in doesn't understand. The connections were closed.
+    /// Returns the protocol errors so far. Each closed its connection.
     #[must_use]
     pub fn misunderstandings(&self) -> Vec<String> {
         self.shared.state().notes.clone()
@@ -278,7 +278,7 @@ impl Shared {
         }
     }
 
-    /// What the server knows of a user's password; of a stranger's it knows nothing, and doesn't show it.
+    /// Returns the user's verifier, or a decoy for an unknown user.
     pub(crate) fn verifier(&self, user: &str) -> &Verifier {
         if user.eq_ignore_ascii_case(&self.settings.user) { &self.verifier } else { &self.decoy }
     }
@@ -306,7 +306,7 @@ impl Shared {
         self.gate.release(connection);
     }
 
-    /// Notes what a client sent that isn't understood.
+    /// Records a protocol error.
     pub(crate) fn note(&self, what: String) {
         self.state().notes.push(what);
     }

@@ -2,10 +2,10 @@
 
 /// Why a message couldn't be read.
 #[derive(Debug)]
-pub(crate) enum Unread {
-    /// It goes on in the next packet.
+pub(crate) enum ReadError {
+    /// The message continues in the next packet.
     Short,
-    /// It isn't what the stand-in understands.
+    /// The message is invalid or unsupported.
     Malformed(String),
 }
 
@@ -28,37 +28,37 @@ impl<'a> Reader<'a> {
         self.rest.len()
     }
 
-    pub(crate) fn bytes(&mut self, count: usize) -> Result<&'a [u8], Unread> {
-        let (read, rest) = self.rest.split_at_checked(count).ok_or(Unread::Short)?;
+    pub(crate) fn bytes(&mut self, count: usize) -> Result<&'a [u8], ReadError> {
+        let (read, rest) = self.rest.split_at_checked(count).ok_or(ReadError::Short)?;
         self.rest = rest;
         Ok(read)
     }
 
-    pub(crate) fn u8(&mut self) -> Result<u8, Unread> {
+    pub(crate) fn u8(&mut self) -> Result<u8, ReadError> {
         Ok(self.bytes(1)?[0])
     }
 
-    pub(crate) fn u16(&mut self) -> Result<u16, Unread> {
+    pub(crate) fn u16(&mut self) -> Result<u16, ReadError> {
         let bytes = self.bytes(2)?;
         Ok(u16::from_be_bytes([bytes[0], bytes[1]]))
     }
 
     /// An unsigned integer: the number of its bytes, then these, highest first.
-    pub(crate) fn ub(&mut self) -> Result<u64, Unread> {
+    pub(crate) fn ub(&mut self) -> Result<u64, ReadError> {
         let count = self.u8()?;
         if count > 8 {
-            return Err(Unread::Malformed(format!("an integer of {count} bytes")));
+            return Err(ReadError::Malformed(format!("an integer of {count} bytes")));
         }
         Ok(self.bytes(count.into())?.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)))
     }
 
-    /// So many integers that mean nothing here.
-    pub(crate) fn skip_ubs(&mut self, count: usize) -> Result<(), Unread> {
+    /// Skips `count` integers.
+    pub(crate) fn skip_ubs(&mut self, count: usize) -> Result<(), ReadError> {
         (0..count).try_for_each(|_| self.ub().map(drop))
     }
 
     /// A byte string; null reads as empty.
-    pub(crate) fn string(&mut self) -> Result<Vec<u8>, Unread> {
+    pub(crate) fn string(&mut self) -> Result<Vec<u8>, ReadError> {
         match self.u8()? {
             NULL => Ok(Vec::new()),
             IN_CHUNKS => {
@@ -74,12 +74,12 @@ impl<'a> Reader<'a> {
         }
     }
 
-    pub(crate) fn text(&mut self) -> Result<String, Unread> {
-        String::from_utf8(self.string()?).map_err(|_| Unread::Malformed("a text that is not UTF-8".into()))
+    pub(crate) fn text(&mut self) -> Result<String, ReadError> {
+        String::from_utf8(self.string()?).map_err(|_| ReadError::Malformed("a text that is not UTF-8".into()))
     }
 
-    /// A byte string whose length stands before it once more; without bytes there is no string at all.
-    pub(crate) fn counted_text(&mut self) -> Result<String, Unread> {
+    /// Reads a byte string with an extra length prefix. If that length is zero, no string follows.
+    pub(crate) fn counted_text(&mut self) -> Result<String, ReadError> {
         if self.ub()? == 0 { Ok(String::new()) } else { self.text() }
     }
 }
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_come_back() {
+    fn numbers_round_trip() {
         let numbers = [0, 1, 5, 9, 10, 99, 100, 101, 32_767, 1_000_000, 1_073_741_824, i64::MAX];
         for number in numbers.into_iter().flat_map(|number| [number, -number]) {
             assert_eq!(decode_number(&encode_number(number)), Some(number), "{number}");
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_and_strings_come_back() {
+    fn integers_and_strings_round_trip() {
         for value in [0, 1, 255, 256, 65_536, u64::MAX] {
             let bytes = {
                 let mut writer = Writer::default();
@@ -225,7 +225,7 @@ mod tests {
                 writer.into_bytes()
             };
             assert_eq!(Reader::new(&bytes).string().unwrap(), string);
-            assert!(matches!(Reader::new(&bytes[..bytes.len() - 1]).string(), Err(Unread::Short)), "cut");
+            assert!(matches!(Reader::new(&bytes[..bytes.len() - 1]).string(), Err(ReadError::Short)), "cut");
         }
     }
 }

@@ -20,7 +20,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// The versions that drivers ask for: 7.4, 7.3 and 7.2.
 const VERSIONS: [u32; 4] = [0x7400_0004, 0x730b_0003, 0x730a_0003, 0x7209_0002];
 
-/// Packets are at least that large.
+/// The minimum packet size.
 const SMALLEST_PACKET: usize = 512;
 
 /// A login that was accepted.
@@ -32,7 +32,7 @@ pub(super) struct Accepted {
     pub(super) welcome: Vec<u8>,
 }
 
-/// `None` after a login that was refused, or a client that went.
+/// Runs the handshake. Returns `None` if the login is refused or the client disconnects.
 pub(super) fn accept(
     server: &Server,
     receiver: &mut Receiver,

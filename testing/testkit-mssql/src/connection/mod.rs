@@ -1,4 +1,4 @@
-//! One connection, from its first byte to its last.
+//! Serves one connection.
 
 mod describe;
 mod handshake;
@@ -47,12 +47,12 @@ pub(crate) fn serve(server: &Arc<Server>, stream: &TcpStream, client: SocketAddr
     }
     session.disconnect();
     server.logout(&session);
-    // It ends with the connection.
+    // The reader exits when the connection closes.
     let _ = reader.join();
     Ok(())
 }
 
-/// Reads while a statement runs, so that an attention or the client's end comes through.
+/// Keeps reading while a statement runs, to notice an attention or a disconnect.
 fn read(server: &Server, session: &Session, mut receiver: Receiver) {
     loop {
         match receiver.message() {
@@ -69,7 +69,7 @@ fn read(server: &Server, session: &Session, mut receiver: Receiver) {
     }
 }
 
-/// What carries out the requests of one session, one after another.
+/// Executes the requests of one session in order.
 #[derive(Debug)]
 struct Connection {
     server: Arc<Server>,
@@ -94,7 +94,7 @@ impl Connection {
         }
     }
 
-    /// The answer to an attention: a message of its own, whether a reply was cut or not.
+    /// Acknowledges an attention in a separate message, whether or not it cut a reply short.
     fn acknowledge(&mut self) -> bool {
         self.session.answer_attention();
         let mut reply = Reply::default();
@@ -103,7 +103,7 @@ impl Connection {
         self.outgoing.reply(reply, fault).is_ok()
     }
 
-    /// Carries out a request. `false` at the end of the connection.
+    /// Executes a request. Returns `false` if the connection has ended.
     fn request(&mut self, message: &Message) -> bool {
         let parsed = match message.kind {
             Kind::Batch => request::batch(&message.body),
@@ -144,7 +144,7 @@ impl Connection {
         }
         let result = match &fault {
             Some(Fault::Error(error)) => {
-                run.tell(error);
+                run.report_error(error);
                 Ok(())
             }
             _ => run.request(&request.body, request.transaction),
@@ -156,7 +156,7 @@ impl Connection {
             Err(Stop::Interrupted(Interrupt::Attention)) => {
                 self.session.answer_attention();
                 reply.cancelled();
-                // The attention that a pause would wait for has come.
+                // Don't pause for an attention that has already arrived.
                 let fault = fault.filter(|fault| !matches!(fault, Fault::PauseAfter(_)));
                 return self.outgoing.reply(reply, fault).is_ok() && self.acknowledge();
             }

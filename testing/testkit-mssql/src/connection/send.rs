@@ -16,7 +16,7 @@ pub(super) struct Outgoing {
     pub(super) packet_size: usize,
 }
 
-/// Nothing more can be sent.
+/// Returns the error for a connection that can no longer send.
 fn ended() -> io::Error {
     io::ErrorKind::ConnectionAborted.into()
 }
@@ -40,7 +40,7 @@ impl Limit {
 }
 
 impl Limit {
-    /// The attention that a pause would wait for has come.
+    /// Cancels a planned pause, because its attention has already arrived.
     fn forget_pause(&mut self) {
         if matches!(self.fault, Some(Fault::PauseAfter(_))) {
             (self.fault, self.left) = (None, usize::MAX);
@@ -48,11 +48,11 @@ impl Limit {
     }
 }
 
-/// What is still to be sent after a piece of it.
+/// How to continue after sending part of a reply.
 #[derive(Debug, PartialEq, Eq)]
-enum Goes {
-    On,
-    NoFurther,
+enum SendStep {
+    Continue,
+    Stop,
 }
 
 impl Outgoing {
@@ -67,7 +67,7 @@ impl Outgoing {
         let mut cut = false;
         loop {
             if !cut && self.session.attention_pending() {
-                // What is partly sent must end as it began: in a whole token.
+                // A partly sent reply must end on a token boundary.
                 let mut end = 0;
                 for length in &tokens {
                     if end >= sent {
@@ -86,7 +86,7 @@ impl Outgoing {
             let end = body.len().min(sent + room);
             let last = end == body.len();
             let packet = packet(Kind::Reply, number_of(number), self.session.id, last, &body[sent..end]);
-            if self.limited(&packet, &mut limit)? == Goes::NoFurther {
+            if self.limited(&packet, &mut limit)? == SendStep::Stop {
                 return Ok(());
             }
             sent = end;
@@ -107,11 +107,11 @@ impl Outgoing {
         }
     }
 
-    fn limited(&mut self, bytes: &[u8], limit: &mut Limit) -> io::Result<Goes> {
+    fn limited(&mut self, bytes: &[u8], limit: &mut Limit) -> io::Result<SendStep> {
         if bytes.len() <= limit.left {
             limit.left -= bytes.len();
             self.sender.bytes(bytes)?;
-            return Ok(Goes::On);
+            return Ok(SendStep::Continue);
         }
         let (before, after) = bytes.split_at(limit.left);
         if !before.is_empty() {
@@ -119,17 +119,17 @@ impl Outgoing {
         }
         limit.left = usize::MAX;
         match limit.fault.take() {
-            Some(Fault::StallAfter(_)) => self.stall().map(|()| Goes::NoFurther),
+            Some(Fault::StallAfter(_)) => self.stall().map(|()| SendStep::Stop),
             Some(Fault::PauseAfter(_)) => match self.session.wait_for_interrupt() {
-                Interrupt::Attention => self.sender.bytes(after).map(|()| Goes::On),
+                Interrupt::Attention => self.sender.bytes(after).map(|()| SendStep::Continue),
                 _ => Err(ended()),
             },
-            Some(Fault::Garbage(_, garbage)) => self.sender.bytes(&garbage).map(|()| Goes::NoFurther),
+            Some(Fault::Garbage(_, garbage)) => self.sender.bytes(&garbage).map(|()| SendStep::Stop),
             _ => Err(ended()),
         }
     }
 
-    /// Says nothing more, until the client goes.
+    /// Stays silent until the client disconnects.
     fn stall(&self) -> io::Result<()> {
         self.session.wait_for_end();
         Err(ended())

@@ -31,7 +31,7 @@ impl Run<'_> {
                 self.server.log_unknown("SET IMPLICIT_TRANSACTIONS ON".to_owned());
                 return Err(SqlError::new(102, "The stand-in has no implicit transactions."));
             }
-            // What concerns the shape of results and tables has no effect on locks.
+            // Options for the format of results and tables don't affect locks.
             _ => {}
         }
         Ok(())

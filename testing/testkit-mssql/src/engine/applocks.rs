@@ -1,13 +1,13 @@
-//! Asking for an application lock and waiting for it, in time.
+//! Acquires and releases application locks, with timeouts.
 
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use super::server::Server;
 use super::session::{Interrupt, Session};
-use crate::locks::{Asked, Key, Mode, Owner, Waiting};
+use crate::locks::{Key, Mode, Owner, RequestOutcome, Waiting};
 
-/// What `sp_getapplock` returns.
+/// A return code of `sp_getapplock`.
 pub(crate) const GRANTED: i32 = 0;
 pub(crate) const GRANTED_AFTER_WAITING: i32 = 1;
 pub(crate) const TIMED_OUT: i32 = -1;
@@ -15,7 +15,7 @@ pub(crate) const DEADLOCK_VICTIM: i32 = -3;
 pub(crate) const BAD_CALL: i32 = -999;
 
 impl Server {
-    /// Asks, and waits for at most `timeout`: `None` is without limit, zero doesn't wait.
+    /// Requests a lock and waits up to `timeout`. `None` waits forever, and zero doesn't wait.
     pub(crate) fn acquire(
         &self,
         session: &Session,
@@ -24,22 +24,22 @@ impl Server {
         mode: Mode,
         timeout: Option<Duration>,
     ) -> Result<i32, Interrupt> {
-        // What is too long for a clock is as good as without limit.
+        // A timeout that overflows the clock means no limit.
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut table = self.locks();
         if let Some(interrupt) = session.interrupted() {
             return Err(interrupt);
         }
         let ticket = match table.ask(owner, key, mode, timeout != Some(Duration::ZERO)) {
-            Asked::Granted => return Ok(GRANTED),
-            Asked::Refused => return Ok(TIMED_OUT),
-            Asked::Waits(ticket) => ticket,
+            RequestOutcome::Granted => return Ok(GRANTED),
+            RequestOutcome::Refused => return Ok(TIMED_OUT),
+            RequestOutcome::Waits(ticket) => ticket,
         };
         loop {
-            // A lock that came counts, whatever else came: the client can't know, and has to look.
+            // A grant wins over a timeout or an interrupt. A client that cancels must check whether it holds the lock.
             let over = until.is_some_and(|until| Instant::now() >= until);
             let interrupt = session.interrupted();
-            if table.look(ticket) != Waiting::Still || over || interrupt.is_some() {
+            if table.status(ticket) != Waiting::Still || over || interrupt.is_some() {
                 let became = table.end_wait(key, ticket);
                 self.wake(&mut table);
                 return match (became, interrupt) {
@@ -59,7 +59,7 @@ impl Server {
         }
     }
 
-    /// Gives back once. `false` if the owner doesn't hold it.
+    /// Releases one reference. Returns `false` if the owner doesn't hold the lock.
     pub(crate) fn release(&self, owner: Owner, key: &Key) -> bool {
         let mut table = self.locks();
         let released = table.release(owner, key).is_ok();
@@ -67,14 +67,14 @@ impl Server {
         released
     }
 
-    /// The end of a transaction.
+    /// Releases the locks of a transaction.
     pub(crate) fn end_transaction(&self, owner: Owner) {
         let mut table = self.locks();
         table.forget(|other| other == owner);
         self.wake(&mut table);
     }
 
-    /// A session as new: its own locks are given back.
+    /// Releases the locks of a session that is reset.
     pub(crate) fn reset_session(&self, session: i32) {
         let mut table = self.locks();
         table.forget(|owner| owner.session == session);

@@ -11,17 +11,17 @@ use crate::wire::request::{Call, Parameter};
 use crate::wire::tokens::SqlError;
 use crate::wire::types::{Type, Value};
 
-/// Up to this severity a message informs.
-const MOST_INFORMING: u8 = 10;
+/// The highest severity of an informational message.
+const MAX_INFO_SEVERITY: u8 = 10;
 
-/// So many statements of `sp_getapplock` tell that they are done, unless `NOCOUNT` is on.
+/// The number of statements in `sp_getapplock` that report completion, unless `NOCOUNT` is on.
 const STATEMENTS_OF_GET: usize = 9;
 
-/// What a procedure did.
+/// The result of a procedure.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) status: i32,
-    /// It raised this, too.
+    /// An error that the procedure raised.
     pub(super) error: Option<SqlError>,
     /// OUT parameters, in the order of the call.
     pub(super) returned: Vec<(usize, Type, Value)>,
@@ -37,7 +37,7 @@ impl Outcome {
     }
 }
 
-/// The procedure's own name: `master.sys.sp_x` is `sp_x`.
+/// Returns the unqualified name: `sp_x` for `master.sys.sp_x`.
 fn own_name(name: &str) -> String {
     name.replace(['[', ']'], "").rsplit('.').next().unwrap_or_default().to_lowercase()
 }
@@ -45,7 +45,7 @@ fn own_name(name: &str) -> String {
 impl Run<'_> {
     /// A remote call. The reply has the status and the OUT parameters.
     pub(super) fn remote_call(&mut self, call: &Call) -> Result<(), Stop> {
-        // The own batch of sp_executesql is in a procedure.
+        // The batch of sp_executesql counts as running inside a procedure.
         let result = self.procedure(&call.procedure, &call.parameters);
         let outcome = match result {
             Ok(outcome) => outcome,
@@ -57,8 +57,8 @@ impl Run<'_> {
             Err(stop) => return Err(stop),
         };
         if let Some(error) = &outcome.error {
-            self.say(error);
-            if self.state.xact_abort && error.class > MOST_INFORMING && self.state.transactions > 0 {
+            self.send_message(error);
+            if self.state.xact_abort && error.class > MAX_INFO_SEVERITY && self.state.transactions > 0 {
                 self.rollback()?;
             }
         }
@@ -85,11 +85,11 @@ impl Run<'_> {
         }
         let outcome = self.procedure(procedure, &parameters)?;
         if let Some(error) = outcome.error {
-            // A transaction that is to be aborted by any error is so by this one.
-            if self.state.xact_abort && error.class > MOST_INFORMING {
+            // With XACT_ABORT, this error also aborts the transaction.
+            if self.state.xact_abort && error.class > MAX_INFO_SEVERITY {
                 return Err(error.into());
             }
-            self.say(&error);
+            self.send_message(&error);
         }
         for (ordinal, _, value) in &outcome.returned {
             if let Some(Argument { value: Expression::Variable(name), .. }) = arguments.get(*ordinal) {
@@ -104,9 +104,9 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// An error, or information.
-    fn say(&mut self, said: &SqlError) {
-        if said.class > MOST_INFORMING {
+    /// Sends an error or an informational message.
+    fn send_message(&mut self, said: &SqlError) {
+        if said.class > MAX_INFO_SEVERITY {
             self.reply.error(said);
         } else {
             self.reply.info(said);
@@ -143,10 +143,10 @@ impl Run<'_> {
         }
     }
 
-    /// The session as new, which a connection that a pool gives out asks for.
+    /// Resets the session. Pools request this when they reuse a connection.
     pub(crate) fn reset(&mut self) {
         if self.state.transactions > 0 {
-            // It can't fail: there is one.
+            // This can't fail, because a transaction is open.
             let _ = self.rollback();
         }
         self.server.reset_session(self.session.id);
@@ -185,7 +185,7 @@ impl Run<'_> {
         self.parameterised(&prepared.text, &prepared.declarations, parameters, 1)
     }
 
-    /// Carries out a batch whose parameters follow those of the procedure, the first of them at `first`.
+    /// Executes a batch whose parameters follow those of the procedure, the first of them at `first`.
     fn parameterised(
         &mut self,
         statement: &str,

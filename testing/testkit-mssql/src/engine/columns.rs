@@ -1,11 +1,11 @@
-//! The types of what a `SELECT` gives, which a value alone doesn't tell: NULL has none.
+//! Infers the column types of a `SELECT`. The values aren't enough, because NULL has no type.
 
 use super::run::Run;
 use super::views::Column;
 use crate::sql::ast::{Expression, Operator};
 use crate::wire::types::{Type, Value};
 
-/// What is selected from, by alias.
+/// The columns of each source, by alias.
 pub(super) type Shapes<'a> = [(&'a str, &'a [Column])];
 
 impl Run<'_> {
@@ -57,7 +57,7 @@ impl Run<'_> {
             "XACT_STATE" | "APPLOCK_TEST" => Some(Type::SmallInt),
             "SYSUTCDATETIME" => Some(Type::DateTime),
             "ISNULL" => arguments.iter().find_map(|argument| self.type_of(argument, shapes)),
-            // Their real type depends on what is asked for.
+            // The real type depends on the property.
             "SERVERPROPERTY" | "DATABASEPROPERTYEX" => None,
             _ => Some(Type::Text(Some(4000))),
         }

@@ -3,13 +3,13 @@
 use super::session::Interrupt;
 use crate::wire::tokens::SqlError;
 
-/// Why a statement didn't go on.
+/// The reason why a statement stopped.
 #[derive(Debug)]
 pub(crate) enum Stop {
-    /// It failed. The next one follows, unless the error ends the batch.
+    /// The statement failed. The batch continues unless the error aborts it.
     Failed(SqlError),
     Interrupted(Interrupt),
-    /// The error is told already; nothing of the batch follows.
+    /// The error was already reported. The rest of the batch is skipped.
     Abort,
 }
 
@@ -25,7 +25,7 @@ impl From<Interrupt> for Stop {
     }
 }
 
-/// Whether the rest of the batch isn't carried out after this error.
+/// Returns whether this error aborts the batch.
 pub(crate) fn ends_batch(error: &SqlError) -> bool {
     matches!(error.number, 102 | 137 | 195 | 207 | 208 | 3971 | 3989) || error.class >= 20
 }

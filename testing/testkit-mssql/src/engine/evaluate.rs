@@ -9,7 +9,7 @@ use crate::sql::ast::{Expression, Operator};
 use crate::wire::tokens::SqlError;
 use crate::wire::types::Value;
 
-/// One row of what is selected from: the parts of each source.
+/// A joined row, with one part for each source.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Row<'a> {
     pub(super) parts: Vec<(&'a str, &'a [Column], Vec<Value>)>,
@@ -25,7 +25,7 @@ impl Row<'_> {
     }
 }
 
-/// Whether a condition holds. What is unknown doesn't.
+/// Returns whether a condition is true. NULL counts as false.
 pub(super) fn truth(value: &Value) -> bool {
     *value != Value::Null && value.whole() != 0
 }
@@ -70,7 +70,7 @@ impl Run<'_> {
         row: &Row<'_>,
     ) -> Result<Value, Stop> {
         let left = self.evaluate(left, row)?;
-        // What is decided isn't asked: a function on the right may have an effect.
+        // Short-circuit, because a function on the right may have side effects.
         match (operator, &left) {
             (Operator::And, value) if *value != Value::Null && !truth(value) => return Ok(Value::Bit(false)),
             (Operator::Or, value) if truth(value) => return Ok(Value::Bit(true)),
@@ -120,7 +120,7 @@ fn order(left: &Value, right: &Value, holds: impl Fn(Ordering) -> bool) -> Value
     compare(left, right).map_or(Value::Null, |order| Value::Bit(holds(order)))
 }
 
-/// As the default collation compares: without regard to case and to blanks at the end.
+/// Compares like the default collation, which ignores case and trailing spaces.
 fn compare(left: &Value, right: &Value) -> Option<Ordering> {
     match (left, right) {
         (Value::Null, _) | (_, Value::Null) => None,

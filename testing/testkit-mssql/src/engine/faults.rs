@@ -1,28 +1,26 @@
-//! What goes wrong, once, when a test wants it.
+//! One-time faults that tests inject.
 
 use std::sync::{Mutex, PoisonError};
 
-/// What goes wrong with one reply. Bytes are counted in the reply as it is on the wire, with the headers of packets
-/// and without TLS.
+/// A fault in one reply. Byte counts include packet headers and exclude TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
-    /// The connection is cut before the statement is carried out.
+    /// The connection is cut before the statement is executed.
     CutBefore,
-    /// The statement is carried out, so many bytes of the reply are sent, and the connection is cut.
+    /// Executes the statement, sends this many bytes of the reply, and closes the connection.
     CutAfter(usize),
-    /// The statement is carried out, so many bytes of the reply are sent, and nothing more, whatever the client sends.
-    /// The connection stays open until the client closes it.
+    /// Executes the statement, sends this many bytes of the reply, and then stays silent. The connection stays open
+    /// until the client closes it.
     StallAfter(usize),
-    /// So many bytes of the reply are sent. The rest waits until the client sends an attention, which is then answered
-    /// as MS-TDS says.
+    /// Sends this many bytes of the reply, then waits for an attention and answers it as MS-TDS specifies.
     PauseAfter(usize),
-    /// So many bytes of the reply are sent, then these instead of the rest. The connection stays open.
+    /// Sends this many bytes of the reply, then the given bytes instead of the rest. The connection stays open.
     Garbage(usize, Vec<u8>),
-    /// Nothing of the statement happens: this error is the reply.
+    /// Replies with this error without executing the statement.
     Error(crate::SqlError),
 }
 
-/// A fault and what it waits for.
+/// A fault and its trigger.
 #[derive(Debug)]
 struct Planned {
     /// A part of the statement's text.
@@ -33,7 +31,7 @@ struct Planned {
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
     planned: Mutex<Vec<Planned>>,
-    /// For the acknowledgement of an attention, which is no statement.
+    /// Faults for the acknowledgement of an attention, which has no text to match.
     attention: Mutex<Vec<Fault>>,
 }
 
@@ -46,7 +44,7 @@ impl Faults {
         self.attention.lock().unwrap_or_else(PoisonError::into_inner).push(fault);
     }
 
-    /// The first fault that fits the text. It won't come again.
+    /// Removes and returns the first fault that matches the text.
     pub(crate) fn take(&self, text: &str) -> Option<Fault> {
         let mut planned = self.planned.lock().unwrap_or_else(PoisonError::into_inner);
         let place = planned.iter().position(|planned| text.contains(&planned.on))?;

@@ -28,7 +28,7 @@ impl Run<'_> {
 
     pub(super) fn function(&mut self, name: &str, arguments: &[Expression], row: &Row<'_>) -> Result<Value, Stop> {
         let own = name.rsplit('.').next().unwrap_or(name).to_uppercase();
-        // These look at an argument only when they need it.
+        // These functions evaluate their arguments lazily.
         match (own.as_str(), arguments) {
             ("ISNULL", arguments) => {
                 for argument in arguments {
@@ -88,7 +88,7 @@ impl Run<'_> {
         }
     }
 
-    /// `None` where something is NULL.
+    /// Returns the lock that the arguments name, or `None` if one is NULL.
     fn lock_asked(
         &self,
         function: &str,

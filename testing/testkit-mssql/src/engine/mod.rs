@@ -1,4 +1,4 @@
-//! What the server knows and does, without its wire.
+//! The server's state and behaviour, independent of the wire protocol.
 
 mod administration;
 pub(crate) mod applocks;

@@ -17,7 +17,7 @@ const RELEASE: &str = "sp_releaseapplock";
 /// The principals that every database has. A lock belongs to one of them.
 pub(super) const PRINCIPALS: [(&str, i64); 4] = [("public", 0), ("dbo", 1), ("guest", 2), ("db_owner", 16384)];
 
-/// The arguments of a call, by name or by place.
+/// The named and positional arguments of a call.
 struct Arguments<'a> {
     names: &'a [&'a str],
     given: Vec<Option<&'a Value>>,
@@ -126,7 +126,7 @@ impl Run<'_> {
         if self.server.settings().permissions.execute { Ok(()) } else { Err(denied("EXECUTE", procedure)) }
     }
 
-    /// `Transaction` is the default. `None`: there is none.
+    /// Returns the lock owner, by default the transaction. Returns `None` if there is no such owner.
     fn applock_owner(&self, procedure: &str, named: Option<&Value>) -> Result<Option<Owner>, Outcome> {
         let named = match named {
             None | Some(Value::Null) => "Transaction".to_owned(),
@@ -142,12 +142,12 @@ impl Run<'_> {
     }
 }
 
-/// What concerns a transaction, outside one.
+/// Returns the error for a call that needs a transaction when none is open.
 pub(super) fn no_transaction() -> SqlError {
     SqlError::new(3918, "The statement or function must be executed in the context of a user transaction.")
 }
 
-/// The principal's own spelling.
+/// Returns the canonical spelling of a principal.
 ///
 /// # Errors
 ///
@@ -169,7 +169,7 @@ fn bad_resource(procedure: &str) -> SqlError {
         .of(procedure)
 }
 
-/// The procedure says this as information, not as an error.
+/// The procedure reports an unknown value as information, not as an error.
 fn unrecognised(procedure: &str, value: &str, parameter: &str) -> Outcome {
     let message = format!("Option '{value}' not recognized for '{parameter}' parameter.");
     Outcome::failed(BAD_CALL, SqlError::new(15625, message).class(0).of(procedure))

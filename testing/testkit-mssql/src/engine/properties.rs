@@ -15,7 +15,7 @@ impl Run<'_> {
                 "engineedition" => Value::Int(settings.engine_edition),
                 "productversion" => Value::Text("15.0.2000.5".to_owned()),
                 "ishadrenabled" => Value::Int(settings.always_on.into()),
-                // As documented for a name that is no property.
+                // An unknown property is NULL, as documented.
                 _ => Value::Null,
             }),
             ("DATABASEPROPERTYEX", [database, property]) => Some(self.database_property(&database.text(), property)),
@@ -61,7 +61,7 @@ impl Run<'_> {
         }
     }
 
-    /// 1, 0, or NULL for a permission that there isn't.
+    /// Returns 1 or 0, or NULL for an unknown permission.
     fn has_permission(&self, object: &Value, permission: &str) -> Value {
         let permissions = self.server.settings().permissions;
         let held = match permission.to_uppercase().as_str() {

@@ -1,4 +1,4 @@
-//! Carries out the statements of one request.
+//! Executes the statements of one request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::wire::request::Body;
 use crate::wire::tokens::{Reply, SqlError};
 use crate::wire::types::{Type, Value};
 
-/// Batches that carry out batches: not deeper than this, as documented.
-const DEEPEST: u32 = 32;
+/// The documented nesting limit of batches.
+const MAX_DEPTH: u32 = 32;
 
-/// The turns that a loop may make between two looks at what interrupts it is one; this bounds a loop without end.
-const MOST_TURNS: u64 = 10_000_000;
+/// The iteration limit, which stops endless loops. Each iteration also checks for interrupts.
+const MAX_ITERATIONS: u64 = 10_000_000;
 
 #[derive(Debug)]
 pub(crate) struct Run<'a> {
@@ -36,7 +36,7 @@ impl<'a> Run<'a> {
         Self { server, session, state, reply, variables: BTreeMap::new(), depth: 0 }
     }
 
-    /// Carries out a request.
+    /// Executes a request.
     pub(crate) fn request(&mut self, body: &Body, named_transaction: u64) -> Result<(), Stop> {
         let result = self.check_transaction(named_transaction).map_err(Stop::from).and_then(|()| match body {
             Body::Batch(text) => self.text(text),
@@ -45,7 +45,7 @@ impl<'a> Run<'a> {
         });
         match result {
             Err(Stop::Failed(error)) => {
-                self.tell(&error);
+                self.report_error(&error);
                 Ok(())
             }
             Err(Stop::Abort) => Ok(()),
@@ -53,23 +53,23 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Tells an error, and that its statement is done.
-    pub(crate) fn tell(&mut self, error: &SqlError) {
+    /// Reports an error and the end of its statement.
+    pub(crate) fn report_error(&mut self, error: &SqlError) {
         self.reply.error(error);
         self.done(None);
     }
 
-    /// A statement ended.
+    /// Reports the end of a statement.
     pub(super) fn done(&mut self, rows: Option<u64>) {
         match self.depth {
             0 => self.reply.done(rows),
-            // Rows have an end all the same.
+            // A result set needs its end token even with NOCOUNT.
             _ if self.state.no_count && rows.is_none() => {}
             _ => self.reply.done_in_procedure(rows),
         }
     }
 
-    /// Carries out a batch.
+    /// Executes a batch.
     pub(super) fn text(&mut self, text: &str) -> Result<(), Stop> {
         match parse(text) {
             Ok(statements) => self.all(&statements),
@@ -80,18 +80,18 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Carries out a batch in a batch.
+    /// Executes a nested batch.
     pub(super) fn deeper(
         &mut self,
         text: &str,
         variables: BTreeMap<String, (Type, Value)>,
     ) -> Result<BTreeMap<String, (Type, Value)>, Stop> {
-        if self.depth >= DEEPEST {
+        if self.depth >= MAX_DEPTH {
             let message = "Maximum stored procedure, function, trigger, or view nesting level exceeded (limit 32).";
             return Err(SqlError::new(217, message).into());
         }
         let own = std::mem::replace(&mut self.variables, variables);
-        // What a batch in a batch sets is as before after it.
+        // Options that a nested batch sets are restored when it ends.
         let (xact_abort, no_count) = (self.state.xact_abort, self.state.no_count);
         self.depth += 1;
         let result = self.text(text);
@@ -109,7 +109,7 @@ impl<'a> Run<'a> {
             match self.statement(statement) {
                 Ok(()) => {}
                 Err(Stop::Failed(error)) => {
-                    self.tell(&error);
+                    self.report_error(&error);
                     if self.state.xact_abort {
                         if self.state.transactions > 0 {
                             self.rollback()?;
@@ -184,7 +184,7 @@ impl<'a> Run<'a> {
     }
 
     fn turns(&mut self, condition: &Expression, body: &Statement) -> Result<(), Stop> {
-        for _ in 0..MOST_TURNS {
+        for _ in 0..MAX_ITERATIONS {
             if let Some(interrupt) = self.session.interrupted() {
                 return Err(interrupt.into());
             }
@@ -197,7 +197,7 @@ impl<'a> Run<'a> {
     }
 }
 
-/// The value as the type has it.
+/// Converts a value to a type.
 pub(crate) fn cast(value: &Value, kind: Type) -> Value {
     match (kind, value) {
         (_, Value::Null) => Value::Null,

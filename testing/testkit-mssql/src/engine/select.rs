@@ -11,8 +11,8 @@ use crate::wire::types::{Type, Value};
 /// Names and types of the columns.
 type Heads = Vec<(String, Type)>;
 
-/// More rows than any join of views here has.
-const MOST_ROWS: usize = 1_000_000;
+/// A row limit that no realistic join of these views reaches.
+const MAX_ROWS: usize = 1_000_000;
 
 impl Run<'_> {
     /// A `SELECT` that stands alone: its rows go to the client.
@@ -92,7 +92,7 @@ impl Run<'_> {
                     row.parts.push((source.alias.as_str(), view.columns.as_slice(), nothing));
                     longer.push(row);
                 }
-                if longer.len() > MOST_ROWS {
+                if longer.len() > MAX_ROWS {
                     return Err(SqlError::new(701, "There is insufficient system memory to run this query.").into());
                 }
             }

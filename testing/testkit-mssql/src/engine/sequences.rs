@@ -1,4 +1,4 @@
-//! Sequences: numbers that only go on.
+//! Sequence objects.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub(crate) struct Sequence {
 }
 
 impl Sequence {
-    /// Gives the next number. `None` when there is none any more.
+    /// Returns the next number, or `None` if the sequence is exhausted.
     pub(crate) fn next(&mut self) -> Option<i64> {
         let next = match self.last {
             None => self.start,
@@ -41,7 +41,7 @@ pub(crate) struct Sequences {
 
 type Place = (String, String, String);
 
-/// Where a name with owners before it points to.
+/// Resolves a name that may be qualified.
 fn place(database: &str, name: &str) -> Place {
     let mut parts: Vec<&str> = name.split('.').collect();
     let own = parts.pop().unwrap_or_default().to_lowercase();
@@ -55,7 +55,7 @@ impl Sequences {
         self.by_name.get_mut(&place(database, name))
     }
 
-    /// `false` if there is one of that name.
+    /// Creates a sequence. Returns `false` if it already exists.
     pub(crate) fn create(&mut self, database: &str, name: &str, sequence: Sequence) -> bool {
         let place = place(database, name);
         let free = !self.by_name.contains_key(&place);
@@ -65,7 +65,7 @@ impl Sequences {
         free
     }
 
-    /// `false` if there is none of that name.
+    /// Drops a sequence. Returns `false` if it doesn't exist.
     pub(crate) fn remove(&mut self, database: &str, name: &str) -> bool {
         self.by_name.remove(&place(database, name)).is_some()
     }

@@ -1,4 +1,4 @@
-//! What all sessions share.
+//! The state that all sessions share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpStream};
@@ -18,12 +18,12 @@ use crate::locks::Table;
 /// The smallest number that a user's session has.
 const FIRST_SESSION: i32 = 51;
 
-/// One thing that a client asked for.
+/// A logged client request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Statement {
     /// The session that asked (`@@SPID`).
     pub session: i32,
-    /// The text of a batch, or the call of a procedure as `EXEC` would have it.
+    /// The text of a batch, or a procedure call in `EXEC` syntax.
     pub text: String,
 }
 
@@ -69,7 +69,7 @@ impl Server {
         change(&mut locked(&self.settings));
     }
 
-    /// The lock table. Nothing else is locked while it is, but the list of sessions.
+    /// Locks the lock table. Only the session list may be locked while the guard is held.
     pub(crate) fn locks(&self) -> MutexGuard<'_, Table> {
         locked(&self.locks)
     }
@@ -78,7 +78,7 @@ impl Server {
         locked(&self.sequences)
     }
 
-    /// A number that nothing else has.
+    /// Returns a unique number.
     pub(crate) fn number(&self) -> u64 {
         self.objects.fetch_add(1, Ordering::SeqCst) + 1
     }
@@ -95,7 +95,7 @@ impl Server {
         }
     }
 
-    /// Makes a session look at what has come. Its wait can't miss it: it holds the table while it looks.
+    /// Wakes a session. The wake-up can't be missed, because the session holds the table while it checks.
     pub(crate) fn nudge(&self, session: &Session) {
         let _table = self.locks();
         session.woken.notify_all();
@@ -117,7 +117,7 @@ impl Server {
         }
     }
 
-    /// A new session with the smallest number that is free, as the server gives them.
+    /// Opens a session with the lowest free number, like the real server.
     pub(crate) fn login(&self, identity: Identity, stream: TcpStream, client: SocketAddr) -> Arc<Session> {
         let mut sessions = locked(&self.sessions);
         let taken: BTreeSet<i32> = sessions.keys().copied().collect();
@@ -127,7 +127,7 @@ impl Server {
         session
     }
 
-    /// The end of a session: nothing of it stays.
+    /// Removes a session and its locks.
     pub(crate) fn logout(&self, session: &Session) {
         self.free(session.id);
         let mut sessions = locked(&self.sessions);

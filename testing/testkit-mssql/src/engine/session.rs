@@ -1,4 +1,4 @@
-//! One session, as every thread may see it.
+//! The state of a session that threads share.
 
 use std::collections::VecDeque;
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -8,18 +8,18 @@ use std::time::Instant;
 
 use crate::wire::packet::Message;
 
-/// What the thread that carries out requests finds.
+/// An event for the thread that executes requests.
 #[derive(Debug)]
 pub(crate) enum Item {
     Request(Message),
     /// The n-th attention.
     Attention(u64),
-    /// The client is gone, or sent what isn't TDS.
+    /// The client disconnected or sent invalid TDS.
     End,
     Killed,
 }
 
-/// What interrupts a statement.
+/// The cause of an interrupt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Interrupt {
     Attention,
@@ -27,7 +27,7 @@ pub(crate) enum Interrupt {
     Killed,
 }
 
-/// What others see of the session's work.
+/// The activity that other sessions can see.
 #[derive(Debug, Clone)]
 pub(crate) struct Activity {
     pub(crate) database: String,
@@ -45,7 +45,7 @@ pub(crate) struct Session {
     pub(crate) client: SocketAddr,
     pub(crate) encrypted: bool,
     pub(crate) deadlock_priority: AtomicI32,
-    /// With the server's lock table: something happened that ends a wait.
+    /// Signals an event that ends a wait. Used with the mutex of the lock table.
     pub(crate) woken: Condvar,
     stream: TcpStream,
     activity: Mutex<Activity>,
@@ -57,7 +57,7 @@ pub(crate) struct Session {
     arrived: Condvar,
 }
 
-/// What is known of a session from its login.
+/// The login details of a session.
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) login: String,
@@ -103,7 +103,7 @@ impl Session {
         change(&mut locked(&self.activity));
     }
 
-    /// What ends the statement that runs, if anything does.
+    /// Returns the pending interrupt, if any.
     pub(crate) fn interrupted(&self) -> Option<Interrupt> {
         if self.killed.load(Ordering::SeqCst) {
             Some(Interrupt::Killed)
@@ -120,7 +120,7 @@ impl Session {
         self.attentions.load(Ordering::SeqCst) > self.answered.load(Ordering::SeqCst)
     }
 
-    /// Says that every attention so far is answered.
+    /// Marks all attentions so far as acknowledged.
     pub(crate) fn answer_attention(&self) {
         self.answered.store(self.attentions.load(Ordering::SeqCst), Ordering::SeqCst);
     }
@@ -132,7 +132,7 @@ impl Session {
 
     /// Puts something into the inbox. The caller wakes the session if it may wait for a lock.
     pub(crate) fn post(&self, item: Item) {
-        // Whoever looks at these and then waits holds the inbox.
+        // A waiter holds the inbox between its check and its wait, so it can't miss this change.
         let mut inbox = locked(&self.inbox);
         match item {
             Item::End => self.gone.store(true, Ordering::SeqCst),
@@ -153,7 +153,7 @@ impl Session {
         self.arrived.notify_all();
     }
 
-    /// The next item. A session that was killed or whose client is gone does nothing else any more.
+    /// Waits for the next item. After a kill or a disconnect, queued requests are ignored.
     pub(crate) fn next(&self) -> Item {
         let mut inbox = locked(&self.inbox);
         loop {
@@ -191,7 +191,7 @@ impl Session {
 
     /// Ends the connection.
     pub(crate) fn disconnect(&self) {
-        // It may be closed already.
+        // The socket may already be closed.
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 }

@@ -1,4 +1,4 @@
-//! What a test sets before or while the server runs.
+//! Settings that a test can change before or while the server runs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::wire::prelogin::Encryption;
 use crate::wire::tokens::SqlError;
 
-/// What logins may do. Everything is allowed until a test forbids it. These count for every login.
+/// The permissions of all logins. Everything is allowed by default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Permissions {
     /// `EXECUTE` on `sp_getapplock` and `sp_releaseapplock`. If not: error 229.
@@ -28,7 +28,7 @@ impl Default for Permissions {
     }
 }
 
-/// A login and where it may go.
+/// A login and its database access.
 #[derive(Debug, Clone)]
 pub(crate) struct User {
     pub(crate) password: String,
@@ -41,7 +41,7 @@ pub(crate) struct Settings {
     pub(crate) users: BTreeMap<String, User>,
     /// Accepted access tokens, and the names that they stand for.
     pub(crate) tokens: BTreeMap<String, String>,
-    /// The first is everybody's default.
+    /// The first database is the default for all logins.
     pub(crate) databases: Vec<String>,
     pub(crate) encryption: Encryption,
     pub(crate) permissions: Permissions,

@@ -1,4 +1,4 @@
-//! What one session remembers between its requests.
+//! The state that a session keeps between requests.
 
 use std::collections::HashMap;
 
@@ -22,7 +22,7 @@ pub(crate) struct State {
     pub(crate) lock_timeout: i64,
     /// Any error ends the batch and rolls back.
     pub(crate) xact_abort: bool,
-    /// Statements of procedures don't tell that they are done.
+    /// Statements in procedures don't report completion.
     pub(crate) no_count: bool,
     pub(crate) prepared: HashMap<i64, Prepared>,
 }

@@ -39,7 +39,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The locks of the transaction go with it.
+    /// Ends the transaction and releases its locks.
     fn end(&mut self, committed: bool) {
         if let Some(owner) = self.state.transaction_owner(self.session.id) {
             self.server.end_transaction(owner);
@@ -54,7 +54,7 @@ impl Run<'_> {
         self.session.change(|activity| activity.transactions = count);
     }
 
-    /// What a client wants of its transaction, not in SQL.
+    /// Executes a transaction manager request.
     pub(super) fn transaction_request(&mut self, request: &TransactionRequest) -> Result<(), SqlError> {
         match request {
             TransactionRequest::Begin => self.begin(),
@@ -75,7 +75,7 @@ impl Run<'_> {
                     self.begin();
                 }
             }
-            // A savepoint keeps locks: rolling back to one is not served.
+            // A savepoint doesn't affect locks. Rolling back to one is not supported.
             TransactionRequest::Save => {}
         }
         Ok(())

@@ -58,7 +58,7 @@ impl Run<'_> {
         Err(SqlError::new(300, message).class(14))
     }
 
-    /// Everybody's sessions, or without the permission the own one.
+    /// Returns all sessions, or only the current one if the permission is missing.
     fn visible_sessions(&self) -> Vec<std::sync::Arc<Session>> {
         let all = self.server.settings().permissions.view_server_state;
         let own = self.session.id;
@@ -151,7 +151,7 @@ impl Run<'_> {
 /// The principal, the first 32 characters of the resource, and a hash of all of it.
 fn description(key: &Key) -> String {
     let principal = PRINCIPALS.iter().find(|(name, _)| *name == key.principal).map_or(0, |(_, id)| *id);
-    // As documented, so many characters, which are UTF-16 units: a pair may be cut in two.
+    // The documented length is in UTF-16 units, so a surrogate pair may be split.
     let units: Vec<u16> = key.resource.encode_utf16().take(32).collect();
     let start: String = char::decode_utf16(units).map(|sign| sign.unwrap_or(HALF)).collect();
     let hash =

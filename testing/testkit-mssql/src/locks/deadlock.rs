@@ -1,4 +1,4 @@
-//! Cycles in the graph of who waits for whom.
+//! Finds cycles in the wait-for graph.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -11,7 +11,7 @@ pub(super) fn cycle(graph: &Graph) -> Option<Vec<i32>> {
     graph.keys().find_map(|&start| from(graph, start, &mut done))
 }
 
-/// Goes on from `start` without recursion: hundreds of sessions may wait in one chain.
+/// Searches from `start` without recursion, because a chain may have hundreds of sessions.
 fn from(graph: &Graph, start: i32, done: &mut HashSet<i32>) -> Option<Vec<i32>> {
     let mut path: Vec<(i32, usize)> = vec![(start, 0)];
     while let Some((session, next)) = path.last_mut() {

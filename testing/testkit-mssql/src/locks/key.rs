@@ -1,14 +1,14 @@
-//! What is locked, and for whom.
+//! The keys and owners of locks.
 
-/// The longest resource name that is compared. What follows is cut off.
+/// The length at which resource names are truncated.
 const LONGEST_NAME: usize = 255;
 
-/// What one lock is about. Names are compared as they are, byte for byte.
+/// Identifies a lock. Names are compared byte for byte.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Key {
     /// The database that the lock belongs to.
     pub database: String,
-    /// The database principal: another one, another lock.
+    /// The database principal. Each principal has separate locks.
     pub principal: String,
     /// The resource, at most 255 characters (UTF-16 units).
     pub resource: String,
@@ -21,7 +21,7 @@ impl Key {
     }
 }
 
-/// The first 255 UTF-16 units. A pair of surrogates that the end would divide goes whole.
+/// Returns the first 255 UTF-16 units, dropping a surrogate pair that would be split.
 fn cut(resource: &str) -> String {
     let mut units = 0;
     resource
@@ -33,7 +33,7 @@ fn cut(resource: &str) -> String {
         .collect()
 }
 
-/// Who holds a lock: a session, or the transaction of a session.
+/// The owner of a lock: a session or its transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Owner {
     /// The session's number (`@@SPID`).

@@ -1,7 +1,7 @@
 //! Application locks as Microsoft documents them, without sockets, threads or time.
 //!
-//! [`Table`] keeps who holds and who waits. Whoever drives it decides how long to wait, and wakes the sessions that
-//! [`Table::take_woken`] names.
+//! [`Table`] tracks holders and waiters. Its caller handles timeouts and wakes the sessions that [`Table::take_woken`]
+//! returns.
 
 mod deadlock;
 mod key;
@@ -11,4 +11,4 @@ mod table;
 
 pub use key::{Key, Owner};
 pub use mode::Mode;
-pub use table::{Asked, Held, NotHeld, Table, Ticket, Waiting};
+pub use table::{Held, NotHeld, RequestOutcome, Table, Ticket, Waiting};

@@ -1,10 +1,10 @@
-//! The modes of an application lock, what goes together, and what two of them make.
+//! The modes of application locks, their compatibility and their unions.
 
 use std::fmt;
 
 /// The mode of an application lock.
 ///
-/// The first five can be asked for. The last two come about when one owner holds two of the others.
+/// Clients can request the first five. The last two arise when one owner holds two of the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Mode {
     /// `IntentShared`.
@@ -35,14 +35,14 @@ impl Mode {
         Self::Exclusive,
     ];
 
-    /// The mode that `@LockMode` names, in any case. `None` for what can't be asked for.
+    /// Parses `@LockMode`, ignoring case. Returns `None` for a mode that can't be requested.
     pub fn requested(name: &str) -> Option<Self> {
         [Self::IntentShared, Self::Shared, Self::Update, Self::IntentExclusive, Self::Exclusive]
             .into_iter()
             .find(|mode| mode.name().eq_ignore_ascii_case(name.trim_end()))
     }
 
-    /// What `APPLOCK_MODE` calls it.
+    /// Returns the name that `APPLOCK_MODE` uses.
     pub fn name(self) -> &'static str {
         match self {
             Self::IntentShared => "IntentShared",
@@ -55,7 +55,7 @@ impl Mode {
         }
     }
 
-    /// What `sys.dm_tran_locks` calls it.
+    /// Returns the name that `sys.dm_tran_locks` uses.
     pub fn short_name(self) -> &'static str {
         match self {
             Self::IntentShared => "IS",
@@ -87,7 +87,7 @@ impl Mode {
     }
 
     /// Whether two owners can hold these at the same time.
-    pub fn goes_with(self, other: Self) -> bool {
+    pub fn is_compatible_with(self, other: Self) -> bool {
         let (weaker, stronger) = if self.rank() <= other.rank() { (self, other) } else { (other, self) };
         match weaker {
             Self::IntentShared => stronger != Self::Exclusive,
@@ -101,14 +101,14 @@ impl Mode {
         self.parts()
     }
 
-    /// What an owner holds that has both: the weakest mode that covers the two.
+    /// Returns the weakest mode that covers both.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         let both = self.parts() | other.parts();
         Self::ALL.into_iter().find(|mode| mode.parts() == both).unwrap_or(Self::Exclusive)
     }
 
-    /// Whether who holds this has `other`, too.
+    /// Returns whether this mode includes `other`.
     pub fn covers(self, other: Self) -> bool {
         self.and(other) == self
     }

@@ -1,4 +1,4 @@
-//! One resource: its holders, and those who wait for it in order.
+//! The holders and waiters of one resource.
 
 use super::{Mode, Owner, Ticket};
 
@@ -7,7 +7,7 @@ use super::{Mode, Owner, Ticket};
 pub(super) struct Holder {
     pub(super) owner: Owner,
     pub(super) mode: Mode,
-    /// How many releases it takes.
+    /// The reference count.
     pub(super) count: u32,
 }
 
@@ -16,9 +16,9 @@ pub(super) struct Holder {
 pub(super) struct Waiter {
     pub(super) ticket: Ticket,
     pub(super) owner: Owner,
-    /// What the owner will hold, together with what it has already.
+    /// The union of the requested mode and the mode already held.
     pub(super) mode: Mode,
-    /// Whether it has a hold already, which it wants to strengthen.
+    /// Whether the request converts an existing hold.
     pub(super) converts: bool,
 }
 
@@ -36,9 +36,10 @@ impl Queue {
     /// Whether `owner` could hold `mode` now, with `ahead` waiting before it. A session and its transaction are two owners, and
     /// not in each other's way.
     pub(super) fn free_for(&self, owner: Owner, mode: Mode, converts: bool, ahead: &[Waiter]) -> bool {
-        let holders = self.holders.iter().all(|held| held.owner.session == owner.session || held.mode.goes_with(mode));
-        // Who strengthens a hold doesn't stand behind those who wait for that hold to end.
-        holders && (converts || ahead.iter().all(|waiter| waiter.mode.goes_with(mode)))
+        let holders =
+            self.holders.iter().all(|held| held.owner.session == owner.session || held.mode.is_compatible_with(mode));
+        // A conversion skips the queue, because the waiters may be waiting for its own hold.
+        holders && (converts || ahead.iter().all(|waiter| waiter.mode.is_compatible_with(mode)))
     }
 
     pub(super) fn grant(&mut self, owner: Owner, mode: Mode) {
@@ -51,7 +52,7 @@ impl Queue {
         }
     }
 
-    /// Conversions stand before new requests, each in the order in which they came.
+    /// Queues a waiter. Conversions go before new requests; each group is in arrival order.
     pub(super) fn wait(&mut self, waiter: Waiter) {
         let place = if waiter.converts {
             self.waiters.iter().position(|other| !other.converts).unwrap_or(self.waiters.len())
@@ -61,7 +62,7 @@ impl Queue {
         self.waiters.insert(place, waiter);
     }
 
-    /// Grants what can be granted now, first come first served, and tells whom.
+    /// Grants all requests that can proceed, in order, and returns them.
     pub(super) fn serve(&mut self) -> Vec<Waiter> {
         let mut served = Vec::new();
         let mut place = 0;
@@ -88,11 +89,11 @@ impl Queue {
         let mut sessions: Vec<i32> = self
             .holders
             .iter()
-            .filter(|held| held.owner.session != waiter.owner.session && !held.mode.goes_with(waiter.mode))
+            .filter(|held| held.owner.session != waiter.owner.session && !held.mode.is_compatible_with(waiter.mode))
             .map(|held| held.owner.session)
             .collect();
         if !waiter.converts {
-            let ahead = self.waiters[..place].iter().filter(|other| !other.mode.goes_with(waiter.mode));
+            let ahead = self.waiters[..place].iter().filter(|other| !other.mode.is_compatible_with(waiter.mode));
             sessions.extend(ahead.map(|other| other.owner.session));
         }
         sessions

@@ -10,25 +10,25 @@ use super::{Key, Mode, Owner};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Ticket(u64);
 
-/// What became of a request.
+/// The immediate result of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Asked {
-    /// It holds.
+pub enum RequestOutcome {
+    /// The lock was granted.
     Granted,
-    /// It waits.
+    /// The request was queued.
     Waits(Ticket),
-    /// It would have to wait, and was not to.
+    /// The lock is busy, and the caller chose not to wait.
     Refused,
 }
 
-/// How a request that waits stands.
+/// The status of a queued request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Waiting {
-    /// It still waits.
+    /// The request is still queued.
     Still,
-    /// It holds now.
+    /// The lock was granted.
     Granted,
-    /// It was chosen to resolve a deadlock, and waits no longer.
+    /// The request was chosen as a deadlock victim.
     Victim,
 }
 
@@ -39,11 +39,11 @@ pub struct NotHeld;
 /// One row of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held {
-    /// What is locked.
+    /// The lock's key.
     pub key: Key,
-    /// For whom.
+    /// The holder or waiter.
     pub owner: Owner,
-    /// The mode: of a waiter, what it would hold.
+    /// The mode that is held, or that a waiter would hold.
     pub mode: Mode,
     /// Whether it is held. If not, the owner waits.
     pub granted: bool,
@@ -56,29 +56,29 @@ pub struct Held {
 pub struct Table {
     queues: BTreeMap<Key, Queue>,
     tickets: u64,
-    /// The tickets that don't wait any more, until they are asked about.
+    /// The results of finished waits, kept until they are collected.
     decided: HashMap<Ticket, Waiting>,
     woken: Vec<i32>,
 }
 
 impl Table {
-    /// Asks for a lock. Who holds it already gets it again, and what it holds becomes what both modes make.
-    pub fn ask(&mut self, owner: Owner, key: &Key, mode: Mode, may_wait: bool) -> Asked {
+    /// Requests a lock. An owner that already holds it gets another reference and the union of both modes.
+    pub fn ask(&mut self, owner: Owner, key: &Key, mode: Mode, may_wait: bool) -> RequestOutcome {
         let queue = self.queues.entry(key.clone()).or_default();
         let held = queue.held(owner).map(|holder| holder.mode);
         let converts = held.is_some();
         let wanted = held.map_or(mode, |held| held.and(mode));
         if queue.free_for(owner, wanted, converts, &queue.waiters) {
             queue.grant(owner, wanted);
-            return Asked::Granted;
+            return RequestOutcome::Granted;
         }
         if !may_wait {
-            return Asked::Refused;
+            return RequestOutcome::Refused;
         }
         self.tickets += 1;
         let ticket = Ticket(self.tickets);
         queue.wait(Waiter { ticket, owner, mode: wanted, converts });
-        Asked::Waits(ticket)
+        RequestOutcome::Waits(ticket)
     }
 
     /// Whether `owner` would get the lock without waiting.
@@ -89,12 +89,12 @@ impl Table {
         queue.free_for(owner, wanted, held.is_some(), &queue.waiters)
     }
 
-    /// How a waiting request stands.
-    pub fn look(&self, ticket: Ticket) -> Waiting {
+    /// Returns the status of a queued request.
+    pub fn status(&self, ticket: Ticket) -> Waiting {
         self.decided.get(&ticket).copied().unwrap_or(Waiting::Still)
     }
 
-    /// Ends a wait. Tells what became of it: a lock that came just before is held.
+    /// Ends a wait and returns its status. A lock that was granted just before stays held.
     pub fn end_wait(&mut self, key: &Key, ticket: Ticket) -> Waiting {
         if let Some(decided) = self.decided.remove(&ticket) {
             return decided;
@@ -106,7 +106,7 @@ impl Table {
         Waiting::Still
     }
 
-    /// Gives back once.
+    /// Releases one reference.
     ///
     /// # Errors
     ///
@@ -123,7 +123,7 @@ impl Table {
         Ok(())
     }
 
-    /// Gives back all that owners hold for which `gone` is true, and ends their waits.
+    /// Removes the holds and waits of all owners that match `gone`.
     pub fn forget(&mut self, gone: impl Fn(Owner) -> bool) {
         let keys: Vec<Key> = self.queues.keys().cloned().collect();
         for key in keys {
@@ -134,12 +134,12 @@ impl Table {
         }
     }
 
-    /// What the owner holds.
+    /// Returns the mode that the owner holds.
     pub fn mode(&self, owner: Owner, key: &Key) -> Option<Mode> {
         self.queues.get(key)?.held(owner).map(|holder| holder.mode)
     }
 
-    /// How many releases the owner's hold takes.
+    /// Returns the reference count of the owner's hold.
     pub fn count(&self, owner: Owner, key: &Key) -> u32 {
         self.queues.get(key).and_then(|queue| queue.held(owner)).map_or(0, |holder| holder.count)
     }
@@ -149,8 +149,8 @@ impl Table {
         std::mem::take(&mut self.woken)
     }
 
-    /// Resolves every deadlock. The victim is the session of the lowest priority in the cycle, and among equals the
-    /// one that began to wait last. Tells the victims.
+    /// Resolves all deadlocks and returns the victims. In each cycle, the victim is the session with the lowest
+    /// priority. In a tie, it is the most recent waiter.
     pub fn resolve_deadlocks(&mut self, priority: impl Fn(i32) -> i32) -> Vec<i32> {
         let mut victims = Vec::new();
         while let Some(cycle) = deadlock::cycle(&self.graph()) {
@@ -178,7 +178,7 @@ impl Table {
         self.queues.values().any(|queue| !queue.waiters.is_empty())
     }
 
-    /// Who is blocked by whom: the session that waits, and those that it waits for.
+    /// Maps each waiting session to the sessions that block it.
     pub fn blocked(&self) -> BTreeMap<i32, Vec<i32>> {
         self.graph()
     }

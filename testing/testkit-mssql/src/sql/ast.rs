@@ -30,7 +30,7 @@ pub(crate) enum Statement {
     Wait(Expression),
     Use(String),
     CreateSequence(NewSequence),
-    /// With a new increment, or a number to begin again with.
+    /// Changes the increment or restarts the sequence.
     AlterSequence {
         name: String,
         increment: Option<i64>,
@@ -42,7 +42,7 @@ pub(crate) enum Statement {
     },
 }
 
-/// What `CREATE SEQUENCE` says.
+/// The options of `CREATE SEQUENCE`.
 #[derive(Debug, Clone)]
 pub(crate) struct NewSequence {
     pub(crate) name: String,
@@ -75,7 +75,7 @@ pub(crate) struct Source {
     pub(crate) view: String,
     pub(crate) alias: String,
     pub(crate) on: Option<Expression>,
-    /// Rows before it are kept when none of its own fits.
+    /// Whether this is a left outer join.
     pub(crate) outer: bool,
 }
 

@@ -6,7 +6,7 @@ use super::parser::{Parsed, Parser};
 use crate::wire::types::Value;
 
 /// How deep expressions may nest: a client can't overflow the stack.
-const DEEPEST: usize = 64;
+const MAX_DEPTH: usize = 64;
 
 impl Parser {
     pub(super) fn expression(&mut self) -> Parsed<Expression> {
@@ -14,7 +14,7 @@ impl Parser {
     }
 
     fn or(&mut self, depth: usize) -> Parsed<Expression> {
-        if depth > DEEPEST {
+        if depth > MAX_DEPTH {
             return Err(self.unexpected());
         }
         let mut left = self.and(depth)?;
@@ -33,7 +33,7 @@ impl Parser {
     }
 
     fn not(&mut self, depth: usize) -> Parsed<Expression> {
-        if depth > DEEPEST {
+        if depth > MAX_DEPTH {
             return Err(self.unexpected());
         }
         if self.word("NOT") {
@@ -87,7 +87,7 @@ impl Parser {
     }
 
     fn unary(&mut self, depth: usize) -> Parsed<Expression> {
-        if depth > DEEPEST {
+        if depth > MAX_DEPTH {
             return Err(self.unexpected());
         }
         if self.skip("-") {
@@ -185,7 +185,7 @@ impl Parser {
         Ok(Expression::Column(path.pop(), column))
     }
 
-    /// What stands in parentheses, the first of which is taken.
+    /// Parses a list after its opening parenthesis.
     fn list(&mut self, depth: usize) -> Parsed<Vec<Expression>> {
         let mut list = Vec::new();
         if self.skip(")") {

@@ -1,4 +1,4 @@
-//! Text into words.
+//! Splits SQL text into tokens.
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Token {
@@ -19,7 +19,7 @@ const SIGNS: [&str; 22] = [
     "<>", "<=", ">=", "!=", "+=", "-=", "(", ")", ",", ";", ".", "=", "<", ">", "+", "-", "*", "/", "%", ":", "~", "&",
 ];
 
-/// The words of `text`, or what can't be read.
+/// Returns the tokens of `text`, or the part that is invalid.
 pub(super) fn tokens(text: &str) -> Result<Vec<Token>, String> {
     let signs: Vec<char> = text.chars().collect();
     let mut tokens = Vec::new();
@@ -80,7 +80,7 @@ fn comment(signs: &[char], start: usize) -> Result<usize, String> {
     Err("/*".to_owned())
 }
 
-/// What stands between the sign at `start` and the next `end` that isn't doubled, and where it goes on.
+/// Reads from the quote at `start` to the next `end` that isn't doubled. Returns the text and the next position.
 fn quoted(signs: &[char], start: usize, end: char) -> Result<(String, usize), String> {
     let mut text = String::new();
     let mut at = start + 1;

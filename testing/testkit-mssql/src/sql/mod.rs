@@ -1,4 +1,4 @@
-//! A narrow part of Transact-SQL: what a lock backend, its tests and a person at a prompt ask.
+//! The subset of Transact-SQL that the lock backend and its tests use.
 
 pub(crate) mod ast;
 mod expression;

@@ -1,11 +1,11 @@
-//! The place in the words, and what it can be asked.
+//! A cursor over the tokens of a batch.
 
 use super::ast::Statement;
 use super::lexer::{Token, tokens};
 use crate::wire::tokens::SqlError;
 use crate::wire::types::Type;
 
-/// What is known when a batch is read.
+/// The state of the parser.
 #[derive(Debug)]
 pub(super) struct Parser {
     tokens: Vec<Token>,
@@ -130,7 +130,7 @@ impl Parser {
         }
     }
 
-    /// A name with its owners before it: `master..sp_who` has an empty one.
+    /// Parses a qualified name. Parts may be empty, as in `master..sp_who`.
     pub(super) fn path(&mut self) -> Parsed<Vec<String>> {
         let mut path = vec![self.name()?];
         while self.skip(".") {

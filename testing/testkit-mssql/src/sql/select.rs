@@ -5,12 +5,12 @@ use super::expression::reserved;
 use super::lexer::Token;
 use super::parser::{Parsed, Parser};
 
-/// How deep one may stand in another: a client can't overflow the stack.
-const DEEPEST: usize = 32;
+/// The nesting limit, which keeps a client from overflowing the stack.
+const MAX_DEPTH: usize = 32;
 
 impl Parser {
     pub(super) fn select(&mut self, depth: usize) -> Parsed<Select> {
-        if depth > DEEPEST {
+        if depth > MAX_DEPTH {
             return Err(self.unexpected());
         }
         self.need_word("SELECT")?;

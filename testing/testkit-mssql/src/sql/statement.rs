@@ -7,7 +7,7 @@ use super::parser::{Parsed, Parser};
 use crate::wire::types::{Type, Value};
 
 /// How deep statements may nest: a client can't overflow the stack.
-const DEEPEST: usize = 32;
+const MAX_DEPTH: usize = 32;
 
 impl Parser {
     pub(super) fn statement(&mut self) -> Parsed<Statement> {
@@ -15,7 +15,7 @@ impl Parser {
     }
 
     fn nested(&mut self, depth: usize) -> Parsed<Statement> {
-        if depth > DEEPEST {
+        if depth > MAX_DEPTH {
             return Err(self.unexpected());
         }
         if self.word("BEGIN") {
@@ -196,7 +196,7 @@ impl Parser {
         Ok(())
     }
 
-    /// The name of a transaction, which means nothing.
+    /// Skips the name of a transaction.
     fn own_name(&mut self) {
         let named = match self.peek() {
             Some(Token::Variable(_) | Token::Name(_)) => true,
@@ -247,7 +247,7 @@ impl Parser {
     }
 }
 
-/// Settings of a session. Those that have an effect are carried out, the others are accepted as the server does.
+/// Settings of a session. Those that have an effect are executed, the others are accepted as the server does.
 const KNOWN_OPTIONS: [&str; 19] = [
     "NOCOUNT",
     "XACT_ABORT",

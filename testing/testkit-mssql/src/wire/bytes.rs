@@ -1,8 +1,8 @@
-//! Reading what a client sent. Nothing here trusts a length.
+//! Reads client messages, checking every length.
 
 use std::io;
 
-/// A place in a message.
+/// A cursor in a message.
 #[derive(Debug, Clone)]
 pub(crate) struct Bytes<'a> {
     rest: &'a [u8],
@@ -74,7 +74,7 @@ pub(crate) fn utf16(bytes: &[u8]) -> io::Result<String> {
     String::from_utf16(&units).map_err(|_| malformed("a string isn't UTF-16"))
 }
 
-/// What stands for the first half of a pair, which a string here can't have: no character has this number.
+/// A noncharacter that replaces a lone high surrogate, which a Rust string can't contain.
 pub(crate) const HALF: char = '\u{FDD0}';
 
 pub(crate) fn to_utf16(text: &str) -> Vec<u8> {

@@ -9,7 +9,7 @@ const FEDERATED: u8 = 0x02;
 const END: u8 = 0xff;
 const USES_EXTENSIONS: u8 = 0x10;
 
-/// What a client logs in with.
+/// The fields of a login message.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Login {
     pub(crate) version: u32,
@@ -21,7 +21,7 @@ pub(crate) struct Login {
     pub(crate) database: String,
     /// The access token, if it has one instead of a password.
     pub(crate) token: Option<String>,
-    /// It asks for Windows authentication.
+    /// Whether the client requests Windows authentication.
     pub(crate) integrated: bool,
 }
 
@@ -74,7 +74,7 @@ fn text(body: &[u8], field: (usize, usize)) -> io::Result<String> {
     utf16(slice(body, field, 2)?)
 }
 
-/// A password is sent with its nibbles exchanged and some bits turned.
+/// Decodes a password, which is sent with its nibbles swapped and some bits flipped.
 fn clear(bytes: &[u8]) -> io::Result<String> {
     let bytes: Vec<u8> = bytes.iter().map(|byte| (byte ^ 0xa5).rotate_left(4)).collect();
     utf16(&bytes)

@@ -15,7 +15,7 @@ const IGNORE: u8 = 0x02;
 const RESET_CONNECTION: u8 = 0x08;
 const RESET_KEEPING_TRANSACTION: u8 = 0x10;
 
-/// What a packet is.
+/// The packet type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Batch,
@@ -80,9 +80,9 @@ impl Header {
 pub(crate) struct Message {
     pub(crate) kind: Kind,
     pub(crate) body: Vec<u8>,
-    /// The client wants a session as new before this is carried out.
+    /// Whether to reset the session before executing the message.
     pub(crate) reset: bool,
-    /// The client took the message back while it sent it.
+    /// Whether the client cancelled the message while sending it.
     pub(crate) ignored: bool,
 }
 
@@ -95,7 +95,7 @@ pub(crate) struct Assembly {
 }
 
 impl Assembly {
-    /// Adds a packet. Gives the message that it ended.
+    /// Adds a packet, and returns the message if it is now complete.
     pub(crate) fn add(&mut self, header: Header, body: &[u8]) -> io::Result<Option<Message>> {
         if *self.kind.get_or_insert(header.kind) != header.kind {
             return Err(malformed("a packet of another type in the middle of a message"));

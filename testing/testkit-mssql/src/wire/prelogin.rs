@@ -12,14 +12,14 @@ const MARS: u8 = 4;
 const FEDERATED: u8 = 6;
 const END: u8 = 0xff;
 
-/// What a side says about encryption in the first message.
+/// The encryption setting in a pre-login message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encryption {
     /// Only the login is encrypted.
     Off,
     /// Everything is encrypted.
     On,
-    /// Nothing is encrypted: it can't be.
+    /// Encryption is not available.
     NotSupported,
     /// Everything is encrypted, and nothing else is accepted.
     Required,
@@ -45,7 +45,7 @@ impl Encryption {
         }
     }
 
-    /// What a server that is set to `self` answers, by the table in MS-TDS 2.2.6.5.
+    /// Returns the answer of a server with this setting, following MS-TDS 2.2.6.5.
     pub(crate) fn answer(self, client: Self) -> Self {
         match (self, client) {
             (Self::NotSupported, _) => Self::NotSupported,
@@ -57,7 +57,7 @@ impl Encryption {
     }
 }
 
-/// What matters in the client's first message.
+/// The relevant fields of the client's pre-login message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PreLogin {
     pub(crate) encryption: Encryption,

@@ -1,4 +1,4 @@
-//! What a client asks for after its login.
+//! The requests that follow a login.
 
 use std::io;
 
@@ -36,7 +36,7 @@ pub(crate) struct Parameter {
     pub(crate) out: bool,
 }
 
-/// What a client wants of its transaction, not in SQL.
+/// A transaction manager request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TransactionRequest {
     Begin,
@@ -99,7 +99,7 @@ pub(crate) fn transaction(body: &[u8]) -> io::Result<Request> {
     Ok(Request { transaction, body: Body::Transaction(request) })
 }
 
-/// Reads what stands before every request. Gives the transaction.
+/// Reads the headers of a request and returns its transaction.
 fn headers(bytes: &mut Bytes<'_>, body: &[u8]) -> io::Result<u64> {
     let total = bytes.u32()? as usize;
     if total < 4 || total > body.len() {

@@ -12,16 +12,16 @@ const SERVER_ERROR: u16 = 0x100;
 
 const SELECT: u16 = 0xc1;
 
-/// What a message of the server says.
+/// An error or informational message from the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SqlError {
-    /// The number that documentation and programs know it by.
+    /// The error number.
     pub number: i32,
-    /// Tells the places apart where the same error is raised.
+    /// Distinguishes the places that raise the same error.
     pub state: u8,
     /// Severity: 0 to 10 inform, up to 16 are the user's, 20 and more end the connection.
     pub class: u8,
-    /// What it says.
+    /// The message text.
     pub message: String,
     /// The procedure, if it was raised in one.
     pub procedure: String,
@@ -33,14 +33,14 @@ impl SqlError {
         Self { number, state: 1, class: 16, message: message.into(), procedure: String::new() }
     }
 
-    /// With another severity.
+    /// Sets the severity.
     #[must_use]
     pub fn class(mut self, class: u8) -> Self {
         self.class = class;
         self
     }
 
-    /// With another state.
+    /// Sets the state.
     #[must_use]
     pub fn state(mut self, state: u8) -> Self {
         self.state = state;
@@ -66,7 +66,7 @@ enum Done {
 pub(crate) struct Reply {
     tokens: Vec<Vec<u8>>,
     failed: bool,
-    /// It answers the call of a procedure, not a batch.
+    /// Whether the reply is to a procedure call rather than a batch.
     pub(crate) of_call: bool,
 }
 
@@ -77,7 +77,7 @@ impl Reply {
 
     /// The bytes, and the lengths of the tokens in them.
     pub(crate) fn finish(mut self) -> (Vec<u8>, Vec<usize>) {
-        // Only the last end of a statement says that nothing follows.
+        // Only the last DONE token has the MORE flag cleared.
         if self.last_done().is_none() {
             self.done(None);
         }
@@ -162,7 +162,7 @@ impl Reply {
         token.extend(u16::try_from(columns.len()).unwrap_or(u16::MAX).to_le_bytes());
         for (name, kind) in columns {
             token.extend([0; 4]);
-            // It may be null, and its source isn't known.
+            // Flags: nullable, unknown source.
             token.extend(0x0021_u16.to_le_bytes());
             put_type(&mut token, *kind);
             short(&mut token, name);
@@ -279,7 +279,7 @@ impl Reply {
     }
 }
 
-/// A string with its length in one byte. What is longer is cut.
+/// Writes a string with a one-byte length, truncating it if needed.
 fn short(out: &mut Vec<u8>, text: &str) {
     let mut bytes = to_utf16(text);
     bytes.truncate(usize::from(u8::MAX) * 2);

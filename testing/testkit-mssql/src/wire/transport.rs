@@ -15,7 +15,7 @@ fn lock(shared: &Shared) -> MutexGuard<'_, Option<ServerConnection>> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What the client sends.
+/// The read half of a connection.
 #[derive(Debug)]
 pub(crate) struct Receiver {
     stream: TcpStream,
@@ -24,7 +24,7 @@ pub(crate) struct Receiver {
     assembly: Assembly,
 }
 
-/// What the client gets.
+/// The write half of a connection.
 #[derive(Debug)]
 pub(crate) struct Sender {
     stream: TcpStream,
@@ -50,7 +50,7 @@ impl Receiver {
     pub(crate) fn message(&mut self) -> io::Result<Option<Message>> {
         loop {
             let Some((header, body)) = self.packet()? else { return Ok(None) };
-            // An attention may come between two packets of a message, and has none of its own parts.
+            // An attention may arrive between two packets of a message, and is always a single packet.
             if header.kind == Kind::Attention {
                 return Assembly::default().add(header, &body);
             }
@@ -164,7 +164,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// Goes on without encryption, as after a login that alone was encrypted.
+    /// Turns encryption off, for connections that encrypt only the login.
     pub(crate) fn decrypt(&mut self) {
         *lock(&self.tls) = None;
     }
@@ -174,7 +174,7 @@ impl Sender {
     /// Sends bytes as they are, or encrypted if the connection is.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.gate.pass();
-        // What is freed when the server ends isn't granted to anybody.
+        // Don't send grants for locks that the server's shutdown has freed.
         if self.gate.ended() {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
@@ -202,7 +202,7 @@ impl Sender {
     }
 
     pub(crate) fn close(&self) {
-        // It may be closed already.
+        // The socket may already be closed.
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 }

@@ -18,7 +18,7 @@ pub(crate) enum Type {
     Int,
     BigInt,
     Float,
-    /// Characters that fit; more are cut off. `None`: max.
+    /// Text with a maximum length in characters. `None` means `max`.
     Text(Option<u16>),
     Binary,
     DateTime,
@@ -129,7 +129,7 @@ pub(crate) fn put_value(out: &mut Vec<u8>, kind: Type, value: &Value) {
 }
 
 impl Value {
-    /// As a number; what is none is 0.
+    /// Returns the value as an integer, or 0 if it isn't a number.
     pub(crate) fn whole(&self) -> i64 {
         match self {
             Self::Bit(bit) => (*bit).into(),
@@ -205,7 +205,7 @@ pub(crate) fn parameter(bytes: &mut Bytes<'_>) -> io::Result<Value> {
     })
 }
 
-/// A value whose type says how wide it may be, and which itself says how wide it is: 0 for NULL.
+/// Reads a value that has a maximum width and an actual width. A width of 0 means NULL.
 fn narrow<'a>(bytes: &mut Bytes<'a>) -> io::Result<&'a [u8]> {
     let _widest = bytes.u8()?;
     let width = bytes.u8()?;

@@ -52,7 +52,7 @@ fn a_sleep_is_cancelled() {
     assert_eq!(raw.reply(), [Token::Done { kind: 0xfd, status: 0x20 }]);
 }
 
-/// Reads `count` bytes of a reply, cancels, and reads whatever comes. Tells the messages up to the acknowledgement.
+/// Reads `count` bytes of a reply and cancels. Returns the messages up to the acknowledgement.
 fn cancel_after(raw: &mut Raw, count: usize) -> Vec<Vec<Token>> {
     let read = raw.bytes(count);
     raw.attention();
@@ -80,7 +80,7 @@ fn a_lock_that_is_cancelled_at_any_byte_of_its_reply_is_held_and_the_stream_stay
             assert_eq!(messages.len(), 2, "after {count} bytes");
             assert_eq!(messages[0][0], Token::Status(0));
         }
-        // The server had granted it. Only a release makes it free: a client can't know.
+        // The server granted the lock. The client can't know that, so it must release anyway.
         assert_eq!(server.locks().len(), 1);
         let asked =
             raw.ask("IF APPLOCK_MODE('public', 'x', 'Session') <> 'NoLock' EXEC sp_releaseapplock 'x', 'Session'");
@@ -146,7 +146,7 @@ fn the_acknowledgement_itself_is_cut_at_every_byte() {
 }
 
 #[tokio::test]
-async fn many_cancels_that_meet_a_grant_leave_nothing_but_what_a_release_frees() {
+async fn release_cleans_up_after_cancel_races_with_grant() {
     let server = server();
     let mut one = connect(&server).await;
     for round in 0..40_u64 {
@@ -154,7 +154,7 @@ async fn many_cancels_that_meet_a_grant_leave_nothing_but_what_a_release_frees()
         assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
         let waiting = lock(&mut two, "x", "Exclusive", -1);
         assert!(tokio::time::timeout(Duration::from_millis(5), waiting).await.is_err());
-        // The release and the cancel meet, now the one first, now the other.
+        // The release races with the cancellation, in varying order.
         let freed = tokio::spawn(async move {
             tokio::time::sleep(Duration::from_micros(round * 20)).await;
             (release(&mut one, "x").await.unwrap(), one)

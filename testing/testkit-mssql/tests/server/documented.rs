@@ -48,7 +48,7 @@ async fn a_contended_lock_is_refused_at_once_or_after_its_time() {
 }
 
 #[tokio::test]
-async fn who_waited_gets_1() {
+async fn grant_after_a_wait_returns_1() {
     let server = server();
     for timeout in [Some(20_000), Some(-1), None] {
         let (mut one, mut two) = (connect(&server).await, connect(&server).await);
@@ -64,7 +64,7 @@ async fn who_waited_gets_1() {
 }
 
 #[tokio::test]
-async fn no_time_out_given_is_the_sessions_lock_time_out() {
+async fn timeout_defaults_to_the_session_lock_timeout() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
@@ -104,7 +104,7 @@ async fn every_pair_of_modes_over_the_wire() {
 }
 
 #[tokio::test]
-async fn an_own_lock_is_strengthened_when_nobody_is_in_the_way() {
+async fn uncontended_conversion_succeeds() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     assert_eq!(lock(&mut one, "x", "Shared", 0).await, 0);
@@ -141,7 +141,7 @@ async fn a_deadlock_is_minus_3_for_one_side_and_the_other_gets_the_lock() {
 }
 
 #[tokio::test]
-async fn the_owner_transaction_needs_one_and_ends_with_it() {
+async fn transaction_lock_needs_a_transaction_and_ends_with_it() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     // The default owner is the transaction.
@@ -152,7 +152,7 @@ async fn the_owner_transaction_needs_one_and_ends_with_it() {
         if let Some(owner) = owner {
             command.bind_param("@LockOwner", owner.to_owned());
         }
-        // The procedure only informs of it.
+        // The procedure reports this as information, not as an error.
         let result = command.exec(&mut one).await.unwrap().into_command_result().await.unwrap();
         assert_eq!(result.return_code().cast_signed(), -999);
     }
@@ -193,7 +193,7 @@ async fn a_lock_of_the_session_outlives_its_transactions() {
 }
 
 #[tokio::test]
-async fn what_is_not_held_by_oneself_is_not_released() {
+async fn only_the_owner_can_release() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     assert_eq!(number(release(&mut one, "x").await), 1223);
@@ -205,9 +205,9 @@ async fn what_is_not_held_by_oneself_is_not_released() {
     assert_eq!(number(two.simple_query(status).await.unwrap().into_results().await), 1223);
 }
 
-/// Under `XACT_ABORT` a release of what isn't held costs the caller his transaction.
+/// With `XACT_ABORT`, releasing a lock that isn't held aborts the transaction.
 #[tokio::test]
-async fn an_error_of_a_release_aborts_a_transaction_that_wants_it() {
+async fn failed_release_aborts_the_transaction_with_xact_abort() {
     let server = server();
     let mut one = connect(&server).await;
     batch(&mut one, "SET XACT_ABORT ON").await.unwrap();
@@ -259,7 +259,7 @@ async fn mode_and_test_of_the_holder_and_of_others() {
     assert_eq!(text(&mut two, mode).await, "NoLock");
     assert_eq!(int(&mut one, test).await, 1);
     assert_eq!(int(&mut two, test).await, 0);
-    // Of a transaction it can be asked in one only.
+    // Testing a lock for a transaction requires an open transaction.
     let of_transaction = "SELECT APPLOCK_TEST('public', 'x', 'Exclusive', 'Transaction')";
     assert_eq!(number(batch(&mut two, of_transaction).await), 3918);
     two.begin_transaction().await.unwrap();

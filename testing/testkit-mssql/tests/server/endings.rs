@@ -1,4 +1,4 @@
-//! What is left when a session ends, in every way that one can.
+//! Tests the cleanup after each way in which a session can end.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ fn server() -> StandIn {
 }
 
 #[tokio::test]
-async fn a_holder_that_is_gone_makes_room() {
+async fn disconnect_releases_locks() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
@@ -58,7 +58,7 @@ async fn a_session_that_is_killed_holds_nothing() {
 }
 
 #[tokio::test]
-async fn what_a_killed_session_held_is_free_at_once() {
+async fn kill_frees_locks_immediately() {
     let server = server();
     let mut one = connect(&server).await;
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
@@ -71,7 +71,7 @@ async fn what_a_killed_session_held_is_free_at_once() {
 }
 
 #[tokio::test]
-async fn a_waiter_that_is_killed_is_told() {
+async fn killed_waiter_gets_an_error() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
@@ -87,7 +87,7 @@ async fn a_waiter_that_is_killed_is_told() {
 }
 
 #[tokio::test]
-async fn a_session_that_does_nothing_is_closed_if_the_server_is_so() {
+async fn idle_limit_closes_idle_sessions() {
     let server = server();
     let mut one = connect(&server).await;
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);

@@ -1,10 +1,10 @@
-//! What goes together, what two modes make, and how a hold is counted. The tables are written out, as Microsoft
-//! documents them, and not computed.
+//! Tests the compatibility and unions of modes, and reference counts. The tables are copied from Microsoft's
+//! documentation, not computed.
 
 use pilotman_testkit_mssql::Mode::{
     self, Exclusive, IntentExclusive, IntentShared, Shared, SharedIntentExclusive, Update, UpdateIntentExclusive,
 };
-use pilotman_testkit_mssql::locks::{Asked, Key, NotHeld, Owner, Table};
+use pilotman_testkit_mssql::locks::{Key, NotHeld, Owner, RequestOutcome, Table};
 
 const MODES: [Mode; 7] =
     [IntentShared, Shared, Update, IntentExclusive, SharedIntentExclusive, UpdateIntentExclusive, Exclusive];
@@ -43,7 +43,7 @@ fn key() -> Key {
 fn every_pair_of_modes_goes_together_as_the_table_says() {
     for (held, row) in MODES.into_iter().zip(TOGETHER) {
         for (asked, expected) in MODES.into_iter().zip(row) {
-            assert_eq!(held.goes_with(asked), expected, "{held} and {asked}");
+            assert_eq!(held.is_compatible_with(asked), expected, "{held} and {asked}");
         }
     }
 }
@@ -54,10 +54,10 @@ fn every_pair_that_can_be_asked_for_is_granted_or_refused_by_the_table() {
         for (asked, expected) in MODES.into_iter().zip(row) {
             let mut table = Table::default();
             let (first, second) = (Owner::session(51), Owner::session(52));
-            assert_eq!(table.ask(first, &key(), held, false), Asked::Granted);
+            assert_eq!(table.ask(first, &key(), held, false), RequestOutcome::Granted);
             assert_eq!(table.would_grant(second, &key(), asked), expected);
             let became = table.ask(second, &key(), asked, false);
-            assert_eq!(became == Asked::Granted, expected, "{held} is held, {asked} is asked for: {became:?}");
+            assert_eq!(became == RequestOutcome::Granted, expected, "{held} is held, {asked} is asked for: {became:?}");
             assert_eq!(table.mode(second, &key()).is_some(), expected);
         }
     }
@@ -70,7 +70,7 @@ fn one_owner_holds_the_union_of_what_it_asked_for() {
             let mut table = Table::default();
             let owner = Owner::session(51);
             table.ask(owner, &key(), held, false);
-            assert_eq!(table.ask(owner, &key(), asked, false), Asked::Granted);
+            assert_eq!(table.ask(owner, &key(), asked, false), RequestOutcome::Granted);
             assert_eq!(table.mode(owner, &key()), Some(expected), "{held}, then {asked}");
             // The stronger mode stays until the last release, whatever was asked for last.
             assert_eq!(table.count(owner, &key()), 2);
@@ -92,12 +92,12 @@ fn names_are_compared_as_they_are_and_cut_after_255_characters() {
     let long = "a".repeat(255);
     assert_eq!(Key::new("locks", "public", &format!("{long}b")), Key::new("locks", "public", &long));
     assert_ne!(Key::new("locks", "public", &long[..254]), Key::new("locks", "public", &long));
-    // A sign of two units doesn't fit into the last place.
+    // A surrogate pair doesn't fit into the last unit.
     assert_eq!(Key::new("locks", "public", &format!("{}😀", &long[..254])).resource.len(), 254);
 }
 
 #[test]
-fn what_can_be_asked_for_is_named_in_any_case() {
+fn mode_names_ignore_case() {
     for mode in ASKED {
         assert_eq!(Mode::requested(&mode.name().to_uppercase()), Some(mode));
     }

@@ -1,4 +1,4 @@
-//! The stand-in before tedious, the driver for Node.js that Microsoft documents.
+//! Tests the stand-in with tedious, the Node.js driver that Microsoft documents.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,7 +7,7 @@ use pilotman_testkit_mssql::StandIn;
 
 const TEDIOUS: &str = "tedious@19.2.2";
 
-/// Installs the driver into the build directory, and tells where its modules are.
+/// Installs the driver into the build directory, and returns the path of its modules.
 fn tedious() -> PathBuf {
     let prefix = Path::new(env!("CARGO_TARGET_TMPDIR")).join("npm");
     let mut npm = Command::new("npm");

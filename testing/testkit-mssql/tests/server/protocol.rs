@@ -12,7 +12,7 @@ fn server() -> StandIn {
 }
 
 #[test]
-fn what_each_side_says_about_encryption_gives_the_documented_answer() {
+fn encryption_is_negotiated_as_documented() {
     // Columns: the client says off (0), on (1), not supported (2), required (3).
     let table = [
         (Encryption::NotSupported, [2, 2, 2, 2]),
@@ -34,7 +34,7 @@ fn what_each_side_says_about_encryption_gives_the_documented_answer() {
 }
 
 #[test]
-fn a_login_is_told_its_database_and_its_packet_size() {
+fn login_reply_has_database_and_packet_size() {
     let server = server();
     let mut raw = Raw::open(&server);
     raw.send(PRELOGIN, LAST, &prelogin(2));
@@ -137,7 +137,7 @@ fn a_request_names_the_transaction_that_is_open() {
 }
 
 #[test]
-fn what_is_not_tds_ends_the_connection_and_nothing_else() {
+fn invalid_tds_ends_only_its_connection() {
     let server = server();
     let headers = Raw::login(&server, 4096).headers();
     let mut number_without_end = headers.clone();
@@ -171,7 +171,7 @@ fn what_is_not_tds_ends_the_connection_and_nothing_else() {
         // The server may have closed it by now.
         let _ = raw.stream.shutdown(std::net::Shutdown::Write);
         let mut rest = Vec::new();
-        // It is closed, with or without a word.
+        // The server closes the connection, with or without a reply.
         if let Err(error) = std::io::Read::read_to_end(&mut raw.stream, &mut rest) {
             assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "{first:?}");
         }
@@ -215,7 +215,7 @@ fn a_spoilt_message_has_a_reply_or_ends_the_connection() {
         body.truncate(body.len() - random(2) * random(body.len()));
         let mut raw = Raw::login(&server, 4096);
         raw.send(kind, LAST, &body);
-        // Whatever it is: it comes, or the end does. Who waits for a lock would time out here.
+        // Expect a reply or a disconnect. A request that waited for a lock would time out here.
         let mut first = [0];
         match std::io::Read::read(&mut raw.stream, &mut first) {
             Ok(0) => {}

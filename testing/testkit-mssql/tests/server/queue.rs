@@ -1,7 +1,7 @@
-//! Who comes next, and who is never served: the lock table without a socket.
+//! Tests queue order and deadlocks on the lock table, without a socket.
 
 use pilotman_testkit_mssql::Mode::{self, Exclusive, IntentExclusive, IntentShared, Shared, Update};
-use pilotman_testkit_mssql::locks::{Asked, Key, Owner, Table, Ticket, Waiting};
+use pilotman_testkit_mssql::locks::{Key, Owner, RequestOutcome, Table, Ticket, Waiting};
 
 fn key(name: &str) -> Key {
     Key::new("locks", "public", name)
@@ -13,7 +13,7 @@ fn session(id: i32) -> Owner {
 
 fn wait(table: &mut Table, id: i32, name: &str, mode: Mode) -> Ticket {
     match table.ask(session(id), &key(name), mode, true) {
-        Asked::Waits(ticket) => ticket,
+        RequestOutcome::Waits(ticket) => ticket,
         other => panic!("{id} was to wait, not {other:?}"),
     }
 }
@@ -23,7 +23,7 @@ fn holders(table: &Table) -> Vec<i32> {
 }
 
 #[test]
-fn who_came_first_is_served_first() {
+fn waiters_are_served_in_arrival_order() {
     let mut table = Table::default();
     table.ask(session(1), &key("x"), Exclusive, false);
     for id in 2..6 {
@@ -43,9 +43,9 @@ fn readers_behind_a_writer_wait_for_it_and_come_together() {
     let mut table = Table::default();
     table.ask(session(1), &key("x"), Shared, false);
     wait(&mut table, 2, "x", Exclusive);
-    // It would go with the reader that holds, but a writer waits.
+    // The request is compatible with the holder, but a writer is waiting.
     assert!(!table.would_grant(session(3), &key("x"), Shared));
-    assert_eq!(table.ask(session(3), &key("x"), Shared, false), Asked::Refused);
+    assert_eq!(table.ask(session(3), &key("x"), Shared, false), RequestOutcome::Refused);
     wait(&mut table, 3, "x", Shared);
     wait(&mut table, 4, "x", Shared);
     table.release(session(1), &key("x")).unwrap();
@@ -55,21 +55,21 @@ fn readers_behind_a_writer_wait_for_it_and_come_together() {
 }
 
 #[test]
-fn who_goes_with_all_that_wait_need_not_wait() {
+fn request_compatible_with_all_waiters_skips_the_queue() {
     let mut table = Table::default();
     table.ask(session(1), &key("x"), Update, false);
     wait(&mut table, 2, "x", Update);
-    // Shared goes with the holder and with the one that waits.
-    assert_eq!(table.ask(session(3), &key("x"), Shared, false), Asked::Granted);
+    // Shared is compatible with both the holder and the waiter.
+    assert_eq!(table.ask(session(3), &key("x"), Shared, false), RequestOutcome::Granted);
 }
 
 #[test]
-fn a_holder_that_asks_again_does_not_stand_in_line() {
+fn reentrant_request_skips_the_queue() {
     let mut table = Table::default();
     table.ask(session(1), &key("x"), Shared, false);
     wait(&mut table, 2, "x", Exclusive);
-    assert_eq!(table.ask(session(1), &key("x"), Shared, false), Asked::Granted);
-    assert_eq!(table.ask(session(1), &key("x"), Exclusive, false), Asked::Granted);
+    assert_eq!(table.ask(session(1), &key("x"), Shared, false), RequestOutcome::Granted);
+    assert_eq!(table.ask(session(1), &key("x"), Exclusive, false), RequestOutcome::Granted);
     assert_eq!(table.mode(session(1), &key("x")), Some(Exclusive));
 }
 
@@ -81,10 +81,10 @@ fn an_upgrade_waits_for_readers_and_goes_before_new_requests() {
     wait(&mut table, 3, "x", Exclusive);
     let upgrade = wait(&mut table, 1, "x", Exclusive);
     assert!(table.rows().iter().any(|row| row.converts && !row.granted && row.owner == session(1)));
-    // It keeps what it has while it waits.
+    // The session keeps its mode while it waits.
     assert_eq!(table.mode(session(1), &key("x")), Some(Update));
     table.release(session(2), &key("x")).unwrap();
-    assert_eq!(table.look(upgrade), Waiting::Granted);
+    assert_eq!(table.status(upgrade), Waiting::Granted);
     assert_eq!(table.mode(session(1), &key("x")), Some(Exclusive));
 }
 
@@ -96,25 +96,25 @@ fn an_upgrade_that_came_later_is_served_before_a_new_request() {
     let newcomer = wait(&mut table, 3, "x", Shared);
     let upgrade = wait(&mut table, 2, "x", Exclusive);
     table.release(session(1), &key("x")).unwrap();
-    assert_eq!((table.look(upgrade), table.look(newcomer)), (Waiting::Granted, Waiting::Still));
+    assert_eq!((table.status(upgrade), table.status(newcomer)), (Waiting::Granted, Waiting::Still));
 }
 
 #[test]
-fn who_gives_up_makes_room_for_those_behind() {
+fn cancelled_wait_unblocks_later_waiters() {
     let mut table = Table::default();
     table.ask(session(1), &key("x"), Shared, false);
     let writer = wait(&mut table, 2, "x", Exclusive);
     let reader = wait(&mut table, 3, "x", Shared);
     assert_eq!(table.end_wait(&key("x"), writer), Waiting::Still);
-    assert_eq!(table.look(reader), Waiting::Granted);
+    assert_eq!(table.status(reader), Waiting::Granted);
     assert_eq!(table.take_woken(), [3]);
-    // Who gives up just after it was served holds the lock.
+    // A waiter that gives up just after its grant holds the lock.
     assert_eq!(table.end_wait(&key("x"), reader), Waiting::Granted);
     assert_eq!(holders(&table), [1, 3]);
 }
 
 #[test]
-fn whoever_is_gone_holds_nothing_and_waits_for_nothing() {
+fn ended_session_leaves_no_holds_or_waits() {
     let mut table = Table::default();
     table.ask(session(1), &key("x"), Exclusive, false);
     table.ask(session(1), &key("y"), Exclusive, false);
@@ -133,11 +133,11 @@ fn a_transaction_and_its_session_are_two_owners_that_share() {
     let mut table = Table::default();
     let own = Owner::transaction(1, 7);
     table.ask(own, &key("x"), Exclusive, false);
-    assert_eq!(table.ask(session(1), &key("x"), Exclusive, false), Asked::Granted);
+    assert_eq!(table.ask(session(1), &key("x"), Exclusive, false), RequestOutcome::Granted);
     table.forget(|owner| owner == own);
-    assert_eq!(table.ask(session(2), &key("x"), Exclusive, false), Asked::Refused);
+    assert_eq!(table.ask(session(2), &key("x"), Exclusive, false), RequestOutcome::Refused);
     table.release(session(1), &key("x")).unwrap();
-    assert_eq!(table.ask(session(2), &key("x"), Exclusive, false), Asked::Granted);
+    assert_eq!(table.ask(session(2), &key("x"), Exclusive, false), RequestOutcome::Granted);
 }
 
 #[test]
@@ -149,12 +149,12 @@ fn a_cycle_of_two_has_one_victim_and_the_other_goes_on() {
     assert!(table.resolve_deadlocks(|_| 0).is_empty());
     let second = wait(&mut table, 2, "a", Exclusive);
     assert_eq!(table.resolve_deadlocks(|_| 0), [2]);
-    assert_eq!(table.look(second), Waiting::Victim);
-    assert_eq!(table.look(first), Waiting::Still);
+    assert_eq!(table.status(second), Waiting::Victim);
+    assert_eq!(table.status(first), Waiting::Still);
     // The victim keeps what it has: the caller decides.
     assert_eq!(table.mode(session(2), &key("b")), Some(Exclusive));
     table.release(session(2), &key("b")).unwrap();
-    assert_eq!(table.look(first), Waiting::Granted);
+    assert_eq!(table.status(first), Waiting::Granted);
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn the_lower_priority_is_the_victim() {
 }
 
 #[test]
-fn long_cycles_and_upgrades_are_deadlocks_and_a_line_is_none() {
+fn long_cycles_and_upgrades_deadlock_but_chains_do_not() {
     let mut line = Table::default();
     line.ask(session(0), &key("0"), Exclusive, false);
     for id in 1..200 {

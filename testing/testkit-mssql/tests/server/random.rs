@@ -1,7 +1,7 @@
-//! What holds whatever happens to the lock table, tried with random steps. The seed of a step that fails is told.
+//! Checks the invariants of the lock table with random steps. A failure prints its seed.
 
 use pilotman_testkit_mssql::Mode::{self, Exclusive, IntentExclusive, IntentShared, Shared, Update};
-use pilotman_testkit_mssql::locks::{Asked, Key, Owner, Table, Ticket, Waiting};
+use pilotman_testkit_mssql::locks::{Key, Owner, RequestOutcome, Table, Ticket, Waiting};
 
 /// Random numbers that are the same every time (xorshift).
 struct Random(u64);
@@ -19,7 +19,7 @@ const MODES: [Mode; 5] = [IntentShared, Shared, Update, IntentExclusive, Exclusi
 const SESSIONS: u64 = 6;
 const STEPS: usize = 400;
 
-/// What a model of one session knows: what it was granted and how often, and what it waits for.
+/// A model of one session's holds and waits.
 #[derive(Default)]
 struct Session {
     held: Vec<(Key, Mode, u32)>,
@@ -35,13 +35,13 @@ impl Session {
     }
 }
 
-/// Compares the table with what the sessions know, and looks for holders that exclude each other and for waiters that
-/// nothing is in the way of.
+/// Compares the table with the models. Checks that no holders conflict and that every waiter has a blocker.
 fn check(table: &Table, sessions: &[Session], seed: u64) {
     let rows = table.rows();
     for (place, row) in rows.iter().enumerate() {
         let before = rows[..place].iter().filter(|other| other.key == row.key && other.owner != row.owner);
-        let mut in_the_way = before.filter(|other| !other.mode.goes_with(row.mode) && (other.granted || !row.converts));
+        let mut in_the_way =
+            before.filter(|other| !other.mode.is_compatible_with(row.mode) && (other.granted || !row.converts));
         assert_eq!(in_the_way.next().is_none(), row.granted, "seed {seed}: {row:?} in {rows:#?}");
     }
     for (id, session) in sessions.iter().enumerate() {
@@ -91,9 +91,9 @@ fn run(seed: u64) {
             (choice, None) => {
                 let would = table.would_grant(owner, key, mode);
                 match table.ask(owner, key, mode, choice > 6) {
-                    Asked::Granted => session.granted(key, mode),
-                    Asked::Waits(ticket) => session.waits = Some((key.clone(), mode, ticket)),
-                    Asked::Refused => {}
+                    RequestOutcome::Granted => session.granted(key, mode),
+                    RequestOutcome::Waits(ticket) => session.waits = Some((key.clone(), mode, ticket)),
+                    RequestOutcome::Refused => {}
                 }
                 assert_eq!(
                     would,
@@ -105,7 +105,7 @@ fn run(seed: u64) {
         assert!(table.resolve_deadlocks(|_| 0).is_empty(), "seed {seed}");
         for session in &mut sessions {
             if let Some((key, mode, ticket)) = session.waits.take() {
-                match table.look(ticket) {
+                match table.status(ticket) {
                     Waiting::Still => session.waits = Some((key, mode, ticket)),
                     decided => {
                         assert_eq!(table.end_wait(&key, ticket), decided);
@@ -123,7 +123,7 @@ fn run(seed: u64) {
 }
 
 #[test]
-fn nobody_holds_what_another_excludes_and_nobody_waits_for_nothing() {
+fn holders_never_conflict_and_waiters_always_have_a_blocker() {
     for seed in 0..100 {
         run(seed);
     }

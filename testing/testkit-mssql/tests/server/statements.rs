@@ -1,4 +1,4 @@
-//! What a backend asks, with the real driver.
+//! Tests the backend's statements with the real driver.
 
 use crate::common::{batch, connect, int, number, text};
 use pilotman_testkit_mssql::{Permissions, StandIn};
@@ -35,7 +35,7 @@ async fn a_loop_takes_the_first_free_permit() {
 }
 
 #[tokio::test]
-async fn sequences_are_made_once_and_go_on() {
+async fn sequences_are_created_once_and_increase() {
     let server = StandIn::start().expect("a server");
     let mut driver = connect(&server).await;
     let next = "SELECT NEXT VALUE FOR [dbo].[tokens]";
@@ -61,7 +61,7 @@ async fn sequences_are_made_once_and_go_on() {
 }
 
 #[tokio::test]
-async fn who_holds_and_who_waits_is_seen_in_the_views() {
+async fn views_show_holders_and_waiters() {
     let server = StandIn::start().expect("a server");
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     let name = "x".repeat(40);
@@ -91,7 +91,7 @@ async fn who_holds_and_who_waits_is_seen_in_the_views() {
 }
 
 #[tokio::test]
-async fn what_a_doctor_asks_is_answered_by_the_settings() {
+async fn doctor_queries_reflect_the_settings() {
     let server = StandIn::start().expect("a server");
     let mut driver = connect(&server).await;
     let query = "SELECT CAST(HAS_PERMS_BY_NAME('sys.sp_getapplock', 'OBJECT', 'EXECUTE') AS int), CAST(HAS_PERMS_BY_NAME('sys.sp_releaseapplock', 'OBJECT', 'EXECUTE') AS int), CAST(HAS_PERMS_BY_NAME(NULL, NULL, 'VIEW SERVER STATE') AS int), CAST(HAS_PERMS_BY_NAME(NULL, NULL, 'ALTER ANY CONNECTION') AS int), CAST(HAS_PERMS_BY_NAME('dbo', 'SCHEMA', 'CREATE SEQUENCE') AS int), CAST(SERVERPROPERTY('IsHadrEnabled') AS int), CAST(DATABASEPROPERTYEX(DB_NAME(), 'Updateability') AS nvarchar(30)), CAST(@@MAX_CONNECTIONS AS int), SUSER_SNAME()";
@@ -118,7 +118,7 @@ async fn what_a_doctor_asks_is_answered_by_the_settings() {
 }
 
 #[tokio::test]
-async fn the_state_of_a_transaction_is_told() {
+async fn transaction_state_is_reported() {
     let server = StandIn::start().expect("a server");
     let mut driver = connect(&server).await;
     let query = "SELECT CAST(XACT_STATE() AS int), APPLOCK_MODE('public', @P1, 'Session'), CASE WHEN XACT_STATE() <> 0 THEN APPLOCK_MODE('public', @P1, 'Transaction') END";

@@ -160,7 +160,7 @@ fn a_conversion_that_fails_keeps_the_mode() {
 }
 
 #[test]
-fn a_deadlock_is_told_to_who_completes_it() {
+fn request_that_closes_a_cycle_gets_the_deadlock() {
     let table = Arc::new(LockTable::default());
     let (one, two) = (table.open(), table.open());
     table.request(one, ID, X, 0, false).unwrap();
@@ -228,7 +228,7 @@ fn an_interrupt_ends_the_wait_and_nothing_else() {
 }
 
 #[test]
-fn a_transaction_ends_only_what_was_asked_to() {
+fn commit_frees_only_release_on_commit_locks() {
     let table = LockTable::default();
     let sid = table.open();
     table.request(sid, ID, X, 0, false).unwrap();

@@ -94,7 +94,7 @@ fn runs_the_backends_blocks() {
     assert_eq!(locks.len(), 1);
     assert_eq!(locks[0].name.as_deref(), Some("a name: \u{e9}\u{1f512}"));
     assert_eq!((locks[0].held, locks[0].wanted), (Some(Mode::X), None));
-    // Again and again: what the driver sends of a statement it knows is shorter.
+    // Repeat, because the driver sends a shorter message for a cached statement.
     for _ in 0..3 {
         assert_eq!(request(&connection, &handle, X, 0).unwrap(), 4, "owned already");
         assert_eq!(convert(&connection, &handle, 2, 0).unwrap(), 0);
@@ -143,7 +143,7 @@ fn answers_queries_of_dual() {
 }
 
 #[test]
-fn what_it_does_not_know_is_an_error_and_noted() {
+fn unknown_statement_fails_and_is_recorded() {
     let stand_in = StandIn::start().unwrap();
     let connection = connect(&stand_in);
     let unknown = ["BEGIN SYS.SOMETHING; END;", "BEGIN NULL", "SELECT 1 FROM v$session", "BEGIN :x := 'open; END;"];

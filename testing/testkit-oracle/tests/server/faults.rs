@@ -1,4 +1,4 @@
-//! Replies that are cut and that stall, at every byte; calls that take too long; a server that stands still.
+//! Tests replies that are cut or stalled at every byte, slow calls, and a frozen server.
 //!
 //! The driver has to give an error or the right answer. Where it does something worse, the test says what: the backend
 //! must live with it.
@@ -40,7 +40,7 @@ fn log_in(stand_in: &StandIn) -> Result<Connection, Error> {
     connect_as(stand_in, "pilotman", "a-password", "STANDIN")
 }
 
-/// Runs `case` for all numbers, some at a time, and gives what came of each.
+/// Runs `case` for all numbers with limited concurrency, and returns the results.
 fn for_each<T: Send + 'static>(numbers: impl IntoIterator<Item = usize>, case: fn(usize) -> T) -> Vec<T> {
     let mut results = Vec::new();
     for numbers in numbers.into_iter().collect::<Vec<_>>().chunks(CLIENTS) {
@@ -112,7 +112,7 @@ fn a_reply_that_is_cut_is_an_error() {
     }
 }
 
-/// The reply stalls after so many bytes and never goes on: whether it was all of it, after all.
+/// Stalls a reply after `count` bytes. Returns whether those bytes were the whole reply.
 fn stalls(reply: Reply, count: usize) -> bool {
     let stand_in = StandIn::start().unwrap();
     let mut connection = connect(&stand_in);
@@ -125,7 +125,7 @@ fn stalls(reply: Reply, count: usize) -> bool {
     match result {
         Ok(is_right) => {
             assert!(is_right, "{reply:?} {count}");
-            // On this server it would log off for ever.
+            // Otherwise the driver would hang while logging off.
             stand_in.disconnect(connection.session_id().unwrap() as u32);
             return true;
         }
@@ -154,7 +154,7 @@ fn a_reply_that_stalls_costs_two_call_time_outs() {
 }
 
 #[test]
-fn a_reply_that_goes_on_too_late_is_never_anothers() {
+fn late_reply_is_never_mistaken_for_another() {
     let results = for_each(0..70, |count| {
         let stand_in = Arc::new(StandIn::start().unwrap());
         let mut connection = connect(&stand_in);
@@ -256,7 +256,7 @@ fn breaks_the_answer_to_an_interrupt(fault: Fault) {
     let (result, waiter) = result.expect("it hangs").unwrap_or_else(|_| panic!("{fault:?}: panics"));
     let error = result.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::UnableToRecover | ErrorKind::CallTimeoutExceeded), "{fault:?}: {error}");
-    // Lest it log off for ever, if it believes that it has recovered.
+    // Otherwise a driver that believes it has recovered would hang while logging off.
     stand_in.disconnect(waiter.session_id().unwrap() as u32);
 }
 
@@ -290,7 +290,7 @@ fn a_login_that_stalls_hangs_for_ever() {
 }
 
 #[test]
-fn a_server_that_stands_still() {
+fn calls_to_a_frozen_server() {
     let stand_in = Arc::new(StandIn::start().unwrap());
     let connection = connect(&stand_in);
     first_request(&connection, "name", X, 0).unwrap();
@@ -299,9 +299,9 @@ fn a_server_that_stands_still() {
     dropped.set_call_timeout(Some(SHORT)).unwrap();
     stand_in.freeze();
     assert!(matches!(connection.ping().unwrap_err().kind(), ErrorKind::UnableToRecover));
-    // It has closed the socket: this doesn't hang.
+    // The driver has closed the socket, so this drop doesn't hang.
     drop(connection);
-    // This does, for the driver takes the call time-out back before it logs off.
+    // This drop hangs, because the driver clears the call timeout before it logs off.
     let dropping = thread::spawn(move || drop(dropped));
     let logging_in = Arc::clone(&stand_in);
     let login = thread::spawn(move || log_in(&logging_in).map(drop));
@@ -314,7 +314,7 @@ fn a_server_that_stands_still() {
     wait_until("the locks are free", || stand_in.locks().is_empty());
 }
 
-/// What tells the test below that it runs in the process that is to die.
+/// The variable that marks the child process, which is expected to abort.
 const VICTIM: &str = "PILOTMAN_TESTKIT_ORACLE_VICTIM";
 
 #[test]
@@ -326,7 +326,7 @@ fn the_driver_aborts_the_process_when_a_reply_stalls_in_the_middle() {
             .env(VICTIM, "1")
             .output()
             .unwrap();
-        // If this fails, the driver has been mended: so much the better.
+        // If this fails, the driver's bug has been fixed.
         assert!(!victim.status.success());
         let said = String::from_utf8_lossy(&victim.stderr).into_owned();
         assert!(

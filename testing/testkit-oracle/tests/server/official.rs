@@ -1,4 +1,4 @@
-//! The stand-in before python-oracledb, Oracle's driver for Python.
+//! Tests the stand-in with python-oracledb, Oracle's Python driver.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,7 +7,7 @@ use pilotman_testkit_oracle::{Settings, StandIn};
 
 const DRIVER: &str = "oracledb==26.2.0";
 
-/// Installs the driver into the build directory, and tells where.
+/// Installs the driver into the build directory, and returns its path.
 fn driver() -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("python");
     let mut pip = Command::new("python3");

@@ -1,4 +1,4 @@
-//! What the tests with the real driver share.
+//! Helpers for tests with the real driver.
 
 #![allow(dead_code, reason = "every test program uses its own part")]
 
@@ -16,7 +16,7 @@ pub(crate) type Driver = Client<Compat<TcpStream>>;
 /// Far more than anything here takes.
 pub(crate) const LONG: Duration = Duration::from_secs(30);
 
-/// What the driver needs to reach `server`, without encryption but for the login.
+/// Returns a driver configuration for `server` that encrypts only the login.
 pub(crate) fn config(server: &StandIn) -> Config {
     let (user, password) = server.credentials();
     let mut config = Config::new();
@@ -79,7 +79,7 @@ async fn status(command: Command<'_>, driver: &mut Driver) -> tiberius::Result<i
     Ok(i32::from_ne_bytes(result.return_code().to_ne_bytes()))
 }
 
-/// The number of the error that the server told.
+/// Returns the number of the server's error.
 pub(crate) fn number<T: std::fmt::Debug>(result: tiberius::Result<T>) -> u32 {
     match result {
         Err(tiberius::error::Error::Server(error)) => error.code(),
@@ -108,7 +108,7 @@ pub(crate) async fn batch(driver: &mut Driver, text: &str) -> tiberius::Result<(
     driver.simple_query(text).await?.into_results().await.map(|_| ())
 }
 
-/// Waits until so many requests for `resource` wait.
+/// Waits until `resource` has the given number of waiters.
 pub(crate) async fn until_waiting(server: &StandIn, resource: &str, count: usize) {
     let until = std::time::Instant::now() + LONG;
     let waiting = || server.locks().iter().filter(|row| !row.granted && row.resource == resource).count();

@@ -17,7 +17,7 @@ pub(crate) const PRELOGIN: u8 = 0x12;
 pub(crate) const LAST: u8 = 0x01;
 pub(crate) const RESET: u8 = 0x08;
 
-/// What a reply consists of.
+/// A token of a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Token {
     Columns(usize),
@@ -44,7 +44,7 @@ pub(crate) struct Raw {
 }
 
 impl Raw {
-    /// Connected, and nothing else.
+    /// Connects without logging in.
     pub(crate) fn open(server: &StandIn) -> Self {
         let stream = TcpStream::connect(server.address()).expect("a connection");
         stream.set_nodelay(true).unwrap();
@@ -79,7 +79,7 @@ impl Raw {
         self.send(BATCH, LAST, &body);
     }
 
-    /// Has procedures not tell of each of their statements.
+    /// Turns `NOCOUNT` on.
     pub(crate) fn quiet(mut self) -> Self {
         self.ask("SET NOCOUNT ON");
         self
@@ -199,7 +199,7 @@ impl Raw {
         self.tokens(&body)
     }
 
-    /// What a batch gives.
+    /// Runs a batch and returns its reply.
     pub(crate) fn ask(&mut self, text: &str) -> Vec<Token> {
         self.batch(text);
         self.reply()

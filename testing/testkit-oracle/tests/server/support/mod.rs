@@ -1,4 +1,4 @@
-//! What the tests share: the real driver, and the statements of the backend.
+//! Test helpers: the real driver and the backend's statements.
 #![allow(dead_code, missing_docs, unreachable_pub)]
 
 use std::sync::mpsc;
@@ -35,7 +35,7 @@ pub fn connect_as(stand_in: &StandIn, user: &str, password: &str, service: &str)
     oracledb::connect(config)
 }
 
-/// A session, with a call time-out that nothing here comes near unless it's meant to.
+/// A session, with a call timeout that nothing here comes near unless it's meant to.
 pub fn connect(stand_in: &StandIn) -> Connection {
     let settings = stand_in.settings();
     let connection = connect_as(stand_in, &settings.user, &settings.password, &settings.service).expect("the login");
@@ -92,13 +92,13 @@ pub fn within<T: Send + 'static>(
     let (sender, receiver) = mpsc::channel();
     let thread = thread::spawn(move || {
         let result = call();
-        // Nobody hears it if it took too long.
+        // The receiver is gone if the call timed out.
         let _ = sender.send(());
         result
     });
     match receiver.recv_timeout(limit) {
         Err(mpsc::RecvTimeoutError::Timeout) => None,
-        // It has ended, or is about to.
+        // The thread has ended, or is about to.
         Ok(()) | Err(mpsc::RecvTimeoutError::Disconnected) => Some(thread.join()),
     }
 }
