@@ -1,4 +1,4 @@
-//! The backend as the engine sees it.
+//! Implements the engine's backend interface for one Redis.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,7 +22,7 @@ use crate::options::RedisNode;
 use crate::scripts::Script;
 use crate::{doctor, dotnet, inspect, process, scripts, waiting};
 
-/// As many holds are renewed by one script at most: it must not keep others from the server for long.
+/// The most holds that one script renews. A larger batch would block the server for too long.
 const BATCH: usize = 128;
 
 /// Locks on one Redis or Valkey.
@@ -35,7 +35,7 @@ impl RedisBackend {
     pub const SHORTEST_LEASE: Duration = Duration::from_millis(100);
     /// The longest lease.
     pub const LONGEST_LEASE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-    /// The lease of locks that name none.
+    /// The lease of locks whose options set none.
     pub const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
     /// Locks on this Redis. Nothing is connected before the first lock, or [`Locks::check`](pilotman_core::Locks::check).
@@ -59,7 +59,7 @@ impl fmt::Debug for RedisBackend {
     }
 }
 
-/// A hold and its place among those that are to be renewed.
+/// A hold and its index in the renewal request.
 type Nth = (usize, Arc<Holding>);
 
 /// The script that renews holds of a lock.
@@ -76,18 +76,18 @@ impl RedisBackend {
         RedisLock::new(&self.node.spec, target)
     }
 
-    /// The lock as attempts and holds use it.
+    /// Prepares the keys and settings of a lock.
     fn prepared(&self, target: &Target, options: &LockOptions) -> Result<RedisLock> {
         let mut lock = self.lock(target)?;
         if lock.kind == Kind::Mutex {
             lock.turns = LockTurns::new(FreeTurns::with_share(self.node.spec.leave_free)?, lock.keys.slot);
         }
-        // Free turns begin by the time in the token.
+        // Free turns are scheduled from the time in the token.
         lock.needs_token = !options.declines_token() || lock.turns.arguments().next().is_some();
         Ok(lock)
     }
 
-    /// Bounds one exchange by the response time-out, where one is set; the engine has its own limit.
+    /// Applies the response timeout, if set, to one exchange. The engine has its own limit.
     async fn bounded<T>(&self, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
         match self.node.spec.response_timeout {
             Some(limit) if self.node.is_connected() => waiting::within(&self.node, limit, work).await,
@@ -95,8 +95,8 @@ impl RedisBackend {
         }
     }
 
-    /// Bounds one of several exchanges that the engine asks for at once and whose time it limits together: one server of a
-    /// cluster that hangs must not take the answers of the others along.
+    /// Limits one exchange of a batch. The engine limits only the whole batch, so one hung cluster node would otherwise
+    /// discard the replies of the others.
     async fn bounded_in_batch<T>(
         &self,
         lease: Option<Duration>,
@@ -134,13 +134,13 @@ impl RedisBackend {
         let released = self.bounded(pin!(lock.release(&self.node, hold.attempt.id, None))).await;
         let lease = hold.attempt.spec.lease.unwrap_or(Self::DEFAULT_LEASE);
         Ok(match released.map_err(|error| not_released(error, lease))? {
-            // The queue has given it to whoever was first.
+            // The script has already handed the lock to the first waiter.
             true => Released::Free { others_wait: false },
             false => Released::Gone(LossReason::Gone),
         })
     }
 
-    /// Renews holds of one family in one script; in a cluster, of one slot.
+    /// Renews holds that share a script and, in a cluster, a slot.
     async fn renew_batch(&self, holds: &[Nth]) -> Result<Vec<Renewal>> {
         let Some((_, first)) = holds.first() else { return Ok(Vec::new()) };
         let lease = millis(first.attempt.spec.lease.unwrap_or(Self::DEFAULT_LEASE)).to_string();
@@ -261,7 +261,7 @@ impl Backend for RedisBackend {
                 groups.entry((renewal(lock).name, slot)).or_default().push((at, hold.clone()));
             }
             let batches: Vec<_> = groups.values().flat_map(|group| group.chunks(BATCH)).collect();
-            // All at once: they go out one behind the other on the same connection.
+            // Run the batches concurrently, so that they are pipelined on the connection.
             let renewals = batches.iter().map(|&batch| {
                 let lease = batch.first().and_then(|(_, hold)| hold.attempt.spec.lease);
                 self.bounded_in_batch(lease, self.renew_batch(batch))

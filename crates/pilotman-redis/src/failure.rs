@@ -1,11 +1,11 @@
-//! What a refusal of the server or the network means for the caller.
+//! Maps server and network failures to errors for the caller.
 
 use std::time::Duration;
 
 use pilotman_core::{Error, ErrorKind};
 use redis::RedisError;
 
-/// Codes of refusals after which nothing has been done.
+/// Error codes that guarantee that the command had no effect.
 const REFUSALS: [&str; 12] = [
     "CLUSTERDOWN",
     "LOADING",
@@ -21,9 +21,9 @@ const REFUSALS: [&str; 12] = [
     "WRONGTYPE",
 ];
 
-/// What servers say without a code of its own, and the code that we have for it.
+/// Server messages without an error code, and the code that we assign to each.
 const WORDS: [(&str, &str); 12] = [
-    // Redis 5 doesn't even know how to be asked for RESP3, and some proxies don't.
+    // Redis 5 and some proxies lack the command that selects RESP3.
     ("unknown command 'HELLO'", "NOPROTO"),
     ("unknown command", "NOCOMMAND"),
     ("command called from script", "NOCOMMAND"),
@@ -39,7 +39,7 @@ const WORDS: [(&str, &str); 12] = [
     ("appendonly is disabled", "NOFILE"),
 ];
 
-/// The code of a server's refusal, also where it is wrapped as an error of the script or has no code of its own.
+/// Returns the code of a server error, even if a script error wraps it or the message has no code.
 pub(crate) fn code(error: &RedisError) -> Option<&str> {
     let code = error.code();
     if code.is_some_and(|code| code != "ERR") {
@@ -55,17 +55,17 @@ pub(crate) fn is_broken(error: &RedisError) -> bool {
     error.is_unrecoverable_error() || error.is_connection_dropped() || (error.is_io_error() && !error.is_timeout())
 }
 
-/// Whether this server is not, or no longer, the one to ask.
+/// Returns whether the request went to the wrong server.
 pub(crate) fn is_misdirected(error: &RedisError) -> bool {
     matches!(code(error), Some("READONLY" | "MASTERDOWN"))
 }
 
-/// Whether the cluster says that it, or another of its nodes, will be able to answer in a moment.
+/// Returns whether a cluster error is likely to clear in a moment.
 pub(crate) fn is_momentary(error: &RedisError) -> bool {
     matches!(code(error), Some("TRYAGAIN" | "CLUSTERDOWN" | "MOVED" | "ASK"))
 }
 
-/// The error of a command that was sent.
+/// Converts the error of a command that was sent.
 pub(crate) fn failed(error: RedisError) -> Error {
     use ErrorKind::{Misconfigured, Unavailable};
     let known = code(&error).unwrap_or_default();
@@ -178,7 +178,7 @@ fn unknown(error: RedisError) -> Error {
 const OTHER_NAME: &str = "the server's certificate has another name: connect to that one, or give it as server-name; a common name without \
                           alternative names doesn't count";
 
-/// Certificates that are refused, and what to do about each.
+/// Certificate errors, with the advice for each.
 const CERTIFICATES: [(&str, &str); 7] = [
     (
         "CaUsedAsEndEntity",
@@ -186,14 +186,14 @@ const CERTIFICATES: [(&str, &str); 7] = [
     ),
     ("UnsupportedCertVersion", "the server's certificate is of X.509 version 1 or 2: issue one of version 3"),
     ("NotValidForName", OTHER_NAME),
-    // The same, where another part of the program has more of the TLS library built.
+    // The same error, as worded when more features of the TLS library are enabled.
     ("not valid for name", OTHER_NAME),
     ("UnknownIssuer", "name the authority that signed the server's certificate in ca-file"),
     ("BadSignature", "another authority signed the server's certificate: name that one in ca-file"),
     ("CertificateRequired", "the server asks for a client certificate: give cert-file and key-file"),
 ];
 
-/// The error of a connection that could not be made; nothing has been asked of the server yet.
+/// Converts the error of a failed connect. No request has been sent yet.
 pub(crate) fn unconnected(error: RedisError, server: &str, tls: bool) -> Error {
     let text = error.to_string();
     let broken = is_broken(&error) || error.is_io_error();
@@ -224,7 +224,7 @@ pub(crate) fn unconnected(error: RedisError, server: &str, tls: bool) -> Error {
     with_source(refused, error).no_effect(true)
 }
 
-/// The error of a key that holds what is no lock, for all that can be seen. Nothing of it is shown.
+/// Returns the error for a key that appears to hold data rather than a lock. The value is never shown.
 pub(crate) fn no_lock(key: &str) -> Error {
     Error::misconfigured(format!("the key '{key}' holds data that is not a lock")).with_advice(
         "use another name, or a prefix for all of them (prefix=app:); if it is the lock of a program that sets no expiry, \
@@ -232,14 +232,14 @@ pub(crate) fn no_lock(key: &str) -> Error {
     )
 }
 
-/// Adds to the error of a release when the lock is free all the same.
+/// Extends the error of a failed release to say when the lock expires.
 pub(crate) fn not_released(error: Error, lease: Duration) -> Error {
     let advice = error.advice().map(|advice| format!("{advice}; ")).unwrap_or_default();
     error.with_advice(format!("{advice}the release is tried again, and the lock is free within {lease:?} in any case"))
 }
 
-/// Keeps the cause, unless it may hold a secret: a server that doesn't know a command repeats its arguments, the password
-/// among them.
+/// Attaches the cause unless it may contain a secret. A server echoes the arguments of an unknown command, including a
+/// password.
 fn with_source(error: Error, cause: RedisError) -> Error {
     if echoes(&cause) { error } else { error.with_source(cause) }
 }
@@ -248,7 +248,7 @@ fn echoes(error: &RedisError) -> bool {
     error.to_string().contains("with args beginning with")
 }
 
-/// The error of an answer that the scripts never give.
+/// Returns the error for a reply that the scripts never produce.
 pub(crate) fn unexpected_reply(what: &str, answer: &redis::Value) -> Error {
     tracing::debug!(?answer, "unexpected reply to {what}");
     Error::new(ErrorKind::Internal, format!("the Redis sent an unexpected reply to {what}"))

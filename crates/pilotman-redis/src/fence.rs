@@ -21,7 +21,7 @@
 //! **In a cluster**, both must have the same hash slot. So put the name of the lock in braces into each key, as above. Elsewhere any
 //! key will do, except that of the lock itself: by default that is its plain name.
 //!
-//! **Read after [`admit`] what the write depends on.** Until then, an earlier holder can still write.
+//! **Call [`admit`] before you read data that a write depends on.** Until then, an earlier holder can still write.
 
 use std::sync::LazyLock;
 
@@ -48,15 +48,15 @@ pub fn record_key(fence: &Fence) -> String {
 ///
 /// # Errors
 ///
-/// As [`query`].
+/// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written. [`query`] lists the other errors.
 ///
 /// # Cancel safety
 ///
-/// As [`query`].
+/// A command that was sent may still run.
 ///
 /// # Cost
 ///
-/// As [`query`].
+/// One round trip, or three if the server must load the script first.
 pub async fn admit(connection: &mut (impl ConnectionLike + Send), fence: &Fence) -> Result<()> {
     query::<Value>(connection, fence, &Cmd::get(record_key(fence))).await.map(drop)
 }
@@ -65,15 +65,15 @@ pub async fn admit(connection: &mut (impl ConnectionLike + Send), fence: &Fence)
 ///
 /// # Errors
 ///
-/// As [`query`].
+/// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written. [`query`] lists the other errors.
 ///
 /// # Cancel safety
 ///
-/// As [`query`].
+/// A command that was sent may still run.
 ///
 /// # Cost
 ///
-/// As [`query`].
+/// One round trip, or three if the server must load the script first.
 pub async fn set(
     connection: &mut (impl ConnectionLike + Send),
     fence: &Fence,
@@ -92,7 +92,7 @@ pub async fn set(
 ///
 /// # Cancel safety
 ///
-/// A command that was sent may run. To repeat it is as safe as without the fence.
+/// A command that was sent may still run. The fence doesn't change whether a retry is safe.
 ///
 /// # Cost
 ///
@@ -134,7 +134,7 @@ pub async fn query<T: FromRedisValue>(
         (Some("stale"), _) => {
             let seen = text(1).and_then(|epoch| epoch.parse().ok()).zip(text(2).and_then(|token| token.parse().ok()));
             let (epoch, token) = seen.ok_or_else(|| unexpected_reply(&reply))?;
-            // It was newer there, so it is here.
+            // The script found a newer fence, so this check fails too.
             fence.ensure_current(epoch, token)?;
             Err(unexpected_reply(&reply))
         }

@@ -1,4 +1,4 @@
-//! Free turns of one lock: what scripts are told of them, and what they last said.
+//! Tracks the free turns of one lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,17 +9,17 @@ use pilotman_core::clock::Time;
 
 use crate::lock::millis;
 
-/// See the [module](self).
+/// The schedule of a lock's free turns, and the end of the current one.
 #[derive(Debug, Default)]
 pub(crate) struct LockTurns {
     /// Period, shift and length in ms, as `leave_free_if_due` takes them; none without the option.
     arguments: Vec<String>,
-    /// Until when the lock is left free, as far as this process knows, as a [`Time`].
+    /// The last known end of the free turn, as a [`Time`].
     free_until: AtomicU64,
 }
 
 impl LockTurns {
-    /// The turns of a lock in this slot. Locks of other slots have theirs at other times.
+    /// Creates the schedule for a lock in this slot. Schedules are staggered by slot.
     pub(crate) fn new(turns: Option<FreeTurns>, slot: u16) -> Self {
         let arguments = turns.map_or_else(Vec::new, |turns| {
             let period = millis(turns.period());
@@ -33,7 +33,7 @@ impl LockTurns {
         self.arguments.iter().map(String::as_str)
     }
 
-    /// The server has said for how long the lock is still left free; zero: it is not.
+    /// Records the time left in the free turn. Zero means that there is none.
     pub(crate) fn set_free(&self, now: Time, left: Duration) {
         if !left.is_zero() {
             self.free_until.store(now.after(left).as_nanos(), Ordering::Relaxed);
@@ -45,7 +45,7 @@ impl LockTurns {
     }
 }
 
-/// Why a hold gets no token for its next holder: then it is released.
+/// Returns the error that refuses a token for a local hand-off, so that the engine releases the lock.
 pub(crate) fn left_free() -> Error {
     Error::unavailable("the lock is left free for other programs")
 }

@@ -1,43 +1,42 @@
-//! What happens to a server and can cost locks.
+//! Server events that can cause locks to be lost.
 
 use std::fmt;
 use std::time::Duration;
 
-/// Something that happened to a server and can have cost locks. It is logged, and told to
+/// A server event that may have caused locks to be lost. Incidents are logged and passed to
 /// [`RedisNode::on_incident`](crate::RedisNode::on_incident).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Incident {
     /// The server.
     pub server: String,
-    /// What happened.
+    /// The kind of event.
     pub kind: IncidentKind,
 }
 
-/// What happened to a server.
+/// The kind of an [`Incident`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum IncidentKind {
-    /// It was started anew (its run id is another): what it had not written to disk is gone.
+    /// The server restarted: its run id changed. Data that wasn't on disk is lost.
     Restarted,
-    /// Another server became the primary, or this one did (the replication id is another): what it had not received is
-    /// gone.
+    /// A replica became the primary: the replication id changed. Writes that it hadn't received are lost.
     Promoted,
-    /// Its data was removed: a mark that we leave there is gone.
+    /// The server's data was flushed: our marker key is gone.
     Flushed,
-    /// Its clock was set; leases end by it. Forward ends them early.
+    /// The server's clock was stepped. A forward step ends leases early.
     ClockStepped {
-        /// By how much.
+        /// The size of the step.
         by: Duration,
-        /// Whether it was set forward.
+        /// Whether the clock moved forward.
         forward: bool,
     },
-    /// The connection to it ended.
+    /// The connection to the server ended.
     Disconnected,
 }
 
 impl IncidentKind {
-    /// The stable lower-case name, as it stands in logs.
+    /// Returns the stable lower-case name that logs use.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Restarted => "restarted",

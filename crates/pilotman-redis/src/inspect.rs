@@ -1,4 +1,4 @@
-//! Who holds what, and breaking locks.
+//! Inspects, lists and force-releases locks.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -16,17 +16,17 @@ use crate::push::parse_id;
 use crate::waiting::asked;
 use crate::{dotnet, process, scripts};
 
-/// Keys that one step of a listing looks at.
+/// The number of keys that one `SCAN` call examines.
 const STEP: u32 = 1000;
 
-/// One hold as the scripts tell it.
+/// A hold that a script reported.
 struct Hold {
-    /// By these a script finds it again: the value as shown, or member and details.
+    /// The arguments that identify the hold to a script: the displayed value, or the member and its details.
     marks: Vec<String>,
     holder: Holder,
 }
 
-/// Who holds a lock.
+/// Returns the state of a lock.
 pub(crate) async fn inspect(node: &Arc<Node>, lock: RedisLock, target: &Target) -> Result<Inspection> {
     let (holds, waiters) = read_holds(node, &lock).await?;
     let mut inspection = Inspection::default();
@@ -38,7 +38,7 @@ pub(crate) async fn inspect(node: &Arc<Node>, lock: RedisLock, target: &Target) 
     Ok(inspection)
 }
 
-/// The holds of a lock, and how many wait for it.
+/// Returns the holds of a lock and the number of waiters.
 async fn read_holds(node: &Arc<Node>, lock: &RedisLock) -> Result<(Vec<Hold>, Option<usize>)> {
     let script = lock.script(&scripts::MUTEX_INSPECT, &scripts::SHARED_INSPECT, &dotnet::INSPECT);
     let answer = lock.run(node, script, &[]).await?;
@@ -72,7 +72,7 @@ fn read(kind: Kind, value: &Value) -> Option<(Vec<Hold>, Option<usize>)> {
     Some((holds?, usize::try_from(number(waiters)?).ok()))
 }
 
-/// Whether a mutex's value, as the scripts show it, is no lock for all that can be seen.
+/// Returns whether the displayed value of a mutex appears to be data rather than a lock.
 pub(crate) fn is_data(shown: &str) -> bool {
     shown.starts_with("data:")
 }
@@ -92,7 +92,7 @@ fn remaining(left: &Value) -> Option<Option<Duration>> {
     }
 }
 
-/// A token is made of the time, unless the clock went back meanwhile.
+/// Derives the grant time from a token. Tokens are timestamps unless the clock went back.
 fn since(token: u64) -> Option<SystemTime> {
     let at = SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(token))?;
     (at <= SystemTime::now()).then_some(at)
@@ -109,7 +109,7 @@ fn holder(owner: &str, id: &str, primitive: &'static str, remaining: Option<Dura
     holder
 }
 
-/// The holder of a mutex: outer `None` if the answer makes no sense, inner if nobody has it.
+/// Parses the holder of a mutex. Returns `None` for a malformed reply, and `Some(None)` for a free lock.
 pub(crate) fn mutex_holder(value: &Value, left: &Value) -> Option<Option<Holder>> {
     let value = text(value)?;
     if value.is_empty() {
@@ -146,8 +146,7 @@ pub(crate) fn shared_holder(hold: &Value) -> Option<Holder> {
     Some(holder(owner, id, primitive, remaining(left)?, token.parse().ok()))
 }
 
-/// Breaks the holds of those who were shown, or of all who hold the lock now. Whoever comes after this look keeps the lock,
-/// also when the request is repeated.
+/// Breaks the given holds, or all current holds. A later holder keeps the lock, even if the request is retried.
 pub(crate) async fn force_release(node: &Arc<Node>, lock: RedisLock, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
     let mut holds = read_holds(node, &lock).await?.0;
     holds.retain(|hold| shown.is_none_or(|shown| hold.holder.is_among(shown)));
@@ -160,7 +159,7 @@ pub(crate) async fn force_release(node: &Arc<Node>, lock: RedisLock, shown: Opti
     let answer = lock.run(node, script, &arguments).await?;
     node.confirm(&answer.live).await?;
     let broken: Vec<String> = match (lock.kind, &answer.value) {
-        // If it was asked before, that may be what broke them.
+        // On a retry, the first request may have broken the holds.
         (_, Value::Int(_) | Value::Array(_)) if answer.repeated => {
             holds.iter().map(|hold| hold.marks[0].clone()).collect()
         }
@@ -172,7 +171,7 @@ pub(crate) async fn force_release(node: &Arc<Node>, lock: RedisLock, shown: Opti
     Ok(holds.into_iter().filter(|hold| broken.contains(&hold.marks[0])).map(|hold| hold.holder).collect())
 }
 
-/// All locks that somebody holds, found by looking through all keys with the format's prefix.
+/// Lists all held locks by scanning the keys with the format's prefix.
 pub(crate) async fn list(node: &Arc<Node>) -> Result<Vec<Inspection>> {
     if node.spec.is_clustered() {
         return Err(Error::unsupported("the locks of a Redis Cluster can't be listed"));
@@ -204,13 +203,13 @@ pub(crate) async fn list(node: &Arc<Node>) -> Result<Vec<Inspection>> {
         }
         cursor.clone_from(next);
     }
-    // A key that moved within the table during the scan is told twice.
+    // `SCAN` may return a key twice.
     found.sort_by(|a: &Inspection, b| a.physical.cmp(&b.physical));
     found.dedup_by(|a, b| a.physical == b.physical);
     Ok(found)
 }
 
-/// The mutex of a key, if it is one of ours: any other string may be anything.
+/// Inspects a string key if it holds a pilotman mutex. Other strings may be arbitrary data.
 async fn of_string(node: &Arc<Node>, key: &str, name: String) -> Result<Option<Inspection>> {
     let mut kind = redis::cmd("TYPE");
     kind.arg(key);
@@ -221,13 +220,13 @@ async fn of_string(node: &Arc<Node>, key: &str, name: String) -> Result<Option<I
     get.arg(key).arg(0).arg(2);
     match asked(node, node.command(&get)).await? {
         Value::BulkString(begin) if begin == b"pm:" => {}
-        // Another program's.
+        // The key belongs to another program.
         _ => return Ok(None),
     }
     let target = Target { name: Name::new(name.as_str())?, primitive: Primitive::Mutex };
     let lock = RedisLock::new(&node.spec, &target)?;
     match asked(node, inspect(node, lock, &target)).await {
-        // It only begins like one.
+        // The value has our prefix but isn't a lock.
         Err(error) if error.kind() == ErrorKind::Misconfigured => Ok(None),
         inspection => inspection.map(|inspection| (!inspection.holders.is_empty()).then_some(inspection)),
     }
@@ -237,7 +236,7 @@ async fn of_shared(node: &Arc<Node>, key: &str, rw: &str) -> Result<Option<Inspe
     let format = &node.spec.key_format;
     let primitive = if key.starts_with(rw) { Primitive::Write } else { Primitive::Permit(NonZeroU32::MIN) };
     let (_, tagged) = key.split_at(key.find('{').unwrap_or(0));
-    // The name, as far as it can be told from the key.
+    // Recover the name from the key, if possible.
     let found = untagged(tagged).filter_map(|key| Name::new(format.name_of(key)?).ok()).find_map(|name| {
         let target = Target { name, primitive };
         let lock = RedisLock::new(&node.spec, &target).ok()?;

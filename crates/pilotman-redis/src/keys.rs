@@ -1,4 +1,4 @@
-//! Which keys a lock consists of.
+//! The keys of a lock.
 //!
 //! | what | key, for the name `n` and the key format `{}` |
 //! |---|---|
@@ -6,16 +6,16 @@
 //! | holders of a reader-writer lock | `pilotman:rw:{n}` |
 //! | holders of a semaphore | `pilotman:semaphore:{n}` |
 //! | details of those | the same with `:details` |
-//! | there while a mutex is left free for others | `pilotman:free:{n}` |
+//! | exists while a mutex is left free for others | `pilotman:free:{n}` |
 //! | what a leader proclaims, when a job ran | `pilotman:record:election:{n}`, `pilotman:record:job:{n}` |
-//! | who waits, and how long they live | `pilotman:queue:{n}`, `pilotman:waiters:{n}`, with the primitive before `{` |
+//! | waiters and their expiry | `pilotman:queue:{n}`, `pilotman:waiters:{n}`, with the primitive before `{` |
 //! | the token counter | `pilotman:token`; in a cluster one per slot: `pilotman:token:{1234}` |
-//! | that a hold was released, for some seconds, in a cluster | `pilotman:token:{1234}:released:…` |
+//! | a short-lived record of a release, in a cluster | `pilotman:token:{1234}:released:…` |
 //! | the same on a node of a quorum | `pilotman:quorum:queue:…`, and so on |
-//! | which set of nodes it belongs to | `pilotman:quorum` |
+//! | the node's quorum membership | `pilotman:quorum` |
 //!
-//! All begin with what stands before the placeholder of the key format, so that an access-control pattern covers them,
-//! and those of one lock have one slot, whatever its name contains.
+//! All keys start with the prefix of the key format, so one ACL pattern covers them. The keys of one lock share a slot,
+//! whatever its name contains.
 
 use std::fmt;
 
@@ -24,7 +24,7 @@ use pilotman_core::{Error, Primitive, Result, Target};
 
 use crate::slots;
 
-/// Keys of our own begin so, after the prefix of the key format.
+/// The prefix of internal keys. It follows the prefix of the key format.
 const OWN: &str = "pilotman:";
 
 /// How names become keys.
@@ -58,13 +58,13 @@ impl KeyFormat {
     fn lock(&self, name: &str) -> String {
         let Self { prefix, suffix } = self;
         match format!("{name}{suffix}") {
-            // Such a name would meet our own keys.
+            // Such a name would collide with internal keys.
             rest if rest.starts_with(OWN) => format!("{prefix}{OWN}name:{rest}"),
             rest => format!("{prefix}{rest}"),
         }
     }
 
-    /// What keys and channels of our own begin with.
+    /// Returns the full prefix of internal keys and channels.
     pub(crate) fn own(&self) -> String {
         format!("{}{OWN}", self.prefix)
     }
@@ -83,7 +83,7 @@ impl KeyFormat {
         format!("{}*", literal(&self.prefix))
     }
 
-    /// The name of a mutex by its key.
+    /// Returns the name of the mutex with this key.
     pub(crate) fn name_of(&self, key: &str) -> Option<String> {
         let rest = key.strip_prefix(&self.prefix)?;
         let rest = rest.strip_prefix(OWN).map_or(Some(rest), |own| own.strip_prefix("name:"))?;
@@ -103,7 +103,7 @@ impl fmt::Debug for KeyFormat {
     }
 }
 
-/// What the key of the lock itself can be, from what stands for it in other keys.
+/// Returns the lock keys that could have produced this tagged form.
 pub(crate) fn untagged(tagged: &str) -> impl Iterator<Item = &str> {
     let whole = tagged.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
     whole.into_iter().chain(tagged.split_once("}:").map(|(_, key)| key))
@@ -117,11 +117,11 @@ pub(crate) struct Keys {
     pub(crate) queue: String,
     pub(crate) waiters: String,
     pub(crate) counter: String,
-    /// Of the holders, where there can be several. Of a mutex: there while it is left free for others.
+    /// The details of the holders. For a mutex, this key exists only during a free turn.
     pub(crate) details: String,
-    /// What the channels of processes begin with.
+    /// The prefix of the per-process channels.
     pub(crate) channels: String,
-    /// Which set of nodes this one belongs to.
+    /// The node's quorum membership record.
     pub(crate) meta: String,
     pub(crate) slot: u16,
 }
@@ -142,7 +142,7 @@ impl Keys {
         Self::of_key(format, clustered, format.lock(name), primitive)
     }
 
-    /// The keys of a lock whose physical name is the key that users see of it.
+    /// Returns the keys for a physical name, which is the lock's main key.
     fn of_physical(format: &KeyFormat, clustered: bool, physical: &str, primitive: Primitive) -> Result<Self> {
         let of_key = |key: &str| Self::of_key(format, clustered, key.to_owned(), primitive);
         let own = format.own();
@@ -202,13 +202,13 @@ impl Keys {
         format!("{own}record:{kind}:{}", tagged.map_or(self.lock.as_str(), |(_, tagged)| tagged))
     }
 
-    /// Notes for a while that a hold was released, where that is needed.
+    /// Returns the short-lived key that records the release of a hold.
     pub(crate) fn released(&self, id: AttemptId) -> String {
         format!("{}:released:{}", self.counter, id.public())
     }
 
-    /// The same lock on a node of a quorum: its queue has another order, and each lock has a counter of its own, since the
-    /// tokens of different locks would push each other's apart.
+    /// Returns the keys of this lock on a quorum node. The queue is separate because its order differs. Each lock has
+    /// its own counter, because other locks would make a shared counter diverge between nodes.
     fn on_quorum(self, format: &KeyFormat) -> Self {
         let (keys, own) = (self, format.own());
         let rest = |key: &str| {
@@ -331,7 +331,7 @@ mod tests {
         }
 
         #[test]
-        fn a_name_is_found_again_by_its_key(name in "\\PC{1,12}|pilotman:\\PC{0,5}", format in "(|x:)\\{\\}(|:y)") {
+        fn name_is_recovered_from_its_key(name in "\\PC{1,12}|pilotman:\\PC{0,5}", format in "(|x:)\\{\\}(|:y)") {
             let format = KeyFormat::parse(&format).unwrap();
             let key = Keys::new(&format, false, &name, Primitive::Mutex).lock;
             prop_assert_eq!(format.name_of(&key), Some(name));

@@ -1,17 +1,17 @@
 #![doc = include_str!("../redis.md")]
 #![forbid(unsafe_code)]
 
-// Where what lives:
-// - `options`: how a Redis is reached
-// - `keys`, `slots`: names, keys, slots of a cluster
-// - `scripts`, `scripts/*.lua`: what runs on the server, each in one step
-// - `lock`: arguments and answers of those scripts, per primitive
-// - `waiting`: a place in the queue, until the lock is ours
-// - `push`: what servers tell without being asked
-// - `node`, `node/*`: one Redis, which is one vote: connections, finding the primary, its health, its replicas
-// - `inspect`: who holds what; breaking locks
-// - `quorum`, `quorum/*`: Redlock, on several such nodes
-// - `doctor`: whether it is set up safely
+// Modules:
+// - `options`: connection options
+// - `keys`, `slots`: names, keys and cluster slots
+// - `scripts`, `scripts/*.lua`: the atomic server-side scripts
+// - `lock`: the arguments and replies of those scripts, per primitive
+// - `waiting`: waiting in the queue
+// - `push`: notifications from servers
+// - `node`, `node/*`: one Redis with one vote: connections, primary discovery, health and replicas
+// - `inspect`: inspection and force release
+// - `quorum`, `quorum/*`: Redlock on several nodes
+// - `doctor`: configuration checks
 // - `fence`: fenced writes
 // - `failure`: errors
 mod backend;

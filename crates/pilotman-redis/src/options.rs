@@ -1,4 +1,4 @@
-//! How a Redis is reached, and what is expected of it.
+//! The options of a Redis node.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use redis::ConnectionAddr;
 use crate::incident::Incident;
 use crate::keys::KeyFormat;
 
-/// Connecting may take this long unless set otherwise.
+/// The default time limit for connecting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest name of a client.
 const LONGEST_NAME: usize = 64;
@@ -19,7 +19,7 @@ const LONGEST_NAME: usize = 64;
 /// Where the primary is found.
 #[derive(Clone)]
 pub(crate) enum Topology {
-    /// One of these is the primary; usually there is but one.
+    /// A list of servers, usually just one, that includes the primary.
     Endpoints(Vec<ConnectionAddr>),
     Sentinel {
         sentinels: Vec<ConnectionAddr>,
@@ -65,7 +65,7 @@ pub struct RedisNode {
     pub(crate) dotnet_semaphore: bool,
 }
 
-/// A secret or a certificate, or where it is read whenever a connection is made.
+/// A secret or certificate that is fixed, or read again for each connection.
 #[derive(Clone)]
 pub(crate) enum Source<T> {
     Given(T),
@@ -78,13 +78,13 @@ impl<T: Clone> Source<T> {
     pub(crate) fn read(&self) -> Result<T> {
         match self {
             Self::Given(value) => Ok(value.clone()),
-            // What changes while we run may be half written at the moment.
+            // A file may be half written during a rotation.
             Self::Read(read) => read().map_err(|error| error.retryable(true)),
         }
     }
 }
 
-/// What TLS connections are made with.
+/// The TLS settings.
 #[derive(Clone, Default)]
 pub(crate) struct Tls {
     pub(crate) ca: Option<Source<Vec<u8>>>,
@@ -92,17 +92,17 @@ pub(crate) struct Tls {
     pub(crate) server_name: Option<String>,
 }
 
-/// What must have happened to a write before it counts.
+/// The durability that a write needs before it counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Confirm {
-    /// So many replicas have it.
+    /// The number of replicas that must acknowledge the write.
     pub(crate) replicas: u32,
-    /// It is on disk, here and on the replicas.
+    /// Whether the write must be on disk, on the primary and on those replicas.
     pub(crate) on_disk: bool,
     pub(crate) within: Duration,
 }
 
-/// Is told of what happens to a server.
+/// The user's callback for incidents.
 #[derive(Clone)]
 pub(crate) struct Observer(pub(crate) Arc<dyn Fn(&Incident) + Send + Sync>);
 
@@ -131,27 +131,25 @@ impl RedisNode {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if that is no address.
+    /// `Misconfigured` if the address is invalid.
     pub fn endpoint(address: impl AsRef<str>) -> Result<Self> {
         Self::endpoints([address])
     }
 
-    /// A primary with its replicas: whichever of these servers is the primary is used, also after another was promoted.
-    /// They are one vote.
+    /// Uses whichever of these servers is the primary, and follows promotions. Together they have one vote.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` without an address, with one twice, or with something that is none.
+    /// `Misconfigured` if the list is empty, or an address is invalid or repeated.
     pub fn endpoints(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self> {
         Ok(Self::new(Topology::Endpoints(parse_all(addresses, 6379, "endpoint")?)))
     }
 
-    /// The primary of `service`, as these Sentinels tell (default port: 26379). A failover is followed.
+    /// Uses the primary that these Sentinels report for `service`, and follows failovers. The default port is 26379.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` without a Sentinel or service name, with one Sentinel twice, or with something that is no
-    /// address.
+    /// `Misconfigured` if the list or the service name is empty, or an address is invalid or repeated.
     pub fn sentinel(sentinels: impl IntoIterator<Item = impl AsRef<str>>, service: impl Into<String>) -> Result<Self> {
         let service = service.into();
         if service.is_empty() {
@@ -166,45 +164,44 @@ impl RedisNode {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` without an address, with one twice, or with something that is none.
+    /// `Misconfigured` if the list is empty, or an address is invalid or repeated.
     pub fn cluster(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self> {
         Ok(Self::new(Topology::Cluster(parse_all(addresses, 6379, "cluster node")?)))
     }
 
-    /// The server that an existing client connects to, with its address, credentials and TLS settings. We make a
-    /// connection of our own with them (RESP3, since pushes come over it), and never close the client's.
+    /// Uses the address, credentials and TLS settings of an existing client. The backend opens its own RESP3 connection
+    /// to receive notifications, and never closes the client's connections.
     pub fn client(client: redis::Client) -> Self {
         Self::new(Topology::Client(Box::new(client)))
     }
 
-    /// The cluster that an existing client connects to. We make connections of our own through it.
+    /// Uses an existing cluster client, through which the backend opens its own connections.
     ///
-    /// The client should speak RESP3; without it waiters are not told when their turn comes and ask every second
-    /// instead.
+    /// The client should use RESP3. Otherwise waiters get no notifications and poll every second.
     pub fn cluster_client(client: redis::cluster::ClusterClient) -> Self {
         Self::new(Topology::ClusterClient(Box::new(client)))
     }
 
-    /// The user name of an access-control list. Default: the default user.
+    /// Sets the ACL user name. Default: the default user.
     pub fn username(mut self, username: impl Into<String>) -> Self {
         self.username = Some(username.into());
         self
     }
 
-    /// The password, or the access key of a cloud's cache. Default: none.
+    /// Sets the password, or the access key of a managed cache. Default: none.
     pub fn password(mut self, password: impl Into<String>) -> Self {
         self.password = Some(Password::Given(password.into()));
         self
     }
 
-    /// As [`Self::password`], read by this function for each new connection, so that it can change while locks are in use. The
-    /// function must not block for long.
+    /// Sets a function that returns the password for each new connection, so that it can be rotated while locks are in
+    /// use. The function must not block for long.
     pub fn password_from(mut self, read: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
         self.password = Some(Password::Read(Arc::new(read)));
         self
     }
 
-    /// User name and password of the Sentinels themselves. Default: none.
+    /// Sets the user name and password for the Sentinels. Default: none.
     pub fn sentinel_credentials(mut self, user: Option<String>, secret: impl Into<String>) -> Self {
         if let Topology::Sentinel { username, password, .. } = &mut self.topology {
             *username = user;
@@ -213,7 +210,7 @@ impl RedisNode {
         self
     }
 
-    /// As [`Self::sentinel_credentials`], with a password that this function reads for each new connection.
+    /// Sets the user name for the Sentinels, and a function that returns their password for each new connection.
     pub fn sentinel_credentials_from(
         mut self,
         user: Option<String>,
@@ -226,8 +223,8 @@ impl RedisNode {
         self
     }
 
-    /// Whether connections use TLS. Default: no. Certificates are checked against the system's authorities unless
-    /// [`Self::ca`] names another.
+    /// Sets whether connections use TLS. Default: `false`. Certificates are checked against the system's authorities
+    /// unless [`Self::ca`] is set.
     pub fn tls(mut self, tls: bool) -> Self {
         self.tls = tls.then(|| self.tls.take().unwrap_or_default());
         self
@@ -237,25 +234,27 @@ impl RedisNode {
         self.tls.get_or_insert_default()
     }
 
-    /// The certificates, in PEM, of the authorities that are trusted instead of the system's. Turns TLS on.
+    /// Sets the trusted certificate authorities, in PEM, replacing those of the system. Turns TLS on.
     pub fn ca(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.tls_mut().ca = Some(Source::Given(pem.into()));
         self
     }
 
-    /// As [`Self::ca`], read by this function for each new connection. It must not block for long.
+    /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and must
+    /// not block for long.
     pub fn ca_from(mut self, read: impl Fn() -> Result<Vec<u8>> + Send + Sync + 'static) -> Self {
         self.tls_mut().ca = Some(Source::Read(Arc::new(read)));
         self
     }
 
-    /// Our own certificate and its private key, in PEM, for servers that ask for one. Turns TLS on.
+    /// Sets the client's certificate and private key, in PEM. Turns TLS on.
     pub fn client_certificate(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         self.tls_mut().certificate = Some(Source::Given((certificate.into(), key.into())));
         self
     }
 
-    /// As [`Self::client_certificate`], both read by this function for each new connection. It must not block for long.
+    /// Sets a function that returns the certificate and key for [`Self::client_certificate`]. It is called for each new
+    /// connection, and must not block for long.
     pub fn client_certificate_from(
         mut self,
         read: impl Fn() -> Result<(Vec<u8>, Vec<u8>)> + Send + Sync + 'static,
@@ -271,20 +270,19 @@ impl RedisNode {
         self
     }
 
-    /// The number of the database. Default: 0. A cluster has but one.
+    /// Sets the database number. Default: 0, the only database of a cluster.
     pub fn database(mut self, number: u32) -> Self {
         self.database = Some(i64::from(number));
         self
     }
 
-    /// How long connecting may take, and how long a waiter goes on asking a server that does not answer. Default: 5 s.
+    /// Sets the time limit for connecting, and for a waiter's retries while the server doesn't answer. Default: 5 s.
     pub fn connect_timeout(mut self, limit: Duration) -> Self {
         self.connect_timeout = limit;
         self
     }
 
-    /// How long one answer may take. Default: what the lease allows, a sixth of it and 2 s at most. It can only make
-    /// that shorter.
+    /// Sets the time limit for one reply. Default: a sixth of the lease, at most 2 s. This option can only shorten it.
     pub fn response_timeout(mut self, limit: Duration) -> Self {
         self.response_timeout = Some(limit);
         self
@@ -315,32 +313,32 @@ impl RedisNode {
         Ok(self)
     }
 
-    /// Has each grant, renewal and token acknowledged by so many replicas (`WAIT`) before it counts; without them in
-    /// time it is given back and the attempt fails as unavailable. Default: no replica. Costs a round trip, and a second
-    /// connection.
+    /// Requires `replicas` replicas to acknowledge each grant, renewal and token (`WAIT`). A grant that isn't
+    /// acknowledged in time is released, and the attempt fails as unavailable. Default: 0. This costs a round trip and
+    /// a second connection.
     ///
-    /// A replica that has acknowledged nothing can still be promoted: the server's promise ends there.
+    /// Redis can still promote a replica that hasn't acknowledged the write.
     pub fn wait_replicas(mut self, replicas: u32, within: Duration) -> Self {
         self.confirm = (replicas > 0).then_some(Confirm { replicas, on_disk: false, within });
         self
     }
 
-    /// As [`Self::wait_replicas`], and on disk here and there (`WAITAOF`, Redis 7.2 with append-only files). `replicas`
-    /// may be 0.
+    /// Requires each grant, renewal and token to be on disk on the primary and on `replicas` replicas, which may be 0.
+    /// Uses `WAITAOF`, which needs Redis 7.2 and append-only files. See [`Self::wait_replicas`] for failures and costs.
     pub fn wait_on_disk(mut self, replicas: u32, within: Duration) -> Self {
         self.confirm = Some(Confirm { replicas, on_disk: true, within });
         self
     }
 
-    /// Whether any string without an expiry is taken for the lock of another program. Default: only one that looks like its
-    /// random token, of 32 hexadecimal digits or a UUID; any other is data, which is neither waited for nor broken.
+    /// Sets whether every string without an expiry counts as another program's lock. By default, only 32 hexadecimal
+    /// digits or a UUID do. Other strings count as data, which is never waited for or force-released.
     pub fn foreign_without_expiry(mut self, accept: bool) -> Self {
         self.foreign_without_expiry = accept;
         self
     }
 
-    /// The share of the time, in percent, for which a mutex is left free while somebody waits for it, so that programs get it
-    /// that poll: 1 to 90. Default: 0, never.
+    /// Sets the percentage of time, from 1 to 90, for which a contended mutex is left free for programs that poll.
+    /// Default: 0, which means never.
     pub fn leave_free(mut self, percent: u32) -> Self {
         self.leave_free = percent;
         self
@@ -360,14 +358,14 @@ impl RedisNode {
         self
     }
 
-    /// Is called when something happens to a server that can cost locks: a restart, a promotion, a flush, a stepped
-    /// clock. It must not block. Default: such things are only logged.
+    /// Sets a callback for server events that can lose locks: a restart, a promotion, a flush or a clock step. The
+    /// callback must not block. By default, incidents are only logged.
     pub fn on_incident(mut self, observer: impl Fn(&Incident) + Send + Sync + 'static) -> Self {
         self.observer = Some(Observer(Arc::new(observer)));
         self
     }
 
-    /// Checks what can be checked without a server.
+    /// Validates the options without connecting.
     pub(crate) fn check(&self) -> Result<()> {
         if self.connect_timeout.is_zero() {
             return Err(Error::misconfigured("a connect timeout of zero would never connect"));
@@ -412,7 +410,7 @@ impl RedisNode {
         }
     }
 
-    /// What the node is called in messages: its first address.
+    /// Returns the node's name in messages, which is its first address.
     pub(crate) fn label(&self) -> String {
         let first = |addresses: &[ConnectionAddr]| addresses.first().map(ToString::to_string).unwrap_or_default();
         match &self.topology {
@@ -424,7 +422,7 @@ impl RedisNode {
         }
     }
 
-    /// Where the node is, the same however its addresses are ordered.
+    /// Returns the node's location, independent of the order of its addresses.
     pub(crate) fn place(&self) -> String {
         let all = |addresses: &[ConnectionAddr]| {
             let mut shown: Vec<_> = addresses.iter().map(|address| address.to_string().to_lowercase()).collect();
@@ -436,12 +434,12 @@ impl RedisNode {
             Topology::Sentinel { sentinels, service, .. } => format!("{service}@{}", all(sentinels)),
             Topology::Cluster(nodes) => format!("cluster@{}", all(nodes)),
             Topology::Client(client) => client.get_connection_info().addr().to_string().to_lowercase(),
-            // It doesn't tell.
+            // The client doesn't expose its addresses.
             Topology::ClusterClient(_) => "cluster of a client".to_owned(),
         }
     }
 
-    /// Whether both are the same server, or the same set of servers, for all that can be told from here.
+    /// Returns whether the addresses show that both nodes are the same server or set of servers.
     pub(crate) fn is_same_place(&self, other: &Self) -> bool {
         let tells = |node: &Self| !matches!(node.topology, Topology::ClusterClient(_));
         tells(self) && tells(other) && self.place() == other.place()
@@ -503,7 +501,7 @@ fn parse_all(
 }
 
 fn parse_address(text: &str, default_port: u16) -> Result<ConnectionAddr> {
-    // What is no address may be a password in the wrong place, so it is not repeated.
+    // Don't quote an invalid address: it may be a misplaced password.
     let refuse = |why: &str| {
         Err(Error::misconfigured(format!("this Redis address {why}"))
             .with_advice("write host:port, a host, or the full path of a Unix socket"))

@@ -1,19 +1,19 @@
-//! What this process is called on the servers.
+//! The name of this process on the servers.
 
 use pilotman_core::backend::{Environment, host_name};
 use pilotman_core::random::{Random, SystemRandom};
 
-/// What stands for the separator of the queues' entries in labels, which are ASCII.
+/// Replaces the separator of queue entries in labels. Labels are ASCII, so it is unambiguous.
 const BAR: &str = "\u{a6}";
 
-/// `<host>:<process id>:<random>`: tells people whose lock it is, and is unique. Labels stand behind the host, where all
-/// versions show them.
+/// Returns a unique, readable name: `<host>:<process id>:<random>`. Labels follow the host, where all versions display
+/// them.
 pub(crate) fn name(environment: &Environment) -> String {
     let host = environment.labelled(&host_name(), usize::MAX).replace('|', BAR);
     format!("{host}:{}:{:016x}", std::process::id(), SystemRandom::new().next())
 }
 
-/// What people are shown of it.
+/// Returns the name for display, without its random part.
 pub(crate) fn shown(name: &str) -> String {
     let mut parts = name.rsplitn(3, ':');
     match (parts.next(), parts.next(), parts.next()) {

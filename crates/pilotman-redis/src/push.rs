@@ -1,4 +1,4 @@
-//! What servers tell without being asked: that a waiter has the lock, that a lock is free, that a hold was broken.
+//! Notifications from servers: a lock was granted, left free or force-released.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -7,37 +7,37 @@ use pilotman_core::backend::AttemptId;
 use redis::{PushInfo, PushKind, Value};
 use tokio::sync::Notify;
 
-/// Who waits for word from the servers, by attempt.
+/// Routes notifications to waiters by attempt.
 #[derive(Default)]
 pub(crate) struct Pushes {
     mailboxes: Mutex<HashMap<AttemptId, Arc<Mailbox>>>,
     on_lost: OnceLock<OnLost>,
 }
 
-/// Is told of a hold that was broken.
+/// A callback for force-released holds.
 type OnLost = Box<dyn Fn(AttemptId) + Send + Sync>;
 
-/// What came for one waiter.
+/// The inbox of one waiter.
 #[derive(Default)]
 pub(crate) struct Mailbox {
     mail: Mutex<Mail>,
     arrived: Notify,
 }
 
-/// What came for one waiter since it last looked.
+/// The notifications that a waiter hasn't read yet.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mail {
     /// Tickets that were granted, with their tokens.
     pub(crate) granted: Vec<(u64, u64)>,
     /// The lock was left free.
     pub(crate) free: bool,
-    /// The lock is ours on a node whose grants don't count.
+    /// A quarantined node granted the lock.
     pub(crate) aside: bool,
-    /// Word may have been lost: ask.
+    /// A notification may have been lost, so the waiter must query the server.
     pub(crate) ask: bool,
 }
 
-/// A waiter's place in the table, which it leaves when this is dropped.
+/// A waiter's registration, which ends on drop.
 pub(crate) struct Registered<'a> {
     pushes: &'a Pushes,
     id: AttemptId,
@@ -50,7 +50,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Pushes {
     pub(crate) fn report_to(&self, on_lost: impl Fn(AttemptId) + Send + Sync + 'static) {
-        // A backend belongs to one engine; a second one is none.
+        // A backend belongs to one engine, so later calls are ignored.
         let _ = self.on_lost.set(Box::new(on_lost));
     }
 
@@ -61,13 +61,13 @@ impl Pushes {
     }
 
     fn deliver(&self, id: AttemptId, put: impl FnOnce(&mut Mail)) {
-        // Who has left has given back, or will.
+        // A waiter that has left has released its grant, or will.
         let Some(mailbox) = lock(&self.mailboxes).get(&id).cloned() else { return };
         put(&mut lock(&mailbox.mail));
         mailbox.arrived.notify_one();
     }
 
-    /// Word may have been lost.
+    /// Makes all waiters query the server, because notifications may have been lost.
     pub(crate) fn all_ask(&self) {
         let all: Vec<_> = lock(&self.mailboxes).values().cloned().collect();
         for mailbox in all {
@@ -76,7 +76,7 @@ impl Pushes {
         }
     }
 
-    /// Takes what a connection brings. Anybody who may publish can send anything, so nothing is taken for granted.
+    /// Handles a push message. Its content is untrusted, because other clients can publish anything.
     pub(crate) fn take(&self, push: &PushInfo) {
         match push.kind {
             PushKind::Message | PushKind::SMessage => {}
@@ -93,14 +93,14 @@ impl Pushes {
                     self.deliver(id, |mail| mail.granted.push((ticket, token)));
                 }
             }
-            // What it granted doesn't count at the moment.
+            // The node is quarantined, so its grant doesn't count.
             "aside" => self.deliver(id, |mail| mail.aside = true),
             "free" => self.deliver(id, |mail| mail.free = true),
             "lost" => {
                 if let Some(on_lost) = self.on_lost.get() {
                     on_lost(id);
                 }
-                // It may be that the grant itself has not been taken yet.
+                // The waiter may not have read the grant yet.
                 self.deliver(id, |mail| mail.ask = true);
             }
             _ => {}
@@ -108,24 +108,24 @@ impl Pushes {
     }
 }
 
-/// The id of an attempt as the scripts have it.
+/// Formats an attempt id for the scripts.
 pub(crate) fn show_id(id: AttemptId) -> String {
     format!("pm:{id}")
 }
 
-/// The id of an attempt on a quorum as its scripts have it: those who ask one node only take it for another program's.
+/// Formats an attempt id for the quorum scripts. Single-node clients treat it as another program's id.
 pub(crate) fn show_quorum_id(id: AttemptId) -> String {
     format!("pq:{id}")
 }
 
-/// The attempt of an id as the scripts have it.
+/// Parses an attempt id from a script.
 pub(crate) fn parse_id(text: &str) -> Option<AttemptId> {
     let digits = text.strip_prefix("pm:").or_else(|| text.strip_prefix("pq:"))?;
     (digits.len() == 32).then(|| u128::from_str_radix(digits, 16).ok().map(AttemptId))?
 }
 
 impl Registered<'_> {
-    /// Waits until something has come, and takes it. Cancel safe: what has come stays until it is taken.
+    /// Waits for notifications and takes them. Cancel safe: unread notifications stay in the mailbox.
     pub(crate) async fn mail(&self) -> Mail {
         loop {
             let mail = std::mem::take(&mut *lock(&self.mailbox.mail));
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn word_reaches_the_waiter_it_concerns() {
+    async fn notification_reaches_its_waiter() {
         let pushes = Pushes::default();
         let (one, other) = (pushes.register(AttemptId(1)), pushes.register(AttemptId(2)));
         pushes.take(&message(format!("granted {} 7 8", show_id(AttemptId(1))).as_bytes()));
@@ -169,7 +169,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_message_does_harm(text in prop_oneof![any::<Vec<u8>>(), "(granted|free|lost) (pm:[0-9a-f]{31,33}|x) [0-9 -]{0,25}".prop_map(String::into_bytes)]) {
+        fn arbitrary_messages_are_harmless(text in prop_oneof![any::<Vec<u8>>(), "(granted|free|lost) (pm:[0-9a-f]{31,33}|x) [0-9 -]{0,25}".prop_map(String::into_bytes)]) {
             let pushes = Pushes::default();
             let _waiter = pushes.register(AttemptId(1));
             pushes.take(&message(&text));

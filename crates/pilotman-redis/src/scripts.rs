@@ -1,5 +1,4 @@
-//! The scripts that run on the server, each one atomic. Their sources are the `.lua` files beside this one; what they
-//! share is put before them.
+//! The atomic server-side scripts. Each is a `.lua` file in `scripts/`, with the shared code prepended.
 
 use std::sync::LazyLock;
 
@@ -9,7 +8,7 @@ pub(crate) struct Script {
     pub(crate) name: &'static str,
     pub(crate) body: String,
     pub(crate) hash: String,
-    /// It can run again when it is not known whether it ran.
+    /// Whether the script is safe to retry when its outcome is unknown.
     pub(crate) repeatable: bool,
 }
 
@@ -21,9 +20,9 @@ impl Script {
     }
 }
 
-/// How the value of a mutex is shown.
+/// Formats the value of a mutex for display.
 pub(crate) const SHOWN: &str = include_str!("scripts/shown.lua");
-/// For releases.
+/// Detects a repeated release.
 pub(crate) const RELEASED: &str = include_str!("scripts/released.lua");
 pub(crate) const COMMON: &str = include_str!("scripts/common.lua");
 const MUTEX_KEYS: &str = "local LOCK, QUEUE, WAITERS, COUNTER, TURN, DONE = unpack(KEYS)\n";
@@ -75,7 +74,7 @@ pub(crate) static MUTEX_RENEW: LazyLock<Script> =
 pub(crate) static SHARED_RENEW: LazyLock<Script> =
     LazyLock::new(|| Script::new("shared_renew", &[include_str!("scripts/shared_renew.lua")]));
 
-/// All of them, to be loaded when a connection is made.
+/// Returns the scripts that a new connection loads.
 pub(crate) fn all() -> [&'static Script; 12] {
     [
         &MUTEX_ACQUIRE,

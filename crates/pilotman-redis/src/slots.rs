@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 /// How many slots a cluster has.
 pub(crate) const SLOTS: usize = 16384;
 
-/// The part of a key that decides about its slot: what stands between the first `{` and the next `}`, if that is not
-/// empty; else all of it.
+/// Returns the part of a key that determines its slot: the text between the first `{` and the next `}`, or the whole
+/// key if that is missing or empty.
 pub(crate) fn hashed(key: &str) -> &str {
     if let Some(open) = key.find('{')
         && let Some(length) = key[open + 1..].find('}')
@@ -22,17 +22,17 @@ pub(crate) fn slot(key: &str) -> u16 {
     crc16(hashed(key).as_bytes()) % SLOTS as u16
 }
 
-/// A text that names this key and gives other keys its slot.
+/// Returns a form of the key that puts any key containing it into the same slot.
 pub(crate) fn tagged(key: &str) -> String {
     match hashed(key) {
-        // A brace within would end the tag too early: another text of the same slot stands in.
+        // An inner brace would end the tag early, so use a substitute tag with the same slot.
         hashed if hashed.contains('}') => format!("{{{}}}:{key}", tag(slot(key))),
         hashed if hashed.len() == key.len() => format!("{{{key}}}"),
         hashed => format!("{{{hashed}}}:{key}"),
     }
 }
 
-/// A short text of digits whose slot this is.
+/// Returns a small number whose digits hash to this slot.
 pub(crate) fn tag(slot: u16) -> u32 {
     static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
         let mut tags = vec![u32::MAX; SLOTS];

@@ -1,4 +1,4 @@
-//! A place in the queue, until the lock is ours.
+//! Waits in the server's queue until the lock is granted.
 
 use std::future::Future;
 use std::pin::pin;
@@ -13,31 +13,31 @@ use pilotman_core::{Error, Result};
 use crate::lock::{AcquireMode, QueueEntry, RedisLock, Reply, ends};
 use crate::node::{Live, Node};
 
-/// One question may take this long, or a sixth of the lease if that is less.
+/// The time limit for one request, unless a sixth of the lease is shorter.
 pub(crate) const OPERATION: Duration = OPERATION_LIMIT;
-/// How long after the holder's end the first waiter asks; each one behind it that much later, so that they don't ask at
-/// once.
+/// The delay between the holder's expiry and the first waiter's retry. Each later waiter adds it again, which staggers
+/// the retries.
 pub(crate) const AFTER_END: Duration = Duration::from_millis(2);
 pub(crate) const APART: Duration = Duration::from_millis(20);
-/// A waiter asks this often at least, in case that word of a grant was lost.
+/// The longest interval between a waiter's requests, in case a notification is lost.
 pub(crate) const REFRESH: Duration = Duration::from_secs(1);
-/// The pauses between questions while a holder has the lock who won't tell us.
+/// The first polling interval while the holder is a program that sends no notifications.
 pub(crate) const POLL_FIRST: Duration = Duration::from_millis(10);
 pub(crate) const POLL_LONGEST: Duration = Duration::from_millis(250);
-/// The pause after a question that failed; it doubles.
+/// The first pause after a failed request. It doubles with each failure.
 pub(crate) const RETRY_FIRST: Duration = Duration::from_millis(25);
 pub(crate) const RETRY_LONGEST: Duration = Duration::from_millis(500);
-/// Where programs were seen that don't stand in our queue, a lock that was left free is left to them for this long.
+/// The head start on a free lock for programs that don't use our queue, once one has been seen.
 pub(crate) const LEAVE_FREE: Duration = Duration::from_millis(15);
 
-/// How one wait for word ended.
+/// The reason why a waiter woke up.
 enum WakeReason {
     Granted(Grant),
-    /// It is time to ask.
+    /// The waiter must query the server.
     Ask,
 }
 
-/// See the [module](self).
+/// Joins the queue and waits for the lock.
 pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) -> Result<Grant> {
     let Some(place) = lock.queue_entry(attempt, node.process()) else {
         return Err(Error::unsupported("an attempt that doesn't wait was put in the queue"));
@@ -48,12 +48,12 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
     let mut poll = POLL_FIRST.min(longest_poll);
     let mut failing: Option<(Time, Duration)> = None;
     let mut plain_seen = false;
-    // Something may be left at the server: a place in the queue, or more.
+    // Whether a queue entry or a hold may exist on the server.
     let mut left_behind = false;
     loop {
         let sent = clock.now();
         let asked = ask(node, lock, attempt, &place);
-        // A connection that is made anew may go on being made after the wait has failed.
+        // A reconnect may continue after the wait has failed.
         match if left_behind { within(node, OPERATION, asked).await } else { asked.await } {
             Ok((Reply::Ours { token, .. }, live)) => {
                 node.confirm(&live).await?;
@@ -83,7 +83,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
                     WakeReason::Ask => {}
                 }
             }
-            // A server that starts again, or is replaced at once, costs no place in the queue. A longer outage is the engine's.
+            // Keep the queue entry across a quick restart or failover. The engine handles longer outages.
             Err(error) if error.is_retryable() => {
                 left_behind |= !error.has_no_effect();
                 let (since, pause) = failing.unwrap_or((sent, RETRY_FIRST));
@@ -103,13 +103,13 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
 /// The last answer that said "not yours".
 #[derive(Clone, Copy)]
 struct LastReply {
-    /// When its question was sent.
+    /// The time at which the request was sent.
     sent: Time,
     ticket: u64,
     plain_seen: bool,
 }
 
-/// Asks for the lock or the place in the queue, within the time that one question has.
+/// Acquires the lock or refreshes the queue entry, within the time limit for one request.
 async fn ask(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt, place: &QueueEntry) -> Result<(Reply, Arc<Live>)> {
     // Connecting has a limit of its own.
     node.listen(lock.keys.slot, &lock.keys.channels).await?;
@@ -118,7 +118,7 @@ async fn ask(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt, place: &Queu
     within(node, limit, lock.acquire(node, attempt, AcquireMode::Queued(place))).await
 }
 
-/// Bounds something that a person asks for, connecting included.
+/// Limits the time of an administrative request, including connecting.
 pub(crate) async fn asked<T>(node: &Arc<Node>, work: impl Future<Output = Result<T>>) -> Result<T> {
     within(node, node.spec.connect_timeout + OPERATION, work).await
 }
@@ -135,7 +135,7 @@ pub(crate) fn no_answer(limit: Duration) -> Error {
     Error::unavailable(format!("the Redis gave no answer within {limit:?}")).no_effect(false)
 }
 
-/// Waits for word, until `until` at most.
+/// Waits for a notification, or until `until`.
 async fn listen(
     node: &Node,
     registered: &crate::push::Registered<'_>,
@@ -156,15 +156,15 @@ async fn listen(
             .await
         };
         let Some(mail) = mail else { return WakeReason::Ask };
-        // Perhaps from a server that no longer counts; a question settles it.
+        // The notification may be from a former primary, so query the server.
         if mail.ask {
             return WakeReason::Ask;
         }
-        // A word about an earlier place of ours is of a hold that may have ended: only the place that the last answer
-        // spoke of can have been granted after it.
+        // A grant for an earlier ticket may have expired. Only the ticket in the last reply is known to have been
+        // granted after that reply.
         let granted = mail.granted.iter().find(|(ticket, _)| *ticket == answered.ticket);
         if let Some(&(_, token)) = granted {
-            // It came late otherwise: a question settles it.
+            // A late grant may have expired, and needs a query to confirm it.
             if clock.now() < ends(answered.sent, place.first) {
                 return WakeReason::Granted(Grant {
                     token: Some(token),

@@ -1,5 +1,5 @@
-//! The conformance suite on each arrangement of servers: one node and a quorum of three in both tiers, all others in the full
-//! one.
+//! Runs the conformance suite on each topology. One node and a quorum of three run in both tiers, the others only in
+//! the full tier.
 
 mod quorum;
 mod suite;
@@ -39,7 +39,7 @@ fn main() -> std::process::ExitCode {
 
 fn tls(place: &suite::Place) -> Result<RedisNode> {
     let certificates = Certificates::of(Path::new(&place.directory));
-    // Not there yet while only the claims are asked for.
+    // The files don't exist yet when the suite only reads the capabilities.
     let read = |file: &Path| std::fs::read(file).unwrap_or_default();
     Ok(RedisNode::endpoint(&place.addresses()[0])?
         .username(LOCKER)

@@ -5,7 +5,7 @@ use pilotman_core::backend::{Finding, Severity};
 use super::server_info::ServerInfo;
 use super::{Role, Setup, version};
 
-/// What a restart loses.
+/// The data that a restart loses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Loses {
     Nothing,

@@ -1,4 +1,4 @@
-//! Which rights this user lacks.
+//! Checks for rights that the user lacks.
 //!
 //! Scripts on Redis 7 can query the rights. Elsewhere, each command is tried in a harmless form on a missing key.
 
@@ -75,7 +75,7 @@ const LOCK: &[Need] = &[
     lock(&["ZSCORE", KEY, "m"]),
     only_for("health checks", &["PING"]),
     only_for("the fast acquire on a quorum", &["MGET", KEY]),
-    // It would stay in the server's cache.
+    // The script would stay in the server's cache.
     with_side_effect(only_for("loading scripts beforehand", &["SCRIPT", "LOAD", "return 1"])),
 ];
 
@@ -91,7 +91,7 @@ const ON_ONE: &[Need] = &[
 
 const IN_CLUSTER: &[Need] = &[
     lock(&["CLUSTER", "SLOTS"]),
-    // It would affect the connection of the locks.
+    // Subscribing would affect the connection of the locks.
     with_side_effect(lock(&["SSUBSCRIBE", CHANNEL])),
     lock(&["SPUBLISH", CHANNEL, ""]),
     lock(&["PUBSUB", "SHARDNUMSUB", CHANNEL]),
@@ -103,7 +103,7 @@ const DOTNET: &[Need] = &[
     lock(&["SREM", KEY, "m"]),
     lock(&["SCARD", KEY]),
     lock(&["SMEMBERS", KEY]),
-    // It would make the key.
+    // This would create the key.
     with_side_effect(lock(&["SADD", KEY, "m"])),
 ];
 

@@ -1,8 +1,8 @@
-//! Waits until replicas, or the disk, have what was written.
+//! Waits until writes have reached the replicas or the disk.
 //!
-//! `WAIT` holds up the connection that asks, so it has one of its own. The server answers for the last write of that very
-//! connection (before 7.2, for all that was written until then), so we write there first. All that others wrote before is
-//! confirmed with it: one question serves all who asked meanwhile.
+//! `WAIT` blocks its connection, so it gets a dedicated one. It covers the last write on that connection (before 7.2,
+//! all writes so far), so we write there first. That also confirms all earlier writes of other connections, so one
+//! `WAIT` serves all pending callers.
 
 use pilotman_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
@@ -15,17 +15,17 @@ use crate::failure::{failed, is_broken};
 use crate::options::Confirm;
 use crate::waiting::OPERATION;
 
-/// The key that is written lasts this long after the last question.
+/// The expiry of the dummy key, which each confirmation refreshes.
 const KEPT_MILLIS: u64 = 24 * 60 * 60 * 1000;
 
 type Reply = oneshot::Sender<Result<()>>;
 
-/// Asks on a connection of its own, which ends with this.
+/// Confirms writes on a dedicated connection, which closes on drop.
 pub(super) struct Confirmer {
     ask: mpsc::UnboundedSender<Reply>,
 }
 
-/// What is asked, and where.
+/// The required confirmation, and the server to request it from.
 pub(super) struct ConfirmRequest {
     pub(super) connector: Connector,
     /// The run id of the server whose writes are to be confirmed; empty if it is not known.
@@ -47,11 +47,11 @@ impl Confirmer {
                 }
                 let result = request.confirm(&mut connection).await;
                 if connection.is_none() {
-                    // Before anybody hears of it, so that they see it.
+                    // Close before replying, so that callers see that the confirmer has ended.
                     asked.close();
                 }
                 for reply in waiting {
-                    // Who has left doesn't want to know.
+                    // The caller may have been cancelled.
                     let _ = reply.send(result.clone());
                 }
             }
@@ -73,7 +73,7 @@ impl Confirmer {
 }
 
 impl ConfirmRequest {
-    /// Leaves no connection if this one has ended and no other can be made.
+    /// Confirms the writes so far. Clears `connection` if it has ended and can't be reopened.
     async fn confirm(&self, connection: &mut Option<MultiplexedConnection>) -> Result<()> {
         if let Some(open) = connection.take()
             && let Ok(answer) = self.in_time(self.ask(&open)).await
@@ -82,13 +82,13 @@ impl ConfirmRequest {
             *connection = Some(open);
             return self.judge(&answer.map_err(failed)?);
         }
-        // Servers end connections that idle, and firewalls forget them: this one idles while nothing is to be confirmed.
+        // This connection is idle between confirmations, so the server or a firewall may have dropped it.
         let open = self.in_time(self.reopen()).await??;
         let answer = self.in_time(self.ask(connection.insert(open))).await?;
         self.judge(&answer.map_err(failed)?)
     }
 
-    /// Bounds an exchange: who waits for it has left by then.
+    /// Limits the time of an exchange. The callers have given up by then.
     async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let limit = self.wanted.within + OPERATION;
         tokio::time::timeout(limit, work).await.map_err(|_| {
@@ -96,7 +96,7 @@ impl ConfirmRequest {
         })
     }
 
-    /// A new connection to the same server: another one would speak of what it has itself.
+    /// Reconnects to the same server instance. Another instance may not have the writes.
     async fn reopen(&self) -> Result<MultiplexedConnection> {
         let connection = self.connector.open_silent().await?;
         let identity = health::identify(&connection).await.map_err(failed)?;
@@ -110,7 +110,7 @@ impl ConfirmRequest {
         }
     }
 
-    /// Writes, and waits for what was written.
+    /// Writes the dummy key and waits for its confirmation.
     async fn ask(&self, connection: &MultiplexedConnection) -> RedisResult<Value> {
         let millis = u64::try_from(self.wanted.within.as_millis()).unwrap_or(u64::MAX).max(1);
         let mut wait = redis::cmd(if self.wanted.on_disk { "WAITAOF" } else { "WAIT" });

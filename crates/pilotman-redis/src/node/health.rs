@@ -1,4 +1,4 @@
-//! Notices what happens to a server: that it restarted, was promoted, was flushed, or had its clock set.
+//! Detects restarts, promotions, flushes and clock steps.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -13,22 +13,22 @@ use super::{CHECK_INTERVAL, Conn, Live, Node, Notice, exchange, lock};
 use crate::failure;
 use crate::incident::{Incident, IncidentKind};
 
-/// A clock that differs by more than this from what it was expected to show has been set.
+/// A clock that deviates from its expected time by more than this has been stepped.
 const STEP: Duration = Duration::from_millis(100);
 
-/// What a server says about itself.
+/// The role and ids that a server reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ServerIdentity {
     pub(super) run_id: String,
     replication: String,
-    /// The replication that this one goes on from, after a promotion.
+    /// The previous replication id, after a promotion.
     former: String,
     pub(super) primary: bool,
-    /// It watches primaries and has no data.
+    /// Whether the server is a Sentinel.
     pub(super) sentinel: bool,
 }
 
-/// What is known about the server from before.
+/// Earlier observations of the server.
 #[derive(Default)]
 pub(super) struct Health(Mutex<History>);
 
@@ -36,12 +36,12 @@ pub(super) struct Health(Mutex<History>);
 struct History {
     server: String,
     identity: Option<ServerIdentity>,
-    /// What we left on the server, which goes when its data does.
+    /// The value of our marker key, which a flush removes.
     mark: Option<Vec<u8>>,
     clock: Option<Reading>,
 }
 
-/// A server's clock at a moment of ours.
+/// A reading of the server's clock, with the local times around it.
 #[derive(Clone, Copy)]
 struct Reading {
     /// Microseconds since the epoch, by the server.
@@ -50,7 +50,7 @@ struct Reading {
     received: Time,
 }
 
-/// Asks a server who it is. Whoever may not ask for more still learns its role.
+/// Queries a server's identity. A user without the right to `INFO` still learns the role.
 pub(super) async fn identify(connection: &MultiplexedConnection) -> RedisResult<Option<ServerIdentity>> {
     let section = |name: &str| {
         let mut cmd = redis::cmd("INFO");
@@ -78,7 +78,7 @@ pub(super) async fn identify(connection: &MultiplexedConnection) -> RedisResult<
     }))
 }
 
-/// What a greeting says.
+/// Parses the reply to `HELLO`.
 fn parse_hello(value: Value) -> ServerIdentity {
     let fields = match value {
         Value::Map(fields) => fields,
@@ -123,7 +123,7 @@ impl Node {
         self.notice(Notice::Incident(incident.kind));
     }
 
-    /// Compares what a newly connected server says with what was known.
+    /// Compares the identity of a newly connected server with the previous one.
     pub(super) fn compare_identity(&self, server: &str, identity: Option<&ServerIdentity>) {
         let Some(identity) = identity else { return };
         let incident = {
@@ -136,13 +136,13 @@ impl Node {
             match before {
                 None => None,
                 Some(before) if before.run_id == identity.run_id && !moved => {
-                    // A primary also begins a new replication with its first replica.
+                    // A primary also gets a new replication id when its first replica connects.
                     let promoted = before.replication != identity.replication && identity.former == before.replication;
                     (promoted || !before.primary).then_some(IncidentKind::Promoted)
                 }
                 Some(_) if moved => Some(IncidentKind::Promoted),
                 Some(_) => {
-                    // Its data came from a file, or is gone; the mark tells nothing more.
+                    // The data was reloaded or lost, so the old marker proves nothing.
                     known.mark = None;
                     Some(IncidentKind::Restarted)
                 }
@@ -153,7 +153,7 @@ impl Node {
         }
     }
 
-    /// Leaves a mark that goes when the server's data does, or learns the one that is there.
+    /// Creates the marker key that reveals a flush, or reads the existing one.
     pub(super) async fn mark(&self, connection: &MultiplexedConnection) {
         let key = format!("{}mark", self.spec.key_format.own());
         let (mut set, mut get) = (redis::cmd("SET"), redis::cmd("GET"));
@@ -161,7 +161,7 @@ impl Node {
         get.arg(&key);
         let (set, get) = tokio::join!(exchange(connection, &set), exchange(connection, &get));
         if let Err(error) = set {
-            // A full server, say. Then a flush is not noticed until the next look.
+            // The server may be full, for example. A flush before the next check then goes unnoticed.
             tracing::debug!(%error, "no mark could be left");
         }
         if let Ok(Value::BulkString(mark)) = get {
@@ -169,7 +169,7 @@ impl Node {
         }
     }
 
-    /// Has a look at the server if the last one was a while ago. Costs nothing otherwise.
+    /// Starts a health check if one is due.
     pub(super) fn check_if_due(self: &Arc<Self>, live: &Arc<Live>) {
         let Conn::One(connection) = &live.conn else { return };
         let now = self.now();
@@ -204,7 +204,7 @@ impl Node {
             Ok(Some(identity)) => {
                 self.compare_identity(&live.server, Some(&identity));
                 if !identity.primary {
-                    // It was demoted on a living connection.
+                    // The server was demoted while the connection stayed open.
                     self.invalidate(live.generation);
                     return;
                 }
@@ -228,7 +228,7 @@ impl Node {
         }
     }
 
-    /// Compares a server's clock with ours. `parts` is the answer of `TIME`, to a question sent at `sent`.
+    /// Compares a server's clock with ours. `parts` is the reply to a `TIME` request sent at `sent`.
     pub(crate) fn read_clock(&self, server: &str, parts: &[Value], sent: Time) {
         let number = |at: usize| match parts.get(at)? {
             Value::BulkString(digits) => std::str::from_utf8(digits).ok()?.parse::<i128>().ok(),
@@ -250,7 +250,7 @@ impl Node {
         }
     }
 
-    /// As [`Self::read_clock`], of the server that is connected now.
+    /// Compares the clock of the currently connected server with ours.
     pub(crate) fn read_current_clock(&self, parts: &[Value], sent: Time) {
         let Some(live) = self.current() else { return };
         if matches!(live.conn, Conn::One(_)) {
@@ -260,14 +260,14 @@ impl Node {
 }
 
 impl Reading {
-    /// By how much the server's clock was set since, if so, and whether forward.
+    /// Returns the size of a clock step between two readings, if any, and whether it was forward.
     fn step_to(self, later: Self) -> Option<(Duration, bool)> {
         let micros = |time: Time| i128::from(time.as_nanos() / 1000);
         let server = later.server - self.server;
         // The server read its clocks somewhere between sending and receiving.
         let least = micros(later.sent) - micros(self.received);
         let most = micros(later.received) - micros(self.sent);
-        // Clocks run at slightly different speeds: slewed ones by half a thousandth.
+        // Clocks run at slightly different rates. Slewing adds up to 0.05 %.
         let slack = STEP.as_micros() as i128 + most.max(0) / 1000;
         let (by, forward) = match server {
             _ if server > most + slack => (server - most, true),

@@ -1,4 +1,4 @@
-//! Asks Sentinels for the primary, and hears from them when it changes.
+//! Finds the primary through Sentinels and follows failovers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,11 +15,11 @@ use super::{Node, exchange};
 use crate::failure::failed;
 use crate::options::Topology;
 
-/// The pause before another Sentinel is listened to.
+/// The pause before subscribing to the next Sentinel.
 const PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15);
 
-/// Asks all Sentinels at once; the first whose primary says that it is one is believed.
+/// Queries all Sentinels concurrently, and uses the first server that confirms it is the primary.
 pub(super) async fn find(node: &Arc<Node>) -> Result<NewConnection> {
     let Topology::Sentinel { sentinels, service, .. } = &node.spec.topology else {
         unreachable!("only called for Sentinels")
@@ -78,7 +78,7 @@ pub(super) async fn listen(
     let (sender, pushes) = mpsc::unbounded_channel();
     let connector = connector(sentinel, &node.spec, username.as_deref(), password.as_ref())?;
     let (connection, _) = open(&connector, move |push| {
-        // Who no longer listens doesn't want to know.
+        // The receiver may be gone.
         let _ = sender.send(push);
         Ok(())
     })
@@ -107,8 +107,8 @@ async fn ask(node: &Node, connection: &MultiplexedConnection) -> Result<Connecti
     }
 }
 
-/// Listens to one Sentinel after the other for as long as the node is in use, and gives up a connection to what is no
-/// longer the primary: a primary that hangs or is cut off would keep it otherwise.
+/// Subscribes to one Sentinel at a time while the node is in use, and drops the connection after a failover. A hung or
+/// unreachable primary would never close it.
 fn watch(node: &Arc<Node>) {
     let mut closed = node.closed.subscribe();
     let node = Arc::downgrade(node);
@@ -163,7 +163,7 @@ fn watch(node: &Arc<Node>) {
 }
 
 impl Node {
-    /// The new primary, if this tells of one: `<service> <old host> <old port> <new host> <new port>`.
+    /// Returns the new primary from a message of the form `<service> <old host> <old port> <new host> <new port>`.
     fn switched(&self, push: &PushInfo) -> Option<String> {
         let Topology::Sentinel { service, .. } = &self.spec.topology else { return None };
         let Some(Value::BulkString(text)) = push.data.last() else { return None };

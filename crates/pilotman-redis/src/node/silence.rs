@@ -1,4 +1,4 @@
-//! Connections that live and bring nothing, because a proxy or a tunnel hangs, say: new ones may work.
+//! Detects connections that stay open but deliver nothing, such as behind a hung proxy. A new connection may work.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,21 +9,21 @@ use pilotman_core::clock::Time;
 use super::{Live, Node};
 use crate::incident::IncidentKind;
 
-/// A connection that has brought no answer for this long has to prove that it works.
+/// A connection that has delivered no reply for this long is probed.
 const SILENCE_LIMIT: Duration = Duration::from_millis(250);
-/// It has this long for that.
+/// The time limit for the probe.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Since when nothing has come over a connection, though something was asked.
+/// Tracks how long a connection has owed a reply.
 #[derive(Default)]
 pub(super) struct Silence {
-    /// As a [`Time`]; 0: nothing is awaited.
+    /// The start of the silence as a [`Time`], or 0 if no reply is pending.
     since: AtomicU64,
     is_checking: AtomicBool,
 }
 
 impl Silence {
-    /// Something is asked. Returns whether the connection is to be looked at.
+    /// Records a request. Returns whether the connection needs a probe.
     fn asked(&self, now: Time) -> bool {
         match self.since.load(Ordering::Relaxed) {
             0 => {
@@ -49,14 +49,15 @@ impl Silence {
 }
 
 impl Node {
-    /// To be called when an answer did not come in time.
+    /// Checks the connection after a request has timed out.
     pub(crate) fn doubt(self: &Arc<Self>) {
         if let Some(live) = self.current() {
             self.watch_silence(&live);
         }
     }
 
-    /// To be called before each question. A connection whose answers nobody waited for seems silent too, so it has to prove it.
+    /// Call this before each request. Cancelled requests also make a connection look silent, so it is probed before it
+    /// is dropped.
     pub(super) fn watch_silence(self: &Arc<Self>, live: &Arc<Live>) {
         // In a cluster, answers of other nodes would hide the silence: see `check_slot`.
         if self.spec.is_clustered() || !live.silence.asked(self.now()) {

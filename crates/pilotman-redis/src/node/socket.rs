@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::{Handle, Id};
 
-/// See the [module](self). Only runtimes with an I/O driver may poll it.
+/// A socket that registers with whichever runtime polls it. That runtime must have an I/O driver.
 pub(super) struct Socket {
     /// `None`: a move has failed, which closes the socket.
     stream: Option<Box<dyn Stream>>,

@@ -1,5 +1,5 @@
-//! Ways to ask each server of a node something, for who looks at its set-up. They are apart from the connection that
-//! the locks have: what is tried out there must not disturb them, and a user who may not lock can be told why.
+//! Connections to each server of a node, for diagnostics. They are separate from the locks' connection, so that probes
+//! don't disturb locks and work for a user who may not lock.
 
 use std::sync::Arc;
 
@@ -14,9 +14,9 @@ use super::{Conn, Node, exchange, sentinel};
 use crate::failure::{failed, unexpected_reply};
 use crate::options::Topology;
 
-/// A way to ask one server.
+/// A diagnostic connection to one server.
 pub(crate) struct ServerConnection {
-    /// The server, for people: `host:port`, or the path of a socket.
+    /// The server's name in messages: `host:port`, or the path of a socket.
     pub(crate) server: String,
     transport: Transport,
 }
@@ -30,22 +30,22 @@ enum Transport {
 /// A server that takes writes.
 pub(crate) struct Primary {
     pub(crate) line: ServerConnection,
-    /// Whether the connection is encrypted; `None`: only the client knows that was handed in.
+    /// Whether the connection is encrypted. `None` if a user-supplied client hides that.
     pub(crate) tls: Option<bool>,
-    /// Who we are there; `None` as above.
+    /// The login. `None` if a user-supplied client hides it.
     pub(crate) login: Option<Login>,
 }
 
-/// As whom a connection is made.
+/// The login of a connection.
 #[derive(Clone)]
 pub(crate) struct Login {
     pub(crate) user: Option<String>,
-    /// Whether there is one.
+    /// Whether a password is used.
     pub(crate) password: bool,
 }
 
 impl ServerConnection {
-    /// One command and its answer.
+    /// Sends one command and returns its reply.
     pub(crate) async fn ask(&self, cmd: &Cmd) -> RedisResult<Value> {
         match &self.transport {
             Transport::One(connection) => exchange(connection, cmd).await,
@@ -59,7 +59,7 @@ impl ServerConnection {
 }
 
 impl Node {
-    /// The primary; in a cluster every one that has slots.
+    /// Returns the primary, or all primaries of a cluster that have slots.
     pub(crate) async fn primaries(self: &Arc<Self>) -> Result<Vec<Primary>> {
         if self.spec.is_clustered() {
             return self.primaries_of_cluster().await;
@@ -99,7 +99,7 @@ impl Node {
             .collect())
     }
 
-    /// What each server of a list says: whether it is the primary. Empty without a list.
+    /// Returns whether each listed server is a primary. Empty if the node has no list of servers.
     pub(crate) async fn listed(self: &Arc<Self>) -> Vec<(String, Result<bool>)> {
         let Topology::Endpoints(endpoints) = &self.spec.topology else { return Vec::new() };
         if endpoints.len() < 2 {
@@ -116,13 +116,13 @@ impl Node {
         .await
     }
 
-    /// A way to ask any server of the set, with the credentials of the primary.
+    /// Connects to any server of the set with the primary's credentials.
     pub(crate) async fn line_to(self: &Arc<Self>, host: String, port: u16) -> Result<ServerConnection> {
         let reached = self.in_time(self.spec.connect_timeout, self.reach(ConnectionAddr::Tcp(host, port))).await?;
         Ok(ServerConnection { server: reached.server, transport: Transport::One(reached.connection) })
     }
 
-    /// A way to ask each Sentinel. Empty without Sentinels.
+    /// Connects to each Sentinel, if there are any.
     pub(crate) async fn sentinels(self: &Arc<Self>) -> Vec<(String, Result<ServerConnection>)> {
         let Topology::Sentinel { sentinels, .. } = &self.spec.topology else { return Vec::new() };
         let node = self.clone();
@@ -139,7 +139,7 @@ impl Node {
     }
 }
 
-/// Asks all of these at once; the answers are in their order.
+/// Queries all addresses concurrently, and returns the results in the same order.
 async fn each<T, F>(addresses: &[ConnectionAddr], ask: impl Fn(ConnectionAddr) -> F) -> Vec<(String, Result<T>)>
 where
     T: Send + 'static,
@@ -152,7 +152,7 @@ where
     }
     let mut answers = Vec::new();
     while let Some(answer) = asked.join_next().await {
-        // A question that panicked has been told of; there is no answer then.
+        // A task that panicked has already printed its message, and has no result.
         answers.extend(answer);
     }
     answers.sort_by_key(|(nth, ..)| *nth);
@@ -169,7 +169,7 @@ fn parse_slots(answer: &Value) -> Option<Vec<(String, u16)>> {
         let [host, Value::Int(port), ..] = &primary[..] else { return None };
         let host = match host {
             Value::BulkString(host) if !host.is_empty() => String::from_utf8_lossy(host).into_owned(),
-            // The one that answered, whichever that was.
+            // A missing host means the node that replied.
             _ => "this cluster".to_owned(),
         };
         let server = format!("{host}:{port}");

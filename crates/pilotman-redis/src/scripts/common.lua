@@ -1,7 +1,7 @@
--- What the scripts share. It stands before each of them, after the names of their keys.
+-- Shared functions. This file is prepended to the scripts, after the names of their keys.
 
--- A token larger than all before, also when the counter lost its last steps to a failover: the clock is its floor. Both
--- are texts of digits, which are compared as such: making numbers of them takes longer than all else.
+-- Returns a token larger than all earlier ones. The clock is its floor, in case a failover rolled the counter back.
+-- Both are compared as digit strings, because converting them would be the slowest step.
 local function next_token()
   local time = redis.call('TIME')
   local token = time[1] .. string.sub('00000' .. time[2], -6)
@@ -18,20 +18,20 @@ local function micros_now()
   return time[1] * 1000000 + time[2]
 end
 
--- Keys of waiters end by themselves when all of them are dead.
+-- Extends a key's expiry. The queue's keys expire once all waiters are dead.
 local function keep(key, ms)
   if redis.call('PTTL', key) < ms then redis.call('PEXPIRE', key, ms) end
 end
 
--- Takes or refreshes a place in the queue, and returns its ticket: a number that never comes twice, whatever the clock
--- does, since a waiter tells by it which of its places a grant was for.
+-- Adds or refreshes a queue entry and returns its ticket. Tickets never repeat, whatever the clock does, because a
+-- waiter uses them to match a grant to its entry.
 local function enqueue(entry, ms)
   local ticket = redis.call('ZSCORE', QUEUE, entry)
   if not ticket then
     ticket = next_token()
     redis.call('ZADD', QUEUE, ticket, entry)
   else
-    -- A write that a full server allows; it lets the next one pass.
+    -- A full server allows this write, and then allows the script's later writes.
     redis.call('PEXPIRE', QUEUE, math.max(redis.call('PTTL', QUEUE), 2 * ms))
   end
   redis.call('HSET', WAITERS, entry, string.format('%.0f', math.floor(micros_now() / 1000) + ms))
@@ -45,13 +45,13 @@ local function leave(entry)
   return redis.call('ZREM', QUEUE, entry) == 1
 end
 
--- Whether a process listens here. What is published without that may still reach it over a replica, uncounted: it would
--- take a lock for its own that it was not given.
+-- Returns whether a process is subscribed on this server. Check before publishing: a message can reach an uncounted
+-- subscriber through a replica, which would then believe that it holds the lock.
 local function listens(publish, channel)
   return redis.call('PUBSUB', publish == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
 end
 
--- The first waiter from place `at` on that lives, and its place. The dead are taken out.
+-- Returns the first live waiter from position `at`, and its position. Removes dead waiters.
 local function living(at, now)
   while true do
     local first = redis.call('ZRANGE', QUEUE, at, at, 'WITHSCORES')

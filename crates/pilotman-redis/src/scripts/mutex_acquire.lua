@@ -1,9 +1,9 @@
--- Takes the lock if it is free and nobody is before us; asked with a first lease, stands in the queue otherwise. While the lock
--- is left free, it takes a single attempt to get it.
--- ARGV: id, owner, lease in ms, publish command, and to wait: entry, first lease in ms. For a single attempt the entry is
--- empty; who gives none waits next.
--- Answers a token, or {token, ms the lock is still left free}, or {ms the holder has left, place, holder, ticket}. The
--- holder: 0 one of ours, 1 another program, 2 what is no lock, 3 nobody, as the lock is left free.
+-- Takes the lock if it is free and no waiter is ahead. Otherwise joins the queue if a first lease is given. During a
+-- free turn, only single attempts get the lock.
+-- ARGV: id, owner, lease in ms, publish command, and to wait: entry, first lease in ms. The entry is empty for a single
+-- attempt, and absent for the first request of a wait.
+-- Returns a token, {token, ms left in the free turn}, or {ms the holder has left, position, holder, ticket}.
+-- The holder is 0 (pilotman), 1 (another program), 2 (data, not a lock) or 3 (none, during a free turn).
 local value = redis.call('GET', LOCK)
 local is_single, waits = ARGV[5] == '', (ARGV[5] or '') ~= ''
 local free = value and 0 or left_free()
@@ -22,16 +22,16 @@ elseif not value then
   if waits then ticket = enqueue(ARGV[5], tonumber(ARGV[6])) end
   hand_off(ARGV[4], 0)
   value = redis.call('GET', LOCK)
-  -- They are dead, or can't be told.
+  -- The waiters ahead are dead or not subscribed.
   if not value and not waits then return take() end
   if not value and redis.call('ZRANK', QUEUE, ARGV[5]) then
-    -- Nobody can be told, we neither; but we are asking.
+    -- No waiter is subscribed, not even the caller, but this reply reaches the caller.
     leave(ARGV[5])
     return take()
   end
 end
 if value and string.sub(value, 1, #ARGV[1]) == ARGV[1] then
-  -- Ours: this was asked before and the answer, or the push, was lost or is on its way.
+  -- The caller already holds the lock. The earlier reply or notification was lost or is still in flight.
   redis.call('PEXPIRE', LOCK, ARGV[3])
   if waits then leave(ARGV[5]) end
   return string.match(value, '^pm:%x+:(%d+):')

@@ -1,5 +1,5 @@
--- The way of nearly every acquire, before anything that costs more is set up: nobody has the lock or waits for it, and it is
--- not left free. What it does is `next_token` and what `mutex_acquire` does, in fewer steps.
+-- The fast path, which runs before the costlier setup: the lock has no holder, no waiters and no free turn. It inlines
+-- `next_token` and the grant of `mutex_acquire`.
 if redis.call('EXISTS', KEYS[1], KEYS[2], KEYS[5]) == 0 then
   local time = redis.call('TIME')
   local token = time[1] .. string.sub('00000' .. time[2], -6)

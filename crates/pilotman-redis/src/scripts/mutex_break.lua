@@ -1,6 +1,6 @@
--- Takes the lock from the holder that was shown, and gives it to the first waiter.
--- ARGV: publish command, prefix of the holders' channels, value as shown
--- Answers 1, or 0 if that one doesn't have it any more.
+-- Force-releases the given hold and hands the lock to the first waiter.
+-- ARGV: publish command, prefix of the holders' channels, displayed value
+-- Returns 1, or 0 if that hold has already ended.
 local value = redis.call('GET', LOCK)
 if not value or shown(value, redis.call('PTTL', LOCK)) ~= ARGV[3] then return 0 end
 redis.call('DEL', LOCK)

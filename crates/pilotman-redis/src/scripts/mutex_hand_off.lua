@@ -1,7 +1,7 @@
 -- A mutex is a string: pm:<id>:<token>:<hand-offs in a row>:<owner>. Another program's plain string excludes as well.
 -- An entry of the queue is pm:<id>|<first lease in ms>|<channel>|<owner>; of these only the channel can have a |.
 
--- How long the lock is still left free for single attempts, in ms: as long as TURN is there. Waiters stand back.
+-- Returns the ms left in the free turn, which lasts while TURN exists. Only single attempts may acquire during it.
 local function left_free()
   return math.max(redis.call('PTTL', TURN), 0)
 end
@@ -15,7 +15,7 @@ local function leave_free_if_due(token, period, shift, length)
   if period and periods(micros_now()) > periods(token) then redis.call('SET', TURN, '', 'PX', length, 'NX') end
 end
 
--- Gives the free lock to the first waiter who lives and can hear of it. `count` hand-offs came before.
+-- Hands the free lock to the first live, subscribed waiter. `count` is the number of consecutive hand-offs so far.
 local function hand_off(publish, count)
   if left_free() > 0 then return end
   local now = math.floor(micros_now() / 1000)
@@ -30,12 +30,12 @@ local function hand_off(publish, count)
       redis.call('SET', LOCK, id .. ':' .. token .. ':' .. count .. ':' .. owner, 'PX', ms)
       return
     end
-    -- It may only be reconnecting: it keeps its place until it lapses.
+    -- The waiter may be reconnecting, so its entry stays until it expires.
     at = at + 1
   end
 end
 
--- Tells the first waiter that the lock is free, which leaves it to whoever comes first.
+-- Notifies the first waiter that the lock is free, without reserving it.
 local function wake(publish)
   local now = math.floor(micros_now() / 1000)
   local at = 0

@@ -1,4 +1,4 @@
--- Answers {value as shown, or '', ms left, waiters that live, server's time in ms}.
+-- Returns {displayed value or '', ms left, number of live waiters, the server's time in ms}.
 local now = math.floor(micros_now() / 1000)
 local count = 0
 for _, lapses in ipairs(redis.call('HVALS', WAITERS)) do

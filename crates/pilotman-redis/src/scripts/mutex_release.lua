@@ -1,20 +1,20 @@
--- Gives the lock back if it is ours, to the first waiter if there is one, and leaves the queue.
--- ARGV: id, publish command, and if it may have waited: entry, or ''; and to leave the lock free now and then: see
--- leave_free_if_due. KEYS: see released.lua for the sixth.
--- Answers 1 if it was ours, 0 if nobody had it, 2 if somebody else has it.
--- After so many hand-offs in a row the lock is left free for a moment, for programs that don't stand in our queue. Who leaves it
--- free for longer now and then does without.
+-- Leaves the queue and, if the caller holds the lock, releases it or hands it to the first waiter.
+-- ARGV: id, publish command, entry or '' (optional), the schedule of free turns (optional, see leave_free_if_due)
+-- KEYS: see released.lua for the sixth.
+-- Returns 1 if the caller held the lock, 0 if it was free, or 2 if another client holds it.
+-- After HAND_OFFS consecutive hand-offs, the lock is briefly left free for programs that don't use our queue. Clients
+-- with free turns skip this.
 local HAND_OFFS = 16
 
 local value = redis.call('GET', LOCK)
 local left = (ARGV[3] or '') ~= '' and leave(ARGV[3])
 if not value then
-  -- Whoever left may have been told that the lock is free.
+  -- The departing waiter may have been the one notified that the lock is free.
   if left then hand_off(ARGV[2], 0) end
   return 0
 end
 if string.sub(value, 1, #ARGV[1]) ~= ARGV[1] then return 2 end
--- First: after this write a full server lets the rest pass.
+-- Delete first: after this write, a full server allows the others.
 redis.call('DEL', LOCK)
 note_release()
 if redis.call('EXISTS', QUEUE) == 1 then

@@ -1,4 +1,4 @@
--- The way of nearly every release, before anything that costs more is set up: it is ours, and nobody waits.
+-- The fast path, which runs before the costlier setup: the caller holds the lock and there are no waiters.
 if (ARGV[3] or '') == '' and not KEYS[6] and redis.call('EXISTS', KEYS[2]) == 0 then
   local value = redis.call('GET', KEYS[1])
   if not value then return 0 end

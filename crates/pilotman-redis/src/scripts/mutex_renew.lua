@@ -1,6 +1,6 @@
--- Renews the locks in KEYS that are still ours; makes none anew.
+-- Renews the holds on the locks in KEYS, and never recreates one.
 -- ARGV: lease in ms, then the id for each key
--- Answers the server's time in seconds and microseconds, then for each key 1 (renewed), 0 (gone), 2 (somebody else's).
+-- Returns the server's time in seconds and microseconds, then for each key 1 (renewed), 0 (gone) or 2 (another holder).
 local time = redis.call('TIME')
 local answer = {time[1], time[2]}
 for i, key in ipairs(KEYS) do

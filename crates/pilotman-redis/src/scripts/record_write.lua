@@ -1,13 +1,13 @@
 -- Replaces the record of an election or a job, unless a later holder has written it.
--- ARGV: token, revision, text, how long it is kept in ms or 0
--- Answers whether it did.
+-- ARGV: token, revision, text, expiry in ms or 0
+-- Returns whether the record was written.
 local time = redis.call('TIME')
 local since = time[1] .. string.sub('00000' .. time[2], -6)
 local token, revision, began = string.match(redis.call('GET', KEYS[1]) or '', '^(%d+) (%d+) (%d+) ')
 if token == ARGV[1] then
   if revision + 0 > ARGV[2] + 0 then return 0 end
   since = began
--- Numbers of this size are compared as texts of digits.
+-- Tokens are too large for Lua's numbers, so their digits are compared.
 elseif token and (#token > #ARGV[1] or (#token == #ARGV[1] and token > ARGV[1])) then
   return 0
 end

@@ -1,11 +1,11 @@
--- As mutex_acquire, for a reader, a writer or a permit.
+-- Acquires a read lock, a write lock or a permit, or joins the queue. See mutex_acquire.lua for the reply.
 -- ARGV: member, owner, lease in ms, publish command, entry ('' to not wait), first lease in ms, permits
 local member, owner, lease, entry = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[5]
 local now = math.floor(micros_now() / 1000)
 prune(now)
 local mode, permits = string.sub(member, 1, 1), tonumber(ARGV[7])
 if redis.call('ZSCORE', HOLDERS, member) then
-  -- Ours: this was asked before and the answer, or the push, was lost or is on its way.
+  -- The caller already holds the lock. The earlier reply or notification was lost or is still in flight.
   if entry ~= '' then leave(entry) end
   local token = next_token()
   hold(member, owner, lease, now, token)
@@ -21,7 +21,7 @@ if redis.call('EXISTS', QUEUE) == 1 then
     return string.match(details, '^%d+')
   end
 end
--- Nobody is before us, or only those who can't be told.
+-- The caller is first if no subscribed waiter is ahead.
 local first = not blocked or (entry ~= '' and living(0, now) == entry)
 if first and admits(mode, permits) then
   if entry ~= '' then leave(entry) end

@@ -1,6 +1,6 @@
--- Takes holds from those who were shown, and lets in those who wait.
--- ARGV: publish command, prefix of the holders' channels, and member and details of each hold
--- Answers the members of those that were still there.
+-- Force-releases the given holds and admits waiters.
+-- ARGV: publish command, prefix of the holders' channels, then member and details of each hold
+-- Returns the members that still existed.
 local now = math.floor(micros_now() / 1000)
 prune(now)
 local broken = {}

@@ -2,7 +2,7 @@
 -- Modes: r(ead), w(rite), p(ermit). DETAILS has <token>:<owner> of each. An entry of the queue is
 -- <member>|<first lease in ms>|<channel>|<owner>|<permits>.
 
--- Takes out the holds that have ended.
+-- Removes expired holds.
 local function prune(now)
   local ended = redis.call('ZRANGEBYSCORE', HOLDERS, '-inf', now)
   for _, member in ipairs(ended) do
@@ -26,7 +26,7 @@ local function hold(member, owner, ms, now, token)
   keep(DETAILS, ms)
 end
 
--- Lets in the waiters that can come in, in their order. Whether one is left who can be told and has to wait.
+-- Admits waiters in order while they fit. Returns whether a subscribed waiter is still blocked.
 local function hand_off(publish, now)
   local at = 0
   while true do
@@ -35,14 +35,14 @@ local function hand_off(publish, now)
     local member, ms, channel, owner, permits = string.match(entry, '^([^|]*)|(%d+)|(.*)|([^|]*)|(%d+)$')
     local hears = listens(publish, channel)
     local admitted = admits(string.sub(member, 1, 1), tonumber(permits))
-    -- Who can't be told, because its process has died, keeps nobody out.
+    -- A waiter that isn't subscribed may be dead, so it doesn't block others.
     if hears and not admitted then return true end
     local token = hears and admitted and next_token()
     if token and redis.call(publish, channel, 'granted ' .. string.sub(member, 3) .. ' ' .. ticket .. ' ' .. token) > 0 then
       leave(entry)
       hold(member, owner, tonumber(ms), now, token)
     else
-      -- It may only be reconnecting: it keeps its place until it lapses.
+      -- The waiter may be reconnecting, so its entry stays until it expires.
       at = at + 1
     end
   end

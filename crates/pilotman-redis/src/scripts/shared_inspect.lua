@@ -1,4 +1,4 @@
--- Answers {holds as {member, ms left, details}, waiters that live, server's time in ms}.
+-- Returns {holds as {member, ms left, details}, number of live waiters, the server's time in ms}.
 local now = math.floor(micros_now() / 1000)
 local holds = {}
 local holders = redis.call('ZRANGE', HOLDERS, 0, -1, 'WITHSCORES')

@@ -1,6 +1,6 @@
--- Gives a hold back, lets in those who can come in, and leaves the queue.
+-- Releases a hold, leaves the queue and admits waiters.
 -- ARGV: member, publish command, and if it may have waited: entry
--- Answers 1 if it was there, 0 if not.
+-- Returns 1 if the hold existed, otherwise 0.
 local now = math.floor(micros_now() / 1000)
 prune(now)
 local left = ARGV[3] and leave(ARGV[3])

@@ -1,5 +1,5 @@
--- What is told of a mutex's value. Of a string that is not ours only what it is, and a part of its hash: it may be somebody's
--- data, or what allows a release. Another program's lock ends by itself or looks like the random token of one.
+-- Returns the value of a mutex for display. A foreign value may be private data or a release secret, so only its kind
+-- and part of its hash are shown. It counts as a lock if it expires or looks like a random token.
 local function shown(value, left)
   if string.match(value, '^pm:%x+:%d+:%d+:') or string.match(value, '^pq:%x+:%d+:') then return value end
   local four = '%x%x%x%x'

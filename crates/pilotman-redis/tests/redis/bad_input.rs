@@ -17,7 +17,7 @@ async fn refused(locks: &Locks) -> pilotman_core::Error {
     let start = Instant::now();
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
     assert!(start.elapsed() < SHORTLY, "{:?}: {error}", start.elapsed());
-    // Who waits hears the same, after it was tried for a while where that can help.
+    // A waiter gets the same error, after retries if it is transient.
     let waited = locks.mutex("m").acquire_timeout(LONG).await.unwrap_err();
     assert_eq!(waited.kind(), error.kind(), "{waited}");
     error
@@ -75,7 +75,7 @@ async fn tls_and_plain_text_are_told_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_user_who_may_not_lock_is_told_what_is_missing() {
+async fn error_names_the_missing_right() {
     let node = Node::start(&[]).unwrap();
     let rules = ["on", ">user-secret", "~mine:*", "&mine:*", "+@all"];
     node.cli(&[&["ACL", "SETUSER", "narrow"], &rules[..]].concat()).unwrap();
@@ -115,7 +115,7 @@ fn answering(bytes: &'static [u8]) -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_no_redis_is_an_error_and_no_panic() {
+async fn non_redis_server_causes_an_error_not_a_panic() {
     let answers: [&'static [u8]; 12] = [
         b"",
         b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n",
@@ -172,7 +172,7 @@ async fn a_server_that_is_not_there_is_unavailable_at_once() {
 async fn a_key_of_another_kind_is_left_alone() {
     let node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
-    // As Redisson has it.
+    // Redisson uses this layout.
     node.cli(&["HSET", "m", "uuid:1", "1"]).unwrap();
     node.cli(&["SET", "pilotman:rw:{rw}", "text"]).unwrap();
     node.cli(&["HSET", "pilotman:semaphore:{s}", "field", "1"]).unwrap();
@@ -217,7 +217,7 @@ async fn a_lease_out_of_bounds_reaches_no_server() {
     }
     let connected = node.info("total_connections_received").unwrap();
     let counted: u32 = connected.parse().unwrap();
-    // Those of the kit's own questions.
+    // The test kit's own requests count too.
     assert!(counted <= 10, "{counted}");
     for lease in [RedisBackend::SHORTEST_LEASE, RedisBackend::LONGEST_LEASE] {
         let guard = granted("a lease within bounds", LONG, insistent_waiter(&locks.mutex("m").lease(lease))).await;
@@ -235,7 +235,7 @@ fn a_key_format_without_one_placeholder_is_refused() {
 }
 
 #[tokio::test]
-async fn a_server_that_repeats_what_it_does_not_know_leaks_no_password() {
+async fn echoed_unknown_command_leaks_no_password() {
     let server = Node::start(&["--rename-command", "HELLO", ""]).unwrap();
     let locks = locks(at(server.port()).password("hunter2"));
     let error = refused(&locks).await;

@@ -1,4 +1,4 @@
-//! Forced releases, releases that are refused or asked for twice, and looks.
+//! Tests force release, refused and repeated releases, and inspection.
 
 use std::time::Instant;
 
@@ -22,13 +22,13 @@ fn lost_replies(ways: &[Proxy]) -> usize {
     ways.iter().map(Proxy::lost_replies).sum()
 }
 
-/// Breaks the lock of a holder while another one waits, and loses the answer: that one keeps the lock.
+/// Force-releases a lock that has a waiter, and drops the reply. The waiter must keep the lock.
 async fn break_and_lose(ours: &Locks, others: &Locks, breaker: &Locks, ways: &[Proxy]) {
     let guard = ours.mutex("m").acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
     waits(breaker, "m").await;
     let before = lost_replies(ways);
-    // Only who breaks a lock says whose.
+    // Only the force release request names the holder.
     ways.iter().for_each(|way| way.lose_reply(guard.token().unwrap().to_string(), 0));
     let broken = breaker.force_release("m", Primitive::Mutex).await.unwrap();
     assert!(broken.iter().all(|holder| holder.token == guard.token()), "{broken:?}");
@@ -41,7 +41,7 @@ async fn break_and_lose(ours: &Locks, others: &Locks, breaker: &Locks, ways: &[P
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forced_release_that_is_asked_for_twice_spares_the_next_holder() {
+async fn retried_force_release_spares_the_next_holder() {
     let node = Node::start(&[]).unwrap();
     let way = Proxy::before(node.port()).unwrap();
     let (ours, others, breaker) = (locks_at(node.port()), locks_at(node.port()), locks_at(way.port()));
@@ -57,9 +57,9 @@ fn announced(cluster: &Cluster) -> Vec<Proxy> {
     ways
 }
 
-/// The driver asks again by itself, also with a client that was handed in.
+/// The cluster driver retries by itself, even with a user-supplied client.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_answer_in_a_cluster_costs_no_release_and_no_next_holder() {
+async fn lost_cluster_reply_harms_neither_release_nor_next_holder() {
     let cluster = Cluster::start(&[]).unwrap();
     let ways = announced(&cluster);
     let all_announced = || {
@@ -101,9 +101,9 @@ async fn a_release_that_the_server_refuses_is_an_error_that_says_when_the_lock_i
         .await;
 }
 
-/// Nobody is kept out by somebody who only looks.
+/// Inspecting a lock never blocks an acquire.
 #[tokio::test(flavor = "multi_thread")]
-async fn looking_takes_no_lock() {
+async fn inspection_takes_no_lock() {
     let node = Node::start(&[]).unwrap();
     let (looking, ours) = (locks_at(node.port()), locks_at(node.port()));
     let looks = tokio::spawn(async move {
@@ -120,7 +120,7 @@ async fn looking_takes_no_lock() {
     looks.await.unwrap();
 }
 
-/// A writer that has its turn and doesn't take it holds readers up for its first lease at most, and is named.
+/// A stopped writer that is handed the lock is shown as its holder, and blocks readers for at most its first lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_waiter_that_has_its_turn_is_shown_and_loses_it() {
     let node = Node::start(&[]).unwrap();
@@ -140,7 +140,7 @@ async fn a_stopped_waiter_that_has_its_turn_is_shown_and_loses_it() {
     write.abort();
 }
 
-/// Who came after the look keeps the lock.
+/// A holder that acquired after the inspection keeps the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forced_release_breaks_only_the_holds_that_were_shown() {
     let node = Node::start(&[]).unwrap();
@@ -157,13 +157,13 @@ async fn a_forced_release_breaks_only_the_holds_that_were_shown() {
         let shown = others.inspect("m", Primitive::Mutex).await.unwrap().holders;
         let broken = others.force_release_of("m", Primitive::Mutex, &shown).await.unwrap();
         assert_eq!(broken.len(), 1);
-        assert_eq!(within("the holder is told", LONG, second.lost()).await, LossReason::Gone);
+        assert_eq!(within("the holder sees the loss", LONG, second.lost()).await, LossReason::Gone);
         // Of several readers one is named.
         let one = ours.rw_lock("rw").read().await.unwrap();
         let shown = ours.inspect("rw", Primitive::Read).await.unwrap().holders;
         let other = others.rw_lock("rw").read().await.unwrap();
         assert_eq!(others.force_release_of("rw", Primitive::Read, &shown).await.unwrap().len(), 1);
-        assert_eq!(within("the holder is told", LONG, one.lost()).await, LossReason::Gone);
+        assert_eq!(within("the holder sees the loss", LONG, one.lost()).await, LossReason::Gone);
         other.ensure_held().unwrap();
         assert_eq!(other.release().await.unwrap(), Release::Released);
     }

@@ -60,7 +60,7 @@ async fn resharding_loses_none_of_100_locks_and_serves_their_100_waiters() {
     })
     .await
     .unwrap();
-    // Each hold is renewed at its new place.
+    // Each hold is renewed on its new node.
     let until = Instant::now() + LEASE;
     while Instant::now() < until {
         let lost: Vec<_> = held.iter().filter(|guard| guard.ensure_held().is_err()).map(Guard::name).collect();
@@ -88,7 +88,7 @@ async fn resharding_loses_none_of_100_locks_and_serves_their_100_waiters() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_lock_works_in_the_middle_of_its_move_and_pushes_follow_it() {
+async fn locks_and_notifications_survive_slot_migration() {
     let cluster = Cluster::start(&[]).unwrap();
     let (ours, others) = (locks_of(&cluster), locks_of(&cluster));
     let slot = cluster.slot("m").unwrap();
@@ -105,12 +105,12 @@ async fn a_lock_works_in_the_middle_of_its_move_and_pushes_follow_it() {
     cluster.begin_move(slot, from, to).unwrap();
     renewed().await;
     cluster.finish_move(slot, from, to).unwrap();
-    // By then the waiter has asked at the new place, too.
+    // By then, the waiter has queried the new node too.
     renewed().await;
     assert!(!next.is_finished());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     let guard = granted("served at the new place", SHORTLY, next).await;
-    // From here on by push again: nobody refreshes as often as this.
+    // Notifications work again: polling couldn't be this fast.
     let mut fastest = Duration::MAX;
     let mut guard = guard;
     for turn in 0..4 {
@@ -148,7 +148,7 @@ async fn holds_and_waiters_go_on_over_a_failover_of_their_shard() {
     assert!(!next.is_finished());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     let next = granted("handed on after the failover", SHORTLY, next).await;
-    // Word that came over the replica, where nobody counts who hears it, is no grant.
+    // A notification that arrives through a replica, whose subscribers aren't counted, must not act as a grant.
     let third = locks_of(&cluster);
     assert!(third.mutex("m").try_acquire().await.unwrap().is_none(), "two holders");
     next.ensure_held().unwrap();
@@ -179,7 +179,7 @@ async fn a_node_that_hangs_costs_no_holds_on_the_others() {
     assert_eq!(lost, hung, "those on the other nodes go on");
 }
 
-/// Servers end connections that idle; those that listen are exempt, those for commands are not.
+/// Servers close idle command connections, but not subscribed ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_hold_outlives_connections_that_idled() {
     let cluster = Cluster::start(&["--timeout", "1"]).unwrap();
@@ -189,7 +189,7 @@ async fn a_hold_outlives_connections_that_idled() {
     let idle = || {
         let lists =
             cluster.nodes.iter().map(|node| node.cli(&["CLIENT", "LIST", "TYPE", "normal"]).unwrap().to_string());
-        // Only who waits asks now and then.
+        // Only waiters send periodic requests.
         lists.map(|list| list.lines().filter(|line| line.contains("cmd=evalsha")).count()).sum::<usize>() <= 1
     };
     eventually("the connection that idles is ended", LONG, idle).await;

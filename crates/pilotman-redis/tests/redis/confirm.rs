@@ -11,7 +11,7 @@ async fn what_a_frozen_replica_lacks_is_not_confirmed_by_any_release() {
     for release in ServerRelease::available() {
         let mut set = Replicated::start_release(release, 1, &[]).unwrap();
         let locks = locks(at(set.primary.port()).wait_replicas(1, ms(500)));
-        // The connection that asks has been in use.
+        // Use the confirmation connection once.
         drop(locks.mutex("first").acquire().await.unwrap());
         set.replicas[0].freeze().unwrap();
         let error = locks.mutex("m").try_acquire().await.unwrap_err();
@@ -28,7 +28,7 @@ async fn what_a_frozen_replica_lacks_is_not_confirmed_by_any_release() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts the newest servers"]
 async fn what_is_not_on_disk_is_not_confirmed() {
-    // WAITAOF is of 7.2.
+    // WAITAOF needs Redis 7.2.
     let too_old = [ServerRelease::OldestRedis, ServerRelease::Debian];
     for release in ServerRelease::available().into_iter().filter(|release| !too_old.contains(release)) {
         let node = Node::start_release(release, &["--appendonly", "yes", "--appendfsync", "no"]).unwrap();
@@ -41,7 +41,7 @@ async fn what_is_not_on_disk_is_not_confirmed() {
     }
 }
 
-/// Servers end connections that idle, and the one that asks for replicas idles while a waiter waits.
+/// The confirmation connection is idle during a wait, so the server may close it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiter_that_waited_for_long_is_confirmed() {
     let set = Replicated::start(1, &["--timeout", "1"]).unwrap();

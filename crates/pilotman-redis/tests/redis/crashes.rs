@@ -12,11 +12,12 @@ use crate::common::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_shortest_lease_is_kept_and_handed_on() {
+async fn shortest_lease_is_renewed_and_handed_off() {
     let node = Node::start(&[]).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(node.port()));
     let lock = |locks: &pilotman_core::Locks| locks.mutex("tiny").lease(RedisBackend::SHORTEST_LEASE);
-    // On a busy machine such a lease may really end; then that was told before anybody else had it, and we try again.
+    // On a busy machine, such a lease may really expire. The loss must then be reported before the next grant, and the
+    // test retries.
     let (mut ended, start) = (0, Instant::now());
     loop {
         let guard = granted("ours", LONG, insistent_waiter(&lock(&ours))).await;
@@ -40,7 +41,7 @@ async fn the_shortest_lease_is_kept_and_handed_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_holder_is_followed_within_its_lease_among_100_000_expiring_keys() {
+async fn dead_holders_lock_is_freed_on_time_among_100_000_expiring_keys() {
     const LEASE: Duration = Duration::from_secs(2);
     let node = Node::start(&[]).unwrap();
     let noise = "for i = 1, 100000 do redis.call('SET', 'noise:' .. i, i, 'PX', 3600000 + i) end";
@@ -78,7 +79,7 @@ async fn a_lease_is_not_extended_for_another_holder() {
     node.cli(&["DEL", "m", "gone"]).unwrap();
     node.cli(&["SET", "m", "somebody else", "NX", "PX", "60000"]).unwrap();
     for guard in [&guard, &gone] {
-        assert_eq!(within("the loss is told by the next renewal", LONG, guard.lost()).await, LossReason::Gone);
+        assert_eq!(within("the loss is reported by the next renewal", LONG, guard.lost()).await, LossReason::Gone);
         assert_eq!(guard.state(), HoldState::Lost);
     }
     assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
@@ -88,8 +89,8 @@ async fn a_lease_is_not_extended_for_another_holder() {
     assert_eq!(get(&node, "m").as_deref(), Some("somebody else"));
     let left = node.cli(&["PTTL", "m"]).unwrap().integer().unwrap();
     assert!((50_000..=60_000).contains(&left), "{left}");
-    assert_eq!(node.cli(&["EXISTS", "gone"]).unwrap(), Reply::Integer(0), "nothing is made anew");
-    // Released late, a hold takes nothing from its successor.
+    assert_eq!(node.cli(&["EXISTS", "gone"]).unwrap(), Reply::Integer(0), "the key is not recreated");
+    // A late release doesn't affect the next holder.
     let guard = locks.mutex("late").acquire().await.unwrap();
     node.cli(&["SET", "late", "somebody else", "PX", "60000"]).unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));

@@ -1,4 +1,4 @@
-//! What `doctor` finds on real servers in each topology. It must change nothing.
+//! Tests the findings of `doctor` on real servers in each topology, and that it changes nothing.
 
 use pilotman_core::ErrorKind;
 use pilotman_core::backend::{Finding, Severity};

@@ -74,7 +74,7 @@ async fn holds_are_renewed_seen_broken_and_lost() {
         assert_eq!((found.holders.len(), found.token), (1, Some(last)), "{found:?}");
         assert!(found.holders[0].owner.contains(&format!("pid {}", std::process::id())), "{found:?}");
         assert_eq!(locks.force_release("catalogue", side).await.unwrap().len(), 1);
-        assert_eq!(within("it is told", LONG, guard.lost()).await, LossReason::Gone);
+        assert_eq!(within("the holder sees the loss", LONG, guard.lost()).await, LossReason::Gone);
     }
     node.cli(&["SADD", "catalogue.readers", THEIRS]).unwrap();
     let found = locks.inspect("catalogue", Primitive::Read).await.unwrap();

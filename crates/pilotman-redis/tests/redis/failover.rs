@@ -1,4 +1,4 @@
-//! A failover through Sentinel with many locks held, and somebody who tries to get them all the while.
+//! Tests a Sentinel failover while many locks are held and a rival keeps trying to acquire them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,7 @@ use crate::common::{LONG, believes, eventually, is_apart, locks, ms, within};
 const COUNT: usize = 100;
 /// How many tasks share the names.
 const TAKERS: usize = 10;
-/// Longer than a failover takes, and shorter.
+/// One lease outlasts a failover, and the other doesn't.
 const LEASES: [Duration; 2] = [Duration::from_secs(8), Duration::from_millis(1200)];
 
 fn node(set: &Sentinels, confirmed: bool) -> RedisNode {
@@ -23,7 +23,7 @@ fn node(set: &Sentinels, confirmed: bool) -> RedisNode {
     if confirmed { node.wait_replicas(1, ms(500)) } else { node }
 }
 
-/// Tries these locks until told to stop. Returns what it got, and how many holders believed in theirs at that moment.
+/// Tries these locks until stopped. Returns those it acquired, and how many of their holders hadn't seen a loss yet.
 async fn take(locks: Locks, lease: Duration, held: Vec<Held>, stop: Arc<AtomicBool>) -> (Vec<Guard>, usize) {
     let (mut taken, mut overlaps) = (Vec::new(), 0);
     let mut left = held;
@@ -55,7 +55,7 @@ async fn take(locks: Locks, lease: Duration, held: Vec<Held>, stop: Arc<AtomicBo
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     Killed,
-    /// The sentinels are told to promote the replica. For seconds the old primary goes on beside it.
+    /// The Sentinels promote the replica on request. The old primary keeps accepting writes for several seconds.
     Planned,
 }
 
@@ -110,11 +110,11 @@ async fn fail_over(release: ServerRelease, end: End, count: usize, confirmed: bo
         let released = within("a release ends", LONG, guard.release()).await.unwrap();
         assert_eq!(kept, released == Release::Released, "{released:?}");
     }
-    // Whatever became of them, all are to be had afterwards.
+    // All locks must be available afterwards.
     let fresh = locks(node(&set, confirmed));
     let all = names.iter().map(|mutex| mutex.name().to_owned());
     let all: Vec<_> = all.map(|name| fresh.mutex(name).lease(lease)).collect();
-    let all = within("all are to be had", LONG, join_all(all.iter().map(|mutex| mutex.acquire()))).await;
+    let all = within("all locks are available", LONG, join_all(all.iter().map(|mutex| mutex.acquire()))).await;
     assert!(all.iter().all(Result::is_ok));
     drop(all);
     let primary = set.primary().unwrap();

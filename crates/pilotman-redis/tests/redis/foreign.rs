@@ -1,4 +1,4 @@
-//! What stands under the key of a lock and is none of ours: locks of other programs, and data.
+//! Tests lock keys that hold data or the locks of other programs.
 
 use pilotman_core::{Error, ErrorKind, Primitive};
 use pilotman_testkit::servers::redis::{Node, Reply};
@@ -50,10 +50,10 @@ async fn data_is_neither_shown_nor_touched() {
         assert_refused(&asked(&locks, name).await, name);
         assert_eq!(node.cli(&["DUMP", name]).unwrap().to_string(), before);
     }
-    // Data that only begins like a lock of ours spoils no list.
+    // Data that starts with our prefix doesn't break the listing.
     node.cli(&["SET", "almost", "pm:hunter2"]).unwrap();
     assert_eq!(locks.list().await.unwrap(), []);
-    // One who knows that it is a lock can say so.
+    // With this option, the value counts as a lock.
     let told = self::locks(at(node.port()).foreign_without_expiry(true));
     assert!(told.mutex("users").try_acquire().await.unwrap().is_none());
     let broken = told.force_release("users", Primitive::Mutex).await.unwrap();
@@ -62,7 +62,7 @@ async fn data_is_neither_shown_nor_touched() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn locks_of_other_programs_are_met_and_broken_without_their_value_being_shown() {
+async fn foreign_locks_are_respected_and_broken_without_showing_their_value() {
     let node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
     let forever = TOKENS.map(|token| vec!["SET", "m", token]);

@@ -1,4 +1,4 @@
-//! `leave_free`: now and then a contended mutex is left to those who ask once.
+//! Tests `leave_free`, which periodically reserves a contended mutex for single attempts.
 
 use std::time::{Duration, Instant};
 
@@ -31,12 +31,12 @@ fn free(node: &Node) -> Option<Duration> {
     }
 }
 
-/// Waits until `there` holds, or the free turn that began then is over, which a busy machine may be too slow for.
+/// Waits until `there` returns `true` or the free turn ends. A busy machine may miss the turn.
 async fn in_turn(begun: Instant, there: impl Fn() -> bool + Send + Sync) {
     eventually("it is there within the turn", LONG, || begun.elapsed() >= FreeTurns::LENGTH || there()).await;
 }
 
-/// Releases what a waiter gets, and returns when that was.
+/// Releases the waiter's guard, and returns the time of its grant.
 fn releasing(waiter: JoinHandle<Result<Guard>>) -> JoinHandle<Instant> {
     tokio::spawn(async move {
         let guard = waiter.await.unwrap().unwrap();
@@ -62,7 +62,7 @@ async fn single_attempts_get_lock_in_turn_and_waiters_after_it() {
         assert!(left.is_some_and(|left| left <= FreeTurns::LENGTH));
     }
 
-    // Who may wait queues, although nobody has the lock, also in a process without the option.
+    // Waiters queue although the lock is free, even in a process without the option.
     let queue = || node.cli(&["ZCARD", "pilotman:queue:mutex:{m}"]).unwrap();
     let second = releasing(waiter(&second.mutex("m")));
     in_turn(begun, || queue() == Reply::Integer(2)).await;
@@ -71,7 +71,7 @@ async fn single_attempts_get_lock_in_turn_and_waiters_after_it() {
     in_turn(begun, || queue() == Reply::Integer(3)).await;
     let in_order = begun.elapsed() < FreeTurns::LENGTH;
 
-    // Others ask once, in this process too, and what they release is free again.
+    // Single attempts succeed, in this process too, and the lock stays free after they release it.
     for single in [&locks_at(node.port()), &plain, &ours] {
         let guard = single.mutex("m").try_acquire().await.unwrap();
         if begun.elapsed() < FreeTurns::LENGTH {
@@ -81,17 +81,17 @@ async fn single_attempts_get_lock_in_turn_and_waiters_after_it() {
     let foreign = node.cli(&["SET", "m", "0123456789abcdef0123456789abcdef", "NX", "PX", "50"]).unwrap();
     assert!(begun.elapsed() >= FreeTurns::LENGTH || foreign == Reply::Text("OK".into()), "{foreign:?}");
 
-    let first = granted("who came first gets it after the turn", SHORTLY, first).await;
+    let first = granted("the first waiter gets it after the turn", SHORTLY, first).await;
     assert!(begun.elapsed() >= FreeTurns::LENGTH, "{:?}", begun.elapsed());
     assert!(!second.is_finished() && !third.is_finished());
     first.release().await.unwrap();
     let second = within("the next one", SHORTLY, second).await.unwrap();
     let third = within("the last one", SHORTLY, third).await.unwrap();
-    assert!(!in_order || second < third, "who came last got it first");
+    assert!(!in_order || second < third, "the last waiter got it first");
     nothing_left(&node, SHORTLY).await;
 }
 
-/// Whether so many stand in the queue of `m` on each node of a quorum.
+/// Returns whether the queue of `m` has `count` entries on every node.
 fn queued_everywhere(quorum: &Quorum, count: i64) -> bool {
     let length = |node: &Node| node.cli(&["ZCARD", "pilotman:quorum:queue:mutex:{m}"]).unwrap();
     quorum.0.iter().all(|node| length(node) == Reply::Integer(count))
@@ -109,7 +109,7 @@ async fn nodes_of_a_quorum_leave_lock_free_at_the_same_time() {
     guard.release().await.unwrap();
     let late = quorum.ready().await;
     let second = waiter(&late.mutex("m"));
-    // Also a process whose own task waits. That queues anew then, which makes no difference to the last one.
+    // This includes a process with a waiting task. The task requeues, which is harmless because it was last.
     in_turn(begun, || queued_everywhere(&quorum, 2)).await;
     let in_order = begun.elapsed() < FreeTurns::LENGTH;
     for single in [&ours, &late] {
@@ -122,7 +122,7 @@ async fn nodes_of_a_quorum_leave_lock_free_at_the_same_time() {
     let first = within("no waiter is forgotten", SHORTLY, first).await.unwrap();
     let second = within("no waiter is forgotten", SHORTLY, second).await.unwrap();
     assert!(first.min(second) >= begun + FreeTurns::LENGTH, "a waiter got it within the turn");
-    assert!(!in_order || first < second, "who came last got it first");
+    assert!(!in_order || first < second, "the last waiter got it first");
     // Hand-offs within a process end, too.
     let guard = ours.mutex("m").acquire().await.unwrap();
     let waits = waiter(&ours.mutex("m"));

@@ -1,4 +1,4 @@
-//! A server without memory, or without a disk, refuses what needs either; holds and hand-offs need neither.
+//! Tests that holds and hand-offs continue on a server that is out of memory or can't save.
 
 use pilotman_core::{ErrorKind, Guard, HoldState, Release};
 use pilotman_testkit::servers::redis::Node;
@@ -28,9 +28,9 @@ async fn renewed(guards: [&Guard; 3]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_server_costs_no_hold_and_no_place_and_hands_on() {
+async fn full_server_keeps_holds_and_waiters_and_hands_off() {
     let node = Node::start(&[]).unwrap();
-    // They go on asking a server that only refuses for a second.
+    // The waiters keep retrying, because the server refuses for only a second.
     let (ours, others) = (locks_at(node.port()), locks(at(node.port()).connect_timeout(ms(1000))));
     let mutex = ours.mutex("m").lease(KEPT).acquire().await.unwrap();
     let read = ours.rw_lock("rw").lease(KEPT).read().await.unwrap();
@@ -61,7 +61,7 @@ async fn a_full_server_costs_no_hold_and_no_place_and_hands_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_server_gives_no_new_lock_and_keeps_nothing_of_it() {
+async fn full_server_refuses_new_locks_without_leftovers() {
     let node = Node::start(&[]).unwrap();
     fill(&node);
     let locks = locks(at(node.port()).connect_timeout(ms(1000)));
@@ -71,7 +71,7 @@ async fn a_full_server_gives_no_new_lock_and_keeps_nothing_of_it() {
         assert_says(&error, ErrorKind::Unavailable, &["no memory left", "maxmemory"]);
         assert!(error.is_retryable() && error.has_no_effect(), "{error:?}");
     }
-    // Who waits is told, too, after a while.
+    // A waiter eventually gets the error too.
     let error = locks.mutex("m").acquire_timeout(LONG).await.unwrap_err();
     assert_says(&error, ErrorKind::Unavailable, &["no memory left", "maxmemory"]);
     assert_eq!(keys(&node), [""; 0]);
@@ -84,7 +84,7 @@ async fn a_server_that_cannot_save_puts_a_hold_at_risk_and_no_more() {
     let node = Node::start(&["--save", "3600 1"]).unwrap();
     let locks = locks_at(node.port());
     let guard = locks.mutex("held").lease(KEPT).acquire().await.unwrap();
-    // It can't write there, whoever runs it.
+    // Removing the directory makes saving fail, even for root.
     std::fs::remove_dir_all(node.directory()).unwrap();
     node.cli(&["BGSAVE"]).unwrap();
     let refuses = || node.cli(&["SET", "x", "1"]).is_err_and(|error| error.to_string().contains("MISCONF"));
@@ -101,7 +101,7 @@ async fn a_server_that_cannot_save_puts_a_hold_at_risk_and_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scripts_that_the_server_forgets_are_told_again() {
+async fn flushed_scripts_are_reloaded() {
     let node = Node::start(&[]).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(node.port()));
     let guard = ours.mutex("m").lease(KEPT).acquire().await.unwrap();
@@ -114,7 +114,7 @@ async fn scripts_that_the_server_forgets_are_told_again() {
     }
     node.cli(&["SCRIPT", "FLUSH"]).unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let next = granted("handed on by a script told again", SHORTLY, next).await;
+    let next = granted("a reloaded script hands off the lock", SHORTLY, next).await;
     node.cli(&["SCRIPT", "FLUSH"]).unwrap();
     assert_eq!(next.release().await.unwrap(), Release::Released);
     nothing_left(&node, SHORTLY).await;

@@ -1,4 +1,4 @@
-//! A server that hangs hangs nobody.
+//! Tests that a hung server never hangs a caller.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::common::{
     KEPT, LONG, SHORTLY, at, eventually, granted, locks, locks_at, ms, nothing_left, queued, waiter, within,
 };
 
-/// What a busy machine may add.
+/// The allowance for a busy machine.
 const SLACK: Duration = Duration::from_millis(1500);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -35,11 +35,11 @@ async fn a_frozen_server_holds_up_no_acquire_and_no_release() {
     node.thaw().unwrap();
     // Long before the leases of 30 s end.
     nothing_left(&node, SHORTLY).await;
-    // The release that goes on behind the error has still to hear that it is done.
+    // The background release may still be waiting for its reply.
     drop(locks.mutex("held").acquire_timeout(SHORTLY).await.unwrap());
 }
 
-/// However long connecting may take.
+/// This holds regardless of the connect timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiter_hears_of_a_server_that_died_or_hangs() {
     const CONNECTING: Duration = Duration::from_secs(25);
@@ -97,7 +97,7 @@ async fn a_server_that_never_answered_holds_up_nobody_either() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_answer_is_a_risk_and_no_loss() {
+async fn slow_reply_puts_hold_at_risk_without_losing_it() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let locks = locks_at(proxy.port());
@@ -110,7 +110,7 @@ async fn a_slow_answer_is_a_risk_and_no_loss() {
     nothing_left(&node, LONG).await;
 }
 
-/// The connection lives and brings nothing any more, as behind a proxy that has forgotten it; new ones work.
+/// The connection stays open but delivers nothing, as behind a proxy that dropped its state. New connections work.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_that_falls_silent_is_replaced() {
     let node = Node::start(&[]).unwrap();
@@ -127,11 +127,11 @@ async fn a_connection_that_falls_silent_is_replaced() {
     drop(within("others are free", SHORTLY, ours.mutex("free").acquire()).await.unwrap());
     println!("works again after {:?}", start.elapsed());
     assert_eq!(awaited.release().await.unwrap(), Release::Released);
-    drop(granted("who waits has kept its place", SHORTLY, waiting).await);
+    drop(granted("the waiter has kept its place", SHORTLY, waiting).await);
     let before = held.renewals();
     eventually("it is renewed", LONG, || held.renewals() > before || held.state() == HoldState::Lost).await;
     held.ensure_held().unwrap();
-    // What was sent over the old connection is not done any more.
+    // Requests stuck in the old connection must not run.
     proxy.unstick();
     assert_eq!(held.release().await.unwrap(), Release::Released);
     nothing_left(&node, SHORTLY).await;

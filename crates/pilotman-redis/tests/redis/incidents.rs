@@ -1,4 +1,4 @@
-//! What happens to a server is noticed and told.
+//! Tests that incidents are detected and reported.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -27,12 +27,12 @@ impl Told {
         self.0.lock().unwrap().iter().map(|incident| incident.kind.clone()).collect()
     }
 
-    /// Uses the locks, as nothing is looked at otherwise, until such an incident was told.
+    /// Uses the locks until a matching incident is reported. An idle server isn't checked.
     async fn wait(&self, locks: &Locks, what: &str, is_it: impl Fn(&IncidentKind) -> bool) {
         let start = Instant::now();
         while !self.kinds().iter().any(&is_it) {
-            assert!(start.elapsed() < LONG, "{what} was not told, only {:?}", self.kinds());
-            // It may fail; that is not what this is about.
+            assert!(start.elapsed() < LONG, "{what} was not reported, only {:?}", self.kinds());
+            // The result doesn't matter here.
             let _ = locks.mutex("m").try_acquire().await;
             tokio::time::sleep(ms(20)).await;
         }
@@ -40,7 +40,7 @@ impl Told {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_is_told() {
+async fn restart_is_reported() {
     let mut node = Node::start(&[]).unwrap();
     let told = Told::default();
     let locks = told.listen(at(node.port()));
@@ -56,7 +56,7 @@ async fn a_restart_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cut_connection_is_told_and_no_more() {
+async fn cut_connection_is_reported_only_as_a_disconnect() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let told = Told::default();
@@ -72,7 +72,7 @@ async fn a_cut_connection_is_told_and_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_promotion_is_told() {
+async fn promotion_is_reported() {
     let mut set = Replicated::start(1, &[]).unwrap();
     let told = Told::default();
     let locks = told.listen(among(&[set.primary.port(), set.replicas[0].port()]));
@@ -84,7 +84,7 @@ async fn a_promotion_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flush_is_told_once() {
+async fn flush_is_reported_once() {
     let node = Node::start(&[]).unwrap();
     let told = Told::default();
     let locks = told.listen(at(node.port()));
@@ -97,7 +97,7 @@ async fn a_flush_is_told_once() {
     assert_eq!(told.kinds(), [IncidentKind::Flushed]);
 }
 
-/// Passes everything on, and shows the server's clock ahead from the moment that it is told to.
+/// Starts a proxy that shifts the server's clock forward once the flag is set.
 fn clock_before(port: u16) -> (u16, Arc<AtomicBool>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let own = listener.local_addr().unwrap().port();
@@ -136,7 +136,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, ahead: Option<Arc<AtomicBool>>) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clock_that_is_set_is_told() {
+async fn clock_step_is_reported() {
     let node = Node::start(&[]).unwrap();
     let (port, ahead) = clock_before(node.port());
     let told = Told::default();

@@ -1,4 +1,4 @@
-//! A request that was carried out, and whose answer nobody got.
+//! Tests requests that are executed but whose replies are lost.
 
 use pilotman_core::{HoldState, Release};
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
@@ -7,7 +7,7 @@ use pilotman_testkit::servers::redis::{Node, Reply};
 use crate::common::{KEPT, LONG, SHORTLY, eventually, get, granted, locks_at, ms, nothing_left, queued, waiter};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_answer_of_an_acquire_is_asked_for_again() {
+async fn acquire_is_retried_after_a_lost_reply() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let locks = locks_at(proxy.port());
@@ -25,7 +25,7 @@ async fn a_lost_answer_of_an_acquire_is_asked_for_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_acquire_that_nobody_waits_for_any_more_leaves_nothing() {
+async fn cancelled_acquire_leaves_nothing() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let locks = locks_at(proxy.port());
@@ -34,7 +34,7 @@ async fn an_acquire_that_nobody_waits_for_any_more_leaves_nothing() {
     let mutex = locks.mutex("m");
     let attempt = tokio::spawn(async move { mutex.acquire_timeout(ms(500)).await });
     eventually("the server has given the lock", LONG, || get(&node, "m").is_some()).await;
-    // What gives it back is not to come through either.
+    // Hold back the release too.
     proxy.requests(Flow::Hold);
     assert!(attempt.await.unwrap().is_err());
     assert!(get(&node, "m").is_some());
@@ -45,7 +45,7 @@ async fn an_acquire_that_nobody_waits_for_any_more_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_answer_of_a_release_is_no_loss() {
+async fn release_survives_a_lost_reply() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let (locks, others) = (locks_at(proxy.port()), locks_at(node.port()));
@@ -69,7 +69,7 @@ async fn a_lost_answer_of_a_release_is_no_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_answer_of_a_renewal_is_no_loss() {
+async fn renewal_survives_a_lost_reply() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let locks = locks_at(proxy.port());

@@ -1,4 +1,4 @@
-//! What the Redis backend does when servers, networks and other programs misbehave; each test breaks a server of its own.
+//! Tests the Redis backend with faulty servers, networks and other programs. Each test has its own server.
 #![cfg(target_os = "linux")]
 
 mod common;

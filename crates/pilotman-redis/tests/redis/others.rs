@@ -15,7 +15,7 @@ fn ok() -> Reply {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plain_holder_excludes_us_and_is_followed_without_a_push() {
+async fn waiter_polls_until_a_foreign_holder_releases() {
     let node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
     assert_eq!(node.cli(&PLAIN).unwrap(), ok());
@@ -30,7 +30,7 @@ async fn a_plain_holder_excludes_us_and_is_followed_without_a_push() {
     assert_eq!(node.cli(&PLAIN).unwrap(), Reply::Nil, "we exclude plain holders");
     guard.release().await.unwrap();
     assert_eq!(node.cli(&PLAIN).unwrap(), ok());
-    // One that never expires, as some write it.
+    // Some programs write locks without an expiry.
     node.cli(&["SET", "m", "0123456789abcdef0123456789abcdef"]).unwrap();
     let waits = waiter(&locks.mutex("m"));
     queued(&node, "m", 1).await;
@@ -40,7 +40,7 @@ async fn a_plain_holder_excludes_us_and_is_followed_without_a_push() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plain_holder_that_dies_is_followed_after_its_expiry() {
+async fn waiter_gets_lock_after_a_foreign_hold_expires() {
     let node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
     node.cli(&["SET", "m", "plain", "NX", "PX", "1500"]).unwrap();

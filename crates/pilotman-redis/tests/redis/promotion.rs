@@ -1,4 +1,4 @@
-//! A primary and its replicas without anybody who decides: what a promotion leaves, and sets without a primary.
+//! Tests replicas without Sentinels: manual promotions, and sets without a primary.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::common::{
 async fn a_stale_lock_and_queue_on_a_promoted_server_are_gone_within_one_lease() {
     const LEASE: Duration = Duration::from_secs(3);
     let mut set = Replicated::start(1, &[]).unwrap();
-    // These know the first primary only, and so are dead for the second one.
+    // These clients know only the first primary, so the second one sees them as dead.
     let (holding, waiting) = (locks_at(set.primary.port()), locks_at(set.primary.port()));
     let held = [
         holding.mutex("m").lease(LEASE).acquire().await.unwrap(),
@@ -78,7 +78,7 @@ async fn two_primaries_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_that_is_demoted_under_us_is_left() {
+async fn client_leaves_a_demoted_primary() {
     let mut set = Replicated::start(1, &[]).unwrap();
     let ports = [set.primary.port(), set.replicas[0].port()];
     let (ours, others) = (locks(among(&ports)), locks(among(&ports)));
@@ -89,7 +89,7 @@ async fn a_primary_that_is_demoted_under_us_is_left() {
     let new = set.replicas[0].port().to_string();
     set.promote(0).unwrap();
     set.replicas[0].cli(&["REPLICAOF", "127.0.0.1", &new]).unwrap();
-    // One may have been under way.
+    // A renewal may have been in flight.
     let demoted = guard.renewals();
     eventually("it is renewed", LONG, || guard.renewals() >= demoted + 2).await;
     guard.ensure_held().unwrap();
@@ -110,7 +110,7 @@ async fn lagging() -> (Replicated, Proxy) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_no_replica_has_does_not_count_where_that_was_asked_for() {
+async fn unreplicated_grant_fails_with_wait_replicas() {
     let (set, proxy) = lagging().await;
     let locks = locks(at(set.primary.port()).wait_replicas(1, ms(300)));
     let guard = locks.mutex("held").lease(ms(6000)).acquire().await.unwrap();
@@ -120,7 +120,7 @@ async fn what_no_replica_has_does_not_count_where_that_was_asked_for() {
     let error = locks.mutex("wanted").try_acquire().await.unwrap_err();
     assert_says(&error, ErrorKind::Unavailable, &["0 of 1 replicas"]);
     assert!(start.elapsed() < SHORTLY, "{:?}", start.elapsed());
-    eventually("it was given back", SHORTLY, || get(&set.primary, "wanted").is_none()).await;
+    eventually("the grant is released", SHORTLY, || get(&set.primary, "wanted").is_none()).await;
     eventually("a renewal is not confirmed", LONG, || guard.state() == HoldState::AtRisk).await;
     proxy.replies(Flow::Pass);
     eventually("a renewal is confirmed", LONG, || guard.state() == HoldState::Held).await;
@@ -128,7 +128,7 @@ async fn what_no_replica_has_does_not_count_where_that_was_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_confirmation_a_promotion_of_a_lagging_replica_gives_locks_twice_and_that_is_told() {
+async fn promoting_a_lagging_replica_grants_unconfirmed_locks_twice_and_is_reported() {
     const COUNT: usize = 100;
     const LEASE: Duration = Duration::from_secs(3);
     let (mut set, proxy) = lagging().await;
@@ -148,7 +148,7 @@ async fn without_confirmation_a_promotion_of_a_lagging_replica_gives_locks_twice
         overlaps += usize::from(believes(&guard.held()));
     }
     println!("a lagging replica promoted, no WAIT: overlaps: {overlaps} of {COUNT}");
-    eventually("every holder is told within its lease", LEASE * 3, || {
+    eventually("every holder sees the loss within its lease", LEASE * 3, || {
         held.iter().all(|guard| guard.state() == HoldState::Lost)
     })
     .await;

@@ -1,4 +1,4 @@
-//! Servers that are addressed as what they are not, that lack something, or whose password changes.
+//! Tests servers with the wrong topology, missing features or a changing password.
 
 use std::sync::{Arc, Mutex};
 
@@ -86,7 +86,7 @@ async fn a_password_changes(nodes: &[&Node], options: impl Fn() -> RedisNode + S
     eventually("it waits", LONG, queues).await;
     set("second-secret");
     all(&["CLIENT", "KILL", "USER", "job"]);
-    // Whoever writes the new one down needs a moment.
+    // Simulate a delay before the new password is stored.
     tokio::time::sleep(ms(300)).await;
     "second-secret".clone_into(&mut password.lock().unwrap());
     let before = guard.renewals();
@@ -97,7 +97,7 @@ async fn a_password_changes(nodes: &[&Node], options: impl Fn() -> RedisNode + S
     drop(granted("the waiter waits on", LONG, next).await);
 }
 
-/// The rights that the page of the crate asks for.
+/// The rights that the crate's documentation lists.
 const RIGHTS: &str = "+@read +@write +@scripting +@connection +@pubsub +time";
 const IN_CLUSTER: &str = "+cluster|slots";
 
@@ -135,7 +135,7 @@ fn allow(node: &Node, rights: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_rights_of_the_page_suffice() {
+async fn documented_rights_suffice() {
     let node = Node::start(&[]).unwrap();
     allow(&node, RIGHTS);
     all_work(|| at(node.port())).await;
@@ -156,7 +156,7 @@ async fn the_primary_of_a_set_is_found_without_the_right_to_info() {
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
-/// It can't tell whether a node was started anew, which must not be taken for a restart.
+/// This client can't read the run id, and must not mistake that for a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_without_the_right_to_info_begins_no_quarantine() {
     let quorum = Quorum::entered(3).await;

@@ -1,4 +1,4 @@
-//! Readers, writers and permits: each hold ends by itself, and no other one keeps it.
+//! Tests that each read, write and permit hold expires independently.
 
 use std::time::{Duration, Instant};
 
@@ -10,11 +10,11 @@ use crate::common::{LONG, SHORTLY, believes, eventually, granted, locks_at, ms, 
 
 async fn rw_queued(node: &Node, count: i64) {
     let queue = ["ZCARD", "pilotman:queue:rw:{rw}"];
-    eventually("so many stand in the queue", LONG, || node.cli(&queue).unwrap() == Reply::Integer(count)).await;
+    eventually("all waiters are queued", LONG, || node.cli(&queue).unwrap() == Reply::Integer(count)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_renews_keeps_no_dead_one() {
+async fn renewal_does_not_extend_a_dead_reader() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let (dying, living, writing) = (locks_at(proxy.port()), locks_at(node.port()), locks_at(node.port()));
@@ -30,7 +30,7 @@ async fn a_reader_that_renews_keeps_no_dead_one() {
     assert!(!write.is_finished());
     let seen = living.inspect("rw", Primitive::Read).await.unwrap();
     assert_eq!(seen.holders.len(), 1, "{seen:?}");
-    // The dead one's hold is over, though the key that both are in was renewed, for longer than the limit.
+    // The dead reader's hold has expired, although renewals extended the shared key beyond the time limit.
     assert_eq!(read.release().await.unwrap(), Release::Released);
     drop(granted("nothing keeps the writer", ms(4000), write).await);
     nothing_left(&node, SHORTLY).await;
@@ -120,7 +120,7 @@ async fn permits_stay_exact_when_holders_die() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_holders_are_told_that_their_lock_was_broken() {
+async fn force_release_notifies_all_holders() {
     let node = Node::start(&[]).unwrap();
     let [one, other, breaker] = [(); 3].map(|()| locks_at(node.port()));
     let held = [one.rw_lock("rw").read().await.unwrap(), other.rw_lock("rw").read().await.unwrap()];
@@ -128,7 +128,7 @@ async fn all_holders_are_told_that_their_lock_was_broken() {
     rw_queued(&node, 1).await;
     assert_eq!(breaker.force_release("rw", Primitive::Read).await.unwrap().len(), 2);
     for guard in &held {
-        assert_eq!(within("the holder is told", SHORTLY, guard.lost()).await, LossReason::Gone);
+        assert_eq!(within("the holder sees the loss", SHORTLY, guard.lost()).await, LossReason::Gone);
     }
     let write = granted("the writer has it", SHORTLY, write).await;
     assert!(held.iter().all(|read| read.token() < write.token()));

@@ -1,4 +1,4 @@
-//! The queue: first come, first served, whoever dies or is cut off meanwhile.
+//! Tests that the queue keeps its order when waiters die or disconnect.
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -27,7 +27,7 @@ async fn processes_are_served_in_the_order_in_which_they_came() {
         }));
         queued(&node, "q", i64::from(nth) + 1).await;
     }
-    // Longer than a place lives that is not refreshed.
+    // Wait longer than a queue entry lasts without a refresh.
     tokio::time::sleep(ms(3500)).await;
     let token = guard.token().unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
@@ -60,7 +60,7 @@ async fn a_waiter_that_has_gone_is_passed_over_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiter_that_hangs_costs_the_first_lease_and_believes_nothing_afterwards() {
+async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_late_grant() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let (ours, hanging, next) = (locks_at(node.port()), locks_at(proxy.port()), locks_at(node.port()));
@@ -73,18 +73,18 @@ async fn a_waiter_that_hangs_costs_the_first_lease_and_believes_nothing_afterwar
     proxy.replies(Flow::Hold);
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     let next = granted("the first lease ends, and the next one has the lock", LONG, next).await;
-    // What was on its way comes now, and must not be believed.
+    // The delayed grant arrives now, and must be ignored.
     proxy.pass().unwrap();
     tokio::time::sleep(ms(1500)).await;
     assert!(!hung.is_finished());
     next.ensure_held().unwrap();
     assert_eq!(next.release().await.unwrap(), Release::Released);
-    drop(granted("who hung has its turn", LONG, hung).await);
+    drop(granted("the hung waiter has its turn", LONG, hung).await);
     nothing_left(&node, SHORTLY).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_place_is_kept_over_a_reconnect() {
+async fn queue_position_survives_a_reconnect() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let (ours, cut_off, other) = (locks_at(node.port()), locks_at(proxy.port()), locks_at(node.port()));
@@ -108,7 +108,7 @@ async fn a_place_is_kept_over_a_reconnect() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_push_that_is_lost_with_its_connection_is_asked_for() {
+async fn grant_lost_with_its_connection_is_recovered() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(proxy.port()));
@@ -126,7 +126,7 @@ async fn a_push_that_is_lost_with_its_connection_is_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_push_that_is_lost_alone_is_asked_for_with_the_next_refresh() {
+async fn lost_notification_is_recovered_by_the_next_refresh() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(proxy.port()));
@@ -161,7 +161,7 @@ async fn a_key_that_is_deleted_is_found_free_without_a_push() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_lock_is_told_to_its_holder_and_handed_on() {
+async fn force_release_notifies_the_holder_and_hands_off() {
     let node = Node::start(&[]).unwrap();
     let (ours, others, breaker) = (locks_at(node.port()), locks_at(node.port()), locks_at(node.port()));
     breaker.check().await.unwrap();
@@ -172,7 +172,7 @@ async fn a_broken_lock_is_told_to_its_holder_and_handed_on() {
     let broken = breaker.force_release("m", Primitive::Mutex).await.unwrap();
     assert_eq!(broken.len(), 1);
     assert_eq!(broken[0].token, guard.token());
-    assert_eq!(within("the holder is told", SHORTLY, guard.lost()).await, LossReason::Gone);
+    assert_eq!(within("the holder sees the loss", SHORTLY, guard.lost()).await, LossReason::Gone);
     assert_eq!(guard.state(), HoldState::Lost);
     let next = granted("the waiter has it", SHORTLY, next).await;
     assert!(next.token() > guard.token());
@@ -197,12 +197,12 @@ async fn a_waiter_outlives_a_restart_of_the_server() {
     node.restart().unwrap();
     // Nothing of it was on disk.
     let next = granted("the waiter gets the lock of the new server", LONG, next).await;
-    assert_eq!(within("the holder is told", LONG, guard.lost()).await, LossReason::Gone);
+    assert_eq!(within("the holder sees the loss", LONG, guard.lost()).await, LossReason::Gone);
     next.ensure_held().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn waiters_that_died_keep_nobody_from_a_free_lock() {
+async fn dead_waiters_do_not_block_a_free_lock() {
     let server = Node::start(&[]).unwrap();
     let (holder, other) = (locks_at(server.port()), locks_at(server.port()));
     let guard = holder.mutex("a").acquire().await.unwrap();
@@ -222,7 +222,7 @@ async fn waiters_that_died_keep_nobody_from_a_free_lock() {
     wait.abort();
 }
 
-/// Word of a release comes, and at once: without it a waiter asks once in a second.
+/// Checks that a release notifies the waiter at once. Without a notification, the waiter polls once a second.
 async fn is_pushed(lock: &Lock, other: &Lock) {
     for _ in 0..10 {
         let guard = lock.acquire().await.unwrap();

@@ -1,4 +1,4 @@
-//! What the conformance runs on the different topologies share.
+//! Helpers for running the conformance suite on each topology.
 
 use std::any::Any;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use pilotman_testkit::servers::redis::Client;
 use pilotman_testkit::servers::{is_skipped, shared};
 use pilotman_testkit::unique;
 
-/// How a place of these servers is connected to, without the key format.
+/// Returns the node for a run's servers, without the key format.
 pub(crate) type Connect = fn(&Place) -> pilotman_core::Result<RedisNode>;
 
 /// Where a run keeps its locks: `<ports, separated by dots>-<random>@<directory of the server>`.
@@ -25,7 +25,7 @@ impl Place {
     fn parse(place: &str) -> Self {
         let (before, directory) = place.split_once('@').unwrap_or((place, ""));
         let (ports, random) = before.split_once('-').unwrap_or((before, ""));
-        // Before a server is there, the suite only asks what the backend claims.
+        // Before a server starts, the suite only reads the capabilities.
         let mut ports: Vec<u16> = ports.split('.').filter_map(|port| port.parse().ok()).collect();
         if ports.is_empty() {
             ports.push(1);
@@ -59,8 +59,7 @@ pub(crate) fn server(server: &'static str, connect: Connect) -> Option<UnderTest
     }))
 }
 
-/// The same on one node, of which more can be asked: holds are lost as an administrator would lose them, and nothing is
-/// left behind.
+/// Returns a single-node fixture, which can also break holds like an administrator and check for leftover keys.
 pub(crate) fn one(server: &'static str) -> Option<UnderTest> {
     if is_skipped(server) {
         return None;
@@ -86,7 +85,7 @@ pub(crate) fn one(server: &'static str) -> Option<UnderTest> {
     Some(under_test)
 }
 
-/// What killed processes left ends with its lease; then only the counter, the mark and records are there.
+/// Checks that only the counter, the marker and records remain once the leases of killed processes expire.
 fn nothing_left(place: &Place) {
     let Ok(mut client) = Client::connect(place.ports[0]) else { return };
     let start = Instant::now();

@@ -1,4 +1,4 @@
-//! What tests on servers of their own share.
+//! Helpers for tests that start their own servers.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -10,11 +10,11 @@ use tokio::task::JoinHandle;
 
 pub(crate) const LONG: Duration = Duration::from_secs(30);
 
-/// What comes at once may take this long on a busy machine. What is left to a lease of 30 s takes longer: ten seconds pass until
-/// a hold is renewed, or is taken from a waiter that is gone.
+/// The time limit for immediate effects on a busy machine. It is below the 10 s after which a 30 s lease is renewed or
+/// a dead waiter's grant expires.
 pub(crate) const SHORTLY: Duration = Duration::from_secs(8);
 
-/// The lease of a hold that is to be kept. A shorter one may end while a busy machine stands still.
+/// A lease that is long enough to survive the stalls of a busy machine.
 pub(crate) const KEPT: Duration = Duration::from_secs(9);
 
 pub(crate) const fn ms(millis: u64) -> Duration {
@@ -31,7 +31,7 @@ pub(crate) fn among(ports: &[u16]) -> RedisNode {
     RedisNode::endpoints(ports.iter().map(|port| format!("127.0.0.1:{port}"))).unwrap()
 }
 
-/// Locks of a backend of their own, as those of another process would be.
+/// Returns locks with a separate backend, like those of another process.
 pub(crate) fn locks(node: RedisNode) -> Locks {
     Locks::new(RedisBackend::new(node).unwrap())
 }
@@ -46,7 +46,7 @@ pub(crate) fn waiter(lock: &Lock) -> JoinHandle<Result<Guard>> {
     tokio::spawn(async move { lock.acquire().await })
 }
 
-/// Begins to wait for a lock whose lease is so short that a busy machine may hear of its grant too late: then it asks again.
+/// Starts a waiter that retries if a short lease expires before the grant arrives.
 pub(crate) fn insistent_waiter(lock: &Lock) -> JoinHandle<Result<Guard>> {
     let lock = lock.clone();
     tokio::spawn(async move {
@@ -76,8 +76,8 @@ pub(crate) fn granted(
     }
 }
 
-/// Whether the test goes on here. One that loads its process runs in a process of its own, since all locks of a process share
-/// an I/O thread: others would find theirs too late.
+/// Runs a heavy test in its own process, and returns whether this is that process. All locks of a process share an I/O
+/// thread, so the load would delay other tests.
 pub(crate) fn is_apart(module: &str, test: &str) -> bool {
     const MARK: &str = "PILOTMAN_TEST_APART";
     if std::env::var_os(MARK).is_some() {
@@ -123,20 +123,19 @@ pub(crate) fn get(node: &Node, key: &str) -> Option<String> {
     node.cli(&["GET", key]).unwrap().text().map(str::to_owned)
 }
 
-/// Waits until so many stand in the queue of a mutex.
+/// Waits until the queue of a mutex has `count` entries.
 pub(crate) async fn queued(node: &Node, name: &str, count: i64) {
     let key = format!("pilotman:queue:mutex:{{{name}}}");
-    eventually("so many stand in the queue", LONG, || node.cli(&["ZCARD", &key]).unwrap() == Reply::Integer(count))
-        .await;
+    eventually("all waiters are queued", LONG, || node.cli(&["ZCARD", &key]).unwrap() == Reply::Integer(count)).await;
 }
 
-/// Waits until so many processes listen for word.
+/// Waits until `count` processes are subscribed.
 pub(crate) async fn listening(node: &Node, count: usize) {
     let channels = ["PUBSUB", "CHANNELS", "pilotman:push:*"];
-    eventually("so many listen", LONG, || node.cli(&channels).unwrap().items().len() == count).await;
+    eventually("all processes are subscribed", LONG, || node.cli(&channels).unwrap().items().len() == count).await;
 }
 
-/// The keys that are there, but for those of no lock.
+/// Returns the keys that belong to locks.
 pub(crate) fn keys(node: &Node) -> Vec<String> {
     let all = node.cli(&["KEYS", "*"]).unwrap();
     let stays = |key: &str| ["pilotman:token", "pilotman:mark", "pilotman:confirm"].contains(&key);
@@ -155,12 +154,12 @@ pub(crate) fn nothing_left(node: &Node, limit: Duration) -> impl Future<Output =
     }
 }
 
-/// Whether a holder takes the lock for its own.
+/// Returns whether a holder believes that it still holds the lock.
 pub(crate) fn believes(held: &Held) -> bool {
     matches!(held.state(), HoldState::Held | HoldState::AtRisk)
 }
 
-/// An error of this kind, with these words, with something that the reader can do, and without a secret.
+/// Asserts that an error has this kind and text, gives advice, and contains no secret.
 #[track_caller]
 pub(crate) fn assert_says(error: &Error, kind: ErrorKind, words: &[&str]) {
     let shown = format!("{error} {error:?}");
