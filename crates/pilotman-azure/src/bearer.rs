@@ -35,7 +35,7 @@ type Answer = Result<AccessToken, Arc<SdkError>>;
 /// A running request to the credential, shared by all callers that wait for it.
 type SharedRequest = Shared<BoxFuture<'static, Answer>>;
 
-/// See the [module](self).
+/// A cache of Entra ID tokens that refreshes them in the background.
 pub(crate) struct Bearer {
     credential: Arc<dyn TokenCredential>,
     state: Arc<Mutex<State>>,
@@ -71,7 +71,7 @@ impl State {
     }
 }
 
-/// What `get_token` does next.
+/// The next step of `get_token`.
 enum Next {
     Ready(AccessToken),
     Wait(SharedRequest),

@@ -70,7 +70,7 @@ pub(crate) fn is_lock(metadata: &Metadata) -> bool {
     metadata.keys().any(|name| name.eq_ignore_ascii_case(MARK) || name.to_ascii_lowercase().starts_with(PREFIX))
 }
 
-/// See the [module](self).
+/// The blob that represents one lock.
 pub(crate) struct Blob {
     client: Arc<BlobClient>,
     pub(crate) name: String,

@@ -35,7 +35,7 @@ const MAX_CLOCK_DIFFERENCE: i64 = 60;
 /// Warn if a SAS expires within this time, in seconds.
 const SAS_EXPIRY_WARNING: i64 = 7 * 24 * 60 * 60;
 
-/// See the [module](self).
+/// Checks the container's configuration and returns the findings.
 pub(crate) async fn diagnose(store: &Store) -> Result<Vec<Finding>> {
     with_limit(store, FIRST_REQUEST_TIMEOUT, inspect::check(store)).await?;
     let mut findings = vec![Finding::fine("use", "the container is reachable and usable")];

@@ -41,7 +41,7 @@ pub(crate) fn lease_id(id: AttemptId) -> String {
     azure_core::Uuid::from_u128(id.0).to_string()
 }
 
-/// What an attempt requests.
+/// The parameters of an attempt.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseRequest {
     pub(crate) lease: Option<Duration>,

@@ -13,7 +13,7 @@ use azure_core::time::{OffsetDateTime, to_rfc7231};
 use crate::failure;
 use crate::options::Source;
 
-/// See the [module](self). It signs each try separately, because a signature contains the time.
+/// Signs requests with an account key. Each try is signed separately, because a signature contains the time.
 pub(crate) struct SharedKey {
     account: String,
     key: Source<Secret>,

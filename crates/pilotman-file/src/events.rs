@@ -26,7 +26,7 @@ use source::{Report, Source};
 /// How often listeners for a loss are called without an event.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What happened to a file.
+/// A change to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
     /// A file description was closed, and with it a lock may become free a moment later. A status check causes this
@@ -38,7 +38,7 @@ pub(crate) enum Event {
 
 type Listener = Arc<dyn Fn(Event) + Send + Sync>;
 
-/// What a listener needs to know.
+/// The events that a listener subscribes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Interest {
     /// Changes that may free a lock.

@@ -127,7 +127,7 @@ where
 /// Lets the transaction of this connection write, unless a newer holder of the lock has written in this database. Call it first
 /// in the transaction, before the reads that the write depends on.
 ///
-/// It waits for open transactions with a fence of this lock, up to `SET LOCK_TIMEOUT`.
+/// The call waits for open transactions with a fence of this lock, up to `SET LOCK_TIMEOUT`.
 ///
 /// # Errors
 ///

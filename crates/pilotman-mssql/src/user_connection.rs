@@ -36,7 +36,7 @@ impl Wait {
     }
 }
 
-/// What a lock ends with.
+/// The scope whose end releases a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Owner {
     Transaction,

@@ -33,7 +33,7 @@ pub(crate) struct Connector {
     pub(crate) snapshot: tokio::sync::Mutex<Option<Snapshot>>,
 }
 
-/// What all sessions know about the table of the fencing tokens.
+/// The state of the token table that all sessions share.
 #[derive(Debug, Default)]
 pub(crate) struct TokenHistory {
     /// The greatest token that this process got, with its name.

@@ -7,7 +7,7 @@ use crate::session::OracleSession;
 use crate::statements::{self, number, text};
 use crate::{failure, inspect};
 
-/// See the [module](self).
+/// Checks the database's configuration and returns the findings.
 pub(crate) async fn diagnose(session: &mut OracleSession, max_sessions: usize) -> Result<Vec<Finding>> {
     let mut findings = vec![driver(session), version(session).await];
     findings.push(grant(session).await?);

@@ -132,7 +132,7 @@ pub fn create_table(connection: &impl Connection) -> Result<()> {
 /// Call it first in the transaction, before the reads that the write depends on. The connection must not commit after
 /// each statement.
 ///
-/// It waits for other open transactions that called it for the same lock.
+/// The call waits for other open transactions that checked a fence of the same lock.
 ///
 /// # Errors
 ///

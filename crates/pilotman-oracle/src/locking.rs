@@ -19,7 +19,7 @@ use crate::{control, tokens};
 /// How often a session with holds is checked. That reports a killed session within a second, even on a busy machine.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// See the [module](self). Cheap to clone.
+/// Opens Oracle sessions for the pool. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct OracleDriver(pub(crate) Arc<Connector>);
 

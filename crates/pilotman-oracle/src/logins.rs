@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// still counts.
 const HANGING_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// See the [module](self).
+/// Limits the number of threads that can hang in a login.
 pub(crate) struct Logins {
     turns: Arc<Semaphore>,
     threads: Arc<Semaphore>,

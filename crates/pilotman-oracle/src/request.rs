@@ -28,7 +28,7 @@ impl Mode {
     }
 }
 
-/// See the [module](self).
+/// A lock request, prepared for an Oracle session.
 #[derive(Debug, Clone)]
 pub(crate) struct OracleRequest {
     pub(crate) name: LockName,

@@ -28,7 +28,7 @@ const REFRESH_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of cached handles.
 const MAX_HANDLES: usize = 4096;
 
-/// See the [module](self).
+/// A database session that holds and waits for locks.
 pub(crate) struct OracleSession {
     pub(crate) connector: Arc<Connector>,
     pub(crate) worker: Worker,

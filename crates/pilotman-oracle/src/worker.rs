@@ -13,7 +13,7 @@ use crate::driver::{Call, Connection, Driver, Failure, Value};
 
 type Job = Box<dyn FnOnce(&mut dyn Connection) -> bool + Send>;
 
-/// See the [module](self). After a drop, the connection is closed as soon as its current call ends.
+/// The thread that runs a session's blocking calls. After a drop, the connection closes once its current call ends.
 pub(crate) struct Worker {
     jobs: mpsc::Sender<Job>,
     /// Whether to close the connection without a logoff, because the state of the session is unknown.

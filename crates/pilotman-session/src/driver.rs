@@ -1,4 +1,4 @@
-//! What a backend implements for its database.
+//! The traits that a backend implements for its database.
 
 use std::fmt;
 use std::future::Future;

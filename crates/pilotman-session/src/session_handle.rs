@@ -62,11 +62,11 @@ pub(crate) type Visit<S> = Box<dyn for<'a> FnOnce(&'a mut S) -> BoxFuture<'a, ()
 /// How well a session suits a request; the least value is best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Placement {
-    /// It has other holds.
+    /// The session has other holds.
     Shared,
-    /// It has no holds.
+    /// The session has no holds.
     Empty,
-    /// It holds this lock already, and can share it.
+    /// The session already holds this lock, and can share it.
     Joined,
 }
 

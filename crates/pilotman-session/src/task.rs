@@ -32,7 +32,7 @@ enum EndReason {
     Unknown,
 }
 
-/// What ended a statement: its answer, or the end of the session.
+/// The result of a statement: its answer, or the end of the session.
 enum Step<T> {
     Answered(Result<T>),
     Ended(EndReason),
@@ -233,7 +233,7 @@ impl<S: Session> Task<S> {
     ) -> Option<Command<S>> {
         let next = backlog.pop_front()?;
         if is_wanted(&next) {
-            // It is answered together with the previous command.
+            // This command is answered together with the previous one.
             self.drop_guard.state().busy -= 1;
             return Some(next);
         }
@@ -356,7 +356,7 @@ impl<S: Session> Task<S> {
                     command = self.commands.recv() => {
                         match command {
                             Some(Command::Abandon { id: other, reply }) => {
-                                // It is answered as part of the wait.
+                                // This command is answered as part of the wait.
                                 self.drop_guard.state().busy -= 1;
                                 if other != id {
                                     // A session that waits has no other hold.

@@ -21,7 +21,7 @@ use crate::certificate::Certificate;
 /// The first byte of a certificate in DER.
 const SEQUENCE: u8 = 0x30;
 
-/// What to check of a server's certificate.
+/// How strictly a server's certificate is checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CertificateCheck {

@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// See the [module](self).
+/// A proxy that can respond in place of the service.
 pub(crate) struct Front {
     pub(crate) port: u16,
     answer: watch::Sender<Option<Vec<u8>>>,

@@ -141,7 +141,7 @@ impl Table {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let fd = rustix::fs::open(&lock_path.path, flags, Mode::from_raw_mode(MODE))?;
         let stat = rustix::fs::fstat(&fd)?;
-        // Whoever can truncate a mapped file can kill the processes that access it.
+        // A user who can truncate a mapped file can crash the processes that access it.
         let private =
             file_type(&stat).is_file() && stat.st_uid == trust.user && mode(&stat) & 0o077 == 0 && stat.st_nlink == 1;
         if !private {

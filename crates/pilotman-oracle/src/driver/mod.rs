@@ -1,6 +1,6 @@
 //! The interface of drivers: one blocking connection, whose calls run one after the other on its own thread.
 //!
-//! It is public so that tests can supply their own database. It is not part of the stable API.
+//! This module is public so that tests can supply their own database. It is not part of the stable API.
 
 use std::borrow::Cow;
 use std::fmt;

@@ -14,7 +14,7 @@ use crate::options::Oracle;
 const MAX_TEXT: u32 = 4000;
 const STATEMENT_CACHE_SIZE: u32 = 40;
 
-/// See the [module](self).
+/// The driver that uses Oracle's client library.
 pub(crate) struct Odpi {
     user: String,
     password: Option<Source<String>>,

@@ -19,7 +19,7 @@ use crate::options::Oracle;
 /// The number of statements whose cursors stay open.
 const STATEMENT_CACHE_SIZE: usize = 40;
 
-/// See the [module](self).
+/// Oracle's pure Rust driver.
 pub(crate) struct Thin {
     config: oracledb::Config,
     password: Option<Source<String>>,

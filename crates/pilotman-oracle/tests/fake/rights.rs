@@ -1,6 +1,6 @@
 //! The permissions of the user, and the properties of the database.
 
-/// See the [module](self).
+/// The user's permissions and the properties of the fake database.
 #[derive(Debug, Clone)]
 pub(crate) struct Rights {
     pub(crate) dbms_lock: bool,

@@ -6,7 +6,7 @@ use pilotman_core::backend::{Attempt, Backend, BoxFuture, Environment, Grant, Ho
 use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Primitive, Result, Target};
 use pilotman_oracle::OracleBackend;
 
-/// See the [module](self).
+/// A backend without the functions that need the database's views.
 #[derive(Debug)]
 pub(crate) struct Narrow(pub(crate) OracleBackend);
 

@@ -25,7 +25,7 @@ pub(crate) const WAITERS: u32 = 0x8000_0000;
 /// States of an entry.
 pub(crate) const HELD: u32 = 1;
 pub(crate) const WAITING: u32 = 2;
-/// It waits, and was notified that it can try again.
+/// The waiter was notified that it can try again.
 pub(crate) const NOTIFIED: u32 = 3;
 
 /// See [`Entry::limit`].
@@ -89,7 +89,7 @@ pub(crate) struct Member {
     pub(crate) claimed: AtomicU32,
     /// Of which generation the labels are: the first release neither writes nor clears any.
     pub(crate) labelled: AtomicU32,
-    /// What the process says of itself, ended by zeros.
+    /// The labels of the process, padded with zeros.
     pub(crate) labels: [AtomicU32; LABELS / 4],
 }
 
@@ -105,7 +105,7 @@ impl Member {
         self.labelled.store(self.generation.load(Ordering::SeqCst), Ordering::Release);
     }
 
-    /// What the process says of itself; empty if it says nothing.
+    /// Returns the labels of the process, which may be empty.
     pub(crate) fn labels(&self) -> String {
         if self.labelled.load(Ordering::Acquire) != self.generation.load(Ordering::SeqCst) {
             return String::new();

@@ -19,7 +19,7 @@ use crate::sync::lock;
 /// How often to check that the table still exists, in milliseconds.
 const TABLE_CHECK_INTERVAL_MS: u64 = 1000;
 
-/// See the [module](self).
+/// This process's membership in a lock table.
 pub(crate) struct Process {
     pub(crate) table: Arc<Table>,
     pub(crate) robust: &'static Robust,

@@ -7,7 +7,7 @@ use super::layout::{BUCKETS, MUTEX, PERMIT, READ, WRITE};
 use super::table::TablePath;
 use crate::names;
 
-/// See the [module](self).
+/// Identifies a lock in the table by the key of its name and primitive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Slot {
     pub(crate) key: [u64; 2],

@@ -259,7 +259,7 @@ enum Fit {
 /// Stands for an unknown boot. A service may see nothing of `/proc` but processes.
 const UNKNOWN_BOOT: u64 = 0;
 
-/// What gives process ids and start times their meaning.
+/// The context within which process ids and start times are comparable.
 #[derive(Clone, Copy)]
 struct PidContext {
     boot: u64,

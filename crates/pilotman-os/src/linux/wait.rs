@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 
 use crate::sync::lock;
 
-/// See the [module](self).
+/// The state of a waiter on the lock thread.
 #[derive(Debug)]
 pub(crate) struct Wait {
     /// The index of its entry in the table.

@@ -8,7 +8,7 @@ use pilotman_core::Result;
 use crate::panics::catch_panic;
 use crate::sync::lock;
 
-/// See the [module](self).
+/// A one-shot slot for the result of a wait.
 #[derive(Debug)]
 pub(crate) struct Cell(Mutex<State>);
 

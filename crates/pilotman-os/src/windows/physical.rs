@@ -26,7 +26,7 @@ pub(crate) const PERMIT: &str = ".permit";
 /// The maximum number of handles that a semaphore keeps open: the permits that one attempt tries.
 const MAX_OPEN: usize = MAX_TRIED_PERMITS as usize;
 
-/// See the [module](self).
+/// The kernel objects of one lock.
 #[derive(Debug)]
 pub(crate) struct Physical {
     pub(crate) name: String,

@@ -34,7 +34,7 @@ pub(super) fn objects(physical: &Physical) -> u32 {
     physical.count().min(MAX_WAITED_PERMITS)
 }
 
-/// See the [module](self).
+/// The state of a lock thread's loop.
 pub(super) struct LockLoop {
     lock_thread: Arc<LockThread>,
     holds: HashMap<AttemptId, Hold>,

@@ -90,7 +90,7 @@ impl User {
 
 impl Drop for User {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The child may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
