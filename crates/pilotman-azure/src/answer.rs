@@ -1,5 +1,5 @@
-//! Tells responses of the service from others. A proxy, a gateway or a login page can respond in its place, with any
-//! status. Such a response says nothing about a lock: it is a temporary failure.
+//! Distinguishes the service's responses from those of a proxy, gateway or login page, which can have any status. Such
+//! a response says nothing about a lock, and counts as a temporary failure.
 
 use std::fmt;
 

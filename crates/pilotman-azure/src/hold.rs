@@ -46,7 +46,7 @@ pub(crate) fn lease_id(id: AttemptId) -> String {
 pub(crate) struct LeaseRequest {
     pub(crate) lease: Option<Duration>,
     pub(crate) token: bool,
-    /// Whether nothing suggests that the blob exists.
+    /// Whether the blob is expected to be missing.
     pub(crate) fresh: bool,
 }
 
@@ -208,7 +208,7 @@ pub(crate) async fn renew(store: &Store, blob: &Blob, id: &str) -> Result<bool> 
     }
 }
 
-/// A lock, as tasks need it.
+/// The data that a background task needs about a lock.
 #[derive(Clone)]
 pub(crate) struct Lock {
     pub(crate) blob: Arc<Blob>,

@@ -38,7 +38,7 @@ impl Sas {
 
     fn value(&self, name: &str) -> Option<String> {
         let mut url = Url::parse("https://sas.invalid/").ok()?;
-        // It is percent-encoded as in a URL, but some tools leave a plus as it is.
+        // The signature is percent-encoded, but some tools leave a plus unencoded.
         url.set_query(Some(&self.query.replace('+', "%2B")));
         url.query_pairs().find(|(given, _)| given == name).map(|(_, value)| value.into_owned())
     }
@@ -53,7 +53,7 @@ impl Sas {
         time(&self.value("st")?)
     }
 
-    /// Returns the missing ones of these permissions. `None`: a policy sets them.
+    /// Returns which of these permissions are missing, or `None` if a policy sets them.
     pub(crate) fn lacks(&self, needed: &str) -> Option<String> {
         let rights = self.value("sp")?;
         Some(needed.chars().filter(|right| !rights.contains(*right)).collect())

@@ -40,7 +40,7 @@ fn main() {
         ("permit of 1 000 000", Box::new(lock(permits(1_000_000)))),
         ("mutex with token", Box::new(pair(common::fenced(directory.path(), "bench", Primitive::Mutex)))),
     ];
-    // The best of many short rounds, taken in turns: whatever else the machine does hits all cases alike.
+    // Takes the best of many short, interleaved rounds, so that background load affects all cases equally.
     let mut best = vec![Duration::MAX; cases.len()];
     for _ in 0..ROUNDS {
         for (number, (_, work)) in cases.iter_mut().enumerate() {

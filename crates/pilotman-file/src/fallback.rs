@@ -1,4 +1,4 @@
-//! Locks in two directories, for jobs of which some can't see the first one.
+//! Locks in two directories, for setups in which some jobs can't see the first.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -218,7 +218,7 @@ impl Backend for FallbackBackend {
             let (target, is_in_both) = &self.target_in_both(target);
             let mut broken = self.main.force_release_of(target, holders).await?;
             if *is_in_both && self.fallback.exists() {
-                // The same hold has another time there.
+                // The same hold has a different timestamp in the other directory.
                 let mut others = self.fallback.inspect(target).await?.holders;
                 others.retain(|other| holders.iter().any(|holder| holder.owner == other.owner));
                 add_holders(&mut broken, self.fallback.force_release_of(target, &others).await?);
@@ -296,7 +296,7 @@ impl FallbackBackend {
         acquire: impl Fn(&FileBackend, &Attempt) -> Result<Outcome>,
     ) -> Result<Outcome> {
         let specs = specs(attempt);
-        // Begin where processes compete that use only this directory; then a failure rarely needs an undo.
+        // Start with the directory in which all processes compete, so that a failure rarely needs an undo.
         let fallback = match specs.fallback.as_ref().filter(|_| self.fallback.exists()) {
             Some(spec) => match acquire(&self.fallback, &part(attempt, spec))? {
                 Outcome::Granted(grant) => Some(holding(part(attempt, spec), grant)),

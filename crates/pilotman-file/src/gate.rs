@@ -1,6 +1,6 @@
 //! The gate that gives writers preference: a waiting writer locks it, and readers must pass it.
 //!
-//! It is a lock, so it opens when the writer's process dies.
+//! The gate is itself a lock, so it opens when the writer's process dies.
 //!
 
 use std::sync::Mutex;

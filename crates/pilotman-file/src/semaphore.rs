@@ -20,8 +20,7 @@ use crate::waiters::Waiters;
 /// The most open files of permits that are kept. Checking a semaphore of this size opens and closes no files; closing
 /// one would wake waiters.
 pub(crate) const MAX_SPARE_FILES: usize = 64;
-/// In a larger semaphore, first try random permits: some of the first ones, then of ever more. So a mostly free
-/// semaphore needs few files.
+/// A larger semaphore first tries random permits from a growing range, so a mostly free one needs few files.
 const FIRST_WINDOW: u32 = 16;
 const PROBES_PER_WINDOW: u32 = 4;
 

@@ -10,7 +10,7 @@ fn directory(namespace: &str) -> PathBuf {
     std::env::temp_dir().join(format!("pilotman-{namespace}"))
 }
 
-/// Breaks a hold as an administrator would who removes too many files.
+/// Breaks a hold like an administrator who removes too many files.
 fn lose(hold: &LoseHold<'_>) -> bool {
     hold.primitive == Primitive::Mutex && std::fs::remove_file(hold.physical).is_ok()
 }

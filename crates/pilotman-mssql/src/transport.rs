@@ -211,7 +211,7 @@ pub(crate) struct Transport {
     traffic: Arc<Traffic>,
     /// Bytes that the driver reads before those of the server, and how many it has read.
     ready: (Vec<u8>, usize),
-    /// Whether the driver still exchanges its first messages, which were exchanged already.
+    /// Whether the driver is still in its pre-login exchange, which this crate has already completed with the server.
     is_greeting: bool,
     /// The login message, if only that is encrypted.
     login: Option<Message>,

@@ -55,7 +55,7 @@ impl Owner {
 /// Acquires an exclusive lock that ends with the connection's transaction, whether that commits or not. Returns whether
 /// the lock was acquired.
 ///
-/// It excludes a [`Mutex`](pilotman_core::Mutex) with the same resource; [`resource_name`](crate::resource_name)
+/// The lock excludes a [`Mutex`](pilotman_core::Mutex) with the same resource; [`resource_name`](crate::resource_name)
 /// returns the resource of a name. The [`command_timeout`](tiberius::Config::command_timeout) of the connection must be
 /// longer than the wait, or unset.
 ///

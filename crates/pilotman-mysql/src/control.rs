@@ -14,7 +14,7 @@ use crate::connect::{Connector, Identity, Server, Snapshot};
 use crate::failure::{self, catch_panic};
 use crate::statements::text;
 
-/// How often ending a session is tried in any case. After that, it is tried only while the backend exists.
+/// The minimum number of attempts to end a session. Further attempts are made only while the backend exists.
 const MIN_ATTEMPTS: u32 = 5;
 /// The most attempts, which take an hour. By then, the server has noticed the lost connection, or never will.
 const MAX_ATTEMPTS: u32 = 125;

@@ -133,7 +133,7 @@ pub async fn create_table(connection: &mut mysql_async::Conn) -> Result<()> {
 /// Lets this transaction write, unless a newer holder of the lock has written in this database. Call it first in the
 /// transaction, before the reads that the write depends on.
 ///
-/// It waits for open transactions with a fence of this lock, up to `innodb_lock_wait_timeout`. A process that is
+/// The call waits for open transactions with a fence of this lock, up to `innodb_lock_wait_timeout`. A process that is
 /// stopped in its transaction blocks others until the server ends its connection.
 ///
 /// # Errors

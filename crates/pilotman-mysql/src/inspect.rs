@@ -104,7 +104,7 @@ pub(crate) async fn end_holder(session: &mut MySqlSession, name: &LockName) -> R
     // Check the holder again: it may have released the lock meanwhile.
     let sql = format!("KILL CONNECTION IF(IS_USED_LOCK({})={id},{id},0)", literal(name.on(session.is_mariadb())));
     match session.rows(&sql).await {
-        // Killing the own session always returns an error.
+        // A session that kills itself always gets an error.
         _ if is_own => session.mark_lost(),
         Ok(_) => {}
         Err(error) if failure::code(&error) == Some(1094) => return Ok(Vec::new()),

@@ -145,7 +145,7 @@ impl MySqlSession {
                 answer = &mut work => (answer, false),
                 () = control::session_is_silent(&connector, &server, &identity) => {
                     let error = "a session that waits doesn't respond";
-                    // This is no server error, so the session is closed.
+                    // This isn't a server error, so the session is closed.
                     (Err(mysql_async::Error::Other(error.into())), false)
                 }
                 control = asked => match control {

@@ -167,7 +167,7 @@ async fn tokens(session: &mut OracleSession) -> Finding {
     let sequence = session.oracle().token_sequence.clone();
     let rows = session.query(statements::sequence(&sequence)).await.unwrap_or_default();
     let rights = session.query(statements::sequence_rights()).await.unwrap_or_default();
-    // A sequence of another user requires more.
+    // Using another user's sequence requires further permissions.
     let can_create = rights.iter().any(|row| {
         let is_any = text(row, 0).is_some_and(|right| right.contains("ANY"));
         is_any || !sequence.contains('.')

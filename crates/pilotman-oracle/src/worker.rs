@@ -120,7 +120,7 @@ fn serve(mut connection: Box<dyn Connection>, reply: oneshot::Sender<Result<Work
     // Dropping the remaining jobs reports an error to their callers.
     drop(todo);
     finish(connection, !continues || is_abandoned.load(Ordering::Acquire));
-    // Nobody may wait for this.
+    // The receiver may be gone.
     let _ = end.send(());
 }
 
@@ -143,7 +143,7 @@ fn catch_panic<T>(work: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failur
         .unwrap_or_else(|_| Err(Failure::over("the driver doesn't understand the response of the database")))
 }
 
-/// Returns the error for a connect that got no turn.
+/// Returns the error for a connect that timed out waiting for a login slot.
 pub(crate) fn too_many_hang(limit: Duration) -> Error {
     Error::unavailable(format!("earlier attempts to connect, or earlier calls, still have no response after {limit:?}"))
         .with_advice("check that the database responds")

@@ -107,7 +107,7 @@ impl<S: Session> SessionHandle<S> {
         reply: oneshot::Sender<Result<Attempted<S::Cookie>>>,
     ) -> bool {
         let mut state = self.state();
-        // Only the choice depends on whether it hangs.
+        // A hang matters only when choosing a session.
         if state.placement(&request, shares, Time::ZERO).is_none() {
             return false;
         }
@@ -157,7 +157,7 @@ impl<S: Session> State<S> {
     /// Returns whether its hold, or its open attempt, needs a session of its own.
     pub(crate) fn needs_own_session(&self) -> bool {
         let mut requests = self.holds.values().map(|held| &held.request).chain(self.open.iter().map(|(_, open)| open));
-        // If so, it is the only one.
+        // Such a hold or attempt is the only one in its session.
         requests.next().is_some_and(Request::is_alone)
     }
 

@@ -113,7 +113,7 @@ impl Certificates {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.usable(pins.clone()));
         let authorities = match roots.is_empty() {
-            // A certificate that is no authority may still be the server's own.
+            // A certificate that isn't an authority may still be the server's own.
             true if pins.is_empty() => return Err(no_authority()),
             true => None,
             false => {

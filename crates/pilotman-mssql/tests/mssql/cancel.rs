@@ -26,7 +26,7 @@ fn with_short_heartbeat(server: &StandIn) -> Locks {
     locks_of(options(server).sessions(heartbeat(Duration::from_secs(2))))
 }
 
-/// Checks that the locks still work and exclude each other, so no reply was taken for that to another request.
+/// Checks that the locks still work and exclude each other, which shows that replies match their requests.
 async fn still_works(server: &StandIn, these: &Locks, others: &Locks, name: &str) {
     for name in [name.to_owned(), format!("{name}-after")] {
         let guard = loop {

@@ -77,7 +77,7 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
         };
         assert!(rows.iter().any(is_held), "{is_upgraded}: {rows:?}");
         if !is_upgraded {
-            // It can still be upgraded, even if the server has already granted that.
+            // The hold can still be upgraded, even if the server has already granted the upgrade.
             soon("it is upgraded", upgradeable.upgrade()).await.unwrap();
             assert!(other.rw_lock("r").try_read().await.unwrap().is_none());
         }

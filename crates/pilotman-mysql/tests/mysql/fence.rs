@@ -1,5 +1,5 @@
-//! Fenced writes in transactions of the user's, on MariaDB and MySQL. The rules that all resources share are tested in the crate
-//! `pilotman`.
+//! Tests fenced writes in user transactions on MariaDB and MySQL. The crate `pilotman` tests the rules that all
+//! resources share.
 
 use pilotman_core::{ErrorKind, Fence};
 use pilotman_mysql::fence::{self, ROW_IS_NOT_NEWER, SET_ROW};
@@ -36,9 +36,9 @@ async fn equal_and_greatest_tokens_pass_however_rows_are_counted() {
     }
 }
 
-/// With the default isolation, the first read decides what all later ones see. The comparison must not fall for that.
+/// With the default isolation, the first read fixes the snapshot. The comparison must still see newer fences.
 #[tokio::test]
-async fn a_transaction_that_has_read_before_is_refused_all_the_same() {
+async fn stale_fence_is_refused_despite_an_older_snapshot() {
     for port in both() {
         let (mut old, mut new, lock) = (connect(port, false).await, connect(port, false).await, unique("snapshot"));
         fence::create_table(&mut new).await.unwrap();
@@ -70,7 +70,7 @@ async fn rows_can_hold_the_token_themselves() {
 }
 
 #[tokio::test]
-async fn what_cant_be_compared_is_refused() {
+async fn incomparable_fences_are_refused() {
     let mut connection = connect(both()[0], false).await;
     let mut transaction = connection.start_transaction(TxOpts::default()).await.unwrap();
     let error = fence::admit(&mut transaction, &token(&"x".repeat(513), 1)).await.unwrap_err();

@@ -23,8 +23,8 @@ const STATEMENT_CACHE_SIZE: usize = 40;
 pub(crate) struct Thin {
     config: oracledb::Config,
     password: Option<Source<String>>,
-    /// The number of addresses. The driver tries them in turn, each with the full connect timeout. A single one counts
-    /// as two, because a host name may have several addresses.
+    /// The number of addresses. The driver tries them in turn, each with the full connect timeout. A single host counts
+    /// as two, because its name may resolve to several addresses.
     addresses: u32,
 }
 

@@ -155,7 +155,7 @@ async fn held_name_is_refreshed_and_loss_is_reported_if_forgotten() {
     assert_eq!(refreshed(), 2, "the next refresh finds the loss");
 }
 
-/// There are days for a refresh, so a rejected one must not end a hold.
+/// A refresh can be retried for days, so a rejected one must not end a hold.
 #[tokio::test]
 async fn rejected_refresh_is_retried() {
     let database = Database::start();

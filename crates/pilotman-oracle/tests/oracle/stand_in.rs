@@ -92,7 +92,7 @@ async fn silent_address_leaves_time_for_the_next() {
 
 /// The next session uses a changed password.
 #[tokio::test]
-async fn password_is_queried_for_each_session() {
+async fn password_is_read_for_each_session() {
     let stand_in = StandIn::start().unwrap();
     let password = Arc::new(Mutex::new("wrong"));
     let asked = password.clone();

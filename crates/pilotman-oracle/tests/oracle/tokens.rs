@@ -45,7 +45,7 @@ async fn tokens_increase_after_sequence_is_dropped_or_reset() {
     }
     let findings = locks.diagnose().await.unwrap();
     assert!(findings.iter().any(|finding| finding.to_string().contains("lost fencing tokens")), "{findings:?}");
-    // As a time, the token lies in these years, far from the limit of the database.
+    // Read as a timestamp, the token is recent and far below the database's limit.
     assert!((1_600_000_000_000_000..9_000_000_000_000_000).contains(&last), "{last}");
 }
 

@@ -1,4 +1,5 @@
-//! The layout of the table: atomics only, so that a process can break the locks in it, but no other process.
+//! The layout of the table. It contains only atomics, so a faulty process can corrupt locks but can't cause undefined
+//! behaviour in other processes.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -87,14 +88,14 @@ pub(crate) struct Member {
     pub(crate) user: AtomicU32,
     /// The id of the thread that claimed this member. It is set before the other fields, and cleared after them.
     pub(crate) claimed: AtomicU32,
-    /// Of which generation the labels are: the first release neither writes nor clears any.
+    /// The generation that wrote the labels. The first release neither writes nor clears them.
     pub(crate) labelled: AtomicU32,
     /// The labels of the process, padded with zeros.
     pub(crate) labels: [AtomicU32; LABELS / 4],
 }
 
 impl Member {
-    /// Notes what the process says of itself: at most [`LABELS`] bytes.
+    /// Stores up to [`LABELS`] bytes of the process's labels.
     pub(crate) fn set_labels(&self, labels: &str) {
         let mut bytes = [0; LABELS];
         let length = labels.len().min(LABELS);
@@ -141,8 +142,8 @@ pub(crate) struct Entry {
     pub(crate) since: AtomicU64,
     pub(crate) attempt: [AtomicU64; 2],
     pub(crate) length: AtomicU32,
-    /// The number of permits of a semaphore. For a wait, [`LAST_TRY`] if `since` is the time of its last attempt; the
-    /// first release did without.
+    /// The number of permits of a semaphore. For a wait, [`LAST_TRY`] if `since` is the time of its last attempt. The
+    /// first release doesn't set that marker.
     pub(crate) limit: AtomicU32,
     pub(crate) name: [AtomicU64; NAME_BYTES / 8],
 }

@@ -51,7 +51,7 @@ impl Packages for OfSession<'_> {
                         "ORA-06502: PL/SQL: numeric or value error: the name is too long".into(),
                     ));
                 }
-                // It commits, so it must not be called within a transaction.
+                // This procedure commits, so it must not be called within a transaction.
                 if let Some(session) = self.database.state().sessions.get_mut(&self.sid) {
                     session.commits += 1;
                 }
