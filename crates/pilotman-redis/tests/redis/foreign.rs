@@ -54,9 +54,9 @@ async fn data_is_neither_shown_nor_touched() {
     node.cli(&["SET", "almost", "pm:hunter2"]).unwrap();
     assert_eq!(locks.list().await.unwrap(), []);
     // With this option, the value counts as a lock.
-    let told = self::locks(at(node.port()).foreign_without_expiry(true));
-    assert!(told.mutex("users").try_acquire().await.unwrap().is_none());
-    let broken = told.force_release("users", Primitive::Mutex).await.unwrap();
+    let lenient = self::locks(at(node.port()).foreign_without_expiry(true));
+    assert!(lenient.mutex("users").try_acquire().await.unwrap().is_none());
+    let broken = lenient.force_release("users", Primitive::Mutex).await.unwrap();
     assert!(broken.len() == 1 && !format!("{broken:?}").contains("hunter2"), "{broken:?}");
     assert_eq!(get(&node, "users"), None);
 }
@@ -88,10 +88,10 @@ async fn data_on_the_nodes_of_a_quorum_is_neither_shown_nor_touched() {
         node.cli(&["SET", "m", TOKENS[0]]).unwrap();
     }
     assert_refused(&asked(&locks, "users").await, "users");
-    let told =
+    let lenient =
         of(pilotman_redis::Redlock::new(quorum.ports().into_iter().map(|port| at(port).foreign_without_expiry(true)))
             .name("test"));
-    assert!(told.mutex("users").try_acquire().await.unwrap().is_none());
+    assert!(lenient.mutex("users").try_acquire().await.unwrap().is_none());
     for node in &quorum.0 {
         eventually("nobody waits for it", LONG, || get(node, "users").as_deref() == Some(DATA)).await;
     }

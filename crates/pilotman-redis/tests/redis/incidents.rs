@@ -15,12 +15,12 @@ use pilotman_testkit::servers::redis::{Node, Replicated};
 use crate::common::{LONG, among, at, locks, ms};
 
 #[derive(Clone, Default)]
-struct Told(Arc<Mutex<Vec<Incident>>>);
+struct IncidentLog(Arc<Mutex<Vec<Incident>>>);
 
-impl Told {
+impl IncidentLog {
     fn listen(&self, node: RedisNode) -> Locks {
-        let told = self.0.clone();
-        locks(node.on_incident(move |incident| told.lock().unwrap().push(incident.clone())))
+        let log = self.0.clone();
+        locks(node.on_incident(move |incident| log.lock().unwrap().push(incident.clone())))
     }
 
     fn kinds(&self) -> Vec<IncidentKind> {
@@ -42,59 +42,59 @@ impl Told {
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_is_reported() {
     let mut node = Node::start(&[]).unwrap();
-    let told = Told::default();
-    let locks = told.listen(at(node.port()));
+    let log = IncidentLog::default();
+    let locks = log.listen(at(node.port()));
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     tokio::time::sleep(ms(1200)).await;
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
-    assert_eq!(told.kinds(), [], "nothing has happened");
+    assert_eq!(log.kinds(), [], "nothing has happened");
     node.restart().unwrap();
-    told.wait(&locks, "the restart", |kind| *kind == IncidentKind::Restarted).await;
-    assert_eq!(told.kinds(), [IncidentKind::Disconnected, IncidentKind::Restarted]);
+    log.wait(&locks, "the restart", |kind| *kind == IncidentKind::Restarted).await;
+    assert_eq!(log.kinds(), [IncidentKind::Disconnected, IncidentKind::Restarted]);
     let server = format!("127.0.0.1:{}", node.port());
-    assert!(told.0.lock().unwrap().iter().all(|incident| incident.server == server));
+    assert!(log.0.lock().unwrap().iter().all(|incident| incident.server == server));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_connection_is_reported_only_as_a_disconnect() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
-    let told = Told::default();
-    let locks = told.listen(at(proxy.port()));
+    let log = IncidentLog::default();
+    let locks = log.listen(at(proxy.port()));
     let guard = locks.mutex("held").acquire().await.unwrap();
     proxy.cut(Cut::Reset);
-    told.wait(&locks, "the cut", |kind| *kind == IncidentKind::Disconnected).await;
+    log.wait(&locks, "the cut", |kind| *kind == IncidentKind::Disconnected).await;
     guard.ensure_held().unwrap();
     tokio::time::sleep(ms(1200)).await;
     locks.mutex("other").acquire().await.unwrap().release().await.unwrap();
     tokio::time::sleep(ms(200)).await;
-    assert_eq!(told.kinds(), [IncidentKind::Disconnected]);
+    assert_eq!(log.kinds(), [IncidentKind::Disconnected]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn promotion_is_reported() {
     let mut set = Replicated::start(1, &[]).unwrap();
-    let told = Told::default();
-    let locks = told.listen(among(&[set.primary.port(), set.replicas[0].port()]));
+    let log = IncidentLog::default();
+    let locks = log.listen(among(&[set.primary.port(), set.replicas[0].port()]));
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
-    told.wait(&locks, "the promotion", |kind| *kind == IncidentKind::Promoted).await;
-    assert!(!told.kinds().contains(&IncidentKind::Restarted), "{:?}", told.kinds());
+    log.wait(&locks, "the promotion", |kind| *kind == IncidentKind::Promoted).await;
+    assert!(!log.kinds().contains(&IncidentKind::Restarted), "{:?}", log.kinds());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn flush_is_reported_once() {
     let node = Node::start(&[]).unwrap();
-    let told = Told::default();
-    let locks = told.listen(at(node.port()));
+    let log = IncidentLog::default();
+    let locks = log.listen(at(node.port()));
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     node.cli(&["FLUSHALL"]).unwrap();
-    told.wait(&locks, "the flush", |kind| *kind == IncidentKind::Flushed).await;
+    log.wait(&locks, "the flush", |kind| *kind == IncidentKind::Flushed).await;
     tokio::time::sleep(ms(1500)).await;
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     tokio::time::sleep(ms(200)).await;
-    assert_eq!(told.kinds(), [IncidentKind::Flushed]);
+    assert_eq!(log.kinds(), [IncidentKind::Flushed]);
 }
 
 /// Starts a proxy that shifts the server's clock forward once the flag is set.
@@ -139,17 +139,17 @@ fn pass(mut from: TcpStream, mut to: TcpStream, ahead: Option<Arc<AtomicBool>>) 
 async fn clock_step_is_reported() {
     let node = Node::start(&[]).unwrap();
     let (port, ahead) = clock_before(node.port());
-    let told = Told::default();
-    let locks = told.listen(at(port));
+    let log = IncidentLog::default();
+    let locks = log.listen(at(port));
     let stepped = |forwards: bool| move |kind: &IncidentKind| matches!(kind, IncidentKind::ClockStepped { forward, by } if *forward == forwards && *by > LONG);
     for _ in 0..2 {
         locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
         tokio::time::sleep(ms(1100)).await;
     }
-    assert_eq!(told.kinds(), [], "nothing has happened");
+    assert_eq!(log.kinds(), [], "nothing has happened");
     ahead.store(true, Ordering::Relaxed);
-    told.wait(&locks, "the step forward", stepped(true)).await;
+    log.wait(&locks, "the step forward", stepped(true)).await;
     ahead.store(false, Ordering::Relaxed);
-    told.wait(&locks, "the step back", stepped(false)).await;
-    assert_eq!(told.kinds().len(), 2, "{:?}", told.kinds());
+    log.wait(&locks, "the step back", stepped(false)).await;
+    assert_eq!(log.kinds().len(), 2, "{:?}", log.kinds());
 }
