@@ -1,22 +1,22 @@
-//! Who may do what with the nodes of locks.
+//! Access control lists of the nodes of locks.
 
 use std::fmt;
 
 use pilotman_core::{Error, Result};
 use zookeeper_client::{Acl, AuthId, Permission};
 
-/// An entry in the access control list of each node that is made: who, and what they may do with it.
+/// An entry in the access control list of new nodes: an identity and its permissions.
 ///
-/// Written as `scheme:id:permissions`, the permissions as letters: `c`reate, `d`elete, `r`ead, `w`rite, `a`dmin.
+/// Its text form is `scheme:id:permissions`. The permissions are letters: `c`reate, `d`elete, `r`ead, `w`rite, `a`dmin.
 ///
 /// ```
 /// use pilotman_zookeeper::AccessControl;
 ///
 /// # fn main() -> pilotman_core::Result<()> {
 /// let everybody = AccessControl::parse("world:anyone:cdrwa")?;
-/// let who_makes_it = AccessControl::parse("auth::cdrwa")?;
+/// let creator = AccessControl::parse("auth::cdrwa")?;
 /// assert_eq!(everybody, AccessControl::everybody());
-/// # let _ = who_makes_it;
+/// # let _ = creator;
 /// # Ok(())
 /// # }
 /// ```
@@ -36,13 +36,13 @@ const LETTERS: [(char, Permission); 5] = [
 ];
 
 impl AccessControl {
-    /// Everybody may do everything: `world:anyone:cdrwa`. The default, as in the .NET library.
+    /// Grants all permissions to everybody: `world:anyone:cdrwa`. This is the default, also in the .NET library.
     #[must_use]
     pub fn everybody() -> Self {
         Self::all("world", "anyone")
     }
 
-    /// Whoever made a node may do everything with it, others nothing: `auth::cdrwa`. It needs authentication.
+    /// Grants all permissions to the creator of a node: `auth::cdrwa`. The client must authenticate.
     #[must_use]
     pub fn creator() -> Self {
         Self::all("auth", "")
@@ -53,16 +53,16 @@ impl AccessControl {
         Self { scheme: scheme.to_owned(), id: id.to_owned(), permissions }
     }
 
-    /// Reads `scheme:id:permissions`. The id of the scheme `digest` has a colon itself.
+    /// Parses `scheme:id:permissions`. The id may contain colons.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if it is not written so. Whether the server knows the scheme and the id is told by the first lock.
+    /// Returns `Misconfigured` for invalid syntax. The server checks the scheme and the id at the first acquire.
     pub fn parse(text: &str) -> Result<Self> {
         let bad = |why: &str| {
-            // The id may be secret enough not to be shown.
+            // Don't quote the entry: its id may be a secret.
             Error::misconfigured(format!("an entry of the access control list {why}"))
-                .with_advice("write it as scheme:id:permissions, as in world:anyone:cdrwa or digest:user:hash:cdrwa")
+                .with_advice("use scheme:id:permissions, such as world:anyone:cdrwa or digest:user:hash:cdrwa")
         };
         let (rest, letters) = text.rsplit_once(':').ok_or_else(|| bad("has no permissions"))?;
         let (scheme, id) = rest.split_once(':').ok_or_else(|| bad("has no id"))?;
@@ -72,28 +72,27 @@ impl AccessControl {
         }
         // The subject of a certificate has spaces and commas.
         if id.chars().any(char::is_control) || id != id.trim() || scheme == "world" && id != "anyone" {
-            return Err(bad("has an id that can't be one"));
+            return Err(bad("has an invalid id"));
         }
         let known = |letter: &char| LETTERS.iter().any(|(known, _)| known == letter);
         if letters.is_empty() || !letters.chars().all(|letter| known(&letter)) {
-            return Err(bad("has permissions that are not known"));
+            return Err(bad("has unknown permissions"));
         }
         let permissions =
             LETTERS.iter().map(|(letter, _)| *letter).filter(|letter| letters.contains(*letter)).collect();
         Ok(Self { scheme: scheme.to_owned(), id: id.to_owned(), permissions })
     }
 
-    /// Reads entries that are separated by commas, as [`Self::parse`] reads each. Commas in an id stay: those of the subject of a
-    /// certificate in `x509:CN=web 1,O=Contoso:cdrwa`.
+    /// Parses a comma-separated list of entries. An id may contain commas: `x509:CN=web 1,O=Contoso:cdrwa`.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if one of them is not written so.
+    /// Returns `Misconfigured` if an entry is invalid.
     pub fn parse_list(text: &str) -> Result<Vec<Self>> {
         let mut entries: Vec<String> = Vec::new();
         for part in text.split(',') {
             match entries.last_mut() {
-                // It goes on until it has its permissions.
+                // An entry without permissions is incomplete, so this comma belongs to its id.
                 Some(entry) if Self::parse(entry).is_err() => {
                     entry.push(',');
                     entry.push_str(part);
@@ -104,7 +103,7 @@ impl AccessControl {
         entries.iter().map(|entry| Self::parse(entry)).collect()
     }
 
-    /// As the driver has it.
+    /// Converts the entry to the driver's type.
     pub(crate) fn to_acl(&self) -> Acl {
         let granted = LETTERS.iter().filter(|(letter, _)| self.permissions.contains(letter));
         let permission = granted.fold(Permission::NONE, |sum, (_, permission)| sum | *permission);
@@ -125,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_read() {
+    fn entries_are_parsed() {
         let digest = AccessControl::parse("digest:me:aGFzaA==:wr").unwrap();
         assert_eq!((digest.scheme.as_str(), digest.id.as_str()), ("digest", "me:aGFzaA=="));
         assert_eq!(digest.to_acl().permission(), Permission::READ | Permission::WRITE);

@@ -1,4 +1,4 @@
-//! ZooKeeper as the engine sees it.
+//! Implements the backend interface.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,65 +9,61 @@ use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, Environment, Finding, Holder, Holding, Inspection, Outcome, Prepared, RecordStore,
     Released, Renewal,
 };
-use pilotman_core::{
-    Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Primitive, Result, Target, Waiting,
-};
+use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 
-use crate::attempt_node::{AttemptNode, Removed, Shape, ZkLock};
+use crate::attempt_node::{AttemptNode, Deletion};
 use crate::grant;
-use crate::layout::{Kind, Layout};
+use crate::layout::Kind;
 use crate::options::ZooKeeper;
 use crate::renewal;
 use crate::session_manager::SessionManager;
+use crate::zk_lock::{NodeOptions, ZkLock};
 use crate::{doctor, failure, inspect, names, observe, path, waiting};
 
 /// Locks on a ZooKeeper ensemble. See the [crate](crate).
 pub struct ZooKeeperBackend {
-    pub(crate) link: Arc<SessionManager>,
-    pub(crate) shape: Arc<Shape>,
+    pub(crate) sessions: Arc<SessionManager>,
+    pub(crate) node_options: Arc<NodeOptions>,
 }
 
 impl ZooKeeperBackend {
-    /// Locks of this ensemble. Nothing is connected yet.
+    /// Creates a backend for this ensemble. It connects at first use.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if the options can't work.
+    /// Returns `Misconfigured` for invalid options.
     pub fn new(zookeeper: ZooKeeper) -> Result<Self> {
         zookeeper.check().map_err(|error| error.with_backend("zookeeper"))?;
         let acl = zookeeper.acl.iter().map(crate::AccessControl::to_acl).collect();
-        let shape = Shape::new(zookeeper.layout, acl, zookeeper.assume_path_exists);
-        Ok(Self { link: Arc::new(SessionManager::new(zookeeper)), shape: Arc::new(shape) })
+        let node_options = NodeOptions::new(zookeeper.layout, acl, zookeeper.assume_path_exists);
+        Ok(Self { sessions: Arc::new(SessionManager::new(zookeeper)), node_options: Arc::new(node_options) })
     }
 
-    /// Whether a session is open at the moment.
+    /// Returns whether a session is open.
     pub fn has_session(&self) -> bool {
-        self.link.open_session().is_some()
+        self.sessions.open_session().is_some()
     }
 
     pub(crate) fn lock(&self, target: &Target) -> Result<Arc<ZkLock>> {
-        if let Some(error) = self.unsupported(target.primitive) {
-            return Err(error);
-        }
-        let unsupported = || Error::unsupported(format!("ZooKeeper has no {} locks", target.primitive));
+        let unsupported = || Error::unsupported(format!("ZooKeeper doesn't support {} locks", target.primitive));
         let kind = Kind::of(target.primitive).ok_or_else(unsupported)?;
-        let ZooKeeper { directory, names: rule, .. } = &self.link.zookeeper;
+        let ZooKeeper { directory, names: rule, .. } = &self.sessions.zookeeper;
         let name = target.name.as_str();
         let path = match target.name.is_physical() {
             true => names::physical(name)?,
             false => path::child(directory, &names::node_name(name, directory, *rule)?),
         };
-        Ok(Arc::new(ZkLock { path, kind, primitive: target.primitive, shape: self.shape.clone() }))
+        Ok(ZkLock::new(path, kind, target.primitive, self.node_options.clone()))
     }
 }
 
 impl fmt::Debug for ZooKeeperBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ZooKeeperBackend").field("link", &self.link).finish_non_exhaustive()
+        f.debug_struct("ZooKeeperBackend").field("sessions", &self.sessions).finish_non_exhaustive()
     }
 }
 
-fn place_of(hold: &Holding) -> Result<&Arc<AttemptNode>> {
+fn node_of(hold: &Holding) -> Result<&Arc<AttemptNode>> {
     hold.state::<Arc<AttemptNode>>().ok_or_else(|| Error::lost(LossReason::Gone))
 }
 
@@ -77,11 +73,11 @@ impl Backend for ZooKeeperBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let timeout = self.link.zookeeper.session_timeout;
+        let timeout = self.sessions.zookeeper.session_timeout;
         let mut capabilities = Capabilities::default();
         capabilities.mutex = true;
         capabilities.rw_lock = true;
-        capabilities.semaphore = self.shape.layout == Layout::DotNet;
+        capabilities.semaphore = true;
         capabilities.writer_preference = true;
         capabilities.fifo = true;
         capabilities.fencing = Fencing::Free;
@@ -91,7 +87,7 @@ impl Backend for ZooKeeperBackend {
         capabilities.lease = Some(LeaseBounds::new(ZooKeeper::SHORTEST_LEASE, timeout, Some(timeout)));
         capabilities.loss = true;
         capabilities.cross_process = true;
-        // The servers end a session up to a tick late, and hear late that it was alive.
+        // The leader learns of heartbeats late, and expires sessions only once a tick.
         capabilities.frees_dead_holder_within = timeout + Duration::from_secs(4);
         capabilities.inspect = true;
         capabilities.list = true;
@@ -101,19 +97,9 @@ impl Backend for ZooKeeperBackend {
         capabilities
     }
 
-    fn unsupported(&self, primitive: Primitive) -> Option<Error> {
-        match (primitive, self.shape.layout) {
-            (Primitive::Permit(_), Layout::Curator) => Some(
-                Error::unsupported("there are no semaphores in the layout of Curator")
-                    .with_advice("use the layout of the .NET library (layout=dotnet)"),
-            ),
-            _ => None,
-        }
-    }
-
     fn start(&self, environment: Environment) {
-        self.shape.start(&environment);
-        self.link.start(environment);
+        self.node_options.start(&environment);
+        self.sessions.start(environment);
     }
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
@@ -127,9 +113,9 @@ impl Backend for ZooKeeperBackend {
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async {
-            let session = self.link.session().await?;
+            let session = self.sessions.session().await?;
             // A write, which needs a leader and its quorum.
-            session.ask_leader().await.map_err(|error| failure::of_request(error, "/").no_effect(true))
+            session.ping_leader().await.map_err(|error| failure::of_request(error, "/").no_effect(true))
         })
     }
 
@@ -137,22 +123,25 @@ impl Backend for ZooKeeperBackend {
         if self.has_session() {
             return None;
         }
-        Some(Box::pin(async { self.link.session().await.map(drop) }))
+        Some(Box::pin(async { self.sessions.session().await.map(drop) }))
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
-        Box::pin(waiting::try_once(&self.link, attempt))
+        Box::pin(waiting::try_once(&self.sessions, attempt))
     }
 
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<pilotman_core::backend::Grant>> {
-        Box::pin(waiting::wait(&self.link, attempt))
+        Box::pin(waiting::wait(&self.sessions, attempt))
     }
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
         Box::pin(join_all(attempts.iter().map(|attempt| async move {
-            let Some(place) = self.link.place(attempt.id) else { return Ok(()) };
-            place.remove().await?;
-            self.link.note_parent(&place.lock);
+            // Together, so that a failure of one deletion leaves no node unmarked for the sweep.
+            let nodes = self.sessions.nodes_of(attempt.id);
+            for (node, removed) in nodes.iter().zip(join_all(nodes.iter().map(AttemptNode::remove)).await) {
+                removed?;
+                self.sessions.note_parent(&node.state.lock);
+            }
             Ok(())
         })))
     }
@@ -163,22 +152,22 @@ impl Backend for ZooKeeperBackend {
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
         Box::pin(join_all(holds.iter().map(|hold| async move {
-            let place = place_of(hold)?;
-            let ended = place.loss();
-            Ok(match place.remove().await? {
-                Removed::Removed => {
-                    self.link.note_parent(&place.lock);
+            let node = node_of(hold)?;
+            let ended = node.loss();
+            Ok(match node.remove().await? {
+                Deletion::Done => {
+                    self.sessions.note_parent(&node.state.lock);
                     Released::Free { others_wait: false }
                 }
-                Removed::Missing => Released::Gone(ended.or_else(|| place.loss()).unwrap_or(LossReason::Gone)),
+                Deletion::Missing => Released::Gone(ended.or_else(|| node.loss()).unwrap_or(LossReason::Gone)),
             })
         })))
     }
 
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let place = place_of(hold)?;
-            grant::mint(place).await.map_err(|error| match place.loss() {
+            let node = node_of(hold)?;
+            grant::next_token(node).await.map_err(|error| match node.loss() {
                 Some(reason) => Error::lost(reason),
                 None => error,
             })
@@ -186,12 +175,12 @@ impl Backend for ZooKeeperBackend {
     }
 
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
-        place_of(hold).ok()?.loss()
+        node_of(hold).ok()?.loss()
     }
 
     fn observe(&self, hold: &Arc<Holding>) {
-        if let Ok(place) = place_of(hold) {
-            observe::observe(&self.link, place);
+        if let Ok(node) = node_of(hold) {
+            observe::observe(&self.sessions, node);
         }
     }
 
@@ -202,15 +191,15 @@ impl Backend for ZooKeeperBackend {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
             let lock = self.lock(target)?;
-            let session = self.link.session().await?;
+            let session = self.sessions.session().await?;
             inspect::inspect(&session, &lock, target).await
         })
     }
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
         Box::pin(async {
-            let session = self.link.session().await?;
-            let ZooKeeper { layout, directory, names, .. } = &self.link.zookeeper;
+            let session = self.sessions.session().await?;
+            let ZooKeeper { layout, directory, names, .. } = &self.sessions.zookeeper;
             inspect::list(&session, *layout, directory, *names).await
         })
     }
@@ -218,7 +207,7 @@ impl Backend for ZooKeeperBackend {
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let lock = self.lock(target)?;
-            let session = self.link.session().await?;
+            let session = self.sessions.session().await?;
             inspect::force_release(&session, &lock, None).await
         })
     }
@@ -226,16 +215,16 @@ impl Backend for ZooKeeperBackend {
     fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let lock = self.lock(target)?;
-            let session = self.link.session().await?;
+            let session = self.sessions.session().await?;
             inspect::force_release(&session, &lock, Some(holders)).await
         })
     }
 
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
-        Box::pin(doctor::diagnose(&self.link))
+        Box::pin(doctor::diagnose(&self.sessions))
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.link.close())
+        Box::pin(self.sessions.close())
     }
 }

@@ -1,37 +1,36 @@
-//! Opening a session.
+//! Opens a session.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pilotman_core::backend::Environment;
+use pilotman_core::backend::{Environment, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
-use pilotman_core::{Error, Result};
+use pilotman_core::{Error, ErrorKind, Result};
 use zookeeper_client::{Client, Connector, Error as DriverError};
 
 use crate::options::ZooKeeper;
 use crate::session::Session;
+use crate::tls::Rules;
+use crate::tunnel::Tunnel;
 use crate::{failure, parents, reads, sasl, tasks, tcp, tls};
 
-/// The pause before the members are asked again.
-const AGAIN: Duration = Duration::from_millis(100);
-/// A server that says nothing for this part of the time-out is left for another one.
-const SILENCE: u32 = 3;
+/// The pause between attempts to connect.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The driver leaves a member that is silent for the session timeout divided by this.
+const SILENCE_DIVISOR: u32 = 3;
 
-/// Opens a session within the connect time-out.
+/// Opens a session within the connect timeout.
 pub(crate) async fn open(zookeeper: &ZooKeeper, environment: &Environment) -> Result<Arc<Session>> {
     let limit = zookeeper.connect_timeout;
-    let timer = Sleep::new(environment.clock.clone(), limit);
-    tokio::select! {
-        biased;
-        opened = open_unbounded(zookeeper, environment) => opened,
-        () = timer => Err(none_within(zookeeper, limit)),
-    }
+    let opened = within(&environment.clock, limit, open_unbounded(zookeeper, environment)).await;
+    opened.unwrap_or_else(|| Err(timed_out(zookeeper, limit)))
 }
 
-fn none_within(zookeeper: &ZooKeeper, limit: Duration) -> Error {
-    Error::unavailable(format!("no session was opened within {limit:?} at {}", members(zookeeper)))
-        .with_advice("see whether the servers can be reached and a majority of them runs")
+fn timed_out(zookeeper: &ZooKeeper, limit: Duration) -> Error {
+    Error::unavailable(format!("can't open a session within {limit:?} at {}", members(zookeeper)))
+        .with_advice("check that the servers are reachable and a majority is running")
         .no_effect(true)
 }
 
@@ -40,10 +39,26 @@ fn members(zookeeper: &ZooKeeper) -> String {
 }
 
 async fn open_unbounded(zookeeper: &ZooKeeper, environment: &Environment) -> Result<Arc<Session>> {
-    let cluster = cluster(zookeeper, &environment.clock).await;
+    let clock = &environment.clock;
+    let better = join_all(zookeeper.hosts.iter().map(|host| tcp::better_address(clock, host))).await;
+    // The driver checks a certificate for the host that it is given, so with TLS it can't be given an address.
+    let mut rules = match &zookeeper.tls {
+        Some(tls) if tls.server_name.is_some() || better.iter().any(Option::is_some) => Rules::Tunnel,
+        _ => Rules::Driver,
+    };
     loop {
-        let opened = environment.clock.now();
-        let connector = connector(zookeeper)?;
+        let mut connector = connector(zookeeper)?;
+        let (mut addresses, mut tunnel) = (better.clone(), None);
+        match (&zookeeper.tls, rules) {
+            (None, _) => {}
+            (Some(tls), Rules::Driver) => connector = connector.with_tls(tls::options(tls)?),
+            (Some(tls), Rules::Tunnel) => {
+                let tunnel = tunnel.insert(Tunnel::open(zookeeper, tls, clock).await?);
+                connector = connector.with_tls(tunnel.driver_options.clone());
+                addresses = tunnel.addresses.iter().copied().map(Some).collect();
+            }
+        }
+        let (cluster, opened) = (cluster(zookeeper, &addresses), clock.now());
         let connecting = async {
             match zookeeper.tls.is_some() {
                 true => connector.secure_connect(&cluster).await,
@@ -51,42 +66,44 @@ async fn open_unbounded(zookeeper: &ZooKeeper, environment: &Environment) -> Res
             }
         };
         match tasks::on_this_runtime(connecting).await {
-            Ok(client) => return begin(zookeeper, environment, client, opened).await,
+            Ok(client) => return begin(zookeeper, environment, client, tunnel, opened).await,
             Err(DriverError::AuthFailed) => {
-                return Err(Error::misconfigured("ZooKeeper refuses the authentication")
-                    .with_advice("see whether the servers know the scheme and what was shown to them is right")
+                return Err(Error::misconfigured("ZooKeeper rejected the authentication")
+                    .with_advice("check the credentials, and that the servers support the scheme")
                     .no_effect(true));
             }
             Err(DriverError::BadArguments(why)) => {
-                return Err(Error::misconfigured(format!("ZooKeeper can't be connected to so: {why}")));
+                return Err(Error::misconfigured(format!("the connection options are invalid: {why}")));
             }
             Err(error) => {
                 tracing::debug!(%error, "no member of the ensemble opened a session");
-                refuse_if_unreachable(zookeeper, &environment.clock).await?;
+                match probe(zookeeper, rules, clock).await {
+                    // The tunnel may accept a certificate that the driver rejects.
+                    Err(error) if error.kind() == ErrorKind::Misconfigured && rules == Rules::Driver => {
+                        rules = Rules::Tunnel
+                    }
+                    probed => probed?,
+                }
             }
         }
-        Sleep::new(environment.clock.clone(), AGAIN).await;
+        Sleep::new(environment.clock.clone(), RETRY_PAUSE).await;
     }
 }
 
-/// The members as the driver reads them. Where a certificate has to be for a name, the name stays.
-async fn cluster(zookeeper: &ZooKeeper, clock: &Arc<dyn Clock>) -> String {
-    let members = zookeeper.hosts.iter().map(|host| async move {
-        match zookeeper.tls {
-            Some(_) => host.to_string(),
-            None => {
-                tcp::better_address(clock, host).await.map_or_else(|| host.to_string(), |address| address.to_string())
-            }
-        }
-    });
-    format!("{}{}", join_all(members).await.join(","), zookeeper.chroot.as_deref().unwrap_or_default())
+/// Returns the driver's connection string. An address replaces the host at the same index.
+fn cluster(zookeeper: &ZooKeeper, addresses: &[Option<SocketAddr>]) -> String {
+    let members = zookeeper.hosts.iter().zip(addresses);
+    let members: Vec<_> = members
+        .map(|(host, address)| address.map_or_else(|| host.to_string(), |address| address.to_string()))
+        .collect();
+    format!("{}{}", members.join(","), zookeeper.chroot.as_deref().unwrap_or_default())
 }
 
 fn connector(zookeeper: &ZooKeeper) -> Result<Connector> {
     let timeout = zookeeper.session_timeout;
     let mut connector = Client::connector()
         .with_session_timeout(timeout)
-        .with_connection_timeout(timeout / SILENCE)
+        .with_connection_timeout(timeout / SILENCE_DIVISOR)
         .with_fail_eagerly();
     for (scheme, secret) in &zookeeper.auth {
         connector = connector.with_auth(scheme, &secret.read()?);
@@ -94,23 +111,23 @@ fn connector(zookeeper: &ZooKeeper) -> Result<Connector> {
     if let Some((user, password)) = &zookeeper.sasl {
         connector = connector.with_sasl(sasl::options(user, password)?);
     }
-    if let Some(options) = &zookeeper.tls {
-        connector = connector.with_tls(tls::options(options)?);
-    }
     Ok(connector)
 }
 
-/// Fails if no member can be reached, or used with these certificates: it is then of no use to ask again.
-async fn refuse_if_unreachable(zookeeper: &ZooKeeper, clock: &Arc<dyn Clock>) -> Result<()> {
+/// Fails if a retry can't help, because each member is unreachable or fails the TLS handshake.
+async fn probe(zookeeper: &ZooKeeper, rules: Rules, clock: &Arc<dyn Clock>) -> Result<()> {
     let probes = zookeeper.hosts.iter().map(|host| async move {
         match (tcp::connect(clock, host).await, &zookeeper.tls) {
-            (Ok(stream), Some(options)) => Ok(tls::refusal(options, host, stream).await),
+            (Ok(stream), Some(options)) => Ok(tls::probe(options, rules, host, stream, clock)
+                .await
+                .err()
+                .filter(|error| error.kind() == ErrorKind::Misconfigured)),
             (Ok(_), None) => Ok(None),
             (Err(error), _) => Err(format!("{host}: {error}")),
         }
     });
     let answers = join_all(probes).await;
-    // One that can be used is enough.
+    // One usable member is enough.
     if answers.iter().any(|answer| matches!(answer, Ok(None))) {
         return Ok(());
     }
@@ -119,32 +136,38 @@ async fn refuse_if_unreachable(zookeeper: &ZooKeeper, clock: &Arc<dyn Clock>) ->
     }
     let why: Vec<String> = answers.into_iter().filter_map(std::result::Result::err).collect();
     Err(Error::unavailable(format!("no member of the ZooKeeper ensemble can be reached ({})", why.join("; ")))
-        .with_advice("see whether host and port are right and the servers run")
+        .with_advice("check the hosts and ports, and that the servers are running")
         .no_effect(true))
 }
 
-/// Sees whether the session is what was asked for.
-async fn begin(zookeeper: &ZooKeeper, environment: &Environment, client: Client, opened: Time) -> Result<Arc<Session>> {
-    let (asked, given) = (zookeeper.session_timeout, client.session_timeout());
-    if given < asked {
+/// Checks the timeout and the chroot of a new session.
+async fn begin(
+    zookeeper: &ZooKeeper,
+    environment: &Environment,
+    client: Client,
+    tunnel: Option<Tunnel>,
+    opened: Time,
+) -> Result<Arc<Session>> {
+    let (requested, granted) = (zookeeper.session_timeout, client.session_timeout());
+    if granted < requested {
         return Err(Error::misconfigured(format!(
-            "the servers keep a session for {given:?} at most, not for {asked:?}"
+            "the servers keep a session for {granted:?} at most, not for {requested:?}"
         ))
-        .with_advice("ask for a shorter session time-out, or raise maxSessionTimeout at the servers")
+        .with_advice("lower session-timeout, or raise maxSessionTimeout on the servers")
         .no_effect(true));
     }
-    // ZooKeeper 3.5 knows no such request, and closes the connection: better now than under holds.
-    let root = reads::together(&client, &["/".to_owned()]).await;
-    let reads_singly = matches!(root, Err(DriverError::Unimplemented));
+    // ZooKeeper 3.5 closes the connection on this request. Find that out before there are holds.
+    let root = reads::multi_read(&client, &["/".to_owned()]).await;
+    let lacks_multi_read = matches!(root, Err(DriverError::Unimplemented));
     if zookeeper.chroot.is_some() {
         while let Err(error) = client.check_stat("/").await.and_then(|root| root.ok_or(DriverError::NoNode)) {
             match error {
                 DriverError::NoNode => return Err(parents::no_chroot()),
-                DriverError::ConnectionLoss => Sleep::new(environment.clock.clone(), AGAIN).await,
+                DriverError::ConnectionLoss => Sleep::new(environment.clock.clone(), RETRY_PAUSE).await,
                 error => return Err(failure::of_request(error, "/").no_effect(true)),
             }
         }
     }
-    // What the servers keep it for beyond what was asked for is not counted on.
-    Ok(Session::new(client, reads_singly, asked, environment.clone(), opened))
+    // Rely only on the requested timeout, even if the servers granted more.
+    Ok(Session::new(client, tunnel, lacks_multi_read, requested, environment.clone(), opened))
 }

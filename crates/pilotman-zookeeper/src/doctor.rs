@@ -1,4 +1,4 @@
-//! Whether it is set up safely. Nothing is changed.
+//! Checks that the ensemble is configured safely. Changes nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,41 +19,34 @@ use crate::session_limits::{self, SessionLimits};
 use crate::session_manager::SessionManager;
 use crate::{four_letter, path};
 
-/// How long one member may take to answer a question.
-const PATIENCE: Duration = Duration::from_secs(2);
-
-/// The name of the lock that is tried.
-const TRIAL: &str = "pilotman-doctor";
+/// The name of the lock that tests the permissions.
+const TRIAL_LOCK: &str = "pilotman-doctor";
 
 /// See the [module](self).
-pub(crate) async fn diagnose(link: &Arc<SessionManager>) -> Result<Vec<Finding>> {
-    let session = link.session().await?;
-    session.ask_leader().await.map_err(|error| failure::of_request(error, "/").no_effect(true))?;
-    let zookeeper = &link.zookeeper;
-    let mut findings = vec![Finding::fine("use", "it can be reached, and a leader with its quorum takes writes")];
+pub(crate) async fn diagnose(sessions: &Arc<SessionManager>) -> Result<Vec<Finding>> {
+    let session = sessions.session().await?;
+    session.ping_leader().await.map_err(|error| failure::of_request(error, "/").no_effect(true))?;
+    let zookeeper = &sessions.zookeeper;
+    let mut findings = vec![Finding::fine("use", "the ensemble is reachable, and its leader accepts writes")];
     if zookeeper.tls.is_some() {
-        findings.push(Finding::note("members", "how each member is can't be asked on its port for TLS"));
+        findings.push(Finding::note("members", "the state of the members is not checked over TLS"));
     } else {
         members(&zookeeper.hosts, session.clock(), &mut findings).await;
     }
     bounds(zookeeper, &session, &mut findings).await;
     rights(zookeeper, &session.client, &mut findings).await;
-    findings.push(openness(zookeeper));
+    findings.push(access(zookeeper));
     if !zookeeper.auth.is_empty() && zookeeper.tls.is_none() {
-        findings.push(
-            Finding::warning("secrets", "what authenticates this client goes over the wire unencrypted")
-                .advice("use TLS"),
-        );
+        findings.push(Finding::warning("secrets", "the credentials are sent unencrypted").advice("use TLS"));
     } else if zookeeper.sasl.is_some() && zookeeper.tls.is_none() {
-        findings.push(
-            Finding::note("secrets", "who listens to DIGEST-MD5 can try to guess the password").advice("use TLS"),
-        );
+        findings
+            .push(Finding::note("secrets", "an eavesdropper can try to guess a DIGEST-MD5 password").advice("use TLS"));
     }
     Ok(findings)
 }
 
 async fn members(hosts: &[Host], clock: &Arc<dyn Clock>, findings: &mut Vec<Finding>) {
-    let answers = join_all(hosts.iter().map(|host| four_letter::ask(clock, host, "srvr", PATIENCE))).await;
+    let answers = join_all(hosts.iter().map(|host| four_letter::query(clock, host, "srvr"))).await;
     let mut modes = Vec::new();
     for (host, answer) in hosts.iter().zip(&answers) {
         let mode = answer.as_deref().and_then(|answer| four_letter::value(answer, "Mode"));
@@ -63,103 +56,102 @@ async fn members(hosts: &[Host], clock: &Arc<dyn Clock>, findings: &mut Vec<Find
                 Some(mode) => {
                     modes.push(mode.to_owned());
                     let version = version.and_then(|version| version.split(['-', ',']).next()).unwrap_or("unknown");
-                    Finding::fine("members", format!("it is {mode}, version {}", shown(version)))
+                    Finding::fine("members", format!("the mode is {mode}, version {}", shown(version)))
                 }
-                None => Finding::warning("members", "it serves nobody, or does not tell how it is (srvr)")
-                    .advice("see whether it runs, belongs to the ensemble, and allows the word srvr"),
+                None => Finding::warning("members", "the member serves no clients, or doesn't answer the command srvr")
+                    .advice("check that it is running, belongs to the ensemble, and allows srvr"),
             }
             .at(host.to_string()),
         );
     }
     if modes.iter().any(|mode| mode == "standalone") {
         findings.push(match modes.len() {
-            1 => Finding::note("ensemble", "a single server: while it is away nobody gets or keeps a lock")
-                .advice("run three or five where locks must outlive a server"),
-            _ => Finding::problem(
-                "ensemble",
-                "servers that are alone are named as one ensemble: their locks exclude nobody",
-            )
-            .advice("name the members of one ensemble only"),
+            1 => Finding::note("ensemble", "there is only one server, so locks fail while it is down")
+                .advice("run three or five servers if locks must survive the loss of one"),
+            _ => {
+                Finding::problem("ensemble", "the hosts include a standalone server, so two clients can hold one lock")
+                    .advice("list only the members of one ensemble")
+            }
         });
     } else if hosts.len() > 1 && modes.iter().filter(|mode| *mode == "leader").count() > 1 {
         findings.push(
-            Finding::problem("ensemble", "more than one leader was seen: these are several ensembles")
-                .advice("name the members of one ensemble only"),
+            Finding::problem("ensemble", "the hosts have several leaders, so they belong to several ensembles")
+                .advice("list only the members of one ensemble"),
         );
     } else if hosts.len() == 1 {
         findings.push(
-            Finding::note("ensemble", "only one member is named: when it is away, the others are not found")
-                .advice("name all members"),
+            Finding::note("ensemble", "only one member is listed, so locks fail while it is down")
+                .advice("list all members"),
         );
     }
 }
 
-/// What the servers say about the time-outs of sessions.
+/// Checks the session timeout against the limits of all members.
 async fn bounds(zookeeper: &ZooKeeper, session: &Session, findings: &mut Vec<Finding>) {
-    let (asked, given) = (zookeeper.session_timeout, session.client.session_timeout());
-    findings.push(match given > asked {
+    let (requested, granted) = (zookeeper.session_timeout, session.client.session_timeout());
+    findings.push(match granted > requested {
         true => Finding::warning(
             "session time-out",
-            format!("the servers keep a session for {given:?} at least, not for {asked:?}: so long are a dead holder's locks taken"),
+            format!("the servers keep a dead holder's locks for {granted:?} at least, not for {requested:?}"),
         )
-        .advice("ask for a session time-out within the servers' bounds, or lower minSessionTimeout there"),
-        false => Finding::fine("session time-out", format!("the servers agree to {asked:?}")),
+        .advice("raise session-timeout, or lower minSessionTimeout on the servers"),
+        false => Finding::fine("session time-out", format!("the servers accept {requested:?}")),
     });
-    let told = match zookeeper.tls {
+    let limits = match zookeeper.tls {
         Some(_) => Vec::new(),
-        None => session_limits::ask(&zookeeper.hosts, session.clock()).await,
+        None => session_limits::query(&zookeeper.hosts, session.clock()).await,
     };
-    if told.iter().all(Option::is_none) {
-        findings.push(Finding::note("bounds", "no server tells the bounds of sessions (conf is not among its words)"));
+    if limits.iter().all(Option::is_none) {
+        findings.push(Finding::note("bounds", "no server reports its session limits (the command conf)"));
         return;
     }
-    for (host, told) in zookeeper.hosts.iter().zip(told) {
-        findings.extend(of_member(asked, told).into_iter().map(|finding| finding.at(host.to_string())));
+    for (host, limits) in zookeeper.hosts.iter().zip(limits) {
+        findings.extend(of_member(requested, limits).into_iter().map(|finding| finding.at(host.to_string())));
     }
 }
 
-/// What one member says about the time-outs of sessions.
-fn of_member(asked: Duration, told: Option<SessionLimits>) -> Vec<Finding> {
-    let Some(SessionLimits { least, most, tick }) = told else {
-        return vec![Finding::note("bounds", "it does not tell the bounds of sessions (conf)")];
+/// Checks the session timeout against the limits of one member.
+fn of_member(requested: Duration, limits: Option<SessionLimits>) -> Vec<Finding> {
+    let Some(SessionLimits { min, max, tick }) = limits else {
+        return vec![Finding::note("bounds", "the member doesn't report its session limits (the command conf)")];
     };
-    let mut findings = vec![match most < asked {
+    let mut findings = vec![match max < requested {
         true => Finding::problem(
             "bounds",
-            format!("it keeps a session for {most:?} at most, not for {asked:?}: one that moves there ends earlier"),
+            format!("the member shortens a session that moves to it from {requested:?} to {max:?}"),
         )
-        .advice("raise maxSessionTimeout there, or ask for a shorter session time-out"),
-        false => Finding::fine("bounds", format!("sessions last from {least:?} to {most:?}")),
+        .advice("raise its maxSessionTimeout, or lower session-timeout"),
+        false => Finding::fine("bounds", format!("sessions last from {min:?} to {max:?}")),
     }];
     if let Some(tick) = tick {
-        let gap = SessionDeadline::gap(asked);
+        let gap = SessionDeadline::gap(requested);
         findings.push(match tick / 2 > gap {
             true => Finding::problem(
                 "tick",
-                format!("with a tick of {tick:?} the leader may not hear within {gap:?} that a session is alive"),
+                format!("with a tick of {tick:?} the leader may not learn within {gap:?} that a session is alive"),
             )
-            .advice("ask for a session time-out of two ticks at least"),
+            .advice("set session-timeout to at least two ticks"),
             false => Finding::fine("tick", format!("a tick is {tick:?}")),
         });
     }
     findings
 }
 
-/// Whether a lock can be made: all that it needs, in one transaction whose last step fails, so that nothing is done. Who may what
-/// is not read from access control lists: some clients may do more than these say.
+/// Tests the permissions with a transaction whose last step fails. Reading the access control lists is not enough,
+/// because they don't apply to a superuser.
 async fn rights(zookeeper: &ZooKeeper, client: &Client, findings: &mut Vec<Finding>) {
     if zookeeper.assume_path_exists {
-        findings.push(Finding::note("rights", "each lock's node has an access control list of its own"));
+        findings.push(Finding::note("rights", "not checked, because each lock has its own access control list"));
         return;
     }
-    let lock = path::child(&zookeeper.directory, TRIAL);
+    let lock = path::child(&zookeeper.directory, TRIAL_LOCK);
     let (mut missing, mut at) = (vec![lock.as_str()], zookeeper.directory.as_str());
     while let Some(above) = path::parent(at) {
         match client.check_stat(at).await {
             Ok(Some(_)) => break,
             Ok(None) => missing.push(std::mem::replace(&mut at, above)),
             Err(error) => {
-                findings.push(Finding::note("rights", format!("they could not be tried: {error}")));
+                findings.push(Finding::note("rights", format!("can't check the permissions: {error}")));
                 return;
             }
         }
@@ -167,23 +159,23 @@ async fn rights(zookeeper: &ZooKeeper, client: &Client, findings: &mut Vec<Findi
     let tried = try_lock(zookeeper, client, &missing).await;
     let shown = failure::shown(at);
     findings.push(match tried {
-        Ok(()) => Finding::fine("rights", format!("what locks need is allowed at {shown}")),
+        Ok(()) => Finding::fine("rights", format!("this client may create and delete locks at {shown}")),
         Err((what, DriverError::NoAuth)) => {
             Finding::problem("rights", format!("at {shown} this client may not {what} nodes"))
-                .advice("change the access control list of that node, or authenticate as somebody else")
+                .advice("change the access control list of that node, or authenticate as another user")
         }
         Err((_, DriverError::SessionExpired)) if client.check_stat("/").await.is_ok() => {
             Finding::problem("rights", failure::local_session().to_string())
         }
         // The connection failed meanwhile, which says nothing about rights.
-        Err((_, error)) if failure::is_open(&error) => {
-            Finding::note("rights", format!("they could not be tried: {error}"))
+        Err((_, error)) if failure::is_uncertain(&error) => {
+            Finding::note("rights", format!("can't check the permissions: {error}"))
         }
         Err((_, error)) => Finding::problem("rights", failure::of_request(error, at).to_string()),
     });
 }
 
-/// Makes a lock below what is there and undoes it. The error comes with what was refused.
+/// Creates and deletes a lock and its missing parents. An error names the operation that failed.
 async fn try_lock(
     zookeeper: &ZooKeeper,
     client: &Client,
@@ -214,12 +206,12 @@ async fn try_lock(
     }
 }
 
-/// Who may meddle with our nodes.
-fn openness(zookeeper: &ZooKeeper) -> Finding {
+/// Checks whether any client may delete the nodes of locks.
+fn access(zookeeper: &ZooKeeper) -> Finding {
     match zookeeper.acl.contains(&AccessControl::everybody()) {
-        true => Finding::note("access", "everybody who reaches the servers may remove the nodes of our locks")
+        true => Finding::note("access", "any client of the servers may delete the nodes of locks")
             .advice("authenticate, and give locks an access control list (auth::cdrwa) that their users share"),
-        false => Finding::fine("access", "the nodes of our locks have an access control list of their own"),
+        false => Finding::fine("access", "an access control list protects the nodes of locks"),
     }
 }
 

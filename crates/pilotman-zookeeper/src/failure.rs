@@ -1,12 +1,12 @@
-//! What an error of the driver means for the caller.
+//! Maps errors of the driver to errors for the caller.
 
 use pilotman_core::{Error, ErrorKind, LossReason};
 use zookeeper_client::Error as DriverError;
 
-/// How servers refuse a node of a session in a local session.
+/// The error code for an ephemeral node in a local session.
 const LOCAL_SESSION: i32 = -120;
 
-/// Whether the session has ended with this: its nodes are gone, or will be.
+/// Returns whether the error means that the session has ended.
 pub(crate) fn ends_session(error: &DriverError) -> bool {
     matches!(
         error,
@@ -19,8 +19,8 @@ pub(crate) fn ends_session(error: &DriverError) -> bool {
     )
 }
 
-/// Whether a request may or may not have been carried out.
-pub(crate) fn is_open(error: &DriverError) -> bool {
+/// Returns whether the outcome of the request is unknown.
+pub(crate) fn is_uncertain(error: &DriverError) -> bool {
     match error {
         DriverError::ConnectionLoss | DriverError::UnmarshalError { .. } | DriverError::UnexpectedError(_) => true,
         DriverError::Custom(_) => true,
@@ -28,57 +28,56 @@ pub(crate) fn is_open(error: &DriverError) -> bool {
     }
 }
 
-/// The session has ended while something was asked of it.
+/// Returns the caller's error for a session that ended during a request.
 pub(crate) fn session_ended() -> Error {
     Error::unavailable("the session has ended").no_effect(false)
 }
 
-/// Whether the error is [`session_ended`].
+/// Returns whether the error is [`lost_session`].
 pub(crate) fn is_session_end(error: &Error) -> bool {
     error.loss() == Some(&LossReason::SessionEnded)
 }
 
-/// The session has ended, for callers that go on in another one.
+/// Returns the error after which a waiter continues in a new session.
 pub(crate) fn lost_session() -> Error {
     Error::lost(LossReason::SessionEnded)
 }
 
-/// An error of a request about this node.
+/// Maps the error of a request for this node.
 pub(crate) fn of_request(error: DriverError, path: &str) -> Error {
     let path = shown(path);
     match error {
-        DriverError::NoAuth => Error::misconfigured(format!("ZooKeeper does not allow this at the node {path}"))
-            .with_advice(
-                "authenticate as somebody who may create, read and delete there, or change its access control list",
-            ),
-        DriverError::InvalidAcl => Error::misconfigured(
-            "ZooKeeper refuses the access control list of the locks' nodes",
-        )
-        .with_advice("its schemes and ids must be known to the servers; the scheme auth needs authentication (digest)"),
+        DriverError::NoAuth => {
+            Error::misconfigured(format!("ZooKeeper does not allow this operation on the node {path}")).with_advice(
+                "authenticate as a user with create, read and delete permissions, or change the access control list",
+            )
+        }
+        DriverError::InvalidAcl => Error::misconfigured("ZooKeeper rejected the access control list")
+            .with_advice("use schemes and ids that the servers know, and authenticate for the scheme auth"),
         DriverError::NoChildrenForEphemerals => {
-            Error::misconfigured(format!("the node {path} is ephemeral, so no lock can be below it"))
+            Error::misconfigured(format!("the node {path} is ephemeral, so it can't contain locks"))
                 .with_advice("use another directory")
         }
         DriverError::QuotaExceeded => Error::unavailable(format!("the quota of the node {path} is used up")),
         DriverError::NotReadOnly => {
-            Error::unavailable("the server takes no writes: it has lost the others of its ensemble")
+            Error::unavailable("the server is read-only, because it has lost contact with its ensemble")
         }
-        DriverError::Throttled => Error::unavailable("the server refuses requests since it has too many"),
+        DriverError::Throttled => Error::unavailable("the server is overloaded and throttles requests"),
         DriverError::Unimplemented => {
-            Error::misconfigured("the server is too old").with_advice("ZooKeeper 3.5 or newer is needed")
+            Error::misconfigured("the server is too old").with_advice("use ZooKeeper 3.5 or newer")
         }
         DriverError::UnexpectedErrorCode(LOCAL_SESSION) => local_session(),
-        DriverError::MarshallingError => Error::invalid_name("the name is longer than the servers take in a packet"),
-        DriverError::BadArguments(why) => Error::invalid_name(format!("ZooKeeper can't have this node: {why}")),
+        DriverError::MarshallingError => Error::invalid_name("the name exceeds the packet size of the servers"),
+        DriverError::BadArguments(why) => Error::invalid_name(format!("the path is invalid: {why}")),
         DriverError::ConnectionLoss => {
             return Error::unavailable("the connection to ZooKeeper was lost").no_effect(false);
         }
         error if ends_session(&error) => return session_ended(),
         error @ (DriverError::NoNode | DriverError::NodeExists | DriverError::NotEmpty | DriverError::BadVersion) => {
-            Error::unavailable(format!("the node {path} was changed by others: {error}"))
+            Error::unavailable(format!("another client changed the node {path}: {error}"))
         }
         error => {
-            return Error::new(ErrorKind::Unavailable, format!("ZooKeeper refused a request about {path}"))
+            return Error::new(ErrorKind::Unavailable, format!("ZooKeeper rejected a request for {path}"))
                 .with_source(error)
                 .no_effect(false);
         }
@@ -86,21 +85,21 @@ pub(crate) fn of_request(error: DriverError, path: &str) -> Error {
     .no_effect(true)
 }
 
-/// The session is known to one member only. Some members say so, others call a session that still answers expired.
+/// Returns the error for a session that only one member knows. Some members report such a session as expired instead.
 pub(crate) fn local_session() -> Error {
     Error::misconfigured("the servers gave this client a local session, which can't hold locks")
-        .with_advice("set localSessionsUpgradingEnabled=true at all members, or localSessionsEnabled=false")
+        .with_advice("set localSessionsUpgradingEnabled=true on all members, or localSessionsEnabled=false")
         .no_effect(true)
 }
 
-/// What stands where a holder would is no lock.
-pub(crate) fn no_lock(path: &str) -> Error {
-    Error::misconfigured(format!("the node {} belongs to no session, so it is data and no lock", shown(path)))
+/// Returns the error for a persistent node in the queue of a lock.
+pub(crate) fn not_a_lock(path: &str) -> Error {
+    Error::misconfigured(format!("the node {} is persistent, so it is data and not a lock", shown(path)))
         .with_advice("use another name or directory, or delete that node if nobody needs it")
         .no_effect(true)
 }
 
-/// A path short enough for a message.
+/// Shortens and escapes a path for a message.
 pub(crate) fn shown(path: &str) -> String {
     let mut shown: String = path.chars().take(120).flat_map(char::escape_debug).collect();
     if path.chars().nth(120).is_some() {
@@ -114,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_say_what_can_be_done() {
+    fn errors_have_kind_and_effect() {
         for (error, kind, no_effect) in [
             (DriverError::NoAuth, ErrorKind::Misconfigured, true),
             (DriverError::InvalidAcl, ErrorKind::Misconfigured, true),
@@ -127,7 +126,7 @@ mod tests {
             let mapped = of_request(error.clone(), "/a");
             assert_eq!((mapped.kind(), mapped.has_no_effect()), (kind, no_effect), "{error}: {mapped}");
         }
-        assert!(is_open(&DriverError::ConnectionLoss) && !is_open(&DriverError::NoAuth));
+        assert!(is_uncertain(&DriverError::ConnectionLoss) && !is_uncertain(&DriverError::NoAuth));
         assert!(is_session_end(&lost_session()) && !is_session_end(&session_ended()));
     }
 }

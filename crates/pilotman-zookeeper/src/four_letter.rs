@@ -1,35 +1,31 @@
-//! The words of four letters by which a ZooKeeper tells how it is.
+//! ZooKeeper's four-letter commands.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use pilotman_core::clock::{Clock, Sleep};
+use pilotman_core::backend::{OPERATION_LIMIT, within};
+use pilotman_core::clock::Clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::host::Host;
 use crate::tcp;
 
-/// The longest answer that is read.
-const LONGEST: u64 = 64 * 1024;
+const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 
-/// What the server answers to a word; `None` if nothing, or it doesn't answer such words.
-pub(crate) async fn ask(clock: &Arc<dyn Clock>, host: &Host, word: &str, limit: Duration) -> Option<String> {
-    let asked = async {
+/// Sends a command. Returns `None` if the server doesn't respond or doesn't allow the command.
+pub(crate) async fn query(clock: &Arc<dyn Clock>, host: &Host, word: &str) -> Option<String> {
+    let response = async {
         let mut stream = tcp::connect(clock, host).await?;
         stream.write_all(word.as_bytes()).await?;
         let mut answer = Vec::new();
-        stream.take(LONGEST).read_to_end(&mut answer).await?;
+        stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut answer).await?;
         Ok::<_, std::io::Error>(answer)
     };
-    let answer = tokio::select! {
-        answer = asked => answer.ok()?,
-        () = Sleep::new(clock.clone(), limit) => return None,
-    };
+    let answer = within(clock, OPERATION_LIMIT, response).await?.ok()?;
     let answer = String::from_utf8_lossy(&answer).into_owned();
     (!answer.is_empty() && !answer.contains("not in the whitelist")).then_some(answer)
 }
 
-/// The value behind `key` in an answer.
+/// Returns the value of `key` in a response.
 pub(crate) fn value<'a>(answer: &'a str, key: &str) -> Option<&'a str> {
     answer.lines().find_map(|line| line.strip_prefix(key)?.trim_start().strip_prefix(['=', ':']).map(str::trim))
 }

@@ -1,4 +1,4 @@
-//! Who holds what; breaking locks.
+//! Lists holders, and breaks locks.
 
 use std::time::{Duration, SystemTime};
 
@@ -6,22 +6,22 @@ use pilotman_core::backend::{Holder, Inspection};
 use pilotman_core::{Error, NameRule, Result, Target};
 use zookeeper_client::{Error as DriverError, Stat};
 
-use crate::attempt_node::ZkLock;
-use crate::contest::{self, Sibling};
 use crate::grant::ACQUIRED;
-use crate::layout::{Kind, Layout};
+use crate::layout::{GATE, Kind, LEASES, Layout};
+use crate::queue::{self, Sibling};
 use crate::session::Session;
+use crate::zk_lock::ZkLock;
 use crate::{attempt_node, failure, layout, names, path, reads};
 
-/// The queues of a lock's node; readers and writers stand in one.
+/// The queues of a lock. Readers and writers share one.
 const QUEUES: [Kind; 3] = [Kind::Mutex, Kind::Write, Kind::Permit];
 
-/// What a node says; `None` for one that we may not read.
-type Said = Option<(Vec<u8>, Stat)>;
+/// The data and metadata of a node. `None` if this client may not read it.
+type Content = Option<(Vec<u8>, Stat)>;
 
-/// One queue with what its nodes say.
+/// The nodes of one queue, holders first.
 struct Queue {
-    nodes: Vec<(Sibling, Said)>,
+    nodes: Vec<(Sibling, Content)>,
     holders: usize,
 }
 
@@ -29,38 +29,71 @@ fn request_error(error: DriverError, path: &str) -> Error {
     failure::of_request(error, path).no_effect(true)
 }
 
-/// One queue of the node. How many permits there are is known only for the lock that is asked about; else a permit is
-/// held where its node says so.
-async fn queue(session: &Session, layout: Layout, directory: &str, kind: Kind, children: &[String]) -> Result<Queue> {
-    let (siblings, is_sorted) = match contest::queue(layout, kind, children) {
+/// Returns the holders and waiters of one primitive. `names` are the children of `path`.
+async fn queue(session: &Session, layout: Layout, path: &str, kind: Kind, names: &[String]) -> Result<Queue> {
+    if !layout.has_gate(kind) {
+        return read_queue(session, layout, path, kind, names).await;
+    }
+    let read = |child: &'static str, kind| async move {
+        let path = path::child(path, child);
+        let exists = names.iter().any(|name| name == child);
+        let nodes = if exists { children(session, &path).await? } else { Vec::new() };
+        read_queue(session, layout, &path, kind, &nodes).await
+    };
+    let mut nodes = read(LEASES, kind).await?.nodes;
+    let waiters = read(GATE, Kind::Mutex).await?.nodes;
+    // The first waiter also has a node among the permits: the newest of its session, created after it entered the gate.
+    if let Some((_, Some((_, gate)))) = waiters.first() {
+        let is_waiting = |stat: &Stat| stat.ephemeral_owner == gate.ephemeral_owner && stat.czxid > gate.czxid;
+        if let Some(at) =
+            nodes.iter().rposition(|(_, content)| content.as_ref().is_some_and(|(_, stat)| is_waiting(stat)))
+        {
+            nodes.remove(at);
+        }
+    }
+    let holders = nodes.len();
+    nodes.extend(waiters);
+    Ok(Queue { nodes, holders })
+}
+
+/// Reads one queue. The number of permits is not stored, so in the .NET layout a permit counts as held if it is marked.
+async fn read_queue(
+    session: &Session,
+    layout: Layout,
+    directory: &str,
+    kind: Kind,
+    children: &[String],
+) -> Result<Queue> {
+    let (siblings, is_sorted) = match queue::sorted(layout, kind, children) {
         Ok(siblings) => (siblings, true),
         Err(siblings) => (siblings, false),
     };
     let paths: Vec<String> = siblings.iter().map(|sibling| path::child(directory, &sibling.name)).collect();
     let read = reads::read(session, &paths).await.map_err(|error| request_error(error, directory))?;
-    let mut nodes: Vec<(Sibling, Said)> = Vec::with_capacity(siblings.len());
+    let mut nodes: Vec<(Sibling, Content)> = Vec::with_capacity(siblings.len());
     for (sibling, node) in siblings.into_iter().zip(read) {
         match node {
-            // What belongs to no session is somebody's data, neither shown nor removed.
-            Ok((_, stat)) if !layout::is_of_session(&stat) => {}
-            Ok(said) => nodes.push((sibling, Some(said))),
+            // A persistent node is data, which must not be shown or deleted.
+            Ok((_, stat)) if !layout::is_ephemeral(&stat) => {}
+            Ok(content) => nodes.push((sibling, Some(content))),
             Err(DriverError::NoNode) => {}
             Err(_) => nodes.push((sibling, None)),
         }
     }
     if !is_sorted {
-        nodes.sort_by_key(|(_, said)| said.as_ref().map(|(_, stat)| stat.czxid));
+        nodes.sort_by_key(|(_, content)| content.as_ref().map(|(_, stat)| stat.czxid));
     }
     let holders = match kind {
+        Kind::Permit if layout.has_gate(kind) => nodes.len(),
         Kind::Permit => {
-            let has_permit = |read: &Said| read.as_ref().is_some_and(|(data, _)| data == ACQUIRED);
-            // A permit can be taken before one that is older has said so.
+            let has_permit = |read: &Content| read.as_ref().is_some_and(|(data, _)| data == ACQUIRED);
+            // A newer permit may be marked before an older one.
             nodes.sort_by_key(|(_, read)| !has_permit(read));
             nodes.iter().filter(|(_, read)| has_permit(read)).count()
         }
         _ => {
             let siblings: Vec<Sibling> = nodes.iter().map(|(sibling, _)| sibling.clone()).collect();
-            contest::holders(&siblings, 1)
+            queue::holders(&siblings, 1)
         }
     };
     Ok(Queue { nodes, holders })
@@ -74,22 +107,22 @@ async fn children(session: &Session, path: &str) -> Result<Vec<String>> {
     }
 }
 
-fn holder(sibling: &Sibling, read: &Said) -> Holder {
+fn holder(sibling: &Sibling, read: &Content) -> Holder {
     let mut holder = Holder::default();
     holder.primitive = Some(sibling.kind.as_str());
     holder.owner = "a node that can't be read".to_owned();
     if let Some((data, stat)) = read {
-        let said = if data == ACQUIRED { None } else { attempt_node::owner(data) };
-        holder.owner = said.unwrap_or_else(|| format!("session 0x{:x}", stat.ephemeral_owner));
-        // Whoever got it after a wait, or from another task of this process, has mostly written then.
+        let content = if data == ACQUIRED { None } else { attempt_node::owner(data) };
+        holder.owner = content.unwrap_or_else(|| format!("session 0x{:x}", stat.ephemeral_owner));
+        // Local hand-offs and most shared grants write to the node, so use the time of the last change.
         let since = u64::try_from(stat.mtime).ok().map(Duration::from_millis);
         holder.since = since.and_then(|since| SystemTime::UNIX_EPOCH.checked_add(since));
     }
     holder
 }
 
-/// Who holds the locks of this node, of all kinds, and how many wait.
-async fn look(session: &Session, layout: Layout, path: &str) -> Result<Option<Inspection>> {
+/// Returns the holders and waiters of all primitives at this path.
+async fn inspect_path(session: &Session, layout: Layout, path: &str) -> Result<Option<Inspection>> {
     let names = children(session, path).await?;
     let mut inspection = Inspection::default();
     inspection.physical = path.to_owned();
@@ -104,9 +137,9 @@ async fn look(session: &Session, layout: Layout, path: &str) -> Result<Option<In
     Ok(is_lock.then_some(inspection))
 }
 
-/// The state of one name.
+/// Returns the state of one lock.
 pub(crate) async fn inspect(session: &Session, lock: &ZkLock, target: &Target) -> Result<Inspection> {
-    let mut inspection = look(session, lock.shape.layout, &lock.path).await?.unwrap_or_else(|| {
+    let mut inspection = inspect_path(session, lock.node_options.layout, &lock.path).await?.unwrap_or_else(|| {
         let mut free = Inspection::default();
         free.physical.clone_from(&lock.path);
         free.waiters = Some(0);
@@ -116,7 +149,7 @@ pub(crate) async fn inspect(session: &Session, lock: &ZkLock, target: &Target) -
     Ok(inspection)
 }
 
-/// The locks below the directory that are held or waited for.
+/// Returns the locks in the directory that have holders or waiters.
 pub(crate) async fn list(
     session: &Session,
     layout: Layout,
@@ -128,8 +161,8 @@ pub(crate) async fn list(
     names.sort_unstable();
     for name in names {
         let path = path::child(directory, &name);
-        // What we may not look at is not ours.
-        match look(session, layout, &path).await {
+        // Skip nodes that this client may not read.
+        match inspect_path(session, layout, &path).await {
             Ok(Some(mut inspection)) => {
                 inspection.name = names::logical(&name, directory, rule);
                 found.push(inspection);
@@ -142,17 +175,17 @@ pub(crate) async fn list(
     Ok(found)
 }
 
-/// Removes the nodes of those who hold it; of all, or of those only who were `shown` before.
+/// Deletes the nodes of the holders in `shown`, or of all holders.
 pub(crate) async fn force_release(session: &Session, lock: &ZkLock, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
     let names = children(session, &lock.path).await?;
-    let queue = queue(session, lock.shape.layout, &lock.path, lock.kind, &names).await?;
+    let queue = queue(session, lock.node_options.layout, &lock.path, lock.kind, &names).await?;
     let mut broken = Vec::new();
-    for (sibling, said) in queue.nodes.iter().take(queue.holders) {
-        let holder = holder(sibling, said);
+    for (sibling, content) in queue.nodes.iter().take(queue.holders) {
+        let holder = holder(sibling, content);
         if shown.is_some_and(|shown| !shown.contains(&holder)) {
             continue;
         }
-        let path = path::child(&lock.path, &sibling.name);
+        let path = path::child(&lock.queue_path, &sibling.name);
         match session.client.delete(&path, None).await {
             Ok(()) => broken.push(holder),
             Err(DriverError::NoNode) => {}

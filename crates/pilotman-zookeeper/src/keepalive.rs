@@ -1,34 +1,36 @@
-//! What a session needs while it is open: heartbeats, an eye on its state, holds freed that nobody renews, empty nodes
-//! removed, an end when nobody needs it.
+//! The background task of a session. It sends heartbeats, deletes expired holds and empty nodes, and closes an idle
+//! session.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use pilotman_core::clock::Sleep;
 use zookeeper_client::SessionState;
 
+use crate::attempt_node::AttemptNode;
+use crate::options::ZooKeeper;
+use crate::parents::Parents;
 use crate::session::Session;
 use crate::session_deadline::SessionDeadline;
 use crate::session_limits;
-use crate::session_manager::SessionManager;
 use crate::tls;
 
-/// See the [module](self). It ends with the session.
-pub(crate) async fn keep(link: Weak<SessionManager>, session: Arc<Session>) {
-    look_at_bounds(&link, &session);
+/// Runs until the session ends.
+pub(crate) async fn run(zookeeper: ZooKeeper, parents: Arc<Parents>, session: Arc<Session>) {
+    check_limits(&zookeeper, &session);
     let mut states = session.client.state_watcher();
     let mut next = session.now();
     loop {
         tokio::select! {
             state = states.changed() => match state {
                 SessionState::SyncConnected => {
-                    session.beat();
-                    // This may be another member, or one that was configured anew.
-                    look_at_bounds(&link, &session);
+                    session.send_heartbeat();
+                    // This may be another member, or one with a new configuration.
+                    check_limits(&zookeeper, &session);
                 }
                 SessionState::Disconnected | SessionState::ConnectedReadOnly => {
-                    session.trouble();
-                    if let Some(tls) = link.upgrade().and_then(|link| link.zookeeper.tls.clone()) {
-                        tls::refresh(&tls);
+                    session.set_at_risk();
+                    if let Some(tls) = &zookeeper.tls {
+                        tls::refresh(tls);
                     }
                 }
                 state => {
@@ -37,9 +39,9 @@ pub(crate) async fn keep(link: Weak<SessionManager>, session: Arc<Session>) {
                 }
             },
             () = Sleep::until(session.clock().clone(), next) => {
-                next = session.now().after(SessionDeadline::cadence(session.timeout()));
-                session.beat();
-                if !tick(&link, &session) {
+                next = session.now().after(SessionDeadline::heartbeat_interval(session.timeout()));
+                session.send_heartbeat();
+                if !tick(&zookeeper, &parents, &session) {
                     break;
                 }
             }
@@ -50,34 +52,31 @@ pub(crate) async fn keep(link: Weak<SessionManager>, session: Arc<Session>) {
         }
     }
     session.end();
-    if let Some(link) = link.upgrade() {
-        link.forget(&session);
-    }
 }
 
-fn look_at_bounds(link: &Weak<SessionManager>, session: &Arc<Session>) {
-    let Some(zookeeper) = link.upgrade().map(|link| link.zookeeper.clone()) else { return };
-    // A member that answers nobody doesn't keep a session that is closed.
+fn check_limits(zookeeper: &ZooKeeper, session: &Arc<Session>) {
+    let zookeeper = zookeeper.clone();
+    // A silent member must not keep a closed session alive.
     let (session, clock) = (Arc::downgrade(session), session.clock().clone());
-    tokio::spawn(async move { session_limits::look_after(&zookeeper, &session, &clock).await });
+    tokio::spawn(async move { session_limits::apply(&zookeeper, &session, &clock).await });
 }
 
-/// What is due; `false`: nobody needs the session any longer.
-fn tick(link: &Weak<SessionManager>, session: &Arc<Session>) -> bool {
-    let Some(link) = link.upgrade() else { return false };
-    session.report_unsure();
-    for place in session.begin_sweeps() {
-        tokio::spawn(async move { place.sweep().await });
+/// Does the periodic work. Returns `false` if the session is idle and must end.
+fn tick(zookeeper: &ZooKeeper, parents: &Arc<Parents>, session: &Arc<Session>) -> bool {
+    session.report_early_expiry();
+    for state in session.begin_sweeps() {
+        let node = AttemptNode { state, session: session.clone() };
+        tokio::spawn(async move { node.sweep().await });
     }
-    if !link.parents.is_empty() {
-        let (parents, session) = (link.parents.clone(), session.clone());
+    if !parents.is_empty() {
+        let (parents, session) = (parents.clone(), session.clone());
         tokio::spawn(async move {
             parents.remove(&session.client, Some(session.now()), |path| session.uses(path)).await;
         });
         return true;
     }
-    if session.retire_if_idle(link.zookeeper.idle_timeout) {
-        tracing::debug!("nobody needs the session");
+    if session.retire_if_idle(zookeeper.idle_timeout) {
+        tracing::debug!("closing the idle session");
         return false;
     }
     true

@@ -1,4 +1,4 @@
-//! What the nodes of a lock are called.
+//! The names of the nodes of holders and waiters.
 
 use pilotman_core::Primitive;
 use pilotman_core::backend::AttemptId;
@@ -6,19 +6,19 @@ use zookeeper_client::Stat;
 
 use crate::sequence;
 
-/// How the nodes of locks are laid out: with which other library's holders ours exclude each other.
+/// The layout of the nodes of locks. It selects the other library whose locks are compatible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Layout {
-    /// As the .NET library DistributedLock does: `lock-`, `read-`, `write-`, `semaphore-`.
+    /// The layout of the .NET library DistributedLock: `lock-`, `read-`, `write-`, `semaphore-`.
     #[default]
     DotNet,
-    /// As the recipes of Apache Curator do: `InterProcessMutex`, `InterProcessReadWriteLock`. There are no semaphores.
+    /// The layout of Apache Curator's `InterProcessMutex`, `InterProcessReadWriteLock` and `InterProcessSemaphoreV2`.
     Curator,
 }
 
-/// What a node stands for, as far as its name tells.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The primitive in the name of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Kind {
     Mutex,
     Read,
@@ -27,7 +27,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// The kind of what is asked for; `None` for one that ZooKeeper has not.
+    /// Returns `None` for an unsupported primitive.
     pub(crate) fn of(primitive: Primitive) -> Option<Self> {
         match primitive {
             Primitive::Mutex => Some(Self::Mutex),
@@ -38,13 +38,13 @@ impl Kind {
         }
     }
 
-    /// Whether nodes of these kinds stand in one queue.
-    pub(crate) fn is_in_one_queue_with(self, other: Self) -> bool {
+    /// Returns whether nodes of these kinds share a queue.
+    pub(crate) fn shares_queue_with(self, other: Self) -> bool {
         let side = |kind| matches!(kind, Self::Read | Self::Write);
         self == other || side(self) && side(other)
     }
 
-    /// The stable name of the primitive.
+    /// Returns the stable name of the primitive.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Mutex => "mutex",
@@ -55,18 +55,27 @@ impl Kind {
     }
 }
 
-/// All of them.
-const KINDS: [Kind; 4] = [Kind::Mutex, Kind::Read, Kind::Write, Kind::Permit];
+/// The child of Curator's semaphore in which waiters queue, as for a mutex.
+pub(crate) const GATE: &str = "locks";
+/// The child of Curator's semaphore with a node for each holder, and one for the first waiter.
+pub(crate) const LEASES: &str = "leases";
+
+pub(crate) const KINDS: [Kind; 4] = [Kind::Mutex, Kind::Read, Kind::Write, Kind::Permit];
 
 impl Layout {
-    /// Whether the name of a node has the id of its attempt in it; otherwise its data has.
+    /// Returns whether this kind has its nodes in [`GATE`] and [`LEASES`].
+    pub(crate) fn has_gate(self, kind: Kind) -> bool {
+        (self, kind) == (Self::Curator, Kind::Permit)
+    }
+
+    /// Returns whether the attempt id is in the name of a node. Otherwise it is in the data.
     pub(crate) fn names_attempts(self) -> bool {
         self == Self::Curator
     }
 
-    /// What stands before the number.
-    fn mark(self, kind: Kind) -> Option<&'static str> {
-        Some(match (self, kind) {
+    /// Returns the text before the sequence number.
+    fn mark(self, kind: Kind) -> &'static str {
+        match (self, kind) {
             (Self::DotNet, Kind::Mutex) => "lock-",
             (Self::DotNet, Kind::Read) => "read-",
             (Self::DotNet, Kind::Write) => "write-",
@@ -74,23 +83,23 @@ impl Layout {
             (Self::Curator, Kind::Mutex) => "lock-",
             (Self::Curator, Kind::Read) => "__READ__",
             (Self::Curator, Kind::Write) => "__WRIT__",
-            (Self::Curator, Kind::Permit) => return None,
-        })
+            (Self::Curator, Kind::Permit) => "lease-",
+        }
     }
 
-    /// The name of a new node, but for the number that the server puts behind it.
-    pub(crate) fn new_name(self, kind: Kind, id: AttemptId) -> Option<String> {
-        let mark = self.mark(kind)?;
-        Some(match self {
+    /// Returns the name of a new node. The server appends the sequence number.
+    pub(crate) fn new_name(self, kind: Kind, id: AttemptId) -> String {
+        let mark = self.mark(kind);
+        match self {
             Self::DotNet => mark.to_owned(),
             Self::Curator => format!("{}{mark}", protection(id)),
-        })
+        }
     }
 
-    /// The kind and the number of a node; `None`: it is no lock's.
+    /// Returns the kind and sequence number of a node, or `None` if it doesn't belong to a lock.
     pub(crate) fn parse(self, name: &str) -> Option<(Kind, i32)> {
         KINDS.into_iter().find_map(|kind| {
-            let mark = self.mark(kind)?;
+            let mark = self.mark(kind);
             let digits = match self {
                 Self::DotNet => name.strip_prefix(mark)?,
                 Self::Curator => name.rsplit_once(mark)?.1,
@@ -100,16 +109,22 @@ impl Layout {
     }
 }
 
-/// Whether a node goes with a session, as those of locks do. Others are data of somebody, however they are called.
-pub(crate) fn is_of_session(stat: &Stat) -> bool {
-    // The lowest number stands for a container.
+/// Returns whether a node ends with a session. Other nodes are data, whatever their names.
+pub(crate) fn is_ephemeral(stat: &Stat) -> bool {
+    // The lowest number marks a container.
     !matches!(stat.ephemeral_owner, 0 | i64::MIN)
 }
 
-/// What Curator calls the protection of a node: by it a client finds its node again.
+/// Returns the prefix by which a client finds its node after a lost reply. Curator calls it protection.
 pub(crate) fn protection(id: AttemptId) -> String {
     let hex = format!("{:032x}", id.0);
     format!("_c_{}-{}-{}-{}-{}-", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
+}
+
+/// Returns whether a node in [`GATE`] and one in [`LEASES`] have the same [`protection`]. Curator's own never do.
+pub(crate) fn is_same_attempt(waiter: &str, lease: &str) -> bool {
+    let prefix = waiter.rsplit_once(Layout::Curator.mark(Kind::Mutex));
+    prefix.is_some_and(|(prefix, _)| !prefix.is_empty() && lease.starts_with(prefix))
 }
 
 #[cfg(test)]
@@ -117,23 +132,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_made_and_read_again() {
+    fn new_names_can_be_parsed() {
         let id = AttemptId(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef);
-        for (layout, kind, made) in [
+        for (layout, kind, created) in [
             (Layout::DotNet, Kind::Mutex, "lock-"),
             (Layout::DotNet, Kind::Permit, "semaphore-"),
             (Layout::Curator, Kind::Mutex, "_c_01234567-89ab-cdef-0123-456789abcdef-lock-"),
             (Layout::Curator, Kind::Read, "_c_01234567-89ab-cdef-0123-456789abcdef-__READ__"),
             (Layout::Curator, Kind::Write, "_c_01234567-89ab-cdef-0123-456789abcdef-__WRIT__"),
+            (Layout::Curator, Kind::Permit, "_c_01234567-89ab-cdef-0123-456789abcdef-lease-"),
         ] {
-            let name = layout.new_name(kind, id).unwrap();
-            assert_eq!(name, made);
+            let name = layout.new_name(kind, id);
+            assert_eq!(name, created);
             assert_eq!(layout.parse(&format!("{name}0000000007")), Some((kind, 7)));
             assert_eq!(layout.parse(&format!("{name}-2147483648")), Some((kind, i32::MIN)));
             assert_eq!(layout.parse(&name), None);
             assert_eq!(layout.parse(&format!("{name}7")), None);
         }
-        assert_eq!(Layout::Curator.new_name(Kind::Permit, id), None);
         for other in ["leases", "locks", "x0000000001", "ba0000000002", "xlock-0000000001", ""] {
             assert_eq!(Layout::DotNet.parse(other), None, "{other}");
         }
@@ -141,9 +156,9 @@ mod tests {
     }
 
     #[test]
-    fn readers_and_writers_stand_in_one_queue() {
-        assert!(Kind::Read.is_in_one_queue_with(Kind::Write));
-        assert!(!Kind::Read.is_in_one_queue_with(Kind::Mutex));
-        assert!(!Kind::Mutex.is_in_one_queue_with(Kind::Permit));
+    fn readers_and_writers_share_a_queue() {
+        assert!(Kind::Read.shares_queue_with(Kind::Write));
+        assert!(!Kind::Read.shares_queue_with(Kind::Mutex));
+        assert!(!Kind::Mutex.shares_queue_with(Kind::Permit));
     }
 }

@@ -1,24 +1,20 @@
 #![doc = include_str!("../zookeeper.md")]
 #![forbid(unsafe_code)]
 
-// Where what lives:
-// - `options`, `host`, `acl`, `sasl`, `tls`: which ensemble, and how its locks are used
-// - `names`, `path`: how names become paths
-// - `layout`, `sequence`, `contest`: what nodes are called, in which order they stand, whose turn it is; no I/O
-// - `session_manager`, `connect`, `tasks`: the one session of a `Locks`, opened when it is needed; where the driver's tasks run
-// - `session`, `session_deadline`, `keepalive`, `session_limits`: one session: how long it surely lasts, its heartbeat, the places that it keeps
-// - `attempt_node`: one node of ours: made, found again, given back
-// - `waiting`, `grant`: until it is our turn; what is handed out then
-// - `reads`, `tcp`: many nodes at once; hosts with several addresses
-// - `renewal`, `observe`: whether our nodes are still there
-// - `parents`: the nodes above ours
-// - `inspect`, `doctor`: who holds what; is it set up safely
-// - `failure`: errors
+// - `options`, `host`, `acl`, `sasl`: configuration
+// - `names`, `path`, `zk_lock`: from names to paths
+// - `layout`, `sequence`, `queue`, `node_state`: names, order and state of nodes; no I/O
+// - `session_manager`, `connect`, `tcp`, `tls`, `tunnel`, `tasks`: opening the session
+// - `session`, `session_deadline`, `session_limits`, `keepalive`: keeping it alive
+// - `attempt_node`, `parents`, `reads`: creating, deleting and reading nodes
+// - `waiting`, `queue_entry`, `grant`: acquiring
+// - `renewal`, `observe`: detecting a loss
+// - `records`: elections and jobs
+// - `inspect`, `doctor`, `four_letter`: administration
 mod acl;
 mod attempt_node;
 mod backend;
 mod connect;
-mod contest;
 mod doctor;
 mod failure;
 mod four_letter;
@@ -28,10 +24,13 @@ mod inspect;
 mod keepalive;
 mod layout;
 mod names;
+mod node_state;
 mod observe;
 mod options;
 mod parents;
 mod path;
+mod queue;
+mod queue_entry;
 mod reads;
 mod records;
 mod renewal;
@@ -41,16 +40,19 @@ mod session;
 mod session_deadline;
 mod session_limits;
 mod session_manager;
+mod sync;
 mod tasks;
 mod tcp;
 mod tls;
+mod tunnel;
 mod url;
 mod waiting;
+mod zk_lock;
 
 pub use acl::AccessControl;
 pub use backend::ZooKeeperBackend;
 pub use layout::Layout;
 pub use options::ZooKeeper;
 pub use url::URL_FORMAT;
-/// The driver. Its major version is this crate's.
+/// The driver. A new major version of it is a new major version of this crate.
 pub use zookeeper_client;

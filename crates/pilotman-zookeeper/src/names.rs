@@ -1,45 +1,46 @@
-//! How names become names of nodes.
+//! Maps names of locks to names of nodes.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use pilotman_core::{Error, NameRule, Result};
 use sha2::{Digest, Sha512};
 
 use crate::path;
 
-/// The longest plain name where names must not collide.
+/// The longest name that the strict rule doesn't hash.
 const LONGEST_STRICT: usize = 200;
-/// What names that were hashed begin with there.
+/// The prefix of names that the strict rule has hashed.
 const HASHED: &str = "h~";
 
-/// The name of the node that stands for the lock, in this directory.
+/// Returns the name of the lock's node in this directory.
 pub(crate) fn node_name(name: &str, directory: &str, rule: NameRule) -> Result<String> {
     match rule {
         NameRule::Strict => Ok(strict(name)),
         NameRule::Exact => match converted(name, directory == "/") == name {
             true => Ok(name.to_owned()),
-            false => Err(Error::invalid_name("ZooKeeper can't have a node of this name")
-                .with_advice("let names be mapped (names=dotnet or names=strict)")),
+            false => Err(Error::invalid_name("the name is not valid for a ZooKeeper node")
+                .with_advice("use names=dotnet or names=strict")),
         },
         _ => Ok(dotnet(name, directory == "/")),
     }
 }
 
-/// The path that a physical name says.
+/// Checks that a physical name is a path, and returns it.
 pub(crate) fn physical(path: &str) -> Result<String> {
     let bad = |why| Error::invalid_name(format!("the physical name is the path of a node, and {why}"));
     match path::check(path) {
         Err(why) => Err(bad(why).with_advice("write the whole path, such as /app/locks/import")),
-        Ok(()) if path == "/" => Err(bad("this is the root")),
+        Ok(()) if path == "/" => Err(bad("must not be the root")),
         Ok(()) => Ok(path.to_owned()),
     }
 }
 
-/// As the .NET library does: what can be a node's name is one, and the rest is made readable with a hash behind it.
+/// The rule of the .NET library: a valid name stays. Other names get replacement characters and a hash.
 fn dotnet(name: &str, is_root: bool) -> String {
     let converted = converted(name, is_root);
     if converted == name {
         return converted;
     }
-    format!("{converted}{}", base64(&Sha512::digest(name.as_bytes())).replace('/', "_"))
+    format!("{converted}{}", BASE64_STANDARD.encode(Sha512::digest(name.as_bytes())).replace('/', "_"))
 }
 
 fn converted(name: &str, is_root: bool) -> String {
@@ -50,13 +51,13 @@ fn converted(name: &str, is_root: bool) -> String {
         _ => {
             let safe =
                 |unit: u16| if unit == u16::from(b'/') || path::is_refused(unit) { u16::from(b'_') } else { unit };
-            // Surrogates, alone or in pairs, are refused: what is left is text.
+            // All surrogates are replaced, so the conversion loses nothing.
             String::from_utf16_lossy(&name.encode_utf16().map(safe).collect::<Vec<_>>())
         }
     }
 }
 
-/// Never two names in one: plain names are themselves, unless they look like a hash; the others are their hash.
+/// The rule without collisions: a plain name stays unless it looks like a hash. Other names are hashed.
 fn strict(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:@+=".contains(c);
     let is_reserved = matches!(name, "" | "." | ".." | "zookeeper") || name.starts_with(HASHED);
@@ -67,25 +68,10 @@ fn strict(name: &str) -> String {
     format!("{HASHED}{hash}")
 }
 
-/// The logical name of a node, where it is that name.
+/// Returns the name of a node if it is also the name of its lock.
 pub(crate) fn logical(node: &str, directory: &str, rule: NameRule) -> Option<String> {
-    // A name that was hashed is mapped anew to something else, except by an attack on the hash.
+    // The strict rule maps a hashed name to another hash.
     node_name(node, directory, rule).ok().filter(|mapped| mapped == node)
-}
-
-pub(crate) fn base64(bytes: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for group in bytes.chunks(3) {
-        let bits = (0..3).fold(0u32, |bits, at| bits << 8 | u32::from(group.get(at).copied().unwrap_or(0)));
-        for digit in 0..4 {
-            text.push(match digit <= group.len() {
-                true => char::from(ALPHABET[(bits >> (18 - 6 * digit) & 63) as usize]),
-                false => '=',
-            });
-        }
-    }
-    text
 }
 
 #[cfg(test)]
@@ -153,7 +139,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_the_name_is_the_path_is_one(name in any::<String>(), root in any::<bool>()) {
+        fn every_name_maps_to_a_valid_path(name in any::<String>(), root in any::<bool>()) {
             let directory = if root { "/" } else { "/a" };
             for rule in [NameRule::DotNet, NameRule::Strict] {
                 let path = path::child(directory, &node_name(&name, directory, rule).unwrap());

@@ -1,4 +1,4 @@
-//! Watching the node of a hold for its holder.
+//! Watches the node of a hold, to report its deletion at once.
 
 use std::sync::{Arc, Weak};
 
@@ -8,37 +8,37 @@ use crate::attempt_node::AttemptNode;
 use crate::failure;
 use crate::session_manager::SessionManager;
 
-/// Begins to, unless that is done already.
-pub(crate) fn observe(link: &Arc<SessionManager>, place: &Arc<AttemptNode>) {
-    let (Some(runtime), Some(path)) = (link.runtime(), place.path()) else { return };
-    if place.begin_watch() {
-        runtime.spawn(watch(Arc::downgrade(place), path));
+/// Starts the watch, unless there is one.
+pub(crate) fn observe(sessions: &Arc<SessionManager>, node: &Arc<AttemptNode>) {
+    let (Some(runtime), Some(path)) = (sessions.runtime(), node.state.path()) else { return };
+    if node.state.begin_watch() {
+        runtime.spawn(watch(Arc::downgrade(node), path));
     }
 }
 
-/// Until the node goes or the session ends; the end of the session is told elsewhere.
+/// Runs until the node is deleted or the session ends. The session reports its own end.
 async fn watch(observed: Weak<AttemptNode>, path: String) {
     loop {
-        // Not kept while it waits: whoever has the place keeps the session open.
-        let Some(place) = observed.upgrade() else { return };
-        if place.session.has_ended() {
+        // A strong reference would keep the session open, so drop it before waiting.
+        let Some(node) = observed.upgrade() else { return };
+        if node.session.has_ended() {
             return;
         }
-        match place.session.client.check_and_watch_stat(&path).await {
-            Ok((None, _)) => return place.session.report_gone(&place),
+        match node.session.client.check_and_watch_stat(&path).await {
+            Ok((None, _)) => return node.session.report_gone(&node.state),
             Ok((Some(_), watcher)) => {
-                drop(place);
+                drop(node);
                 if watcher.changed().await.event_type == EventType::NodeDeleted {
-                    if let Some(place) = observed.upgrade() {
-                        place.session.report_gone(&place);
+                    if let Some(node) = observed.upgrade() {
+                        node.session.report_gone(&node.state);
                     }
                     return;
                 }
             }
-            Err(error) if failure::is_open(&error) => place.session.pause().await,
+            Err(error) if failure::is_uncertain(&error) => node.session.pause().await,
             Err(error) => {
-                tracing::warn!(%error, "the node of a hold can't be watched; renewals look for it");
-                return place.end_watch();
+                tracing::warn!(%error, "can't watch the node of a hold; renewals check it instead");
+                return node.state.end_watch();
             }
         }
     }

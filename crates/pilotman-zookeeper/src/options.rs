@@ -1,10 +1,12 @@
-//! Which ensemble, and how its locks are used.
+//! The options of the backend.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pilotman_core::{Error, NameRule, Result};
+use pilotman_session::{Certificates, Source};
+use rustls::pki_types::ServerName;
 use zookeeper_client::TlsDynamicCerts;
 
 use crate::acl::AccessControl;
@@ -12,7 +14,7 @@ use crate::host::Host;
 use crate::layout::Layout;
 use crate::path;
 
-/// A ZooKeeper ensemble, and how its locks are used.
+/// The address of a ZooKeeper ensemble, and the options of its locks.
 ///
 /// ```
 /// use std::time::Duration;
@@ -37,77 +39,58 @@ pub struct ZooKeeper {
     pub(crate) layout: Layout,
     pub(crate) names: NameRule,
     pub(crate) assume_path_exists: bool,
-    pub(crate) auth: Vec<(String, Secret)>,
-    pub(crate) sasl: Option<(String, Secret)>,
+    pub(crate) auth: Vec<(String, Source<Vec<u8>>)>,
+    pub(crate) sasl: Option<(String, Source<Vec<u8>>)>,
     pub(crate) acl: Vec<AccessControl>,
     pub(crate) tls: Option<Tls>,
 }
 
-/// What no log may show, or where to ask for it.
-pub(crate) struct Secret<T = Vec<u8>>(Arc<dyn Fn() -> Result<T> + Send + Sync>);
-
-impl Secret {
-    pub(crate) fn new(secret: &[u8]) -> Self {
-        let secret = secret.to_vec();
-        Self(Arc::new(move || Ok(secret.clone())))
-    }
-}
-
-impl<T> Secret<T> {
-    /// As it is now.
-    pub(crate) fn read(&self) -> Result<T> {
-        (self.0)()
-    }
-}
-
-impl<T> Clone for Secret<T> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<T> fmt::Debug for Secret<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("…")
-    }
-}
-
-/// How connections are encrypted.
+/// The options for TLS.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tls {
-    pub(crate) ca: Option<Secret>,
-    /// The client's certificate and its key.
-    pub(crate) identity: Option<Secret<(Vec<u8>, Vec<u8>)>>,
-    /// What the driver has of them, to be changed when they have.
+    pub(crate) certificates: Certificates,
+    /// The name that the certificates of all members must have, instead of their host names.
+    pub(crate) server_name: Option<String>,
+    /// The driver's copy, which is updated after each disconnection.
     pub(crate) current: Arc<OnceLock<TlsDynamicCerts>>,
 }
 
+impl Tls {
+    /// Returns the name that the certificate of this member must have.
+    pub(crate) fn name_of(&self, host: &Host) -> Result<ServerName<'static>> {
+        ServerName::try_from(self.server_name.as_ref().unwrap_or(&host.name).clone()).map_err(|_| {
+            Error::misconfigured("the name of the server is not valid for TLS")
+                .with_advice("set server-name to a host name or address in its certificate")
+        })
+    }
+}
+
 impl ZooKeeper {
-    /// The shortest lease: below it there is no time for renewals on a real network.
+    /// The shortest lease. A shorter one leaves no time for renewals on a real network.
     pub const SHORTEST_LEASE: Duration = Duration::from_millis(100);
-    /// The shortest time-out of a session.
+    /// The shortest session timeout.
     pub const SHORTEST_SESSION: Duration = Duration::from_millis(500);
-    /// The longest time-out of a session.
+    /// The longest session timeout.
     pub const LONGEST_SESSION: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// The server of this host: `zk.example`, `zk.example:2181` or `[::1]:2181`.
+    /// Uses one server: `zk.example`, `zk.example:2181` or `[::1]:2181`.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if it is no host.
+    /// Returns `Misconfigured` for an invalid host.
     pub fn host(host: impl AsRef<str>) -> Result<Self> {
         Self::hosts([host])
     }
 
-    /// The members of an ensemble. One that can be reached is enough.
+    /// Uses the members of an ensemble. At least one must be reachable.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if there is none, or one is no host.
+    /// Returns `Misconfigured` for an empty list or an invalid host.
     pub fn hosts(hosts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self> {
         let hosts = hosts.into_iter().map(|host| Host::parse(host.as_ref())).collect::<Result<Vec<_>>>()?;
         if hosts.is_empty() {
-            return Err(Error::misconfigured("no ZooKeeper host is given"));
+            return Err(Error::misconfigured("the list of ZooKeeper hosts is empty"));
         }
         Ok(Self {
             hosts,
@@ -126,107 +109,106 @@ impl ZooKeeper {
         })
     }
 
-    /// The node below which everything happens, as in `/app`. It must be there. Default: none.
+    /// Sets the root of all paths, such as `/app`. The node must exist. Default: none.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if it is no path.
+    /// Returns `Misconfigured` for an invalid path.
     pub fn chroot(mut self, path: impl Into<String>) -> Result<Self> {
         let path = path::checked(path.into(), "chroot")?;
         self.chroot = (path != "/").then_some(path);
         Ok(self)
     }
 
-    /// The node whose children stand for the locks, below the chroot. It is made when it is missing, unless
-    /// [`Self::assume_path_exists`] says otherwise. Default: `/`.
+    /// Sets the parent node of the locks, below the chroot. The backend creates it, unless [`Self::assume_path_exists`]
+    /// is set. Default: `/`.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if it is no path.
+    /// Returns `Misconfigured` for an invalid path.
     pub fn directory(mut self, path: impl Into<String>) -> Result<Self> {
         self.directory = path::checked(path.into(), "directory")?;
         Ok(self)
     }
 
-    /// How long the ensemble keeps a session, and its locks, of which it hears nothing. It is also the longest lease, and
-    /// the one of locks that name none. The servers have bounds of their own: by default 2 and 20 of their ticks of 2 s.
-    /// Default: 10 s.
+    /// Sets how long the ensemble keeps a silent session and its locks. This is also the default lease and the longest
+    /// one. Servers allow 4 to 40 s unless configured otherwise. Default: 10 s.
     pub fn session_timeout(mut self, timeout: Duration) -> Self {
         self.session_timeout = timeout;
         self
     }
 
-    /// How long opening a session may take. Default: 5 s.
+    /// Sets how long opening a session may take. Default: 5 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// A session that nobody has needed for this long is closed; the next lock opens another. Default: 60 s.
+    /// Sets how long an unused session stays open. The next acquire opens a new one. Default: 60 s.
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
         self.idle_timeout = timeout;
         self
     }
 
-    /// How nodes are laid out. Default: as the .NET library does.
+    /// Sets the layout of nodes. Default: [`Layout::DotNet`].
     pub fn layout(mut self, layout: Layout) -> Self {
         self.layout = layout;
         self
     }
 
-    /// How names become names of nodes. Default: as the .NET library maps them.
+    /// Sets the rule that maps names of locks to names of nodes. Default: [`NameRule::DotNet`].
     pub fn names(mut self, rule: NameRule) -> Self {
         self.names = rule;
         self
     }
 
-    /// Whether the nodes that stand for the locks are there already, and are neither made nor removed. Default: no.
+    /// If `true`, the node of each lock must exist, and the backend neither creates nor deletes it. Default: `false`.
     pub fn assume_path_exists(mut self, assume: bool) -> Self {
         self.assume_path_exists = assume;
         self
     }
 
-    /// Shows this to the servers, by a scheme that they know. Several are shown one after the other.
+    /// Adds credentials for an authentication scheme of the servers. The client sends all credentials in order.
     pub fn auth(mut self, scheme: impl Into<String>, secret: impl AsRef<[u8]>) -> Self {
-        self.auth.push((scheme.into(), Secret::new(secret.as_ref())));
+        self.auth.push((scheme.into(), Source::given(secret.as_ref().to_vec())));
         self
     }
 
-    /// Shows a user and a password: the scheme `digest`. The password goes over the wire as it is; use TLS.
+    /// Authenticates with the scheme `digest`. It sends the password in plain text, so use TLS.
     pub fn digest(self, user: &str, password: &str) -> Self {
         self.auth("digest", format!("{user}:{password}"))
     }
 
-    /// As [`Self::digest`], with a password that is asked for whenever a session is opened.
+    /// Authenticates with the scheme `digest`, and calls `password` for each new session.
     pub fn digest_with(mut self, user: &str, password: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
         let user = user.to_owned();
-        let secret = Secret(Arc::new(move || Ok(format!("{user}:{}", password()?).into_bytes())));
+        let secret = Source::asked(move || Ok(format!("{user}:{}", password()?).into_bytes()));
         self.auth.push(("digest".to_owned(), secret));
         self
     }
 
-    /// As [`Self::sasl_digest_md5`], with a password that is asked for whenever a session is opened.
+    /// Authenticates with SASL `DIGEST-MD5`, and calls `password` for each new session.
     pub fn sasl_digest_md5_with(
         mut self,
         user: impl Into<String>,
         password: impl Fn() -> Result<String> + Send + Sync + 'static,
     ) -> Self {
-        self.sasl = Some((user.into(), Secret(Arc::new(move || Ok(password()?.into_bytes())))));
+        self.sasl = Some((user.into(), Source::asked(move || Ok(password()?.into_bytes()))));
         self
     }
 
-    /// Shows that it knows this user's password by SASL with `DIGEST-MD5`, on each connection and before anything else. The servers
-    /// need a JAAS section `Server` with `DigestLoginModule`. The password is not sent, but who listens can try to guess it; use TLS.
+    /// Authenticates each connection with SASL `DIGEST-MD5`. The servers need a JAAS section `Server` with
+    /// `DigestLoginModule`. An eavesdropper can try to guess the password, so use TLS.
     pub fn sasl_digest_md5(mut self, user: impl Into<String>, password: impl AsRef<str>) -> Self {
-        self.sasl = Some((user.into(), Secret::new(password.as_ref().as_bytes())));
+        self.sasl = Some((user.into(), Source::given(password.as_ref().as_bytes().to_vec())));
         self
     }
 
-    /// The access control list of all nodes that are made. Default: [`AccessControl::everybody`].
+    /// Sets the access control list of new nodes. Default: [`AccessControl::everybody`].
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if it is empty.
+    /// Returns `Misconfigured` for an empty list.
     pub fn acl(mut self, entries: impl IntoIterator<Item = AccessControl>) -> Result<Self> {
         self.acl = entries.into_iter().collect();
         match self.acl.is_empty() {
@@ -236,52 +218,64 @@ impl ZooKeeper {
         }
     }
 
-    /// Encrypts connections, and checks that the certificate is of an authority that the system knows and for the host.
+    /// Enables TLS. An authority that the system trusts must have issued the server's certificate for the host.
     pub fn tls(mut self) -> Self {
         self.tls.get_or_insert_default();
         self
     }
 
-    /// As [`Self::tls`], with these authorities instead of the system's, in PEM.
+    /// Enables TLS, and trusts these authorities in PEM instead of the system's. A server whose own certificate is
+    /// among them is accepted under any name.
     pub fn ca(mut self, pem: impl AsRef<[u8]>) -> Self {
-        self.tls.get_or_insert_default().ca = Some(Secret::new(pem.as_ref()));
+        self.tls.get_or_insert_default().certificates.authorities = Some(Source::given(pem.as_ref().to_vec()));
         self
     }
 
-    /// As [`Self::ca`], read by this function again whenever a connection has ended. It must not block for long.
+    /// Enables TLS, and calls `source` for the authorities before each new connection. It must not block for long.
     pub fn ca_from(mut self, source: impl Fn() -> Result<Vec<u8>> + Send + Sync + 'static) -> Self {
-        self.tls.get_or_insert_default().ca = Some(Secret(Arc::new(source)));
+        self.tls.get_or_insert_default().certificates.authorities = Some(Source::asked(source));
         self
     }
 
-    /// As [`Self::tls`], and shows this certificate, in PEM, with its key.
+    /// Enables TLS with this client certificate and its key, both in PEM.
     pub fn client_certificate(self, certificate: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
         let identity = (certificate.as_ref().to_vec(), key.as_ref().to_vec());
         self.client_certificate_from(move || Ok(identity.clone()))
     }
 
-    /// As [`Self::client_certificate`], both read by this function again whenever a connection has ended. It must not block for
-    /// long.
+    /// Enables TLS, and calls `source` for the client certificate and its key before each new connection. It must not
+    /// block for long.
     pub fn client_certificate_from(
         mut self,
         source: impl Fn() -> Result<(Vec<u8>, Vec<u8>)> + Send + Sync + 'static,
     ) -> Self {
-        self.tls.get_or_insert_default().identity = Some(Secret(Arc::new(source)));
+        self.tls.get_or_insert_default().certificates.client = Some(Source::asked(source));
         self
     }
 
-    /// Whether these options can work.
+    /// Enables TLS, and checks the certificates of all members for this name instead of their host names.
+    ///
+    /// The driver doesn't support that, so it connects through a tunnel on a loopback port of this process.
+    pub fn server_name(mut self, name: impl Into<String>) -> Self {
+        self.tls.get_or_insert_default().server_name = Some(name.into());
+        self
+    }
+
+    /// Validates the options.
     pub(crate) fn check(&self) -> Result<()> {
         if self.session_timeout < Self::SHORTEST_SESSION || self.session_timeout > Self::LONGEST_SESSION {
             return Err(Error::misconfigured(format!(
-                "a session time-out of {:?} is outside {:?} … {:?}",
+                "the session timeout of {:?} is not between {:?} and {:?}",
                 self.session_timeout,
                 Self::SHORTEST_SESSION,
                 Self::LONGEST_SESSION
             )));
         }
+        if let Some(tls @ Tls { server_name: Some(_), .. }) = &self.tls {
+            self.hosts.iter().try_for_each(|host| tls.name_of(host).map(drop))?;
+        }
         if self.connect_timeout.is_zero() {
-            return Err(Error::misconfigured("a connect time-out of zero would never connect"));
+            return Err(Error::misconfigured("the connect timeout must not be zero"));
         }
         Ok(())
     }
@@ -305,6 +299,7 @@ impl fmt::Debug for ZooKeeper {
             .field("sasl", &self.sasl.is_some())
             .field("acl", &self.acl)
             .field("tls", &self.tls.is_some())
+            .field("server_name", &self.tls.as_ref().and_then(|tls| tls.server_name.as_ref()))
             .finish()
     }
 }
@@ -330,6 +325,7 @@ mod tests {
         assert!(host().session_timeout(Duration::ZERO).check().is_err());
         assert!(host().session_timeout(Duration::MAX).check().is_err());
         assert!(host().connect_timeout(Duration::ZERO).check().is_err());
+        assert!(host().server_name("a b").check().is_err());
         assert!(host().check().is_ok());
     }
 }

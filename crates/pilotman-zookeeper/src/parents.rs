@@ -1,5 +1,5 @@
-//! The nodes above ours: made when they are missing, removed when nobody needs them, as the .NET library does. Curator's
-//! are containers, which the servers remove.
+//! Creates missing parent nodes, and deletes empty ones. In Curator's layout they are containers, which the servers
+//! delete.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -10,27 +10,32 @@ use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use zookeeper_client::{Client, CreateMode, Error as DriverError};
 
-use crate::attempt_node::Shape;
 use crate::layout::Layout;
-use crate::session::lock;
+use crate::sync::lock;
+use crate::zk_lock::NodeOptions;
 use crate::{failure, path};
 
-/// How long a lock's node is kept after its last use here: who uses it again at once need not make it again.
+/// How long a lock's node stays after its last use, so that the next acquire needn't recreate it.
 const LINGER: Duration = Duration::from_secs(1);
-/// So many are removed at a time.
+/// The number of concurrent deletions.
 const BATCH: usize = 512;
 
-/// Makes a lock's node and those above it, and adds those that were not there to `made`.
-pub(crate) async fn make(client: &Client, lock_path: &str, shape: &Shape, made: &mut Vec<String>) -> Result<()> {
-    let mode = match shape.layout {
+/// Creates a node and its missing ancestors, and adds their paths to `created`.
+pub(crate) async fn create(
+    client: &Client,
+    lock_path: &str,
+    node_options: &NodeOptions,
+    created: &mut Vec<String>,
+) -> Result<()> {
+    let mode = match node_options.layout {
         Layout::Curator => CreateMode::Container,
         Layout::DotNet => CreateMode::Persistent,
     };
     let mut missing = vec![lock_path];
     while let Some(next) = missing.last().copied() {
-        match client.create(next, b"", &mode.with_acls(shape.acls())).await {
+        match client.create(next, b"", &mode.with_acls(node_options.acls())).await {
             Ok(_) => {
-                made.push(next.to_owned());
+                created.push(next.to_owned());
                 missing.pop();
             }
             Err(DriverError::NodeExists) => {
@@ -43,10 +48,10 @@ pub(crate) async fn make(client: &Client, lock_path: &str, shape: &Shape, made: 
                 }
             },
             Err(error) if failure::ends_session(&error) => return Err(failure::lost_session()),
-            // Whether it was made or not, the next round sees.
-            Err(error) if failure::is_open(&error) => {}
+            // The next round shows whether the node exists.
+            Err(error) if failure::is_uncertain(&error) => {}
             Err(error) => {
-                take_back(client, made).await;
+                undo(client, created).await;
                 return Err(failure::of_request(error, next));
             }
         }
@@ -54,18 +59,18 @@ pub(crate) async fn make(client: &Client, lock_path: &str, shape: &Shape, made: 
     Ok(())
 }
 
-/// Removes what was made for nothing, the last first.
-pub(crate) async fn take_back(client: &Client, made: &[String]) {
-    for path in made.iter().rev() {
+/// Deletes the nodes of a failed attempt, deepest first.
+pub(crate) async fn undo(client: &Client, created: &[String]) {
+    for path in created.iter().rev() {
         if let Err(error) = client.delete(path, None).await {
-            tracing::debug!(%error, "a node that was made for nothing stays");
+            tracing::debug!(%error, "can't delete a parent node of a failed attempt");
         }
     }
 }
 
-/// The root of everything that this client sees is not there.
+/// Returns the error for a missing chroot.
 pub(crate) fn no_chroot() -> Error {
-    Error::misconfigured("the chroot is not there")
+    Error::misconfigured("the chroot does not exist")
         .with_advice("create that node, or use another chroot")
         .no_effect(true)
 }
@@ -75,7 +80,7 @@ pub(crate) fn no_chroot() -> Error {
 pub(crate) struct Parents(Mutex<HashMap<String, Time>>);
 
 impl Parents {
-    /// A node below this one was removed.
+    /// Records that a child of this node was deleted.
     pub(crate) fn note(&self, path: &str, now: Time) {
         lock(&self.0).insert(path.to_owned(), now);
     }
@@ -84,7 +89,7 @@ impl Parents {
         lock(&self.0).is_empty()
     }
 
-    /// Those that were not used for a while, or all of them.
+    /// Takes the nodes that are due, or all if `now` is `None`.
     fn take(&self, now: Option<Time>) -> Vec<String> {
         let mut noted = lock(&self.0);
         let is_due = |at: Time| now.is_none_or(|now| now.since(at) >= LINGER);
@@ -95,7 +100,7 @@ impl Parents {
         due
     }
 
-    /// Removes those that are due and empty. `now`: `None` for all.
+    /// Deletes the empty nodes that are due, or all empty ones if `now` is `None`.
     pub(crate) async fn remove(&self, client: &Client, now: Option<Time>, is_used: impl Fn(&str) -> bool) {
         let due: Vec<String> = self.take(now).into_iter().filter(|path| !is_used(path)).collect();
         for batch in due.chunks(BATCH) {
@@ -103,7 +108,7 @@ impl Parents {
             {
                 match deleted {
                     Ok(()) | Err(DriverError::NotEmpty | DriverError::NoNode) => {}
-                    Err(error) => tracing::debug!(%error, path, "the node of a lock stays"),
+                    Err(error) => tracing::debug!(%error, path, "can't delete the empty node of a lock"),
                 }
             }
         }

@@ -2,12 +2,12 @@
 
 use pilotman_core::{Error, Result};
 
-/// Whether ZooKeeper refuses this UTF-16 unit in a path.
+/// Returns whether ZooKeeper rejects this UTF-16 unit in a path.
 pub(crate) fn is_refused(unit: u16) -> bool {
     matches!(unit, 0..=0x1f | 0x7f..=0x9f | 0xd800..=0xf8ff | 0xfff0..=0xffff)
 }
 
-/// Checks a path as ZooKeeper does, and says what is wrong with it.
+/// Validates a path by ZooKeeper's rules.
 pub(crate) fn check(path: &str) -> std::result::Result<(), &'static str> {
     let Some(rest) = path.strip_prefix('/') else { return Err("must begin with '/'") };
     if rest.is_empty() {
@@ -24,17 +24,18 @@ pub(crate) fn check(path: &str) -> std::result::Result<(), &'static str> {
     Ok(())
 }
 
-/// A path that a person has given, for what it is called in the error.
+/// Validates the path of the option `what`.
 pub(crate) fn checked(path: String, what: &str) -> Result<String> {
     match check(&path) {
         Ok(()) => Ok(path),
         Err(why) => {
-            Err(Error::misconfigured(format!("the {what} of ZooKeeper {why}")).with_advice("write it as in /app/locks"))
+            Err(Error::misconfigured(format!("the {what} of ZooKeeper {why}"))
+                .with_advice("use a form such as /app/locks"))
         }
     }
 }
 
-/// A child of a node.
+/// Returns the path of a child.
 pub(crate) fn child(directory: &str, name: &str) -> String {
     match directory {
         "/" => format!("/{name}"),
@@ -42,7 +43,7 @@ pub(crate) fn child(directory: &str, name: &str) -> String {
     }
 }
 
-/// The node above; `None` for the root.
+/// Returns the parent, or `None` for the root.
 pub(crate) fn parent(path: &str) -> Option<&str> {
     match path.rfind('/')? {
         0 if path.len() == 1 => None,
@@ -51,7 +52,7 @@ pub(crate) fn parent(path: &str) -> Option<&str> {
     }
 }
 
-/// What comes after the last slash.
+/// Returns the last segment.
 pub(crate) fn name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
@@ -74,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_put_together_and_taken_apart() {
+    fn paths_are_joined_and_split() {
         assert_eq!((child("/", "a"), child("/a", "b")), ("/a".to_owned(), "/a/b".to_owned()));
         assert_eq!((parent("/"), parent("/a"), parent("/a/b")), (None, Some("/"), Some("/a")));
         assert_eq!(name("/a/b"), "b");

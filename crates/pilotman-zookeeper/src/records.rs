@@ -9,15 +9,15 @@ use zookeeper_client::{Client, Error as DriverError};
 use crate::backend::ZooKeeperBackend;
 use crate::{failure, parents, path};
 
-/// The node above all records.
+/// The parent of all records.
 const DIRECTORY: &str = "/pilotman-records";
-/// Written to learn the time of the servers.
+/// A write to this node returns the time of the servers.
 const CLOCK: &str = "/pilotman-records/clock";
-/// So often others may be faster.
-const RACES: usize = 100;
+/// The number of attempts if other clients change a node concurrently.
+const MAX_ATTEMPTS: usize = 100;
 
-/// A record as its node has it: numbers and text after one space each. `since` is 0 in the first record of a holder, which is as old
-/// as its node's last change.
+/// The data of a record's node: three numbers and the value, separated by spaces. A holder's first record stores 0 as
+/// `since`, which means the time of the node's last change.
 struct Content {
     version: RecordVersion,
     since: u64,
@@ -43,12 +43,12 @@ impl ZooKeeperBackend {
         Ok(path::child(DIRECTORY, &format!("{}{name}", key.kind.as_str())))
     }
 
-    /// Writes a node whatever is there, and returns when that was by the clock of the servers.
+    /// Overwrites a node, and returns the servers' time of the write.
     async fn touch(&self, client: &Client, node: &str) -> Result<i64> {
-        for _ in 0..RACES {
+        for _ in 0..MAX_ATTEMPTS {
             match client.set_data(node, b"", None).await {
                 Ok(stat) => return Ok(stat.mtime),
-                Err(DriverError::NoNode) => parents::make(client, node, &self.shape, &mut Vec::new()).await?,
+                Err(DriverError::NoNode) => parents::create(client, node, &self.node_options, &mut Vec::new()).await?,
                 Err(error) => return Err(failure::of_request(error, node)),
             }
         }
@@ -57,7 +57,7 @@ impl ZooKeeperBackend {
 
     async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
         let node = self.record(key)?;
-        let session = self.link.session().await?;
+        let session = self.sessions.session().await?;
         let client = &session.client;
         let (data, stat) = match client.get_data(&node).await {
             Ok(found) => found,
@@ -65,11 +65,11 @@ impl ZooKeeperBackend {
             Err(error) => return Err(failure::of_request(error, &node).no_effect(true)),
         };
         if data.is_empty() {
-            // Somebody has just made it.
+            // Another client has just created the node.
             return Ok(None);
         }
-        let Content { version, since, value } = Content::parse(&data, stat.mtime).ok_or_else(|| no_record(&node))?;
-        // Only jobs go by the age, which costs a write.
+        let Content { version, since, value } = Content::parse(&data, stat.mtime).ok_or_else(|| not_a_record(&node))?;
+        // Only jobs need the age, which costs a write.
         let age = match key.kind {
             RecordKind::Job => u64::try_from(self.touch(client, CLOCK).await?).unwrap_or(0).saturating_sub(since),
             _ => 0,
@@ -79,20 +79,20 @@ impl ZooKeeperBackend {
 
     async fn write_record(&self, key: &RecordKey, record: &NewRecord) -> Result<bool> {
         let node = self.record(key)?;
-        let session = self.link.session().await?;
+        let session = self.sessions.session().await?;
         let client = &session.client;
-        for _ in 0..RACES {
+        for _ in 0..MAX_ATTEMPTS {
             let (data, stat) = match client.get_data(&node).await {
                 Ok(found) => found,
                 Err(DriverError::NoNode) => {
-                    parents::make(client, &node, &self.shape, &mut Vec::new()).await?;
+                    parents::create(client, &node, &self.node_options, &mut Vec::new()).await?;
                     continue;
                 }
                 Err(error) => return Err(failure::of_request(error, &node)),
             };
             let mut since = 0;
             if !data.is_empty() {
-                let before = Content::parse(&data, stat.mtime).ok_or_else(|| no_record(&node))?;
+                let before = Content::parse(&data, stat.mtime).ok_or_else(|| not_a_record(&node))?;
                 if before.version > record.version {
                     return Ok(false);
                 }
@@ -112,13 +112,13 @@ impl ZooKeeperBackend {
     }
 }
 
-fn no_record(node: &str) -> Error {
-    Error::misconfigured(format!("{node} is no record of an election or a job"))
+fn not_a_record(node: &str) -> Error {
+    Error::misconfigured(format!("{node} is not a record of an election or a job"))
         .with_advice("remove the node; then nobody leads, or the job may run again")
 }
 
 fn replaced(node: &str) -> Error {
-    Error::unavailable(format!("{node} is changed again and again by others")).no_effect(true)
+    Error::unavailable(format!("other clients keep changing {node}")).no_effect(true)
 }
 
 impl RecordStore for ZooKeeperBackend {

@@ -1,4 +1,4 @@
-//! Renewing leases: the session's heartbeats keep the nodes; that they are there has to be looked at.
+//! Renews leases. Heartbeats keep the session alive, so a renewal only checks that the nodes still exist.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -13,64 +13,65 @@ use crate::attempt_node::AttemptNode;
 use crate::session_deadline::SessionDeadline;
 use crate::{failure, reads};
 
-/// Between two renewals of a lease that is always due.
+/// The longest pause between renewals of a lease that is always due.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
-/// One result for each.
+/// Returns one result for each hold.
 pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
-    let places: Vec<Option<Arc<AttemptNode>>> =
+    let nodes: Vec<Option<Arc<AttemptNode>>> =
         holds.iter().map(|hold| hold.state::<Arc<AttemptNode>>().cloned()).collect();
-    // A lease that its session can't keep any longer is due again as soon as it was renewed: not at once, but long before the
-    // engine gives a renewal up, after 2 s or a sixth of the lease.
-    let is_short = |place: &&Arc<AttemptNode>| place.held_lease().is_some_and(|lease| place.session.timeout() < lease);
-    if let Some(place) = places.iter().flatten().find(is_short) {
-        let pause = SessionDeadline::cadence(place.session.timeout()).min(LONGEST_PAUSE);
-        Sleep::new(place.session.clock().clone(), pause).await;
+    // A lease that is longer than its session is due again right after a renewal. Pause to avoid a busy loop, but stay
+    // well below the engine's operation limit.
+    let is_short =
+        |node: &&Arc<AttemptNode>| node.state.held_lease().is_some_and(|lease| node.session.timeout() < lease);
+    if let Some(node) = nodes.iter().flatten().find(is_short) {
+        let pause = SessionDeadline::heartbeat_interval(node.session.timeout()).min(LONGEST_PAUSE);
+        Sleep::new(node.session.clock().clone(), pause).await;
     }
-    // A node that is watched tells by itself that it went, but a server that is silent tells nothing: one is read at least.
-    let mut unsure: Vec<&Arc<AttemptNode>> = places.iter().flatten().filter(|place| place.loss().is_none()).collect();
-    let watched = unsure.iter().filter(|place| place.is_watched()).count();
-    if watched < unsure.len() {
-        unsure.retain(|place| !place.is_watched());
+    // Watched nodes report their own deletion. Read at least one node, to detect a silent server.
+    let mut to_read: Vec<&Arc<AttemptNode>> = nodes.iter().flatten().filter(|node| node.loss().is_none()).collect();
+    let watched = to_read.iter().filter(|node| node.state.is_watched()).count();
+    if watched < to_read.len() {
+        to_read.retain(|node| !node.state.is_watched());
     } else {
-        unsure.truncate(1);
+        to_read.truncate(1);
     }
-    let paths: Vec<String> = unsure.iter().map(|place| place.path().unwrap_or_default()).collect();
+    let paths: Vec<String> = to_read.iter().map(|node| node.state.path().unwrap_or_default()).collect();
     let mut failed = None;
     let mut missing: HashSet<AttemptId> = HashSet::new();
-    if let Some(first) = unsure.first() {
+    if let Some(first) = to_read.first() {
         match reads::read(&first.session, &paths).await {
-            // What we may not read is there all the same.
+            // A node that this client may not read still exists.
             Ok(nodes) => missing.extend(
-                unsure
+                to_read
                     .iter()
                     .zip(nodes)
                     .filter(|(_, node)| matches!(node, Err(DriverError::NoNode)))
-                    .map(|(place, _)| place.id),
+                    .map(|(node, _)| node.state.id),
             ),
-            Err(error) => failed = Some(failure::of_request(error, &first.lock.path)),
+            Err(error) => failed = Some(failure::of_request(error, &first.state.lock.path)),
         }
     }
-    let renewed = |place: &Option<Arc<AttemptNode>>| {
-        let Some(place) = place else { return Ok(Renewal::Gone(LossReason::Gone)) };
-        if missing.contains(&place.id) {
-            place.set_gone();
+    let renewed = |node: &Option<Arc<AttemptNode>>| {
+        let Some(node) = node else { return Ok(Renewal::Gone(LossReason::Gone)) };
+        if missing.contains(&node.state.id) {
+            node.state.set_gone();
         }
-        if let Some(reason) = place.loss() {
+        if let Some(reason) = node.loss() {
             return Ok(Renewal::Gone(reason));
         }
         if let Some(error) = &failed {
             return Err(error.clone());
         }
-        if place.session.is_troubled() {
+        if node.session.is_at_risk() {
             return Err(Error::unavailable("no server of the ensemble answers heartbeats").no_effect(true));
         }
-        let Some(lease) = place.held_lease() else { return Ok(Renewal::Gone(LossReason::Gone)) };
-        let from = place.session.valid_from(lease);
-        match place.extend(from) {
+        let Some(lease) = node.state.held_lease() else { return Ok(Renewal::Gone(LossReason::Gone)) };
+        let from = node.session.valid_from(lease);
+        match node.state.extend(from) {
             true => Ok(Renewal::Renewed { valid_from: Some(from) }),
             false => Ok(Renewal::Gone(LossReason::Expired)),
         }
     };
-    places.iter().map(renewed).collect()
+    nodes.iter().map(renewed).collect()
 }

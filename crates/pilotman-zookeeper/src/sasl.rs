@@ -1,29 +1,28 @@
-//! Authentication by SASL.
+//! Authentication with SASL.
 
 use pilotman_core::{Error, Result};
+use pilotman_session::Source;
 use rsasl::callback::{Context, Request, SessionCallback, SessionData};
 use rsasl::prelude::{Mechname, SASLClient, SASLConfig, SessionError};
 use zookeeper_client::SaslOptions;
 
-use crate::options::Secret;
-
 const DIGEST_MD5: &[u8] = b"DIGEST-MD5";
 
-/// Knows no answer; it is only to be seen whether there is something that would ask.
-struct Nobody;
+/// A callback without credentials, for checking that the mechanism exists.
+struct NoCredentials;
 
-impl SessionCallback for Nobody {
+impl SessionCallback for NoCredentials {
     fn callback(&self, _: &SessionData, _: &Context<'_>, _: &mut Request<'_>) -> std::result::Result<(), SessionError> {
         Ok(())
     }
 }
 
-/// What the driver is told.
-pub(crate) fn options(user: &str, password: &Secret) -> Result<SaslOptions> {
-    // The driver's mechanism is in a list that the linker gathers; were it left out, the driver would panic.
+/// Returns the options for the driver.
+pub(crate) fn options(user: &str, password: &Source<Vec<u8>>) -> Result<SaslOptions> {
+    // The linker collects the mechanisms. The driver panics if its own is missing.
     if !is_linked() {
         return Err(Error::misconfigured("this program was linked without DIGEST-MD5")
-            .with_advice("link it with another linker or with lto = \"thin\", or authenticate by digest"));
+            .with_advice("link it with another linker or with lto = \"thin\", or use auth=digest"));
     }
     let password = String::from_utf8_lossy(&password.read()?).into_owned();
     Ok(SaslOptions::digest_md5(user.to_owned(), password).into())
@@ -31,7 +30,7 @@ pub(crate) fn options(user: &str, password: &Secret) -> Result<SaslOptions> {
 
 fn is_linked() -> bool {
     let Ok(name) = Mechname::parse(DIGEST_MD5) else { return false };
-    let config = SASLConfig::builder().with_defaults().with_callback(Nobody);
+    let config = SASLConfig::builder().with_defaults().with_callback(NoCredentials);
     config.is_ok_and(|config| SASLClient::new(config).start_suggested(&[name]).is_ok())
 }
 
@@ -40,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mechanism_is_there() {
-        assert!(options("me", &Secret::new(b"hunter2")).is_ok());
+    fn mechanism_is_linked() {
+        assert!(options("me", &Source::given(b"hunter2".to_vec())).is_ok());
     }
 }

@@ -1,25 +1,25 @@
-//! The order of sequential nodes. Their numbers have 32 bits with a sign and wrap around.
+//! The order of sequential nodes. Their numbers are signed 32-bit integers that wrap around.
 
-/// No gap is so large but the one between the newest and the oldest.
+/// Only the gap from the newest number around to the oldest is this large.
 const GAP: u32 = 4_000_000_000;
 
-/// The number at the end of a node's name, as the server writes it (`%010d`).
+/// Parses a sequence number in the server's format, `%010d`.
 pub(crate) fn number(digits: &str) -> Option<i32> {
-    let is_written_so = match digits.as_bytes() {
+    let is_valid = match digits.as_bytes() {
         [first, ..] if digits.len() == 10 => *first != b'+',
         [b'-', ..] => digits.len() == 11,
         _ => false,
     };
-    if is_written_so { digits.parse().ok() } else { None }
+    if is_valid { digits.parse().ok() } else { None }
 }
 
-/// Sorts by number, oldest first. `false`: the numbers don't tell which is older, only the transactions that made the nodes do.
+/// Sorts by number, oldest first. Returns `false` if the numbers don't determine the order.
 pub(crate) fn sort<T>(nodes: &mut [T], number: impl Fn(&T) -> i32) -> bool {
     nodes.sort_by_key(|node| number(node) as u32);
     if nodes.len() < 2 {
         return true;
     }
-    // After the greatest number old servers go on with the lowest, and newer ones give it again and again.
+    // After the highest number, old servers wrap around and newer ones repeat it.
     if nodes.iter().any(|node| number(node) == i32::MAX) {
         return false;
     }
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn one_large_gap_is_where_the_numbers_begin() {
+    fn queue_starts_after_the_large_gap() {
         const MIN: i32 = i32::MIN;
         const MAX: i32 = i32::MAX;
         for (numbers, expected) in [
@@ -84,14 +84,14 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_tell_no_order_are_known() {
+    fn ambiguous_numbers_are_detected() {
         const MIN: i32 = i32::MIN;
         const MAX: i32 = i32::MAX;
         for numbers in [
             vec![4, 2, 0, MAX - 1, MAX - 3, MAX - 5],
             vec![-300, -301, -302, MIN, MIN + 10, MIN + 100],
             vec![MIN, 2_000_000],
-            // Where they stick, the same number is given again, also after the lowest one.
+            // Newer servers repeat the highest number, even after the lowest one.
             vec![MAX, MAX],
             vec![MAX, MIN],
             vec![MAX - 1, MAX],
@@ -102,7 +102,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_queue_is_in_order_wherever_its_numbers_are(start in any::<i32>(), steps in prop::collection::vec(1..1000i32, 1..50)) {
+        fn queue_is_sorted_from_any_first_number(start in any::<i32>(), steps in prop::collection::vec(1..1000i32, 1..50)) {
             let queue: Vec<i32> = steps.iter().scan(start, |at, step| { *at = at.wrapping_add(*step); Some(*at) }).collect();
             let mut shuffled = queue.clone();
             shuffled.reverse();

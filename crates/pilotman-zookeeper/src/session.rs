@@ -1,134 +1,133 @@
-//! One session: the places that it keeps, how it is doing, how long it surely lasts.
+//! One session: its nodes, its heartbeats and its deadline.
 
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Environment};
+use pilotman_core::backend::{AttemptId, Environment, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::Notify;
 use zookeeper_client::{Client, Error as DriverError, MultiWriteError};
 
-use crate::attempt_node::AttemptNode;
 use crate::failure;
 use crate::host::Host;
+use crate::layout::{KINDS, Kind};
+use crate::node_state::NodeState;
 use crate::session_deadline::SessionDeadline;
+use crate::sync::lock;
+use crate::tunnel::Tunnel;
 
 /// See [`Session::pause`].
-const RETRY: Duration = Duration::from_millis(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// See the [module](self).
 pub(crate) struct Session {
     pub(crate) client: Client,
-    /// The servers can't read many nodes by one request.
-    pub(crate) reads_singly: bool,
-    /// After which time of silence the ensemble is to end it.
-    asked: Duration,
-    /// The member that ends it earlier.
+    /// Stays open for the reconnections of the client.
+    _tunnel: Option<Tunnel>,
+    /// The servers don't support `multiRead`.
+    pub(crate) lacks_multi_read: bool,
+    /// The requested session timeout.
+    requested: Duration,
+    /// The member with the lowest limit, if that is below the requested timeout.
     shortest: Mutex<Option<Host>>,
     environment: Environment,
-    pulse: Mutex<SessionDeadline>,
-    places: Mutex<Places>,
-    /// It has ended: its nodes are gone, or will be.
-    ended: AtomicBool,
-    /// It is disconnected, or the last heartbeat is not answered in time.
-    troubled: AtomicBool,
-    /// When the heartbeat that is under way was sent, in nanoseconds; 0: there is none.
-    beating: AtomicU64,
-    /// A heartbeat was answered, or the session has ended.
-    pulsed: Notify,
-    /// The keeper is to end.
+    deadline: Mutex<SessionDeadline>,
+    nodes: Mutex<Nodes>,
+    has_ended: AtomicBool,
+    /// The connection is lost, or the last heartbeat is overdue.
+    is_at_risk: AtomicBool,
+    /// When the pending heartbeat was sent, in nanoseconds. Zero if there is none.
+    heartbeat_sent: AtomicU64,
+    /// Signals a new deadline, or the end of the session.
+    deadline_changed: Notify,
+    /// Ends the keepalive task.
     pub(crate) closing: Notify,
 }
 
-struct Places {
-    by_id: HashMap<AttemptId, Arc<AttemptNode>>,
-    /// No more may come.
-    retired: bool,
-    /// Since when there is none.
+struct Nodes {
+    by_id: HashMap<(AttemptId, Kind), Arc<NodeState>>,
+    /// The session accepts no more nodes.
+    is_retired: bool,
     empty_since: Time,
 }
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // What a panic elsewhere left half done is still better than to stop renewing.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Session {
-    /// A session that was asked for at `opened`.
+    /// Wraps a session that was requested at `opened`.
     pub(crate) fn new(
         client: Client,
-        reads_singly: bool,
+        tunnel: Option<Tunnel>,
+        lacks_multi_read: bool,
         timeout: Duration,
         environment: Environment,
         opened: Time,
     ) -> Arc<Self> {
-        let places = Places { by_id: HashMap::new(), retired: false, empty_since: opened };
+        let nodes = Nodes { by_id: HashMap::new(), is_retired: false, empty_since: opened };
         Arc::new(Self {
             client,
-            reads_singly,
-            asked: timeout,
+            _tunnel: tunnel,
+            lacks_multi_read,
+            requested: timeout,
             shortest: Mutex::default(),
             environment,
-            pulse: Mutex::new(SessionDeadline::new(timeout, opened)),
-            places: Mutex::new(places),
-            ended: AtomicBool::new(false),
-            troubled: AtomicBool::new(false),
-            beating: AtomicU64::new(0),
-            pulsed: Notify::new(),
+            deadline: Mutex::new(SessionDeadline::new(timeout, opened)),
+            nodes: Mutex::new(nodes),
+            has_ended: AtomicBool::new(false),
+            is_at_risk: AtomicBool::new(false),
+            heartbeat_sent: AtomicU64::new(0),
+            deadline_changed: Notify::new(),
             closing: Notify::new(),
         })
     }
 
-    /// The time-out that was asked for.
-    pub(crate) fn asked(&self) -> Duration {
-        self.asked
+    /// Returns the requested session timeout.
+    pub(crate) fn requested(&self) -> Duration {
+        self.requested
     }
 
-    /// After which time of silence the ensemble ends it, as far as is known.
+    /// Returns the session timeout, capped at the lowest known limit of a member.
     pub(crate) fn timeout(&self) -> Duration {
-        lock(&self.pulse).timeout()
+        lock(&self.deadline).timeout()
     }
 
-    /// This member keeps sessions for so long at most. Whether that is news.
-    pub(crate) fn shorten(&self, member: &Host, most: Duration, tick: Option<Duration>) -> bool {
-        let is_news = most < self.timeout();
-        if is_news {
-            lock(&self.pulse).shorten(most, tick);
+    /// Caps the timeout at the limit of a member. Returns whether the timeout changed.
+    pub(crate) fn shorten(&self, member: &Host, max: Duration, tick: Option<Duration>) -> bool {
+        let is_lower = max < self.timeout();
+        if is_lower {
+            lock(&self.deadline).shorten(max, tick);
             *lock(&self.shortest) = Some(member.clone());
-            self.pulsed.notify_waiters();
+            self.deadline_changed.notify_waiters();
         }
-        is_news
+        is_lower
     }
 
-    /// Tells the loss of all holds once a session that was shortened may have ended: what the engine counts on for them may go
-    /// further, from when more was thought.
-    pub(crate) fn report_unsure(&self) {
-        let unsure = {
-            let pulse = lock(&self.pulse);
-            pulse.timeout() < self.asked && self.now() >= pulse.surely_until()
+    /// Reports all holds as lost once a shortened session may have ended. The engine's deadlines may still rest on the
+    /// longer timeout.
+    pub(crate) fn report_early_expiry(&self) {
+        let may_have_ended = {
+            let deadline = lock(&self.deadline);
+            deadline.timeout() < self.requested && self.now() >= deadline.earliest_expiry()
         };
-        if unsure {
-            let places: Vec<_> = lock(&self.places).by_id.values().filter(|place| place.is_held()).cloned().collect();
-            for place in places {
-                self.environment.events.lost(place.id, LossReason::Expired);
+        if may_have_ended {
+            let nodes: Vec<_> = lock(&self.nodes).by_id.values().filter(|node| node.is_held()).cloned().collect();
+            for node in nodes {
+                self.environment.events.lost(node.id, LossReason::Expired);
             }
         }
     }
 
-    /// Whether it lasts as long as this lease of a new hold.
+    /// Fails if the session timeout is shorter than this lease.
     pub(crate) fn allows(&self, lease: Duration) -> Result<()> {
         let timeout = self.timeout();
         let shortest = lock(&self.shortest).clone();
         match shortest {
             Some(member) if timeout < lease => Err(Error::misconfigured(format!(
-                "the member {member} keeps a session for {timeout:?} at most, and a session may move there: a lease of {lease:?} \
-                 can't be had"
+                "the member {member} keeps a session for {timeout:?} at most, which is less than the lease of {lease:?}"
             ))
-            .with_advice("raise maxSessionTimeout at that member, or ask for a shorter session time-out")),
+            .with_advice("raise maxSessionTimeout on that member, or lower session-timeout")),
             _ => Ok(()),
         }
     }
@@ -141,30 +140,42 @@ impl Session {
         self.environment.clock.now()
     }
 
-    /// The pause before a request is repeated whose connection was lost.
+    /// Pauses before a request is repeated after a lost connection.
     pub(crate) async fn pause(&self) {
-        Sleep::new(self.clock().clone(), RETRY).await;
+        Sleep::new(self.clock().clone(), RETRY_PAUSE).await;
+    }
+
+    /// Pauses before a request for `path` is repeated, or fails if a retry can't help.
+    pub(crate) async fn pause_or_fail(&self, error: DriverError, path: &str) -> Result<()> {
+        if failure::ends_session(&error) {
+            return Err(failure::lost_session());
+        }
+        if !failure::is_uncertain(&error) {
+            return Err(failure::of_request(error, path).no_effect(false));
+        }
+        self.pause().await;
+        Ok(())
     }
 
     pub(crate) fn has_ended(&self) -> bool {
-        self.ended.load(Ordering::Acquire) || self.client.state().is_terminated()
+        self.has_ended.load(Ordering::Acquire) || self.client.state().is_terminated()
     }
 
-    /// Whether the server can't be heard at the moment.
-    pub(crate) fn is_troubled(&self) -> bool {
-        self.troubled.load(Ordering::Acquire)
+    /// Returns whether heartbeats are failing.
+    pub(crate) fn is_at_risk(&self) -> bool {
+        self.is_at_risk.load(Ordering::Acquire)
     }
 
-    /// From when a lease counts that is given or renewed now.
+    /// Returns the start of a lease that is granted or renewed now.
     pub(crate) fn valid_from(&self, lease: Duration) -> Time {
-        lock(&self.pulse).valid_from(lease, self.now())
+        lock(&self.deadline).valid_from(lease, self.now())
     }
 
-    /// As [`Self::valid_from`], once at least half of the lease is left: after a time without answers the session may be
-    /// alive, and that not be sure.
-    pub(crate) async fn surely_valid_from(&self, lease: Duration) -> Result<Time> {
+    /// Waits until at least half of a new lease is certain, and returns its start. After an outage, heartbeats must
+    /// first confirm the session.
+    pub(crate) async fn confirmed_valid_from(&self, lease: Duration) -> Result<Time> {
         loop {
-            let pulsed = self.pulsed.notified();
+            let deadline_changed = self.deadline_changed.notified();
             if self.has_ended() {
                 return Err(failure::lost_session());
             }
@@ -173,128 +184,125 @@ impl Session {
             if from.after(lease).since(self.now()) >= lease / 2 {
                 return Ok(from);
             }
-            // The time is for a state of the driver that nobody tells.
-            tokio::select! {
-                () = pulsed => {}
-                () = Sleep::new(self.clock().clone(), SessionDeadline::cadence(self.timeout())) => {}
-            }
+            // The timer covers changes of the driver's state that send no signal.
+            within(self.clock(), SessionDeadline::heartbeat_interval(self.timeout()), deadline_changed).await;
         }
     }
 
-    /// Keeps a place; `false`: the session takes no more.
-    pub(crate) fn enter(&self, place: &Arc<AttemptNode>) -> bool {
-        let mut places = lock(&self.places);
-        if places.retired || self.has_ended() {
+    /// Registers a node. Returns `false` if the session is closing.
+    pub(crate) fn register(&self, node: &Arc<NodeState>) -> bool {
+        let mut nodes = lock(&self.nodes);
+        if nodes.is_retired || self.has_ended() {
             return false;
         }
-        places.by_id.insert(place.id, place.clone());
+        nodes.by_id.insert((node.id, node.lock.kind), node.clone());
         true
     }
 
-    /// The place of an attempt.
-    pub(crate) fn place(&self, id: AttemptId) -> Option<Arc<AttemptNode>> {
-        lock(&self.places).by_id.get(&id).cloned()
+    /// Returns the nodes of an attempt. A waiter for Curator's semaphore can have two.
+    pub(crate) fn nodes_of(&self, id: AttemptId) -> Vec<Arc<NodeState>> {
+        let nodes = lock(&self.nodes);
+        KINDS.iter().filter_map(|&kind| nodes.by_id.get(&(id, kind)).cloned()).collect()
     }
 
-    /// Nothing of this attempt is left.
-    pub(crate) fn leave(&self, id: AttemptId) {
-        let mut places = lock(&self.places);
-        let left = places.by_id.remove(&id);
-        if places.by_id.is_empty() {
-            places.empty_since = self.now();
+    /// Unregisters a node that no longer exists.
+    pub(crate) fn unregister(&self, node: &NodeState) {
+        let mut nodes = lock(&self.nodes);
+        nodes.by_id.remove(&(node.id, node.lock.kind));
+        if nodes.by_id.is_empty() {
+            nodes.empty_since = self.now();
         }
-        drop(places);
-        drop(left);
     }
 
-    /// Whether somebody has a place below this node.
+    /// Returns whether the session has a node below this path.
     pub(crate) fn uses(&self, path: &str) -> bool {
-        lock(&self.places).by_id.values().any(|place| place.lock.path == path)
+        lock(&self.nodes).by_id.values().any(|node| node.lock.path == path)
     }
 
-    /// Takes no more places if there has been none for this long.
+    /// Stops accepting nodes if the session has had none for this long, and returns whether it did.
     pub(crate) fn retire_if_idle(&self, idle: Duration) -> bool {
-        let mut places = lock(&self.places);
-        let is_idle = places.by_id.is_empty() && self.now().since(places.empty_since) >= idle;
-        places.retired |= is_idle;
+        let mut nodes = lock(&self.nodes);
+        let is_idle = nodes.by_id.is_empty() && self.now().since(nodes.empty_since) >= idle;
+        nodes.is_retired |= is_idle;
         is_idle
     }
 
-    fn all(&self) -> Vec<Arc<AttemptNode>> {
-        lock(&self.places).by_id.values().cloned().collect()
+    fn all(&self) -> Vec<Arc<NodeState>> {
+        lock(&self.nodes).by_id.values().cloned().collect()
     }
 
-    /// The places to be swept: holds whose lease has ended without a renewal, and what else nobody wants any longer.
-    pub(crate) fn begin_sweeps(&self) -> Vec<Arc<AttemptNode>> {
+    /// Returns the expired and abandoned nodes, which the caller must delete.
+    pub(crate) fn begin_sweeps(&self) -> Vec<Arc<NodeState>> {
         let now = self.now();
-        self.all().into_iter().filter(|place| place.begin_sweep(now)).collect()
+        self.all().into_iter().filter(|node| node.begin_sweep(now)).collect()
     }
 
-    /// The server can't be heard: all holds are at risk.
-    pub(crate) fn trouble(&self) {
-        if !self.troubled.swap(true, Ordering::AcqRel) {
-            for place in self.all().iter().filter(|place| place.is_held()) {
-                self.environment.events.at_risk(place.id);
+    /// Reports all holds as at risk.
+    pub(crate) fn set_at_risk(&self) {
+        if !self.is_at_risk.swap(true, Ordering::AcqRel) {
+            for node in self.all().iter().filter(|node| node.is_held()) {
+                self.environment.events.at_risk(node.id);
             }
         }
     }
 
-    /// It has ended. Holds are lost; waits go on elsewhere.
+    /// Ends the session, and reports its holds as lost. Waits continue in a new session.
     pub(crate) fn end(&self) {
-        self.ended.store(true, Ordering::Release);
-        self.pulsed.notify_waiters();
-        let places = std::mem::take(&mut lock(&self.places).by_id);
-        for place in places.values() {
-            if place.is_held() {
-                self.environment.events.lost(place.id, LossReason::SessionEnded);
+        self.has_ended.store(true, Ordering::Release);
+        self.deadline_changed.notify_waiters();
+        let nodes = std::mem::take(&mut lock(&self.nodes).by_id);
+        for node in nodes.values() {
+            if node.is_held() {
+                self.environment.events.lost(node.id, LossReason::SessionEnded);
             }
         }
     }
 
-    /// Others have the lock for which this attempt waits.
+    /// Reports that others hold the lock of this attempt.
     pub(crate) fn report_contended(&self, id: AttemptId) {
         self.environment.events.contended(id);
     }
 
-    /// A hold's node is gone.
-    pub(crate) fn report_gone(&self, place: &AttemptNode) {
-        if place.is_held() && !self.has_ended() {
-            place.set_gone();
-            self.environment.events.lost(place.id, LossReason::Gone);
+    /// Reports that the node of a hold was deleted.
+    pub(crate) fn report_gone(&self, node: &NodeState) {
+        if node.is_held() && !self.has_ended() {
+            node.set_gone();
+            self.environment.events.lost(node.id, LossReason::Gone);
         }
     }
 
-    /// Sends a heartbeat, unless one is under way; that one is then late.
-    pub(crate) fn beat(self: &Arc<Self>) {
+    /// Sends a heartbeat. If one is still pending and overdue, reports the holds as at risk instead.
+    pub(crate) fn send_heartbeat(self: &Arc<Self>) {
         let sent = self.now();
-        let begun = self.beating.compare_exchange(0, sent.as_nanos().max(1), Ordering::AcqRel, Ordering::Acquire);
+        let begun =
+            self.heartbeat_sent.compare_exchange(0, sent.as_nanos().max(1), Ordering::AcqRel, Ordering::Acquire);
         if let Err(earlier) = begun {
-            if sent.since(Time::from_nanos(earlier)) >= SessionDeadline::cadence(self.timeout()) {
-                self.trouble();
+            if sent.since(Time::from_nanos(earlier)) >= SessionDeadline::heartbeat_interval(self.timeout()) {
+                self.set_at_risk();
             }
             return;
         }
         let session = self.clone();
         tokio::spawn(async move {
-            let answer = session.ask_leader().await;
-            session.beating.store(0, Ordering::Release);
+            let answer = session.ping_leader().await;
+            session.heartbeat_sent.store(0, Ordering::Release);
             match answer {
                 Ok(()) => session.answered(sent),
                 Err(error) => {
                     tracing::debug!(%error, "a heartbeat was not answered");
-                    session.trouble();
+                    session.set_at_risk();
                 }
             }
         });
     }
 
-    /// A write that changes nothing: only a leader that has a quorum answers it.
-    pub(crate) async fn ask_leader(&self) -> std::result::Result<(), DriverError> {
+    /// Sends a write that changes nothing. Only a leader with a quorum answers it.
+    pub(crate) async fn ping_leader(&self) -> std::result::Result<(), DriverError> {
         let mut writer = self.client.new_multi_writer();
         writer.add_check_version("/", -1)?;
         match writer.commit().await {
             Ok(_) => Ok(()),
-            // An answer all the same.
+            // This error also comes from the leader.
             Err(MultiWriteError::OperationFailed { .. }) => Ok(()),
             // A member may refuse by itself, without its leader.
             Err(MultiWriteError::RequestFailed { source }) => Err(source),
@@ -303,16 +311,16 @@ impl Session {
 
     fn answered(&self, sent: Time) {
         let now = self.now();
-        lock(&self.pulse).answered(sent, now);
-        self.pulsed.notify_waiters();
-        if !self.troubled.swap(false, Ordering::AcqRel) {
+        lock(&self.deadline).answered(sent, now);
+        self.deadline_changed.notify_waiters();
+        if !self.is_at_risk.swap(false, Ordering::AcqRel) {
             return;
         }
-        for place in self.all() {
-            if let Some(lease) = place.held_lease() {
+        for node in self.all() {
+            if let Some(lease) = node.held_lease() {
                 let from = self.valid_from(lease);
-                place.extend(from);
-                self.environment.events.extended(place.id, from);
+                node.extend(from);
+                self.environment.events.extended(node.id, from);
             }
         }
     }
@@ -323,7 +331,7 @@ impl fmt::Debug for Session {
         f.debug_struct("Session")
             .field("timeout", &self.timeout())
             .field("ended", &self.has_ended())
-            .field("troubled", &self.is_troubled())
+            .field("troubled", &self.is_at_risk())
             .finish_non_exhaustive()
     }
 }

@@ -1,10 +1,9 @@
-//! How long the ensemble surely keeps a session. No I/O.
+//! Computes until when the ensemble is certain to keep a session. No I/O.
 //!
-//! A server that answers a heartbeat has not thereby told the leader of it: it does so when the leader next asks, which
-//! is each half tick, and a server that was cut off from its leader answers for a while all the same. So heartbeats are
-//! writes, which only a leader with a quorum answers, and one counts when a later one was answered that was sent at
-//! least [`SessionDeadline::gap`] after its own answer had come: by then it surely was there, and between the two the leader has
-//! asked. What it was told then came before the later heartbeat on the same connection.
+//! A follower reports heartbeats to the leader only when the leader polls it, twice a tick. A follower that is cut off
+//! still answers reads for a while. So heartbeats are writes, which need a leader with a quorum. A heartbeat counts
+//! once a later one is answered that was sent at least [`SessionDeadline::gap`] after the first reply. The leader has
+//! polled between the two, and has received the report before the later heartbeat.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,25 +15,25 @@ use pilotman_core::clock::Time;
 pub(crate) struct SessionDeadline {
     timeout: Duration,
     gap: Duration,
-    /// When the last thing was sent of which the leader surely knows.
+    /// When the last heartbeat was sent that the leader is certain to know.
     known: Time,
-    /// Those answered heartbeats of which it may not know yet, oldest first: when they were sent, and when their answers were here.
+    /// The times of request and reply of the heartbeats that don't count yet, oldest first.
     answered: VecDeque<(Time, Time)>,
 }
 
 impl SessionDeadline {
-    /// Of a session that was asked for at `opened`: the leader makes sessions itself.
+    /// Starts at `opened`, the time of the request for the session. That counts at once, because the leader creates
+    /// sessions.
     pub(crate) fn new(timeout: Duration, opened: Time) -> Self {
         Self { timeout, gap: Self::gap(timeout), known: opened, answered: VecDeque::new() }
     }
 
-    /// After which time of silence the ensemble ends the session.
+    /// Returns the session timeout.
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// It does so earlier than was thought. The leader asks no more often for that: the gap is shorter only where the member's
-    /// tick is known to allow it.
+    /// Lowers the timeout. The leader polls no more often than before, so the gap shrinks only if the tick allows it.
     pub(crate) fn shorten(&mut self, timeout: Duration, tick: Option<Duration>) {
         self.timeout = self.timeout.min(timeout);
         if let Some(tick) = tick {
@@ -42,21 +41,21 @@ impl SessionDeadline {
         }
     }
 
-    /// How often a heartbeat is due.
-    pub(crate) fn cadence(timeout: Duration) -> Duration {
+    /// Returns the interval of heartbeats.
+    pub(crate) fn heartbeat_interval(timeout: Duration) -> Duration {
         timeout / 10
     }
 
-    /// How far apart two heartbeats are between which the leader has surely asked its followers. A time-out has two ticks
-    /// at least, unless an administrator allows less, and the leader asks twice in one.
+    /// Returns a time within which the leader polls its followers. It polls twice a tick, and by default a timeout is
+    /// at least two ticks.
     pub(crate) fn gap(timeout: Duration) -> Duration {
         timeout / 4
     }
 
-    /// A heartbeat that was sent then has been answered now.
+    /// Records the reply to a heartbeat.
     pub(crate) fn answered(&mut self, sent: Time, now: Time) {
-        while let Some(&(earlier, there)) = self.answered.front() {
-            if sent.since(there) < self.gap {
+        while let Some(&(earlier, replied)) = self.answered.front() {
+            if sent.since(replied) < self.gap {
                 break;
             }
             self.known = self.known.max(earlier);
@@ -67,14 +66,14 @@ impl SessionDeadline {
         }
     }
 
-    /// Until when the ensemble surely keeps the session.
-    pub(crate) fn surely_until(&self) -> Time {
+    /// Returns the earliest time at which the session can expire.
+    pub(crate) fn earliest_expiry(&self) -> Time {
         self.known.after(self.timeout)
     }
 
-    /// From when a lease of at most the time-out counts that is renewed now: it must not end after the session may.
+    /// Returns the start of a lease that is renewed now, such that it doesn't outlast the session.
     pub(crate) fn valid_from(&self, lease: Duration, now: Time) -> Time {
-        self.surely_until().before(lease).min(now)
+        self.earliest_expiry().before(lease).min(now)
     }
 }
 
@@ -89,69 +88,69 @@ mod tests {
     }
 
     #[test]
-    fn the_first_time_is_that_of_the_request_for_the_session() {
-        let pulse = SessionDeadline::new(TIMEOUT, at(100));
-        assert_eq!(pulse.surely_until(), at(108));
-        assert_eq!(pulse.valid_from(TIMEOUT, at(101)), at(100));
-        assert_eq!(pulse.valid_from(Duration::from_secs(2), at(101)), at(101), "a short lease is not cut");
-        assert_eq!(pulse.valid_from(Duration::from_secs(2), at(107)), at(106), "unless the session ends first");
+    fn first_deadline_counts_from_session_request() {
+        let deadline = SessionDeadline::new(TIMEOUT, at(100));
+        assert_eq!(deadline.earliest_expiry(), at(108));
+        assert_eq!(deadline.valid_from(TIMEOUT, at(101)), at(100));
+        assert_eq!(deadline.valid_from(Duration::from_secs(2), at(101)), at(101), "a short lease is not cut");
+        assert_eq!(deadline.valid_from(Duration::from_secs(2), at(107)), at(106), "unless the session ends first");
     }
 
     #[test]
     fn a_heartbeat_counts_when_a_later_one_is_answered() {
-        let mut pulse = SessionDeadline::new(TIMEOUT, at(100));
-        pulse.answered(at(101), at(101));
-        assert_eq!(pulse.surely_until(), at(108), "not yet");
-        pulse.answered(at(102), at(102));
-        assert_eq!(pulse.surely_until(), at(108), "the leader may not have asked in between");
-        pulse.answered(at(103), at(103));
-        assert_eq!(pulse.surely_until(), at(109));
-        pulse.answered(at(110), at(110));
-        assert_eq!(pulse.surely_until(), at(111), "that of 103 counts, that of 110 not yet");
+        let mut deadline = SessionDeadline::new(TIMEOUT, at(100));
+        deadline.answered(at(101), at(101));
+        assert_eq!(deadline.earliest_expiry(), at(108), "not yet");
+        deadline.answered(at(102), at(102));
+        assert_eq!(deadline.earliest_expiry(), at(108), "the leader may not have polled in between");
+        deadline.answered(at(103), at(103));
+        assert_eq!(deadline.earliest_expiry(), at(109));
+        deadline.answered(at(110), at(110));
+        assert_eq!(deadline.earliest_expiry(), at(111), "that of 103 counts, that of 110 not yet");
     }
 
     #[test]
-    fn a_heartbeat_that_was_long_on_its_way_counts_from_its_answer() {
-        let mut pulse = SessionDeadline::new(TIMEOUT, at(100));
-        pulse.answered(at(101), at(104));
-        pulse.answered(at(105), at(105));
-        assert_eq!(pulse.surely_until(), at(108), "the leader may have asked before it was there");
-        pulse.answered(at(106), at(106));
-        assert_eq!(pulse.surely_until(), at(109));
+    fn gap_after_slow_heartbeat_counts_from_its_reply() {
+        let mut deadline = SessionDeadline::new(TIMEOUT, at(100));
+        deadline.answered(at(101), at(104));
+        deadline.answered(at(105), at(105));
+        assert_eq!(deadline.earliest_expiry(), at(108), "the leader may have polled before it arrived");
+        deadline.answered(at(106), at(106));
+        assert_eq!(deadline.earliest_expiry(), at(109));
     }
 
     #[test]
-    fn a_session_that_is_shortened_is_counted_on_for_less() {
-        let mut pulse = SessionDeadline::new(TIMEOUT, at(100));
+    fn shortened_session_has_earlier_deadline() {
+        let mut deadline = SessionDeadline::new(TIMEOUT, at(100));
         let tick = Some(Duration::from_secs(2));
-        pulse.shorten(Duration::from_secs(20), tick);
-        assert_eq!(pulse.surely_until(), at(108), "never for more");
-        pulse.shorten(Duration::from_secs(4), tick);
-        assert_eq!((pulse.surely_until(), pulse.timeout()), (at(104), Duration::from_secs(4)));
-        pulse.answered(at(101), at(101));
-        pulse.answered(at(102), at(102));
-        assert_eq!(pulse.surely_until(), at(105));
+        deadline.shorten(Duration::from_secs(20), tick);
+        assert_eq!(deadline.earliest_expiry(), at(108), "never for more");
+        deadline.shorten(Duration::from_secs(4), tick);
+        assert_eq!((deadline.earliest_expiry(), deadline.timeout()), (at(104), Duration::from_secs(4)));
+        deadline.answered(at(101), at(101));
+        deadline.answered(at(102), at(102));
+        assert_eq!(deadline.earliest_expiry(), at(105));
     }
 
     #[test]
-    fn a_shorter_session_does_not_have_the_leader_ask_more_often() {
+    fn gap_shrinks_only_if_tick_allows() {
         for tick in [None, Some(Duration::from_secs(4))] {
-            let mut pulse = SessionDeadline::new(TIMEOUT, at(100));
-            pulse.shorten(Duration::from_secs(4), tick);
-            pulse.answered(at(101), at(101));
-            pulse.answered(at(102), at(102));
-            assert_eq!(pulse.surely_until(), at(104), "the leader may not have asked in between");
-            pulse.answered(at(103), at(103));
-            assert_eq!(pulse.surely_until(), at(105));
+            let mut deadline = SessionDeadline::new(TIMEOUT, at(100));
+            deadline.shorten(Duration::from_secs(4), tick);
+            deadline.answered(at(101), at(101));
+            deadline.answered(at(102), at(102));
+            assert_eq!(deadline.earliest_expiry(), at(104), "the leader may not have polled in between");
+            deadline.answered(at(103), at(103));
+            assert_eq!(deadline.earliest_expiry(), at(105));
         }
     }
 
     #[test]
-    fn answers_out_of_order_take_nothing_back() {
-        let mut pulse = SessionDeadline::new(TIMEOUT, at(100));
+    fn reordered_replies_never_lower_the_deadline() {
+        let mut deadline = SessionDeadline::new(TIMEOUT, at(100));
         for sent in [101, 104, 102, 107] {
-            pulse.answered(at(sent), at(sent));
+            deadline.answered(at(sent), at(sent));
         }
-        assert_eq!(pulse.surely_until(), at(112));
+        assert_eq!(deadline.earliest_expiry(), at(112));
     }
 }

@@ -1,5 +1,5 @@
-//! What each member allows the time-out of a session to be. A session that moves to a member that allows less than was asked for
-//! is shortened there, for good, and the driver tells nobody. So the members are asked, as far as they answer such words.
+//! Queries the members for their limits of the session timeout. A member with a lower limit permanently shortens a
+//! session that moves to it, and the driver doesn't report that.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,48 +12,45 @@ use crate::host::Host;
 use crate::options::ZooKeeper;
 use crate::session::Session;
 
-/// How long one member may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
-
-/// What one member has in its configuration.
+/// The configured limits of one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SessionLimits {
-    pub(crate) least: Duration,
-    pub(crate) most: Duration,
+    pub(crate) min: Duration,
+    pub(crate) max: Duration,
     pub(crate) tick: Option<Duration>,
 }
 
 impl SessionLimits {
     fn read(configuration: &str) -> Option<Self> {
         let millis = |key: &str| four_letter::value(configuration, key)?.parse().ok().map(Duration::from_millis);
-        Some(Self { least: millis("minSessionTimeout")?, most: millis("maxSessionTimeout")?, tick: millis("tickTime") })
+        Some(Self { min: millis("minSessionTimeout")?, max: millis("maxSessionTimeout")?, tick: millis("tickTime") })
     }
 }
 
-/// The bounds of each of these; `None` for one that doesn't tell them.
-pub(crate) async fn ask(hosts: &[Host], clock: &Arc<dyn Clock>) -> Vec<Option<SessionLimits>> {
-    let answers = hosts.iter().map(|host| four_letter::ask(clock, host, "conf", PATIENCE));
+/// Returns the limits of each host, or `None` for a host that doesn't report them.
+pub(crate) async fn query(hosts: &[Host], clock: &Arc<dyn Clock>) -> Vec<Option<SessionLimits>> {
+    let answers = hosts.iter().map(|host| four_letter::query(clock, host, "conf"));
     join_all(answers).await.iter().map(|answer| SessionLimits::read(answer.as_deref()?)).collect()
 }
 
-/// Counts on no more than the member allows that allows the least.
-pub(crate) async fn look_after(zookeeper: &ZooKeeper, session: &Weak<Session>, clock: &Arc<dyn Clock>) {
-    // Words are not answered on ports for TLS.
+/// Caps the timeout at the lowest member limit.
+pub(crate) async fn apply(zookeeper: &ZooKeeper, session: &Weak<Session>, clock: &Arc<dyn Clock>) {
+    // Four-letter commands are sent in plain text, which a TLS port rejects.
     if zookeeper.tls.is_some() {
         return;
     }
-    let found = ask(&zookeeper.hosts, clock).await;
+    let found = query(&zookeeper.hosts, clock).await;
     let Some(session) = session.upgrade() else { return };
-    // A session of no length is none that a server would keep.
-    let told = zookeeper.hosts.iter().zip(found).filter_map(|(host, bounds)| Some((host, bounds?)));
-    let told = told.filter(|(_, bounds)| !bounds.most.is_zero());
-    if let Some((host, SessionLimits { most, tick, .. })) = told.min_by_key(|(_, bounds)| bounds.most)
-        && session.shorten(host, most, tick)
+    // Zero is not a real limit.
+    let limits = zookeeper.hosts.iter().zip(found).filter_map(|(host, bounds)| Some((host, bounds?)));
+    let limits = limits.filter(|(_, bounds)| !bounds.max.is_zero());
+    if let Some((host, SessionLimits { max, tick, .. })) = limits.min_by_key(|(_, bounds)| bounds.max)
+        && session.shorten(host, max, tick)
     {
         tracing::warn!(
             member = %host,
-            "a member of the ensemble keeps sessions for {most:?} at most, not for {:?}: holds are counted on for that long only",
-            session.asked()
+            "a member limits sessions to {max:?} instead of {:?}, which shortens all leases",
+            session.requested()
         );
     }
 }
@@ -66,7 +63,7 @@ mod tests {
     fn a_configuration_is_read() {
         let text = "clientPort=2181\ntickTime=2000\nminSessionTimeout=4000\nmaxSessionTimeout=40000\nserverId=0\n";
         let seconds = Duration::from_secs;
-        let bounds = SessionLimits { least: seconds(4), most: seconds(40), tick: Some(seconds(2)) };
+        let bounds = SessionLimits { min: seconds(4), max: seconds(40), tick: Some(seconds(2)) };
         assert_eq!(SessionLimits::read(text), Some(bounds));
         for bad in ["", "maxSessionTimeout=40000", "minSessionTimeout=x\nmaxSessionTimeout=-1"] {
             assert_eq!(SessionLimits::read(bad), None, "{bad}");

@@ -1,33 +1,31 @@
-//! The one session of a `Locks`, opened when it is needed and again when it has ended.
+//! Opens the one session of a `Locks` at first use, and again after it has ended.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Environment};
-use pilotman_core::clock::Sleep;
+use pilotman_core::backend::{AttemptId, Environment, OPERATION_LIMIT, within};
 use pilotman_core::{Error, ErrorKind, Result};
 
-use crate::attempt_node::{AttemptNode, ZkLock};
+use crate::attempt_node::AttemptNode;
 use crate::options::ZooKeeper;
 use crate::parents::Parents;
-use crate::session::{Session, lock};
+use crate::session::Session;
+use crate::sync::lock;
+use crate::zk_lock::ZkLock;
 use crate::{connect, keepalive};
-
-/// How long the end of a `Locks` may take to clear away what is empty.
-const LAST: Duration = Duration::from_secs(2);
 
 /// See the [module](self).
 pub(crate) struct SessionManager {
     pub(crate) zookeeper: ZooKeeper,
     environment: OnceLock<Environment>,
     current: Mutex<Option<Arc<Session>>>,
-    /// Sessions that have ended, or are idle, may still have places that are being given back.
+    /// Lets one caller at a time open a session.
     opening: tokio::sync::Mutex<()>,
-    pub(crate) parents: Arc<Parents>,
+    parents: Arc<Parents>,
     closed: AtomicBool,
-    /// The one that drives the session, for calls from elsewhere.
+    /// The runtime of the session, for calls from other threads.
     runtime: Mutex<Option<tokio::runtime::Handle>>,
 }
 
@@ -45,7 +43,7 @@ impl SessionManager {
     }
 
     pub(crate) fn start(&self, environment: Environment) {
-        // A backend belongs to one engine; a second one is none.
+        // A backend belongs to one engine. Ignore a second one.
         let _ = self.environment.set(environment);
     }
 
@@ -55,12 +53,12 @@ impl SessionManager {
             .ok_or_else(|| Error::new(ErrorKind::Internal, "a backend was used before its engine had started it"))
     }
 
-    /// The session, if one is open.
+    /// Returns the session, if one is open.
     pub(crate) fn open_session(&self) -> Option<Arc<Session>> {
         lock(&self.current).as_ref().filter(|session| !session.has_ended()).cloned()
     }
 
-    /// The session; opens it if need be. Whoever is dropped meanwhile leaves that to the next.
+    /// Returns the session, and opens it if necessary. If the caller is cancelled, the next one opens it.
     pub(crate) async fn session(self: &Arc<Self>) -> Result<Arc<Session>> {
         if let Some(session) = self.open_session() {
             return Ok(session);
@@ -75,7 +73,14 @@ impl SessionManager {
         let session = connect::open(&self.zookeeper, self.environment()?).await?;
         *lock(&self.current) = Some(session.clone());
         *lock(&self.runtime) = Some(tokio::runtime::Handle::current());
-        tokio::spawn(keepalive::keep(Arc::downgrade(self), session.clone()));
+        let keepalive = keepalive::run(self.zookeeper.clone(), self.parents.clone(), session.clone());
+        let (manager, opened) = (Arc::downgrade(self), session.clone());
+        tokio::spawn(async move {
+            keepalive.await;
+            if let Some(manager) = manager.upgrade() {
+                manager.forget(&opened);
+            }
+        });
         Ok(session)
     }
 
@@ -83,8 +88,8 @@ impl SessionManager {
         lock(&self.runtime).clone()
     }
 
-    /// A place for an attempt, in the session that is open.
-    pub(crate) async fn enter(
+    /// Registers the node of an attempt in the current session.
+    pub(crate) async fn register(
         self: &Arc<Self>,
         id: AttemptId,
         zk_lock: &Arc<ZkLock>,
@@ -92,20 +97,21 @@ impl SessionManager {
     ) -> Result<Arc<AttemptNode>> {
         loop {
             let session = self.session().await?;
-            session.allows(lease.unwrap_or(session.asked()))?;
-            if let Some(place) = AttemptNode::enter(&session, id, zk_lock) {
-                return Ok(place);
+            session.allows(lease.unwrap_or(session.requested()))?;
+            if let Some(node) = AttemptNode::register(&session, id, zk_lock) {
+                return Ok(node);
             }
             self.forget(&session);
         }
     }
 
-    /// The place of an attempt, if it has one.
-    pub(crate) fn place(&self, id: AttemptId) -> Option<Arc<AttemptNode>> {
-        lock(&self.current).as_ref()?.place(id)
+    /// Returns the nodes of an attempt.
+    pub(crate) fn nodes_of(&self, id: AttemptId) -> Vec<AttemptNode> {
+        let Some(session) = lock(&self.current).clone() else { return Vec::new() };
+        session.nodes_of(id).into_iter().map(|state| AttemptNode { state, session: session.clone() }).collect()
     }
 
-    /// This session is no longer to be used.
+    /// Stops using this session.
     pub(crate) fn forget(&self, session: &Arc<Session>) {
         let mut current = lock(&self.current);
         if current.as_ref().is_some_and(|other| Arc::ptr_eq(other, session)) {
@@ -113,27 +119,25 @@ impl SessionManager {
         }
     }
 
-    /// Gives back a place's node, and notes what may be empty then.
+    /// Records that the node of this lock may now be empty.
     pub(crate) fn note_parent(&self, zk_lock: &ZkLock) {
-        let shape = &zk_lock.shape;
-        if !shape.assume_path_exists
-            && shape.layout == crate::Layout::DotNet
+        let node_options = &zk_lock.node_options;
+        if !node_options.assume_path_exists
+            && node_options.layout == crate::Layout::DotNet
             && let Ok(environment) = self.environment()
         {
             self.parents.note(&zk_lock.path, environment.clock.now());
         }
     }
 
-    /// Ends the session, after removing what is empty.
+    /// Deletes empty nodes, and ends the session.
     pub(crate) async fn close(&self) {
         self.closed.store(true, Ordering::Release);
         let Some(session) = self.open_session() else { return };
         if let Ok(environment) = self.environment() {
-            tokio::select! {
-                () = self.parents.remove(&session.client, None, |path| session.uses(path)) => {}
-                () = Sleep::new(environment.clock.clone(), LAST) => {
-                    tracing::debug!("empty nodes of locks stay, since the servers don't answer");
-                }
+            let cleanup = self.parents.remove(&session.client, None, |path| session.uses(path));
+            if within(&environment.clock, OPERATION_LIMIT, cleanup).await.is_none() {
+                tracing::debug!("can't delete the empty nodes of locks: the servers don't answer");
             }
         }
         self.forget(&session);

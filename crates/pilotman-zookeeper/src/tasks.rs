@@ -1,26 +1,26 @@
-//! Where the driver's tasks run. By itself it finds the runtime through a list that the linker gathers from all crates, and
-//! depending on what else a program has the linker leaves that entry out: then the driver panics when it connects. So it is told.
+//! Gives the driver a runtime for its tasks. By default it searches a list that the linker collects. In some programs
+//! the linker omits the entry, and the driver panics when it connects.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 
 use spawns_core::{Spawn, Task};
 
-/// The runtime that polls.
-struct Here;
+/// Spawns on the current runtime.
+struct CurrentRuntime;
 
-impl Spawn for Here {
+impl Spawn for CurrentRuntime {
     fn spawn(&self, task: Task) {
-        // It reports what it finds to its client; nobody waits for its end.
+        // The task reports errors through its client.
         drop(tokio::spawn(Box::into_pin(task.future)));
     }
 }
 
-/// Does this, with tasks that it starts on the runtime that polls it.
+/// Runs `work`, and spawns the driver's tasks on the current runtime.
 pub(crate) async fn on_this_runtime<F: Future>(work: F) -> F::Output {
     let mut work = pin!(work);
     poll_fn(|context| {
-        let _scope = spawns_core::enter(&Here);
+        let _scope = spawns_core::enter(&CurrentRuntime);
         work.as_mut().poll(context)
     })
     .await
@@ -31,9 +31,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_started_within_runs_here() {
+    async fn tasks_run_on_current_runtime() {
         let ended = on_this_runtime(async {
-            // Also after it has waited.
+            // The scope must survive an await.
             tokio::task::yield_now().await;
             spawns_core::spawn(async { 7 }).await
         });

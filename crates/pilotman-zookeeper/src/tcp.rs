@@ -1,4 +1,4 @@
-//! Connections to hosts whose name has several addresses, of which some may swallow whatever is sent there.
+//! Connects to hosts with several addresses, some of which may drop all packets.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,29 +6,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_ok;
+use pilotman_core::backend::within;
 use pilotman_core::clock::{Clock, Sleep};
 use tokio::net::{TcpStream, lookup_host};
 
 use crate::host::Host;
 
-/// After this time without an answer the next address is tried, too.
-const NEXT: Duration = Duration::from_millis(250);
-/// How long the addresses of a name are waited for before the choice is left to the driver.
-const CHOICE: Duration = Duration::from_secs(1);
+/// The head start of an address over the next one.
+const HEAD_START: Duration = Duration::from_millis(250);
+/// If no address answers within this time, the driver gets the host name.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Connects to the address of the host that answers first.
 pub(crate) async fn connect(clock: &Arc<dyn Clock>, host: &Host) -> io::Result<TcpStream> {
     first_of(clock, &addresses(host).await?).await
 }
 
-/// The address for the driver, which tries those of a name one after the other, and none for long: that of the host that answers,
-/// unless it is the first.
+/// Returns the address that answers, unless it is the first one. The driver never gets past a silent first address.
 pub(crate) async fn better_address(clock: &Arc<dyn Clock>, host: &Host) -> Option<SocketAddr> {
     let addresses = addresses(host).await.ok().filter(|addresses| addresses.len() > 1)?;
-    let answering = tokio::select! {
-        answering = first_of(clock, &addresses) => answering.ok()?.peer_addr().ok()?,
-        () = Sleep::new(clock.clone(), CHOICE) => return None,
-    };
+    let answering = within(clock, PROBE_TIMEOUT, first_of(clock, &addresses)).await?.ok()?.peer_addr().ok()?;
     (answering != addresses[0]).then_some(answering)
 }
 
@@ -41,7 +38,7 @@ async fn first_of(clock: &Arc<dyn Clock>, addresses: &[SocketAddr]) -> io::Resul
         return Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
     }
     let attempts = addresses.iter().zip(0..).map(|(address, before)| {
-        let pause = Sleep::new(clock.clone(), NEXT * before);
+        let pause = Sleep::new(clock.clone(), HEAD_START * before);
         Box::pin(async move {
             pause.await;
             TcpStream::connect(address).await
@@ -60,13 +57,13 @@ mod tests {
     #[tokio::test]
     async fn a_second_address_is_tried_while_the_first_is_silent() {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-        // A queue that is full swallows whoever comes.
+        // A listener with a full backlog drops new connections silently.
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let full = socket.listen(0).unwrap();
         let silent = full.local_addr().unwrap();
         let mut filling = Vec::new();
-        while let Ok(Ok(stream)) = tokio::time::timeout(NEXT, TcpStream::connect(silent)).await {
+        while let Ok(Ok(stream)) = tokio::time::timeout(HEAD_START, TcpStream::connect(silent)).await {
             filling.push(stream);
         }
         let other = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -37,6 +37,8 @@ pilotman_core::url_options! {
     CERT_FILE = "cert-file" | "tls-cert";
     /// The file with the key of that certificate.
     KEY_FILE = "key-file" | "tls-key";
+    /// The name in the certificates of all members.
+    SERVER_NAME = "server-name", default "each host";
     /// The parent node of the locks. It is created if it is missing.
     DIRECTORY = "directory", default "`/`";
     /// The session timeout, which is also the default lease and the longest one.
@@ -138,18 +140,20 @@ fn read(address: &mut Address) -> Result<ZooKeeper> {
 }
 
 fn with_tls(mut zookeeper: ZooKeeper, query: &mut Query, is_encrypted: bool) -> Result<ZooKeeper> {
-    let advice = "connect by the name that is in the certificate";
-    query.refuse(&["server-name"], "the driver checks the certificate against the host name", advice)?;
+    let server_name = query.take(SERVER_NAME);
     let ca = tls::authorities(query, CA_FILE)?;
     let identity = tls::identity(query, CERT_FILE, KEY_FILE)?;
     if !is_encrypted {
-        return match (ca, identity) {
-            (None, None) => Ok(zookeeper),
+        return match (ca, identity, server_name) {
+            (None, None, None) => Ok(zookeeper),
             _ => Err(Error::misconfigured("this URL has TLS options, but its scheme doesn't use TLS")
                 .with_advice("write zookeeper+tls:// instead of zookeeper://")),
         };
     }
     zookeeper = zookeeper.tls();
+    if let Some(name) = server_name {
+        zookeeper = zookeeper.server_name(name);
+    }
     if let Some(ca) = ca {
         zookeeper = zookeeper.ca_from(move || ca.read());
     }
@@ -192,6 +196,7 @@ mod tests {
             host("h").sasl_digest_md5("me", "x"),
         );
         assert_parses("ZooKeeper+TLS://h", host("h").tls());
+        assert_parses("zookeeper+tls://h?server-name=zk", host("h").server_name("zk"));
         assert_parses(
             "zookeeper://h?session-timeout=20s&connect-timeout=1s&directory=/l&layout=curator&acl=auth::cdrwa&idle-timeout=5m",
             host("h")
@@ -222,14 +227,14 @@ mod tests {
             ("zookeeper+tls://h?tls-key=/nowhere/x", "tls-cert and tls-key belong together"),
             ("zookeeper+tls://h?cert-file=/nowhere/x", "cert-file and key-file belong together"),
             ("zookeeper://h?session-timeout=x", "duration"),
-            ("zookeeper+tls://h?server-name=x", "name that is in the certificate"),
+            ("zookeeper://h?server-name=x", "zookeeper+tls://"),
             ("zookeeper://h?chroot=/x", "session-timeout"),
         ] {
             let error = parsed(text).unwrap_err().to_string();
             assert!(error.contains(expected) && !error.contains("hunter2"), "{text}: {error}");
         }
         assert!(
-            URL_FORMAT.open("zookeeper://h?session-timeout=1ms").unwrap_err().to_string().contains("session time-out")
+            URL_FORMAT.open("zookeeper://h?session-timeout=1ms").unwrap_err().to_string().contains("session timeout")
         );
     }
 }

@@ -25,11 +25,11 @@ impl fmt::Display for Package {
     }
 }
 
-/// A program that tests run.
+/// A program that tests run, or a library that they load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Program {
     /// The file name of the executable. For conda-forge, its path, which starts with the package:
-    /// `redis-server-8/bin/redis-server`.
+    /// `redis-server-8/bin/redis-server`. For a library, one of its files: `.jar`, `.json`, `.py` or `.so`.
     pub command: &'static str,
     /// The package that contains it.
     pub package: Package,
@@ -53,6 +53,8 @@ pub struct BackendNeeds {
     pub crates: &'static [&'static str],
     /// Programs that the tests run themselves.
     pub programs: &'static [Program],
+    /// Programs and libraries that only the full tier uses, such as the clients of other languages.
+    pub further_programs: &'static [Program],
     /// The names of its servers in [`crate::servers::SERVERS`].
     pub servers: &'static [&'static str],
     /// Servers that only the full tier uses: other versions and configurations.
@@ -60,6 +62,11 @@ pub struct BackendNeeds {
 }
 
 impl BackendNeeds {
+    /// Returns the programs of a tier.
+    pub fn programs_of(&self, full: bool) -> impl Iterator<Item = &'static Program> {
+        self.programs.iter().chain(if full { self.further_programs } else { &[] })
+    }
+
     /// Returns the servers of a tier.
     pub fn servers_of(&self, full: bool) -> impl Iterator<Item = &'static str> {
         let further = if full { self.further_servers } else { &[] };
@@ -68,7 +75,40 @@ impl BackendNeeds {
 }
 
 /// `flock(1)`, which must exclude holders of the file backend.
-const FLOCK: Program = Program { command: "flock", package: Package::Debian("util-linux"), also_in: &[] };
+pub const FLOCK: Program = Program { command: "flock", package: Package::Debian("util-linux"), also_in: &[] };
+
+/// Node.js.
+pub const NODE: Program = Program { command: "node", package: Package::Debian("nodejs"), also_in: &[] };
+
+/// The Redlock client for Node.js.
+pub const NODE_REDLOCK: Program =
+    Program { command: "redlock/package.json", package: Package::Npm("redlock@5.0.0-beta.2"), also_in: &[] };
+
+const IOREDIS: Program =
+    Program { command: "ioredis/package.json", package: Package::Npm("ioredis@5.4.1"), also_in: &[] };
+
+const REDIS_PY: Program = Program {
+    command: "redis/lock.py",
+    package: Package::Debian("python3-redis"),
+    also_in: &["/usr/lib/python3/dist-packages"],
+};
+
+/// The compiler that `java` needs to run a source file.
+pub const JDK: Program = Program { command: "javac", package: Package::Debian("default-jdk-headless"), also_in: &[] };
+
+/// The lock recipes of Apache Curator. Their dependencies are in the same directory.
+pub const CURATOR: Program = Program {
+    command: "curator-recipes.jar",
+    package: Package::Debian("libcurator-recipes-java"),
+    also_in: &["/usr/share/java"],
+};
+
+/// Gives one process its own hosts file.
+pub const NSS_WRAPPER: Program = Program {
+    command: "libnss_wrapper.so",
+    package: Package::Debian("libnss-wrapper"),
+    also_in: &["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu"],
+};
 
 /// Sets the wall clock of servers.
 pub(crate) const FAKETIME: Program =
@@ -84,6 +124,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         backend: "memory",
         crates: &["pilotman-core", "pilotman-conformance"],
         programs: &[],
+        further_programs: &[],
         servers: &[],
         further_servers: &[],
     },
@@ -91,6 +132,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         backend: "file",
         crates: &["pilotman-file", "pilotman", "pilotman-cli"],
         programs: if cfg!(target_os = "linux") { &[FLOCK] } else { &[] },
+        further_programs: &[],
         servers: &[],
         further_servers: &[],
     },
@@ -99,6 +141,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         backend: "oracle",
         crates: &["pilotman-session", "pilotman-testkit-oracle", "pilotman-oracle", "pilotman"],
         programs: &[],
+        further_programs: &[],
         servers: &[],
         further_servers: &[],
     },
@@ -106,6 +149,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         backend: "os",
         crates: &["pilotman-os", "pilotman", "pilotman-cli"],
         programs: &[],
+        further_programs: &[],
         servers: &[],
         further_servers: &[],
     },
@@ -113,6 +157,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         backend: "redis",
         crates: &["pilotman-redis", "pilotman", "pilotman-cli"],
         programs: if cfg!(target_os = "linux") { &[FAKETIME] } else { &[] },
+        further_programs: if cfg!(target_os = "linux") { &[REDIS_PY, NODE, NODE_REDLOCK, IOREDIS] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["redis", "redlock"] } else { &[] },
         further_servers: if cfg!(target_os = "linux") {
             &["redis-tls", "redis-sentinel", "redis-cluster", "redis-oldest", "redis-newest", "valkey-newest"]
@@ -124,6 +169,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         backend: "redlock",
         crates: &["pilotman-redis", "pilotman", "pilotman-cli"],
         programs: if cfg!(target_os = "linux") { &[FAKETIME] } else { &[] },
+        further_programs: if cfg!(target_os = "linux") { &[NODE, NODE_REDLOCK, IOREDIS] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["redis", "redlock"] } else { &[] },
         further_servers: if cfg!(target_os = "linux") { &["redis-sentinel"] } else { &[] },
     },
@@ -131,6 +177,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         backend: "postgres",
         crates: &["pilotman-session", "pilotman-postgres", "pilotman", "pilotman-cli"],
         programs: if cfg!(target_os = "linux") { &[PGBOUNCER] } else { &[] },
+        further_programs: &[],
         servers: if cfg!(target_os = "linux") { &["postgres"] } else { &[] },
         further_servers: if cfg!(target_os = "linux") {
             &["postgres-oldest", "postgres-newest", "pgbouncer"]
@@ -143,6 +190,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         backend: "mssql",
         crates: &["pilotman-session", "pilotman-testkit-mssql", "pilotman-mssql", "pilotman", "pilotman-cli"],
         programs: &[],
+        further_programs: &[],
         servers: &[],
         further_servers: &[],
     },
@@ -150,6 +198,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         backend: "mysql",
         crates: &["pilotman-session", "pilotman-mysql", "pilotman", "pilotman-cli"],
         programs: &[],
+        further_programs: &[],
         servers: if cfg!(target_os = "linux") { &["mariadb"] } else { &[] },
         further_servers: if cfg!(target_os = "linux") { &["mysql"] } else { &[] },
     },
@@ -157,6 +206,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         backend: "zookeeper",
         crates: &["pilotman-zookeeper", "pilotman", "pilotman-cli"],
         programs: &[],
+        further_programs: if cfg!(target_os = "linux") { &[JDK, CURATOR, NSS_WRAPPER] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["zookeeper"] } else { &[] },
         further_servers: if cfg!(target_os = "linux") { &["zookeeper-ensemble"] } else { &[] },
     },
@@ -164,6 +214,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         backend: "azure",
         crates: &["pilotman-azure", "pilotman", "pilotman-cli"],
         programs: &[],
+        further_programs: &[],
         servers: if cfg!(target_os = "linux") { &["azurite"] } else { &[] },
         further_servers: &[],
     },
@@ -186,7 +237,11 @@ fn find_in(program: &Program, directories: impl Iterator<Item = PathBuf>) -> Opt
     directories
         .chain(program.also_in.iter().map(PathBuf::from))
         .flat_map(|directory| candidates(&directory, program.command))
-        .find(|candidate| is_executable(candidate))
+        .find(|candidate| is_executable(candidate) || is_library(candidate))
+}
+
+fn is_library(path: &Path) -> bool {
+    matches!(path.extension().and_then(OsStr::to_str), Some("jar" | "json" | "py" | "so")) && path.is_file()
 }
 
 fn candidates(directory: &Path, command: &str) -> Vec<PathBuf> {

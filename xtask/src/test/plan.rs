@@ -38,7 +38,7 @@ fn missing_of<'a>(
     let mut missing = Missing::default();
     let mut seen = BTreeSet::new();
     for needs in backends {
-        for program in needs.programs.iter().filter(|program| !installed(program)) {
+        for program in needs.programs_of(full).filter(|program| !installed(program)) {
             missing.require(*program, format!("the {} tests", needs.backend));
         }
         for kind in needs.servers_of(full).filter_map(&find).filter(|kind| seen.insert(kind.name)) {
@@ -102,8 +102,14 @@ mod tests {
 
     const CLIENT: Program = Program { command: "db-client", package: Package::Debian("db-tools"), also_in: &[] };
     const SERVER: Program = Program { command: "db-server", package: Package::Npm("db@1.2.3"), also_in: &[] };
-    const BACKEND: BackendNeeds =
-        BackendNeeds { backend: "db", crates: &[], programs: &[CLIENT], servers: &[], further_servers: &["db-server"] };
+    const BACKEND: BackendNeeds = BackendNeeds {
+        backend: "db",
+        crates: &[],
+        programs: &[CLIENT],
+        further_programs: &[],
+        servers: &[],
+        further_servers: &["db-server"],
+    };
 
     fn never(_: &Scratch) -> std::io::Result<Started> {
         Err(std::io::Error::other("not started by these tests"))

@@ -1,4 +1,4 @@
-//! What the conformance runs share.
+//! The fixture of the conformance runs.
 
 use std::any::Any;
 use std::time::{Duration, Instant};
@@ -11,21 +11,20 @@ use pilotman_zookeeper::zookeeper_client::{Client, Error};
 use pilotman_zookeeper::{Layout, ZooKeeper, ZooKeeperBackend};
 use tokio::runtime::Runtime;
 
-/// How long a server keeps the session of a process that is gone. One request may take a sixth of it: on a busy machine
-/// it must not be too short.
+/// The session timeout. One request may take a sixth of it, so it must allow for a busy machine.
 const SESSION: Duration = Duration::from_secs(10);
-/// The same where three servers have to agree.
+/// The session timeout on an ensemble.
 const SESSION_OF_ENSEMBLE: Duration = Duration::from_secs(12);
 
 /// Where a run keeps its locks: `<ports, separated by dots>-<random>`.
-struct Place {
+struct Namespace {
     addresses: Vec<String>,
     directory: String,
 }
 
-impl Place {
+impl Namespace {
     fn parse(place: &str) -> Self {
-        // Before a server is there, the suite only asks what the backend claims.
+        // The suite reads the capabilities before it starts a server.
         let (ports, random) = place.split_once('-').unwrap_or(("1", ""));
         let addresses = ports.split('.').map(|port| format!("127.0.0.1:{port}")).collect();
         Self { addresses, directory: format!("/run-{random}") }
@@ -46,14 +45,14 @@ struct Other {
 }
 
 impl Other {
-    fn new(place: &Place) -> Self {
+    fn new(place: &Namespace) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let connector = Client::connector().with_session_timeout(Duration::from_secs(30));
         let client = runtime.block_on(connector.connect(&place.addresses.join(","))).expect("the server answers");
         Self { runtime, client }
     }
 
-    /// As the leader knows them: another member may be behind.
+    /// Returns the children that the leader knows. Another member may lag behind.
     fn children(&self, path: &str) -> Vec<String> {
         self.runtime.block_on(self.client.sync("/")).expect("the leader answers");
         match self.runtime.block_on(self.client.list_children(path)) {
@@ -64,12 +63,12 @@ impl Other {
     }
 }
 
-/// A server of the test kit, or `None` if its tests are to be left out.
+/// Returns the fixture for a server of the test kit, or `None` if its tests are skipped.
 pub(crate) fn of(name: &'static str, server: &'static str, layout: Layout) -> Option<UnderTest> {
     if is_skipped(server) {
         return None;
     }
-    let under_test = UnderTest::new(name, move |place| Place::parse(place).connect(layout))
+    let under_test = UnderTest::new(name, move |place| Namespace::parse(place).connect(layout))
         .each_case(move || {
             let ports: Vec<String> = shared(server).expect(server).ports().iter().map(ToString::to_string).collect();
             (format!("{}-{}", ports.join("."), unique()), Box::new(()) as Box<dyn Any>)
@@ -82,28 +81,36 @@ pub(crate) fn of(name: &'static str, server: &'static str, layout: Layout) -> Op
     Some(under_test)
 }
 
-/// As an administrator does who removes a node.
+/// Deletes the holder's node, like an administrator.
 fn lose(hold: &LoseHold<'_>) -> bool {
     if hold.primitive != Primitive::Mutex {
         return false;
     }
-    let other = Other::new(&Place::parse(hold.place));
+    let other = Other::new(&Namespace::parse(hold.place));
     let mut nodes = other.children(hold.physical);
     nodes.sort_by_key(|name| name.rsplit_once("lock-").map(|(_, number)| number.to_owned()));
     let Some(first) = nodes.first() else { return false };
     other.runtime.block_on(other.client.delete(&format!("{}/{first}", hold.physical), None)).is_ok()
 }
 
-/// What killed processes left ends with their sessions.
+/// Waits until no holder or waiter is left. Nodes of killed processes end with their sessions.
 fn nothing_left(place: &str) {
-    let place = Place::parse(place);
+    let place = Namespace::parse(place);
     let other = Other::new(&place);
     let start = Instant::now();
     loop {
         let left: Vec<String> = other
             .children(&place.directory)
             .into_iter()
-            .filter(|lock| !other.children(&format!("{}/{lock}", place.directory)).is_empty())
+            .filter(|lock| {
+                let path = format!("{}/{lock}", place.directory);
+                // The servers delete the empty containers of Curator's semaphore only once a minute.
+                let is_empty_container = |child: &String| {
+                    ["locks", "leases"].contains(&child.as_str())
+                        && other.children(&format!("{path}/{child}")).is_empty()
+                };
+                !other.children(&path).iter().all(is_empty_container)
+            })
             .collect();
         if left.is_empty() {
             return;

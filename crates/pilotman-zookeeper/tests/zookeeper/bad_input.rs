@@ -1,4 +1,4 @@
-//! What can't work gets a clear error, in time, and leaves nothing.
+//! Invalid configurations fail promptly with a clear error, and leave no nodes.
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ async fn refusal(locks: &Locks) -> pilotman_core::Error {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_member_can_be_reached() {
+async fn unreachable_members_are_named_in_error() {
     // Reserved ports: nobody listens there.
     let locks = locks_of(ZooKeeper::hosts(["127.0.0.1:1", "127.0.0.1:2"]).unwrap());
     let error = refusal(&locks).await;
@@ -30,7 +30,7 @@ async fn no_member_can_be_reached() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_says_nothing_is_bounded_by_the_time_out_of_the_acquire() {
+async fn acquire_times_out_on_silent_member() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let locks = locks_of(options(silent.local_addr().unwrap().port()).connect_timeout(ms(1500)));
     let start = Instant::now();
@@ -46,7 +46,7 @@ async fn a_member_that_says_nothing_is_bounded_by_the_time_out_of_the_acquire() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_chroot_that_is_not_there() {
+async fn missing_chroot_is_an_error() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("chroot"));
     let path = format!("/{name}");
@@ -54,19 +54,18 @@ async fn a_chroot_that_is_not_there() {
     let error = refusal(&with_chroot()).await;
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("chroot"), "{error}");
-    assert!(client.check_stat(&path).await.unwrap().is_none(), "it was not made");
+    assert!(client.check_stat(&path).await.unwrap().is_none(), "it was not created");
     make(&client, &path).await;
     let locks = with_chroot();
     let guard = locks.mutex("m").acquire().await.unwrap();
     assert_eq!(children(&client, &format!("{path}/m")).await.len(), 1, "all happens below it");
-    // It goes while it is used.
     guard.release().await.unwrap();
     locks.close().await;
     client.delete(&path, None).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_time_out_that_the_servers_don_t_allow() {
+async fn session_timeout_above_server_limit_is_an_error() {
     let server = Server::start(&["maxSessionTimeout=2000"]).unwrap();
     let error = refusal(&locks_of(options(server.port()))).await;
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
@@ -74,7 +73,7 @@ async fn a_session_time_out_that_the_servers_don_t_allow() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn authentication_that_no_server_knows() {
+async fn unknown_auth_scheme_is_an_error() {
     let port = zookeeper();
     let error = refusal(&locks_of(options(port).auth("no-such-scheme", "hunter2"))).await;
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
@@ -94,7 +93,7 @@ async fn the_longest_names_fit_into_packets() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_is_used_where_it_is_asked_for() {
+async fn tls_needs_a_trusted_certificate() {
     let server = Server::start_with(Security::Tls, &[]).unwrap();
     let ca = std::fs::read(server.certificates().ca).unwrap();
     let secure = |host: &str| {
@@ -107,20 +106,20 @@ async fn tls_is_used_where_it_is_asked_for() {
     assert!(plain.mutex("m").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
     plain.mutex("m").acquire().await.unwrap().release().await.unwrap();
-    // A certificate of nobody who is trusted.
+    // The authority is not trusted.
     let error = refusal(&locks_of(secure("localhost").tls())).await;
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("UnknownIssuer") && error.to_string().contains("ca-file"), "{error}");
-    // No TLS where it is needed, and TLS where there is none.
+    // The client sends plain text to the TLS port.
     let error = refusal(&locks_of(options(server.secure_port().unwrap()).connect_timeout(ms(1500)))).await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     locks.close().await;
     plain.close().await;
 }
 
-/// The driver connects by itself, and has to be given the new authority.
+/// The driver reconnects by itself, so it must receive the new authority.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_authority_that_is_replaced_costs_no_hold() {
+async fn hold_survives_replaced_authority() {
     let mut server = Server::start_with(Security::Tls, &[]).unwrap();
     let files = server.certificates();
     let (ca, directory) = (files.ca.clone(), files.ca.parent().unwrap());
@@ -139,13 +138,13 @@ async fn an_authority_that_is_replaced_costs_no_hold() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sasl_is_used_where_it_is_asked_for() {
+async fn sasl_needs_the_right_password() {
     let server = Server::start_with(Security::Sasl, &[]).unwrap();
     let as_user = |password: &str| options(server.port()).sasl_digest_md5(SASL_USER, password);
     let own = AccessControl::parse(&format!("sasl:{SASL_USER}:cdrwa")).unwrap();
     let locks = locks_of(as_user(SASL_PASSWORD).acl([own]).unwrap());
     let guard = locks.mutex("m").acquire().await.unwrap();
-    // Each connection shows it anew.
+    // Each connection authenticates.
     let other = locks_of(as_user(SASL_PASSWORD));
     assert!(other.mutex("m").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
@@ -162,14 +161,14 @@ async fn sasl_is_used_where_it_is_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_allows_shorter_sessions_than_the_others() {
+async fn lowest_member_limit_caps_leases() {
     let port = zookeeper();
     let short = Server::start(&["maxSessionTimeout=6000"]).unwrap();
     let both = || {
         let zookeeper = ZooKeeper::hosts([format!("127.0.0.1:{port}"), short.address()]).unwrap();
         zookeeper.session_timeout(ms(9000)).connect_timeout(ms(20_000))
     };
-    // With a session at the other one, which agrees to what was asked for.
+    // Get a session on the server that allows the requested timeout.
     let mut sessions = (0..50).map(|_| locks_of(both()));
     let locks = loop {
         let locks = sessions.next().expect("one of them is at the other server");
@@ -179,7 +178,7 @@ async fn a_member_that_allows_shorter_sessions_than_the_others() {
         }
     };
     let name = unique("short");
-    eventually("it is found out", || async {
+    eventually("the limit is detected", || async {
         match locks.mutex(&name).acquire().await {
             Ok(guard) => {
                 guard.release().await.unwrap();
@@ -189,7 +188,7 @@ async fn a_member_that_allows_shorter_sessions_than_the_others() {
                 assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
                 let text = error.to_string();
                 if !text.contains(&short.address()) {
-                    // It was asked for anew meanwhile, at the other server.
+                    // A new session was opened on the other server meanwhile.
                     return false;
                 }
                 assert!(text.contains("maxSessionTimeout"), "{text}");
@@ -198,7 +197,7 @@ async fn a_member_that_allows_shorter_sessions_than_the_others() {
         }
     })
     .await;
-    // What the shorter session can keep is to be had.
+    // A lease that fits the shorter session still works.
     locks.mutex(&name).lease(ms(1500)).acquire().await.unwrap().release().await.unwrap();
     let findings = locks.diagnose().await.unwrap();
     let at_short = |finding: &&pilotman_core::backend::Finding| finding.to_string().contains(&short.address());

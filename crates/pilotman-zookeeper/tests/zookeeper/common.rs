@@ -9,7 +9,7 @@ use pilotman_testkit::servers::shared;
 use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode, Error};
 use pilotman_zookeeper::{ZooKeeper, ZooKeeperBackend};
 
-/// Longer than anything here takes that works.
+/// Longer than any successful step takes.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
 pub(crate) const fn ms(millis: u64) -> Duration {
@@ -21,14 +21,14 @@ pub(crate) fn zookeeper() -> u16 {
     shared("zookeeper").unwrap().ports()[0]
 }
 
-/// A name that nobody else uses at the server.
+/// Returns a unique name.
 pub(crate) fn unique(name: &str) -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_nanos();
     format!("{name}-{now:x}-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// The server at this port; sessions of 9 s, which a busy machine keeps.
+/// Returns options for this port. Sessions of 9 s survive a busy machine.
 pub(crate) fn options(port: u16) -> ZooKeeper {
     let zookeeper = ZooKeeper::host(format!("127.0.0.1:{port}")).unwrap();
     zookeeper.session_timeout(ms(9000)).connect_timeout(ms(20_000))
@@ -50,7 +50,7 @@ pub(crate) async fn client(port: u16) -> Client {
     connector.connect(&format!("127.0.0.1:{port}")).await.expect("the server answers")
 }
 
-/// The children of a node; none if it is not there.
+/// Returns the sorted children of a node, or none if it doesn't exist.
 pub(crate) async fn children(client: &Client, path: &str) -> Vec<String> {
     match client.list_children(path).await {
         Ok(mut children) => {
@@ -62,32 +62,32 @@ pub(crate) async fn children(client: &Client, path: &str) -> Vec<String> {
     }
 }
 
-/// Makes a node that stays.
+/// Creates a persistent node.
 pub(crate) async fn make(client: &Client, path: &str) {
     client.create(path, b"", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
 }
 
 /// Waits for the condition.
-pub(crate) async fn eventually<F: Future<Output = bool>>(what: &str, mut is_so: impl FnMut() -> F) {
+pub(crate) async fn eventually<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
     let start = Instant::now();
-    while !is_so().await {
+    while !condition().await {
         assert!(start.elapsed() < LONG, "{what}: not within {LONG:?}");
         tokio::time::sleep(ms(10)).await;
     }
 }
 
-/// Waits until so many nodes stand below a lock's node.
+/// Waits until the node has `count` children.
 pub(crate) async fn queued(client: &Client, path: &str, count: usize) {
     eventually("the queue is as long as it should be", || async { children(client, path).await.len() == count }).await;
 }
 
-/// Begins to wait for a lock; the result comes with the time of the grant.
+/// Spawns a waiter, which returns its guard and the time of the grant.
 pub(crate) fn waiter(lock: &Lock) -> tokio::task::JoinHandle<Result<(Guard, Instant)>> {
     let lock = lock.clone();
     tokio::spawn(async move { lock.acquire().await.map(|guard| (guard, Instant::now())) })
 }
 
-/// What the waiter gets.
+/// Waits until the waiter has the lock.
 pub(crate) async fn granted(waiter: tokio::task::JoinHandle<Result<(Guard, Instant)>>) -> (Guard, Instant) {
     tokio::time::timeout(LONG, waiter).await.expect("it gets the lock in time").expect("no panic").expect("no error")
 }

@@ -1,4 +1,4 @@
-//! What the doctor sees.
+//! The findings of the doctor.
 
 use pilotman_core::backend::{Finding, Severity};
 use pilotman_testkit::findings::assert_all_made;
@@ -27,7 +27,7 @@ async fn a_single_open_server_is_fine_with_notes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_time_out_below_the_servers_bounds_is_a_warning() {
+async fn timeout_below_server_limit_is_a_warning() {
     let server = Server::start(&["minSessionTimeout=9000", "tickTime=4000"]).unwrap();
     let findings = locks_of(options(server.port()).session_timeout(ms(3000))).diagnose().await.unwrap();
     let finding = find(&findings, "session time-out");
@@ -49,14 +49,14 @@ async fn missing_rights_are_a_problem() {
     let finding = find(&findings, "rights");
     assert_eq!(finding.severity, Severity::Problem);
     assert!(finding.what.contains("may not create"), "{finding}");
-    // A directory that is not there yet has to be made.
+    // A missing directory is fine if the client may create it.
     let findings = locks_of(options(port).directory(format!("/{name}/new/deep")).unwrap()).diagnose().await.unwrap();
     assert_eq!(find(&findings, "rights").severity, Severity::Fine, "{findings:#?}");
 }
 
-/// The rights that the page asks for.
+/// These are the documented permissions.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_user_who_may_create_and_delete_can_use_all_locks() {
+async fn documented_permissions_suffice() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("least"));
     let least =
@@ -77,7 +77,7 @@ async fn a_user_who_may_create_and_delete_can_use_all_locks() {
     locks.close().await;
 }
 
-/// Access control lists say nothing of the one who stands above them.
+/// Access control lists don't apply to the superuser.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_superuser_has_all_rights() {
     let server =
@@ -93,7 +93,7 @@ async fn the_superuser_has_all_rights() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_authenticates_is_known_and_told_of_open_wires() {
+async fn digest_without_tls_is_a_warning() {
     let port = zookeeper();
     let name = unique("auth");
     let ours = || options(port).digest("me", "hunter2").directory(format!("/{name}")).unwrap();
@@ -110,7 +110,7 @@ async fn who_authenticates_is_known_and_told_of_open_wires() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_servers_that_are_no_ensemble_are_a_problem() {
+async fn two_standalone_servers_are_a_problem() {
     let port = zookeeper();
     let other = Server::start(&[]).unwrap();
     let hosts = [format!("127.0.0.1:{port}"), other.address()];
@@ -132,24 +132,20 @@ async fn a_member_that_does_not_answer_is_a_warning() {
     assert!(of(Severity::Fine).unwrap().to_string().contains(&port.to_string()), "{findings:#?}");
 }
 
-/// How each finding that asks for something was made to appear, and to vanish: on servers here, beside the tests of ensembles
-/// and of bad input.
-const MADE: [(&str, &str, &str); 8] = [
+/// Each finding, the setup that triggers it, and the setup that clears it. Some are tested in `ensemble` and
+/// `bad_input`.
+const TESTED: [(&str, &str, &str); 8] = [
     ("access", "a list that lets everybody do everything", "auth::cdrwa"),
-    ("bounds", "a member with a shorter maxSessionTimeout; TLS, by which it can't be asked", "one that agrees"),
-    ("ensemble", "two servers that are alone; one server", "all members of one ensemble"),
-    ("members", "a port where nobody listens; TLS, by which it can't be asked", "a server there"),
-    (
-        "rights",
-        "a node without the right to create; local sessions; the directory's nodes are taken for granted",
-        "another user",
-    ),
+    ("bounds", "a member with a shorter maxSessionTimeout; TLS", "one that agrees"),
+    ("ensemble", "two standalone servers; one server", "all members of one ensemble"),
+    ("members", "a port where nobody listens; TLS", "a server there"),
+    ("rights", "a node without the right to create; local sessions; assume-path-exists", "another user"),
     ("secrets", "a digest without TLS", "TLS, or none"),
-    ("session time-out", "minSessionTimeout above what is asked for", "below"),
+    ("session time-out", "minSessionTimeout above the requested timeout", "below"),
     ("tick", "a tick of 4 s for a session of 3 s", "one of 0.2 s"),
 ];
 
 #[test]
-fn each_finding_was_made_to_appear_and_to_vanish() {
-    assert_all_made(env!("CARGO_MANIFEST_DIR"), &MADE);
+fn each_finding_has_a_test() {
+    assert_all_made(env!("CARGO_MANIFEST_DIR"), &TESTED);
 }

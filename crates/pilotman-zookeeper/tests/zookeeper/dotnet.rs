@@ -16,8 +16,8 @@ async fn test_does_not_attempt_to_create_or_delete_existing_node() {
     let locks = locks_of(options(port).assume_path_exists(true));
     let error = locks.mutex(&name).acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
-    assert!(error.to_string().contains("is not there"), "{error}");
-    assert!(client.check_stat(&path).await.unwrap().is_none(), "it was not made");
+    assert!(error.to_string().contains("does not exist"), "{error}");
+    assert!(client.check_stat(&path).await.unwrap().is_none(), "it was not created");
     make(&client, &path).await;
     for guard in [
         locks.mutex(&name).acquire().await.unwrap(),
@@ -33,16 +33,16 @@ async fn test_does_not_attempt_to_create_or_delete_existing_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_made_for_a_lock_goes_when_it_is_empty() {
+async fn empty_lock_node_is_deleted() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("made"));
     let path = format!("/{name}");
     let locks = locks(port);
     locks.mutex(&name).acquire().await.unwrap().release().await.unwrap();
-    eventually("the node goes", || async { client.check_stat(&path).await.unwrap().is_none() }).await;
+    eventually("the node is deleted", || async { client.check_stat(&path).await.unwrap().is_none() }).await;
     locks.mutex(&name).acquire().await.unwrap().release().await.unwrap();
     locks.close().await;
-    assert!(client.check_stat(&path).await.unwrap().is_none(), "at the end it goes at once");
+    assert!(client.check_stat(&path).await.unwrap().is_none(), "a close deletes it at once");
 }
 
 #[test]
@@ -50,14 +50,14 @@ fn test_get_safe_name() {
     let backend =
         |directory: &str| ZooKeeperBackend::new(ZooKeeper::host("h").unwrap().directory(directory).unwrap()).unwrap();
     let locks = pilotman_core::Locks::new(backend("/"));
-    // NUL is in no name of any backend here.
+    // No backend allows NUL in a name.
     assert_eq!(locks.physical_name("abc\0", Primitive::Mutex).unwrap_err().kind(), ErrorKind::InvalidName);
     for name in ["/", ".", "..", "zookeeper"] {
         let path = locks.physical_name(name, Primitive::Mutex).unwrap();
         assert_ne!(path, format!("/{name}"), "{name:?}");
         assert_eq!(path.matches('/').count(), 1, "{path}");
     }
-    // The primitives are all called after their path.
+    // All primitives have the same path.
     for primitive in [Primitive::Mutex, Primitive::Read, Primitive::Write] {
         assert_eq!(locks.physical_name("abc", primitive).unwrap(), "/abc");
     }
@@ -78,7 +78,7 @@ async fn test_get_safe_name_with_control_characters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exact_names_are_refused_where_there_is_no_such_node() {
+async fn invalid_exact_name_is_rejected() {
     let locks = locks_of(options(1).names(NameRule::Exact));
     let error = locks.mutex("a/b").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidName, "{error}");
@@ -95,14 +95,14 @@ async fn test_custom_acl_and_auth() {
     let error = stranger.mutex(&name).acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("does not allow") && !error.to_string().contains("hunter2"), "{error}");
-    // Another one who has the password gets it in turn.
+    // Another client with the password gets the lock next.
     let other = locks_of(options(port).digest("me", "hunter2").acl([AccessControl::creator()]).unwrap());
     assert!(other.mutex(&name).try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
     other.mutex(&name).acquire().await.unwrap().release().await.unwrap();
     ours.close().await;
     other.close().await;
-    // Whoever was kept out is let in once the node is gone.
+    // The stranger can acquire once the protected node is gone.
     let gets_it = || async { matches!(stranger.mutex(&name).try_acquire().await, Ok(Some(_))) };
     eventually("the stranger gets it", gets_it).await;
     stranger.close().await;
@@ -120,7 +120,7 @@ async fn test_invalid_acl_does_not_corrupt_store() {
         assert!(error.to_string().contains("access control list"), "{error}");
         assert!(client.check_stat(&format!("/{name}")).await.unwrap().is_none(), "nothing is left");
     }
-    // Parents that could be made, though the node below them could not, are taken back.
+    // The same directory works with a valid list.
     make(&client, &format!("/{name}")).await;
     let locks = locks_of(options(port).directory(format!("/{name}")).unwrap());
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
@@ -144,7 +144,7 @@ async fn test_deep_directory_creation() {
     }
 }
 
-/// There the wait fails. Here it goes on, at the end of the queue, as with every backend.
+/// In .NET the wait fails. Here it continues at the end of the queue.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_throws_if_path_deleted_while_waiting() {
     let port = zookeeper();
@@ -200,7 +200,7 @@ async fn test_connection_pool_shares_and_closes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_as_the_dotnet_library_is_one_excludes_ours_and_is_excluded() {
+async fn dotnet_nodes_share_the_queues() {
     let port = zookeeper();
     let (client, name): (Client, _) = (client(port).await, unique("dotnet"));
     let path = format!("/{name}");
@@ -215,7 +215,7 @@ async fn a_holder_as_the_dotnet_library_is_one_excludes_ours_and_is_excluded() {
             format!("{prefix}{number}")
         }
     };
-    // It holds, we don't; then we do, and it stands behind us.
+    // First the .NET client holds the lock, then it waits.
     let theirs = node("lock-", b"").await;
     assert!(ours.mutex(&name).try_acquire().await.unwrap().is_none());
     let waiting = waiter(&ours.mutex(&name));
@@ -234,7 +234,7 @@ async fn a_holder_as_the_dotnet_library_is_one_excludes_ours_and_is_excluded() {
     let writer = node("write-", b"").await;
     assert!(ours.rw_lock(&name).try_read().await.unwrap().is_none(), "a waiting writer keeps readers out");
     client.delete(&writer, None).await.unwrap();
-    // What it waits for before it takes a permit: the mark of the one before it.
+    // A .NET waiter watches for this mark.
     let nodes = children(&client, &path).await;
     let ours_node = nodes.iter().find(|name| name.starts_with("semaphore-")).unwrap();
     assert_eq!(client.get_data(&format!("{path}/{ours_node}")).await.unwrap().0, b"ACQUIRED");
@@ -243,7 +243,7 @@ async fn a_holder_as_the_dotnet_library_is_one_excludes_ours_and_is_excluded() {
     assert!(ours.semaphore(&name, 2).try_acquire().await.unwrap().is_none());
     permit.release().await.unwrap();
     assert!(ours.semaphore(&name, 1).try_acquire().await.unwrap().is_none(), "it is the first now");
-    // A waiter behind one that has no permit yet hears of it when it has.
+    // A waiter wakes when its predecessor gets a permit.
     let second = node("semaphore-", b"").await;
     let waiting = waiter(&ours.semaphore(&name, 2));
     queued(&client, &path, 4).await;

@@ -17,7 +17,7 @@ fn of(ensemble: &Ensemble, session: Duration) -> Locks {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: 20 s; faults::a_restart_of_the_server_within_the_session_loses_nothing shows the same for one server"]
+#[ignore = "long: 20 s; faults::hold_survives_server_restart shows the same for one server"]
 async fn holds_and_waits_outlive_the_leader() {
     if is_skipped("zookeeper") {
         return;
@@ -49,7 +49,7 @@ async fn holds_and_waits_outlive_the_leader() {
     }
     for (wait, token) in waits.into_iter().zip(tokens) {
         let (guard, _) = granted(wait).await;
-        assert!(guard.token().unwrap() > token, "tokens go on over elections");
+        assert!(guard.token().unwrap() > token, "tokens increase over elections");
         guard.release().await.unwrap();
     }
 }
@@ -87,8 +87,8 @@ async fn local_sessions_that_are_upgraded_hold_locks() {
 /// A follower that is cut off from its leader answers reads and pings until it notices, which here takes twenty seconds. The
 /// session ends at the leader meanwhile.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: 20 s; faults::a_session_that_expires_behind_a_cut_is_told_before_others_hold shows the same for one server"]
-async fn a_hold_at_a_member_that_is_cut_off_is_told_lost_before_others_hold() {
+#[ignore = "long: 20 s; faults::expiry_is_reported_before_next_grant shows the same for one server"]
+async fn loss_on_isolated_member_is_reported_before_next_grant() {
     if is_skipped("zookeeper") {
         return;
     }
@@ -107,17 +107,17 @@ async fn a_hold_at_a_member_that_is_cut_off_is_told_lost_before_others_hold() {
     let others = of(&ensemble, Duration::from_secs(30));
     let guard = ours.mutex("m").acquire().await.unwrap();
     let lost = guard.lost();
-    let told = tokio::spawn(async move { (lost.await, Instant::now()) });
+    let reported = tokio::spawn(async move { (lost.await, Instant::now()) });
     let next = waiter(&others.mutex("m"));
     tokio::time::sleep(session / 2).await;
     assert!(!next.is_finished() && guard.ensure_held().is_ok());
     let link = &proxies[&(follower, leader)];
     link.requests(Flow::Hold);
     link.replies(Flow::Hold);
-    let (reason, told) = tokio::time::timeout(LONG, told).await.unwrap().unwrap();
+    let (reason, reported) = tokio::time::timeout(LONG, reported).await.unwrap().unwrap();
     assert_eq!(reason, LossReason::Expired);
     let (next, got) = granted(next).await;
-    assert!(told <= got, "told {:?} too late", told - got);
+    assert!(reported <= got, "reported {:?} too late", reported - got);
     next.ensure_held().unwrap();
     link.pass().unwrap();
     drop(guard);

@@ -1,4 +1,4 @@
-//! Networks and servers that fail: a hold is told lost before anybody else has it, and what passes loses nothing.
+//! Failing networks and servers: a loss is reported before the next grant, and a short fault loses nothing.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +10,8 @@ use crate::common::{
     LONG, client, eventually, granted, locks, locks_of, ms, options, queued, unique, waiter, zookeeper,
 };
 
-/// When the guard is told, in a task of its own.
-fn told(guard: &Guard) -> tokio::task::JoinHandle<(LossReason, Instant)> {
+/// Spawns a task that returns the reason and the time of the loss.
+fn reported(guard: &Guard) -> tokio::task::JoinHandle<(LossReason, Instant)> {
     let lost = guard.lost();
     tokio::spawn(async move { (lost.await, Instant::now()) })
 }
@@ -21,7 +21,7 @@ async fn reaches(guard: &Guard, state: HoldState) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_expires_behind_a_cut_is_told_before_others_hold() {
+async fn expiry_is_reported_before_next_grant() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("cut"));
     let proxy = Proxy::before(port).unwrap();
@@ -31,7 +31,7 @@ async fn a_session_that_expires_behind_a_cut_is_told_before_others_hold() {
         ours.rw_lock(&name).write().await.unwrap(),
         ours.semaphore(&name, 1).acquire().await.unwrap(),
     ];
-    let losses: Vec<_> = holds.iter().map(told).collect();
+    let losses: Vec<_> = holds.iter().map(reported).collect();
     let waits =
         [waiter(&others.mutex(&name)), waiter(others.rw_lock(&name).writer()), waiter(&others.semaphore(&name, 1))];
     queued(&client, &format!("/{name}"), 6).await;
@@ -39,26 +39,26 @@ async fn a_session_that_expires_behind_a_cut_is_told_before_others_hold() {
     proxy.replies(Flow::Hold);
     reaches(&holds[0], HoldState::AtRisk).await;
     for (loss, next) in losses.into_iter().zip(waits) {
-        let (reason, told) = tokio::time::timeout(LONG, loss).await.unwrap().unwrap();
+        let (reason, reported) = tokio::time::timeout(LONG, loss).await.unwrap().unwrap();
         let (next, got) = granted(next).await;
-        assert!(told <= got, "told {:?} too late", told - got);
+        assert!(reported <= got, "reported {:?} too late", reported - got);
         assert_eq!(reason, LossReason::Expired);
         next.ensure_held().unwrap();
         next.release().await.unwrap();
     }
-    // The network comes back: the old holder's release spares everybody.
+    // After the network returns, the old holder's release is harmless.
     proxy.pass().unwrap();
     for hold in holds {
         assert!(matches!(hold.release().await, Ok(Release::AlreadyLost(_))));
     }
-    // And it can go on, in a new session.
+    // The client continues in a new session.
     ours.mutex(&name).acquire().await.unwrap().release().await.unwrap();
     ours.close().await;
     others.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_short_cut_is_a_risk_and_no_loss() {
+async fn hold_survives_short_disconnection() {
     let port = zookeeper();
     let name = unique("short");
     let proxy = Proxy::before(port).unwrap();
@@ -94,11 +94,11 @@ async fn a_wait_outlives_cuts_and_sessions() {
     let waiting = waiter(&waits.mutex(&name));
     queued(&client, &path, 2).await;
     let before = crate::common::children(&client, &path).await;
-    // A cut within the session: the place is kept.
+    // The waiter keeps its node over a short cut.
     proxy.cut(Cut::Reset);
     tokio::time::sleep(ms(500)).await;
     assert_eq!(crate::common::children(&client, &path).await, before);
-    // A longer one: the session ends at the server, and with it the place.
+    // A long cut ends the session, which deletes the node.
     proxy.requests(Flow::Hold);
     proxy.replies(Flow::Hold);
     queued(&client, &path, 1).await;
@@ -114,34 +114,34 @@ async fn a_wait_outlives_cuts_and_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_server_is_a_risk_then_a_loss_and_hangs_nothing() {
+async fn frozen_server_loses_hold_and_blocks_no_caller() {
     let mut server = Server::start(&[]).unwrap();
     let name = unique("frozen");
     let ours = locks_of(options(server.port()).session_timeout(ms(3000)));
     let guard = ours.mutex(&name).acquire().await.unwrap();
-    let loss = told(&guard);
+    let loss = reported(&guard);
     server.freeze().unwrap();
     let frozen = Instant::now();
     reaches(&guard, HoldState::AtRisk).await;
-    // Time-outs are kept meanwhile.
+    // Timeouts still apply.
     let start = Instant::now();
     assert!(ours.mutex("other").try_acquire_for(ms(300)).await.map_or(true, |guard| guard.is_none()));
     assert!(start.elapsed() < ms(2300), "an acquire of 300 ms took {:?}", start.elapsed());
-    let (reason, told) = tokio::time::timeout(LONG, loss).await.unwrap().unwrap();
+    let (reason, reported) = tokio::time::timeout(LONG, loss).await.unwrap().unwrap();
     assert_eq!(reason, LossReason::Expired);
-    assert!(told - frozen < ms(3000), "told after the time-out: {:?}", told - frozen);
+    assert!(reported - frozen < ms(3000), "reported after the timeout: {:?}", reported - frozen);
     server.thaw().unwrap();
     drop(guard);
     let next = locks(server.port());
     let (guard, _) = granted(waiter(&next.mutex(&name))).await;
     guard.release().await.unwrap();
-    // The first one finds its way back.
+    // The first client reconnects.
     let (guard, _) = granted(waiter(&ours.mutex(&name))).await;
     guard.release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_of_the_server_within_the_session_loses_nothing() {
+async fn hold_survives_server_restart() {
     let mut server = Server::start(&[]).unwrap();
     let name = unique("restart");
     let zookeeper = crate::common::options(server.port()).session_timeout(Duration::from_secs(40));
@@ -154,12 +154,12 @@ async fn a_restart_of_the_server_within_the_session_loses_nothing() {
     assert!(others.mutex(&name).try_acquire().await.unwrap().is_none());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     let next = others.mutex(&name).acquire().await.unwrap();
-    assert!(next.token().unwrap() > token, "tokens go on over a restart");
+    assert!(next.token().unwrap() > token, "tokens increase over a restart");
     next.release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_close_and_a_drop_don_t_wait_for_a_server_that_is_gone() {
+async fn close_ends_while_server_is_frozen() {
     let mut server = Server::start(&[]).unwrap();
     let ours = locks(server.port());
     let guard = ours.mutex("m").acquire().await.unwrap();
@@ -170,9 +170,9 @@ async fn a_close_and_a_drop_don_t_wait_for_a_server_that_is_gone() {
     assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
 }
 
-/// As one that is stopped: it has its place until its session ends, and is named as long as it is in the way.
+/// A silent waiter keeps its node until its session ends. It is listed as the holder while it blocks others.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiter_that_is_silent_holds_others_up_no_longer_than_its_session() {
+async fn silent_waiter_blocks_others_only_until_session_ends() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("silent"));
     let proxy = Proxy::before(port).unwrap();

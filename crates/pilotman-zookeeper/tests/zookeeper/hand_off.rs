@@ -1,4 +1,4 @@
-//! Who is woken, and what that costs.
+//! The cost of a hand-off.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 
 use crate::common::{client, granted, locks_of, options, queued, waiter};
 
-/// As many packets as this has a hand-off at most: a deletion, two looks, and what is in between.
+/// The most packets of one hand-off: a deletion, two reads, and some slack.
 const PACKETS: u64 = 6;
-/// Packets that have nothing to do with hand-offs: heartbeats of as many sessions, while the test runs.
+/// An allowance for the heartbeats of all sessions.
 const NOISE: u64 = 150;
 
-/// Hands a lock from each of these sessions to the next, and counts what the server gets meanwhile.
+/// Hands a lock from each session to the next, and counts the packets that the server receives.
 async fn packets(server: &Server, sessions: usize) -> u64 {
     let client = client(server.port()).await;
     let name = format!("of-{sessions}");
@@ -37,13 +37,13 @@ async fn packets(server: &Server, sessions: usize) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hand_off_costs_the_same_however_many_wait() {
+async fn hand_off_cost_is_independent_of_waiters() {
     let server = Server::start(&[]).unwrap();
     for sessions in [3, 40] {
         let packets = packets(&server, sessions).await;
         let hand_offs = sessions as u64 - 1;
         println!("{hand_offs} hand-offs: {packets} packets");
-        // Had each woken everybody, these would be some 40 * 40 / 2 more.
+        // Waking all waiters would add about 40 * 40 / 2 packets.
         assert!(packets <= hand_offs * PACKETS + NOISE, "{hand_offs} hand-offs took {packets} packets");
     }
 }

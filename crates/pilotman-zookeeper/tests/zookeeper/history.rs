@@ -1,4 +1,4 @@
-//! What everybody believed to hold, while the network misbehaves: never two at a time.
+//! Holds never overlap on a faulty network.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ const CLIENTS: usize = 4;
 const TIME: Duration = Duration::from_secs(15);
 const SESSION: Duration = Duration::from_millis(1500);
 
-/// From when until when somebody believed to hold, and its token.
+/// The time during which a guard reported a hold, and its token.
 #[derive(Debug, Clone, Copy)]
 struct Held {
     from: Instant,
@@ -20,7 +20,7 @@ struct Held {
     token: u64,
 }
 
-/// Takes the lock again and again, and keeps it for a while, or until it is lost.
+/// Acquires the lock repeatedly, and keeps it for a while or until it is lost.
 async fn contend(client: usize, locks: Locks, name: String, end: Instant, history: Arc<Mutex<Vec<Held>>>) {
     let mutex = locks.mutex(&name);
     let mut pause = client as u64;
@@ -31,7 +31,7 @@ async fn contend(client: usize, locks: Locks, name: String, end: Instant, histor
         let keep = ms(if pause.is_multiple_of(7) { 2500 } else { pause });
         let mut until = from;
         loop {
-            // Before it is asked: between the answer and now, anything may happen.
+            // Take the time first: the hold may be lost right after the check.
             let now = Instant::now();
             if guard.ensure_held().is_err() {
                 break;
@@ -48,8 +48,8 @@ async fn contend(client: usize, locks: Locks, name: String, end: Instant, histor
     locks.close().await;
 }
 
-/// Does something to one of the connections, by turns.
-async fn misbehave(proxies: &[Proxy], end: Instant) {
+/// Injects faults into one connection at a time.
+async fn inject_faults(proxies: &[Proxy], end: Instant) {
     let mut turn: u64 = 7;
     while Instant::now() < end {
         turn = (turn * 1103 + 12_345) % 65_537;
@@ -72,8 +72,8 @@ async fn misbehave(proxies: &[Proxy], end: Instant) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: 20 s; faults::a_session_that_expires_behind_a_cut_is_told_before_others_hold shows the same for one cut"]
-async fn never_two_believe_to_hold_under_a_network_that_misbehaves() {
+#[ignore = "long: 20 s; faults::expiry_is_reported_before_next_grant shows the same for one cut"]
+async fn holds_never_overlap_on_faulty_network() {
     let port = zookeeper();
     let (witness, name) = (client(port).await, unique("history"));
     let proxies: Vec<Proxy> = (0..CLIENTS).map(|_| Proxy::before(port).unwrap()).collect();
@@ -86,7 +86,7 @@ async fn never_two_believe_to_hold_under_a_network_that_misbehaves() {
             tokio::spawn(contend(at, locks, name.clone(), end, history.clone()))
         })
         .collect();
-    misbehave(&proxies, end).await;
+    inject_faults(&proxies, end).await;
     for client in clients {
         client.await.unwrap();
     }

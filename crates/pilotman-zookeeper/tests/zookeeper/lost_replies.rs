@@ -1,4 +1,4 @@
-//! The server did it, and we don't hear of it.
+//! The server executes a request, but its reply is lost.
 
 use pilotman_core::Release;
 use pilotman_testkit::proxy::Proxy;
@@ -6,11 +6,11 @@ use pilotman_zookeeper::Layout;
 
 use crate::common::{LONG, children, client, granted, locks_of, ms, options, queued, unique, waiter, zookeeper};
 
-/// As much as a request to delete has before its path: the bytes of the operation's number.
+/// The opcode of a deletion, which precedes the path.
 const DELETE: [u8; 4] = [0, 0, 0, 2];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_creation_was_not_answered_is_found_again() {
+async fn node_is_found_after_lost_reply() {
     let port = zookeeper();
     let client = client(port).await;
     for (layout, mark) in [(Layout::DotNet, "lock-"), (Layout::Curator, "-lock-")] {
@@ -20,7 +20,7 @@ async fn a_node_whose_creation_was_not_answered_is_found_again() {
         let proxy = Proxy::before(port).unwrap();
         let ours = locks_of(options(proxy.port()).layout(layout).session_timeout(ms(20_000)));
         ours.check().await.unwrap();
-        // Somebody else's node is not taken for ours.
+        // The client must not mistake this node for its own.
         let other = locks_of(options(port).layout(layout));
         let held = other.mutex(&name).acquire().await.unwrap();
         proxy.lose_reply(mark, 0);
@@ -40,7 +40,7 @@ async fn a_node_whose_creation_was_not_answered_is_found_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cancelled_acquire_whose_creation_was_not_answered_leaves_nothing() {
+async fn cancelled_acquire_leaves_no_node_after_lost_reply() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("cancel"));
     let path = format!("/{name}");
@@ -58,7 +58,7 @@ async fn a_cancelled_acquire_whose_creation_was_not_answered_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_release_that_was_not_answered_is_one() {
+async fn release_succeeds_after_lost_reply() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("release"));
     let path = format!("/{name}");

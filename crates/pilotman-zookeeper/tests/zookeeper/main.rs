@@ -1,9 +1,10 @@
-//! What the ZooKeeper backend does when servers, networks and other programs misbehave; tests that break a server have one
-//! of their own.
+//! The backend with faulty servers, faulty networks and other clients. A test that breaks a server starts its own.
 #![cfg(target_os = "linux")]
 
 mod bad_input;
 mod common;
+mod connections;
+mod curator_semaphore;
 mod doctor;
 mod dotnet;
 mod ensemble;

@@ -1,4 +1,4 @@
-//! Below a node whose 2 147 483 647 children have had their numbers, the server gives the last one again and again.
+//! After 2 147 483 647 children of one node, the server repeats the last sequence number.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use pilotman_zookeeper::Layout;
 
 use crate::common::{LONG, children, client, locks_of, options, waiter};
 
-/// A transaction that makes a node, after which so many children of its parent have had numbers.
+/// Encodes a transaction that creates a node, and sets the sequence counter of its parent to `count`.
 fn creation(zxid: i64, path: &str, count: i32) -> Vec<u8> {
     let text = |text: &str| [&i32::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat();
     let (session, request, time, create) = (0_i64, 0_i32, 1_i64, 1_i32);
@@ -31,7 +31,7 @@ fn creation(zxid: i64, path: &str, count: i32) -> Vec<u8> {
     [&(high << 16 | low).to_be_bytes()[..], &length.to_be_bytes(), &transaction, b"B"].concat()
 }
 
-/// Adds a log to the server's data in which these nodes are made, each of which has one number left.
+/// Adds a transaction log that creates these nodes, each with one sequence number left.
 fn use_up_numbers(data: &Path, paths: &[&str]) {
     // Later than anything that a new server has done.
     let first = 1_i64 << 32;
@@ -43,7 +43,7 @@ fn use_up_numbers(data: &Path, paths: &[&str]) {
     fs::write(data.join(format!("version-2/log.{first:x}")), log).unwrap();
 }
 
-/// One after the other gets the lock, and nobody beside another.
+/// Checks that the clients get the lock one at a time.
 async fn take_turns(everybody: &[Locks], name: &str) {
     let mut token = 0;
     for _ in 0..3 {

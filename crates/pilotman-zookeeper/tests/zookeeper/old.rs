@@ -1,4 +1,4 @@
-//! ZooKeeper 3.5, which doesn't know the request that reads many nodes: played by a relay before a newer server.
+//! ZooKeeper 3.5 has no `multiRead`. A relay in front of a newer server imitates that.
 
 use pilotman_core::{HoldState, Primitive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
@@ -7,11 +7,11 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::{client, eventually, granted, locks, locks_of, options, queued, unique, waiter, zookeeper};
 
-/// The number of the request.
+/// The opcode.
 const MULTI_READ: [u8; 4] = 22_i32.to_be_bytes();
 const UNIMPLEMENTED: [u8; 4] = (-6_i32).to_be_bytes();
 
-/// Passes requests on; answers that one as an old server does, and ends the connection.
+/// Forwards requests. Rejects `multiRead` and closes the connection, like an old server.
 async fn relay(
     mut client: OwnedReadHalf,
     mut server: OwnedWriteHalf,
@@ -19,7 +19,7 @@ async fn relay(
 ) {
     let mut is_first = true;
     while let Ok(length) = client.read_u32().await {
-        // A word of four letters.
+        // A four-letter command.
         if length > 1 << 24 {
             break;
         }
@@ -27,7 +27,7 @@ async fn relay(
         if client.read_exact(&mut request).await.is_err() {
             break;
         }
-        // The first one opens the session, and has no number.
+        // The first request opens the session, and has no opcode.
         if !std::mem::take(&mut is_first) && request[4..8] == MULTI_READ {
             drop(server);
             let Ok(mut to_client) = answers.await else { return };
@@ -60,7 +60,7 @@ async fn old_server(port: u16) -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_are_read_one_by_one_where_the_server_knows_no_better() {
+async fn locks_work_without_multi_read() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("old"));
     let old = old_server(port).await;

@@ -1,4 +1,4 @@
-//! Curator's layout: another implementation of its recipe excludes ours and is excluded.
+//! Nodes of other clients: locks in Curator's layout, and data.
 
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_testkit::servers::zookeeper::ask;
@@ -10,7 +10,7 @@ use crate::common::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_in_the_form_of_curator_excludes_ours_and_is_excluded() {
+async fn curator_mutex_shares_the_queue() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("curator"));
     let path = format!("/{name}");
@@ -29,13 +29,13 @@ async fn a_lock_in_the_form_of_curator_excludes_ours_and_is_excluded() {
     let waiting = tokio::spawn(theirs());
     queued(&client, &path, 2).await;
     assert!(!waiting.is_finished());
-    // From another session: within one, ours would hand the lock on among themselves.
+    // Use another session, to avoid a local hand-off.
     let second = locks_of(options(port).layout(Layout::Curator));
     let next = waiter(&second.mutex(&name));
     queued(&client, &path, 3).await;
     guard.release().await.unwrap();
     let lock = tokio::time::timeout(crate::common::LONG, waiting).await.unwrap().unwrap();
-    // Our second wait stands behind it.
+    // The second waiter is still queued.
     queued(&client, &path, 2).await;
     assert!(!next.is_finished());
     client.delete(lock.lock_path(), None).await.unwrap();
@@ -45,9 +45,9 @@ async fn a_lock_in_the_form_of_curator_excludes_ours_and_is_excluded() {
     second.close().await;
 }
 
-/// Curator makes a reader of a writer by a node with the writer's number, which then stands before waiters that came earlier.
+/// Curator's downgrade creates a reader with the writer's number, ahead of existing waiters.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_writer_waits_for_a_reader_that_was_a_writer() {
+async fn writer_waits_for_downgraded_writer() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("downgrade"));
     let path = format!("/{name}");
@@ -61,7 +61,7 @@ async fn a_writer_waits_for_a_reader_that_was_a_writer() {
     let reader = format!("{path}/_c_22222222-2222-2222-2222-222222222222-__READ__{number}");
     client.create(&reader, b"", &CreateMode::Ephemeral.with_acls(Acls::anyone_all())).await.unwrap();
     client.delete(&format!("{writer}{number}"), None).await.unwrap();
-    eventually("the reader is waited for", || async {
+    eventually("the writer watches the reader", || async {
         assert!(!waiting.is_finished(), "somebody still reads");
         ask(port, "wchp").unwrap().contains(&reader)
     })
@@ -72,7 +72,7 @@ async fn a_writer_waits_for_a_reader_that_was_a_writer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_that_is_called_like_a_lock_is_refused_and_left_alone() {
+async fn data_named_like_a_lock_is_an_error_and_is_kept() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("data"));
     let node = format!("/{name}/lock-0000000000");
@@ -82,7 +82,7 @@ async fn data_that_is_called_like_a_lock_is_refused_and_left_alone() {
     let mutex = locks.mutex(&name);
     for error in [mutex.try_acquire().await.unwrap_err(), mutex.acquire().await.unwrap_err()] {
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
-        assert!(error.to_string().contains("no lock") && !error.to_string().contains("hunter2"), "{error}");
+        assert!(error.to_string().contains("not a lock") && !error.to_string().contains("hunter2"), "{error}");
     }
     assert_eq!(locks.inspect(&name, Primitive::Mutex).await.unwrap().holders, []);
     assert_eq!(locks.force_release(&name, Primitive::Mutex).await.unwrap(), []);
@@ -91,14 +91,14 @@ async fn data_that_is_called_like_a_lock_is_refused_and_left_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_came_after_the_holder_that_was_shown_is_not_broken() {
+async fn force_release_spares_a_later_holder() {
     let port = zookeeper();
     let (name, locks, admin) = (unique("shown"), locks(port), locks_of(options(port)));
     let holders = || async { admin.inspect(&name, Primitive::Mutex).await.unwrap().holders };
     let first = locks.mutex(&name).acquire().await.unwrap();
     let shown = holders().await;
     first.release().await.unwrap();
-    // Times are told in milliseconds.
+    // The times of nodes have a resolution of one millisecond.
     tokio::time::sleep(ms(5)).await;
     let second = locks.mutex(&name).acquire().await.unwrap();
     assert_eq!(admin.force_release_of(&name, Primitive::Mutex, &shown).await.unwrap(), []);
@@ -108,12 +108,4 @@ async fn who_came_after_the_holder_that_was_shown_is_not_broken() {
     second.lost().await;
     locks.close().await;
     admin.close().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn curators_layout_has_no_semaphores_and_says_so() {
-    let locks = locks_of(options(1).layout(Layout::Curator));
-    let error = locks.semaphore("s", 2).acquire().await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
-    assert!(error.to_string().contains("layout=dotnet"), "{error}");
 }

@@ -6,7 +6,7 @@ use pilotman_zookeeper::zookeeper_client::{Acls, CreateMode};
 
 use crate::common::{client, granted, locks, locks_of, make, options, queued, unique, waiter, zookeeper};
 
-/// What the .NET library calls the locks of 511 names: `[name, physical name]`, the second left out where it is the same.
+/// Each of the 511 rows is `[name, physical name]` from the .NET library, or `[name]` if both are equal.
 #[test]
 fn names_are_those_of_the_dotnet_library() {
     let locks = locks(1);
@@ -23,7 +23,7 @@ async fn lock_of_another_program_is_named_by_its_path() {
     let path = format!("{directory}/import");
     make(&other, &directory).await;
     make(&other, &path).await;
-    // As go-zookeeper does.
+    // go-zookeeper names its nodes like this.
     let node = format!("{path}/_c_0123456789abcdef0123456789abcdef-lock-");
     let sequential = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
     let number = other.create(&node, b"", &sequential).await.unwrap().1;

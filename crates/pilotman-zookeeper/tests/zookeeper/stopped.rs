@@ -11,7 +11,7 @@ use crate::common::{granted, locks, ms, unique, waiter, zookeeper};
 const NAME: &str = "PILOTMAN_STOPPED_NAME";
 const PORT: &str = "PILOTMAN_STOPPED_PORT";
 
-/// Ends with the test.
+/// Kills the process when it is dropped.
 struct Holder(Child);
 
 impl Drop for Holder {
@@ -25,16 +25,16 @@ fn signal(child: &Child, signal: &str) {
     assert!(Command::new("kill").args([signal, &child.id().to_string()]).status().unwrap().success());
 }
 
-/// The process that is stopped; does nothing unless the other test starts it.
+/// The child process of the next test. It does nothing when run alone.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_process_that_is_stopped() {
+async fn child_process() {
     let (Ok(name), Ok(port)) = (std::env::var(NAME), std::env::var(PORT)) else { return };
     let locks = locks(port.parse().unwrap());
     let guard = locks.mutex(&name).acquire().await.unwrap();
     println!("\nholds");
     let mut last = std::time::Instant::now();
     loop {
-        // The first look after the stop.
+        // The first check after the stop must show the loss.
         let state = guard.state();
         if last.elapsed() > Duration::from_secs(2) {
             println!("\nlooked {state:?}");
@@ -51,12 +51,12 @@ async fn the_process_that_is_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_process_finds_its_hold_lost_at_its_first_look() {
+async fn stopped_process_sees_loss_at_first_check() {
     let port = zookeeper();
     let name = unique("stopped");
     let program = std::env::current_exe().unwrap();
     let mut command = Command::new(program);
-    command.args(["--exact", "stopped::the_process_that_is_stopped", "--nocapture"]);
+    command.args(["--exact", "stopped::child_process", "--nocapture"]);
     command.env(NAME, &name).env(PORT, port.to_string()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut holder = Holder(command.spawn().unwrap());
     let mut lines = BufReader::new(holder.0.stdout.take().unwrap()).lines().map_while(Result::ok);
@@ -71,7 +71,7 @@ async fn a_stopped_process_finds_its_hold_lost_at_its_first_look() {
     assert_eq!(looked.as_deref(), Some("looked Lost"));
     let released = lines.find(|line| line.starts_with("released"));
     assert_eq!(released.as_deref(), Some("released Ok(true)"));
-    assert_ne!(guard.state(), HoldState::Lost, "its late release spares us");
+    assert_ne!(guard.state(), HoldState::Lost, "the late release is harmless");
     guard.release().await.unwrap();
     others.close().await;
 }

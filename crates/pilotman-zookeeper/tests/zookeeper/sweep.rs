@@ -1,4 +1,4 @@
-//! What nobody renews and nobody gives back is removed all the same, while its session goes on.
+//! A hold that is neither renewed nor released is deleted while its session continues.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,20 +12,20 @@ use pilotman_zookeeper::ZooKeeperBackend;
 
 use crate::common::{LONG, client, eventually, options, queued, unique, zookeeper};
 
-/// Much longer than the lease: it is not the end of the session that frees the lock.
+/// Much longer than the lease, so that the end of the session can't free the lock.
 const SESSION: Duration = Duration::from_secs(50);
 const LEASE: Duration = Duration::from_secs(1);
 
-/// A backend that gives locks, and neither renews them nor gives them back.
+/// A backend whose renewals and releases fail.
 #[derive(Debug)]
-struct Careless(Arc<ZooKeeperBackend>);
+struct NoRenewals(Arc<ZooKeeperBackend>);
 
 fn no<T: Send + Sync + 'static>(holds: &[Arc<Holding>]) -> BoxFuture<'_, Vec<Result<T>>> {
     let refused = || Error::unavailable("for a test").retryable(false);
     Box::pin(ready(holds.iter().map(|_| Err(refused())).collect()))
 }
 
-impl Backend for Careless {
+impl Backend for NoRenewals {
     fn kind(&self) -> &'static str {
         self.0.kind()
     }
@@ -80,27 +80,27 @@ impl Backend for Careless {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hold_whose_lease_has_ended_is_swept_while_its_session_goes_on() {
+async fn expired_hold_is_deleted_in_live_session() {
     let port = zookeeper();
     let (witness, name) = (client(port).await, unique("sweep"));
     let path = format!("/{name}");
     let backend = Arc::new(ZooKeeperBackend::new(options(port).session_timeout(SESSION)).unwrap());
-    let locks = Locks::new(Careless(backend.clone()));
+    let locks = Locks::new(NoRenewals(backend.clone()));
     let start = Instant::now();
     let guard = locks.mutex(&name).lease(LEASE).acquire().await.unwrap();
     queued(&witness, &path, 1).await;
-    // One lease of the session's length stays, so that what goes does not go with the session.
+    // This hold shows that the session stays alive.
     let stays = locks.mutex(format!("{name}-stays")).acquire().await.unwrap();
-    let reason = tokio::time::timeout(LONG, guard.lost()).await.expect("the loss is told");
+    let reason = tokio::time::timeout(LONG, guard.lost()).await.expect("the loss is reported");
     assert_eq!(reason, LossReason::Expired);
     queued(&witness, &path, 0).await;
     assert!(start.elapsed() < SESSION * 9 / 10, "{:?}", start.elapsed());
     assert!(backend.has_session() && stays.ensure_held().is_ok());
-    // Once more, by an attempt that does not wait.
+    // Repeat with a single attempt.
     drop(guard);
     let again = locks.mutex(&name).lease(LEASE);
-    // With so short a lease a server on a busy machine may answer too late.
-    eventually("it is had", || async { matches!(again.try_acquire().await, Ok(Some(_))) }).await;
+    // With such a short lease, a busy server may answer too late.
+    eventually("the lock is acquired", || async { matches!(again.try_acquire().await, Ok(Some(_))) }).await;
     eventually("it is swept again", || async { crate::common::children(&witness, &path).await.is_empty() }).await;
     locks.close().await;
 }

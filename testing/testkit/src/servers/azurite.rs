@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::{Scratch, ServerKind, Started, port};
 use crate::certificates::Certificates;
-use crate::needs::{Package, Program};
+use crate::needs::{NODE, Package, Program};
 use crate::process::Process;
 use crate::{servers, user};
 
@@ -28,7 +28,6 @@ pub const CONTAINER: &str = "locks";
 const READY: Duration = Duration::from_secs(60);
 
 const PROGRAM: Program = Program { command: "azurite-blob", package: Package::Npm("azurite@3.35.0"), also_in: &[] };
-const NODE: Program = Program { command: "node", package: Package::Debian("nodejs"), also_in: &[] };
 
 pub(super) const ONE: ServerKind = ServerKind {
     name: "azurite",

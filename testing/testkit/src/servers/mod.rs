@@ -123,13 +123,16 @@ impl Scratch {
     }
 }
 
-/// Returns the full path of a program, for servers that a test keeps as a typed value.
-#[cfg(unix)]
-fn program(program: &Program) -> io::Result<PathBuf> {
+/// Returns the full path of a program or library.
+///
+/// # Errors
+///
+/// Fails if it is not installed. The error names the package.
+pub fn program(program: &Program) -> io::Result<PathBuf> {
     needs::find(program, &search()).ok_or_else(|| not_installed(program))
 }
 
-/// Creates a directory for such a server, with its name.
+/// Creates a directory for a server that a test keeps as a typed value.
 #[cfg(unix)]
 fn home(what: &str) -> io::Result<std::sync::Arc<TempDir>> {
     Ok(std::sync::Arc::new(tempfile::Builder::new().prefix(&format!("pilotman-{what}-")).tempdir()?))

@@ -130,9 +130,9 @@ pub fn search() -> Vec<PathBuf> {
 }
 
 /// Returns the directories in the build directory into which `cargo xtask test --install` installs programs. Those of
-/// conda-forge are found by their path below the second one.
-pub fn installed_in(build: &Path) -> [PathBuf; 2] {
-    [build.join("npm/node_modules/.bin"), build.join("conda")]
+/// conda-forge are found by their path below the second one, libraries of npm below the third.
+pub fn installed_in(build: &Path) -> [PathBuf; 3] {
+    [build.join("npm/node_modules/.bin"), build.join("conda"), build.join("npm/node_modules")]
 }
 
 fn ports(url: &str) -> Vec<u16> {

@@ -93,16 +93,17 @@ impl ZooKeeper {
     /// Starts a server with its files in `directory`, on free ports.
     pub(super) fn launch(java: PathBuf, lines: &[&str], security: Security, directory: &Path) -> io::Result<Self> {
         user::make_directory(directory)?;
-        let mut lines: Vec<String> = lines.iter().map(|&line| line.to_owned()).collect();
-        match security {
-            Security::Open => {}
-            Security::Sasl => lines.extend(sasl_lines(directory)?),
-            Security::Tls => lines.extend(tls_lines(directory)?),
-        }
+        let mut all = match security {
+            Security::Open => Vec::new(),
+            Security::Sasl => sasl_lines(directory)?,
+            Security::Tls => tls_lines(directory)?,
+        };
+        // The last line with a key wins.
+        all.extend(lines.iter().map(|&line| line.to_owned()));
         let (started, _) = port::on_free(|port| {
             let secure_port = if security == Security::Tls { Some(net::free_ports(1)?[0]) } else { None };
             let setup =
-                Setup { java: java.clone(), directory: directory.to_owned(), port, secure_port, lines: lines.clone() };
+                Setup { java: java.clone(), directory: directory.to_owned(), port, secure_port, lines: all.clone() };
             Ok((setup.run(|mode| mode == Mode::Standalone)?, setup))
         })?;
         Ok(Self { process: started.0, setup: started.1, _home: None })

@@ -1,0 +1,155 @@
+//! The state of an attempt's node, shared between the attempt and its session. No I/O.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use pilotman_core::LossReason;
+use pilotman_core::backend::AttemptId;
+use pilotman_core::clock::Time;
+use tokio::sync::Notify;
+
+use crate::sync::lock;
+use crate::zk_lock::ZkLock;
+
+/// See the [module](self).
+#[derive(Debug)]
+pub(crate) struct NodeState {
+    pub(crate) id: AttemptId,
+    pub(crate) lock: Arc<ZkLock>,
+    state: Mutex<State>,
+    creation_ended: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    path: Option<String>,
+    is_creating: bool,
+    /// The node must be deleted.
+    is_abandoned: bool,
+    /// The lease of the hold, and its end.
+    held: Option<(Duration, Time)>,
+    /// The lease has ended without a renewal.
+    has_expired: bool,
+    /// The server has reported that the node doesn't exist.
+    is_gone: bool,
+    /// A deletion was sent, and its outcome is unknown.
+    is_deleting: bool,
+    /// A watch reports the deletion of the node.
+    is_watched: bool,
+    /// A background task is deleting the node.
+    is_sweeping: bool,
+}
+
+impl NodeState {
+    /// Returns the state of a node that is about to be created.
+    pub(crate) fn new(id: AttemptId, lock: Arc<ZkLock>) -> Self {
+        let state = Mutex::new(State { is_creating: true, ..State::default() });
+        Self { id, lock, state, creation_ended: Notify::new() }
+    }
+
+    /// Records the result of the creation. Returns whether the node was abandoned meanwhile.
+    pub(crate) fn end_creation(&self, path: Option<String>) -> bool {
+        let mut state = lock(&self.state);
+        state.is_creating = false;
+        state.path = path;
+        let is_abandoned = state.is_abandoned;
+        drop(state);
+        self.creation_ended.notify_waiters();
+        is_abandoned
+    }
+
+    /// Marks the node for deletion, waits for a pending creation, and returns the path.
+    pub(crate) async fn abandon(&self) -> Option<String> {
+        loop {
+            let creation_ended = self.creation_ended.notified();
+            {
+                let mut state = lock(&self.state);
+                state.held = None;
+                state.is_abandoned = true;
+                if !state.is_creating {
+                    return state.path.clone();
+                }
+            }
+            creation_ended.await;
+        }
+    }
+
+    /// Records whether a deletion has an unknown outcome, and returns the previous value.
+    pub(crate) fn set_deleting(&self, is_deleting: bool) -> bool {
+        std::mem::replace(&mut lock(&self.state).is_deleting, is_deleting)
+    }
+
+    /// Returns the path, once the node exists.
+    pub(crate) fn path(&self) -> Option<String> {
+        lock(&self.state).path.clone()
+    }
+
+    /// Marks the node as a hold.
+    pub(crate) fn hold(&self, lease: Duration, from: Time) {
+        lock(&self.state).held = Some((lease, from.after(lease)));
+    }
+
+    /// Restarts the lease. Returns `false` if the hold has ended.
+    pub(crate) fn extend(&self, from: Time) -> bool {
+        let mut state = lock(&self.state);
+        match &mut state.held {
+            Some((lease, until)) => {
+                *until = (*until).max(from.after(*lease));
+                true
+            }
+            None => false,
+        }
+    }
+
+    pub(crate) fn is_held(&self) -> bool {
+        lock(&self.state).held.is_some()
+    }
+
+    /// Returns the lease, if the node is a hold.
+    pub(crate) fn held_lease(&self) -> Option<Duration> {
+        lock(&self.state).held.map(|(lease, _)| lease)
+    }
+
+    /// Ends the hold if its lease has expired, and returns whether the caller must delete the node. This also covers
+    /// deletions that were cancelled.
+    pub(crate) fn begin_sweep(&self, now: Time) -> bool {
+        let mut state = lock(&self.state);
+        if state.held.is_some_and(|(_, until)| until <= now) {
+            state.held = None;
+            state.has_expired = true;
+            state.is_abandoned = true;
+        }
+        let begins = state.is_abandoned && !state.is_creating && !state.is_sweeping;
+        state.is_sweeping |= begins;
+        begins
+    }
+
+    pub(crate) fn end_sweep(&self) {
+        lock(&self.state).is_sweeping = false;
+    }
+
+    /// Returns the reason if the node is gone or its lease has expired.
+    pub(crate) fn loss(&self) -> Option<LossReason> {
+        let state = lock(&self.state);
+        if state.is_gone { Some(LossReason::Gone) } else { state.has_expired.then_some(LossReason::Expired) }
+    }
+
+    /// Records that the node no longer exists.
+    pub(crate) fn set_gone(&self) {
+        lock(&self.state).is_gone = true;
+    }
+
+    /// Returns whether the caller must set the watch. Only the first caller does.
+    pub(crate) fn begin_watch(&self) -> bool {
+        !std::mem::replace(&mut lock(&self.state).is_watched, true)
+    }
+
+    /// Records that the watch has failed.
+    pub(crate) fn end_watch(&self) {
+        lock(&self.state).is_watched = false;
+    }
+
+    pub(crate) fn is_watched(&self) -> bool {
+        lock(&self.state).is_watched
+    }
+}

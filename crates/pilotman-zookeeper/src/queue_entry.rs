@@ -1,0 +1,205 @@
+//! Tracks the position of a node in its queue. A waiter watches only its predecessor.
+
+use futures_util::future::join_all;
+use pilotman_core::Result;
+use zookeeper_client::{Error as DriverError, EventType, OneshotWatcher};
+
+use crate::attempt_node::{AttemptNode, Listing, NewNode};
+use crate::grant::{ACQUIRED, GrantSource, node_deleted};
+use crate::queue::{self, QueuePosition, Sibling};
+use crate::{failure, layout, path};
+
+/// A node in the queue of its lock.
+pub(crate) struct QueueEntry<'a> {
+    node: &'a AttemptNode,
+    name: String,
+    /// The transaction that created the node.
+    zxid: i64,
+    /// The listing that was sent together with the creation.
+    first: Option<Listing>,
+    /// The waiters in the gate, which a single attempt must not overtake.
+    gate_waiters: Vec<String>,
+}
+
+impl<'a> QueueEntry<'a> {
+    pub(crate) fn new(node: &'a AttemptNode, created: NewNode) -> Self {
+        Self {
+            node,
+            name: path::name(&created.path).to_owned(),
+            zxid: created.zxid,
+            first: created.listing,
+            gate_waiters: Vec::new(),
+        }
+    }
+
+    /// Reserves a permit for each of these nodes of the gate.
+    pub(crate) fn behind(self, gate_waiters: Vec<String>) -> Self {
+        Self { gate_waiters, ..self }
+    }
+
+    /// Waits until the node holds the lock.
+    pub(crate) async fn wait(mut self) -> Result<GrantSource> {
+        let AttemptNode { state, session } = self.node;
+        // List again after each event: Curator's downgrade inserts a reader ahead of existing waiters.
+        loop {
+            let (position, source) = self.check().await?;
+            if !matches!(position, QueuePosition::Holder | QueuePosition::Missing) {
+                session.report_contended(state.id);
+            }
+            match position {
+                QueuePosition::Holder => return Ok(source),
+                QueuePosition::Missing => {
+                    state.set_gone();
+                    return Err(node_deleted());
+                }
+                QueuePosition::Behind { name } => self.until_gone(&name).await?,
+                // Curator doesn't mark its permits.
+                QueuePosition::BehindWaiter { name } if state.lock.gate.is_none() => self.until_marked(&name).await?,
+                QueuePosition::BehindWaiter { .. } | QueuePosition::First => self.until_change().await?,
+            }
+        }
+    }
+
+    fn sibling(&self, name: &str) -> String {
+        path::child(&self.node.state.lock.queue_path, name)
+    }
+
+    /// Returns the current position.
+    pub(crate) async fn check(&mut self) -> Result<(QueuePosition, GrantSource)> {
+        let (listing, source) = match self.first.take() {
+            Some(listing) => {
+                let source = GrantSource::FirstListing { created: self.zxid, changed: listing.changed };
+                (listing, source)
+            }
+            None => {
+                let listing = self.list().await?;
+                let source = GrantSource::LaterListing { changed: listing.changed };
+                (listing, source)
+            }
+        };
+        Ok((self.position(&listing.children).await?, source))
+    }
+
+    /// Returns the position among these children.
+    async fn position(&self, children: &[String]) -> Result<QueuePosition> {
+        let lock = &self.node.state.lock;
+        let queue = match queue::sorted(lock.node_options.layout, lock.kind, children) {
+            Ok(queue) => queue,
+            Err(queue) => self.by_age(queue).await?,
+        };
+        // The first waiter in the gate may have a node here, too. Count it once.
+        let earlier = || queue.iter().take_while(|sibling| sibling.name != self.name);
+        let is_counted = |waiter: &str| earlier().any(|sibling| layout::is_same_attempt(waiter, &sibling.name));
+        let reserved = self.gate_waiters.iter().filter(|waiter| !is_counted(waiter)).count();
+        Ok(queue::position(&queue, &self.name, lock.permits().saturating_sub(reserved)))
+    }
+
+    async fn list(&self) -> Result<Listing> {
+        loop {
+            match self.node.session.client.get_children(&self.node.state.lock.queue_path).await {
+                Ok((children, stat)) => return Ok(Listing { children, changed: stat.pzxid }),
+                Err(DriverError::NoNode) => {
+                    self.node.state.set_gone();
+                    return Err(node_deleted());
+                }
+                Err(error) => self.pause_or_fail(error).await?,
+            }
+        }
+    }
+
+    async fn pause_or_fail(&self, error: DriverError) -> Result<()> {
+        self.node.session.pause_or_fail(error, &self.node.state.lock.queue_path).await
+    }
+
+    /// Sorts nodes by the transactions that created them.
+    async fn by_age(&self, queue: Vec<Sibling>) -> Result<Vec<Sibling>> {
+        let client = &self.node.session.client;
+        let paths: Vec<String> = queue.iter().map(|sibling| self.sibling(&sibling.name)).collect();
+        // Unlike the data, the metadata of a node needs no permission.
+        let ages: Vec<_> = loop {
+            let stats = join_all(paths.iter().map(|path| client.check_stat(path))).await;
+            match stats.into_iter().collect::<std::result::Result<_, _>>() {
+                Ok(ages) => break ages,
+                Err(error) => self.pause_or_fail(error).await?,
+            }
+        };
+        let existing = ages.into_iter().zip(queue).filter_map(|(stat, sibling)| Some((stat?.czxid, sibling)));
+        let mut existing: Vec<(i64, Sibling)> = existing.collect();
+        existing.sort_by_key(|(created, _)| *created);
+        Ok(existing.into_iter().map(|(_, sibling)| sibling).collect())
+    }
+
+    /// Fails if this node is persistent, because nobody would ever release it.
+    pub(crate) async fn refuse_data(&self, name: Option<&str>) -> Result<()> {
+        let Some(path) = name.map(|name| self.sibling(name)) else { return Ok(()) };
+        match self.node.session.client.check_stat(&path).await {
+            Ok(Some(stat)) if !layout::is_ephemeral(&stat) => Err(failure::not_a_lock(&path)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until this node is deleted.
+    async fn until_gone(&self, name: &str) -> Result<()> {
+        let path = self.sibling(name);
+        loop {
+            match self.node.session.client.check_and_watch_stat(&path).await {
+                Ok((None, _)) => return Ok(()),
+                Ok((Some(stat), _)) if !layout::is_ephemeral(&stat) => {
+                    self.node.remove().await?;
+                    return Err(failure::not_a_lock(&path));
+                }
+                Ok((Some(_), watcher)) => match self.event(watcher).await? {
+                    EventType::NodeDeleted => return Ok(()),
+                    // Its holder wrote to it, or the connection was interrupted.
+                    _ => continue,
+                },
+                Err(error) => self.pause_or_fail(error).await?,
+            }
+        }
+    }
+
+    /// Waits until this node is deleted or marked as a held permit.
+    async fn until_marked(&self, name: &str) -> Result<()> {
+        let path = self.sibling(name);
+        loop {
+            match self.node.session.client.get_and_watch_data(&path).await {
+                Ok((data, ..)) if data == ACQUIRED => return Ok(()),
+                Ok((_, _, watcher)) => {
+                    if self.event(watcher).await? == EventType::NodeDeleted {
+                        return Ok(());
+                    }
+                }
+                Err(DriverError::NoNode) => return Ok(()),
+                // The data may be unreadable, but the listing still shows the node.
+                Err(DriverError::NoAuth) => return self.until_change().await,
+                Err(error) => self.pause_or_fail(error).await?,
+            }
+        }
+    }
+
+    /// Waits until a node is added or deleted.
+    async fn until_change(&self) -> Result<()> {
+        loop {
+            match self.node.session.client.get_and_watch_children(&self.node.state.lock.queue_path).await {
+                Ok((children, _, watcher)) => {
+                    // The watch doesn't report earlier changes.
+                    if !matches!(self.position(&children).await?, QueuePosition::Holder | QueuePosition::Missing) {
+                        self.event(watcher).await?;
+                    }
+                    return Ok(());
+                }
+                Err(DriverError::NoNode) => return Ok(()),
+                Err(error) => self.pause_or_fail(error).await?,
+            }
+        }
+    }
+
+    /// Waits for the event of a watch.
+    async fn event(&self, watcher: OneshotWatcher) -> Result<EventType> {
+        let event = watcher.changed().await;
+        if event.event_type == EventType::Session && event.session_state.is_terminated() {
+            return Err(failure::lost_session());
+        }
+        Ok(event.event_type)
+    }
+}

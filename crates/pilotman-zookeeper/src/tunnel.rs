@@ -1,0 +1,161 @@
+//! Makes the TLS connections that the driver can't make itself.
+//!
+//! The driver accepts neither a socket nor a certificate verifier. It can't check another name than the host's, get past
+//! a silent address, or trust a pinned certificate. In these cases it connects to a loopback port for each member, and
+//! the tunnel forwards the traffic.
+//!
+//! Other local users can reach these ports, and must not borrow the client's certificate. So the driver and the tunnel
+//! authenticate each other with a key that exists only in memory.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use pilotman_core::backend::within;
+use pilotman_core::clock::{Clock, Sleep};
+use pilotman_core::{Error, Result};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+use zookeeper_client::TlsOptions;
+
+use crate::host::Host;
+use crate::options::{Tls, ZooKeeper};
+use crate::tcp;
+use crate::tls::{self, Rules};
+
+/// The pause after a failed `accept`, which usually means that the process has no free descriptor.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// See the [module](self). Dropping it closes the ports. Open connections continue, so the driver can close its session.
+pub(crate) struct Tunnel {
+    /// The loopback address for each member.
+    pub(crate) addresses: Vec<SocketAddr>,
+    pub(crate) driver_options: TlsOptions,
+    listeners: JoinSet<()>,
+}
+
+impl Tunnel {
+    pub(crate) async fn open(zookeeper: &ZooKeeper, tls: &Tls, clock: &Arc<dyn Clock>) -> Result<Self> {
+        let (acceptor, driver_options) = credentials()?;
+        let mut tunnel = Self { addresses: Vec::new(), driver_options, listeners: JoinSet::new() };
+        for host in &zookeeper.hosts {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(failed)?;
+            tunnel.addresses.push(listener.local_addr().map_err(failed)?);
+            let route = Route {
+                acceptor: acceptor.clone(),
+                host: host.clone(),
+                tls: tls.clone(),
+                clock: clock.clone(),
+                timeout: zookeeper.session_timeout,
+            };
+            tunnel.listeners.spawn(Arc::new(route).listen(listener));
+        }
+        Ok(tunnel)
+    }
+}
+
+/// Creates one certificate, which both ends present and trust.
+fn credentials() -> Result<(TlsAcceptor, TlsOptions)> {
+    pilotman_session::install_crypto_provider();
+    let rcgen::CertifiedKey { cert, signing_key } =
+        rcgen::generate_simple_self_signed([Ipv4Addr::LOCALHOST.to_string()]).map_err(failed)?;
+    let mut roots = RootCertStore::empty();
+    roots.add(cert.der().clone()).map_err(failed)?;
+    let server = ServerConfig::builder()
+        .with_client_cert_verifier(WebPkiClientVerifier::builder(roots.into()).build().map_err(failed)?)
+        .with_single_cert(vec![cert.der().clone()], PrivateKeyDer::Pkcs8(signing_key.serialize_der().into()))
+        .map_err(failed)?;
+    let driver = TlsOptions::new().with_pem_ca(&cert.pem()).map_err(failed)?;
+    let driver = driver.with_pem_identity(&cert.pem(), &signing_key.serialize_pem()).map_err(failed)?;
+    Ok((Arc::new(server).into(), driver))
+}
+
+/// The way to one member.
+struct Route {
+    acceptor: TlsAcceptor,
+    host: Host,
+    tls: Tls,
+    clock: Arc<dyn Clock>,
+    /// The limit for opening both connections. The driver gives up earlier.
+    timeout: Duration,
+}
+
+impl Route {
+    async fn listen(self: Arc<Self>, listener: TcpListener) {
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) => {
+                    let route = self.clone();
+                    tokio::spawn(async move {
+                        if let Err(error) = route.forward(stream).await {
+                            tracing::debug!(%error, member = %route.host, "a connection through the tunnel ended");
+                        }
+                    });
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "the TLS tunnel can't accept a connection");
+                    Sleep::new(self.clock.clone(), ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    async fn forward(&self, driver: TcpStream) -> Result<()> {
+        let connect = async {
+            driver.set_nodelay(true).map_err(failed)?;
+            let driver = self.acceptor.accept(driver).await.map_err(failed)?;
+            let member = tcp::connect(&self.clock, &self.host).await.map_err(failed)?;
+            member.set_nodelay(true).map_err(failed)?;
+            Ok::<_, Error>((driver, tls::handshake(&self.tls, Rules::Tunnel, &self.host, member).await?))
+        };
+        let (driver, member) = within(&self.clock, self.timeout, connect)
+            .await
+            .ok_or_else(|| Error::unavailable("connecting timed out"))??;
+        let (mut from_driver, mut to_driver) = tokio::io::split(driver);
+        let (mut from_member, mut to_member) = tokio::io::split(member);
+        // End with either direction, so that a silent member can't keep the connection.
+        let copied = tokio::select! {
+            copied = tokio::io::copy(&mut from_driver, &mut to_member) => copied,
+            copied = tokio::io::copy(&mut from_member, &mut to_driver) => copied,
+        };
+        copied.map(drop).map_err(failed)
+    }
+}
+
+fn failed(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+    Error::unavailable("the TLS tunnel failed").with_source(error).no_effect(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use pilotman_core::clock::SystemClock;
+    use zookeeper_client::Client;
+
+    use super::*;
+    use crate::tasks::on_this_runtime;
+
+    #[tokio::test]
+    async fn only_a_client_with_the_key_reaches_the_member() {
+        let member = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let zookeeper = ZooKeeper::host(member.local_addr().unwrap().to_string()).unwrap();
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
+        let tunnel = Tunnel::open(&zookeeper, &Tls::default(), &clock).await.unwrap();
+        let address = tunnel.addresses[0].to_string();
+        let other = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let own = tunnel.driver_options.clone();
+        let other = own.clone().with_pem_identity(&other.cert.pem(), &other.signing_key.serialize_pem()).unwrap();
+        for (options, expected) in [(other, false), (own, true)] {
+            let connector = Client::connector().with_tls(options).with_fail_eagerly();
+            let is_forwarded = tokio::select! {
+                biased;
+                _ = member.accept() => true,
+                _ = on_this_runtime(connector.secure_connect(&address)) => false,
+            };
+            assert_eq!(is_forwarded, expected);
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The paths and options of a lock, prepared once for each name.
+
+use std::sync::{Arc, OnceLock};
+
+use pilotman_core::Primitive;
+use pilotman_core::backend::Environment;
+use zookeeper_client::{Acl, Acls};
+
+use crate::layout::{GATE, Kind, LEASES, Layout};
+use crate::path;
+
+/// The path and kind of a lock.
+#[derive(Debug)]
+pub(crate) struct ZkLock {
+    /// The physical name.
+    pub(crate) path: String,
+    /// The parent of the nodes of holders.
+    pub(crate) queue_path: String,
+    /// The mutex in which the waiters for Curator's semaphore queue.
+    pub(crate) gate: Option<Arc<Self>>,
+    pub(crate) kind: Kind,
+    pub(crate) primitive: Primitive,
+    pub(crate) node_options: Arc<NodeOptions>,
+}
+
+/// The options for new nodes.
+#[derive(Debug)]
+pub(crate) struct NodeOptions {
+    pub(crate) layout: Layout,
+    pub(crate) acl: Vec<Acl>,
+    pub(crate) assume_path_exists: bool,
+    /// A description of this process.
+    owner: OnceLock<String>,
+}
+
+impl NodeOptions {
+    pub(crate) fn new(layout: Layout, acl: Vec<Acl>, assume_path_exists: bool) -> Self {
+        Self { layout, acl, assume_path_exists, owner: OnceLock::new() }
+    }
+
+    pub(crate) fn start(&self, environment: &Environment) {
+        // A backend belongs to one engine. Ignore a second one.
+        let _ = self.owner.set(environment.process());
+    }
+
+    pub(crate) fn owner(&self) -> &str {
+        self.owner.get().map_or("", String::as_str)
+    }
+
+    pub(crate) fn acls(&self) -> Acls<'_> {
+        Acls::new(&self.acl)
+    }
+}
+
+impl ZkLock {
+    pub(crate) fn new(path: String, kind: Kind, primitive: Primitive, node_options: Arc<NodeOptions>) -> Arc<Self> {
+        let (queue_path, gate) = match node_options.layout.has_gate(kind) {
+            true => {
+                let gate = Self::new(path::child(&path, GATE), Kind::Mutex, Primitive::Mutex, node_options.clone());
+                (path::child(&path, LEASES), Some(gate))
+            }
+            false => (path.clone(), None),
+        };
+        Arc::new(Self { path, queue_path, gate, kind, primitive, node_options })
+    }
+
+    /// Returns the permits of a semaphore, and 1 for other locks.
+    pub(crate) fn permits(&self) -> usize {
+        match self.primitive {
+            Primitive::Permit(permits) => permits.get() as usize,
+            _ => 1,
+        }
+    }
+}

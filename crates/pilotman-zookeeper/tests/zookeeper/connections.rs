@@ -1,0 +1,159 @@
+//! Server names, pinned certificates, client certificates, hosts with two addresses, and changed passwords.
+
+use std::fs;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+use pilotman_core::{ErrorKind, HoldState, Release};
+use pilotman_testkit::proxy::{Cut, Proxy};
+use pilotman_testkit::servers::zookeeper::{SASL_PASSWORD, SASL_USER, Security, ZooKeeper as Server};
+use pilotman_testkit::{needs, servers};
+use pilotman_zookeeper::{AccessControl, ZooKeeper};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, IsCa, KeyIdMethod, KeyPair,
+    RevokedCertParams, date_time_ymd,
+};
+use tokio::net::{TcpSocket, TcpStream};
+
+use crate::common::{eventually, locks_of, ms, options, unique};
+
+async fn assert_works(zookeeper: ZooKeeper) {
+    let locks = locks_of(zookeeper);
+    locks.mutex(unique("m")).acquire().await.unwrap().release().await.unwrap();
+    locks.close().await;
+}
+
+async fn assert_misconfigured(zookeeper: ZooKeeper, text: &str) {
+    let error = locks_of(zookeeper).check().await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains(text), "{error}");
+}
+
+/// Returns a self-signed authority with this host name.
+fn authority(name: &str) -> CertifiedIssuer<'static, KeyPair> {
+    let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+}
+
+fn server_with(certificate: &str, key: &KeyPair) -> Server {
+    let mut server = Server::start_with(Security::Tls, &[]).unwrap();
+    fs::write(server.certificates().ca.with_file_name("store.pem"), key.serialize_pem() + certificate).unwrap();
+    server.restart().unwrap();
+    server
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it restarts a server with TLS"]
+async fn certificate_is_checked_for_server_name_and_revocation() {
+    let (ca, key) = (authority("ca.test"), KeyPair::generate().unwrap());
+    let mut params = CertificateParams::new(["zk.test".to_owned()]).unwrap();
+    params.serial_number = Some(7.into());
+    let server = server_with(&params.signed_by(&key, &ca).unwrap().pem(), &key);
+    let proxy = Proxy::before(server.secure_port().unwrap()).unwrap();
+    let trusting = || options(proxy.port()).session_timeout(ms(30_000)).ca(ca.pem());
+    assert_misconfigured(trusting(), "NotValidForName").await;
+    assert_misconfigured(trusting().server_name("other.test"), "NotValidForName").await;
+
+    let locks = locks_of(trusting().server_name("zk.test"));
+    let guard = locks.mutex("m").acquire().await.unwrap();
+    proxy.refuse();
+    proxy.cut(Cut::Reset);
+    eventually("the cut is noticed", || async { guard.state() == HoldState::AtRisk }).await;
+    proxy.accept_again().unwrap();
+    eventually("the session reconnects", || async { guard.state() == HoldState::Held }).await;
+    assert_eq!(guard.release().await.unwrap(), Release::Released);
+    locks.close().await;
+    eventually("the tunnel closes", || async { proxy.open_connections() == 0 }).await;
+
+    let since = date_time_ymd(2020, 1, 1);
+    let list = CertificateRevocationListParams {
+        this_update: since,
+        next_update: date_time_ymd(2999, 1, 1),
+        crl_number: 1.into(),
+        issuing_distribution_point: None,
+        revoked_certs: vec![RevokedCertParams {
+            serial_number: 7.into(),
+            revocation_time: since,
+            reason_code: None,
+            invalidity_date: None,
+        }],
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    let revoking = ca.pem() + &list.signed_by(&ca).unwrap().pem().unwrap();
+    assert_misconfigured(trusting().server_name("zk.test").ca(revoking), "Revoked").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it restarts a server with TLS"]
+async fn self_signed_certificate_can_be_pinned() {
+    let own = authority("zk.test");
+    let server = server_with(&own.pem(), own.key());
+    let secure = || options(server.secure_port().unwrap());
+    assert_works(secure().ca(own.pem())).await;
+    assert_misconfigured(secure().ca(authority("zk.test").pem()), "not trusted").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts a server with TLS"]
+async fn client_certificate_is_required_and_names_the_user() {
+    let server = Server::start_with(Security::Tls, &["ssl.clientAuth=need", "ssl.hostnameVerification=false"]).unwrap();
+    let files = server.certificates();
+    let [ca, certificate, key] = [files.ca, files.client, files.client_key].map(|file| fs::read(file).unwrap());
+    let anonymous = options(server.secure_port().unwrap()).ca(ca);
+    assert_misconfigured(anonymous.clone(), "cert-file").await;
+    let acl = AccessControl::parse_list("x509:CN=pilotman test client:cdrwa").unwrap();
+    let user = anonymous.client_certificate(certificate, key).acl(acl).unwrap();
+    assert_works(user.clone()).await;
+    assert_works(user.server_name("localhost")).await;
+}
+
+/// Runs itself in a child process, in which `localhost` has two loopback addresses.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts a server with TLS"]
+async fn second_address_is_used_if_the_first_is_silent() {
+    const PORTS: &str = "PILOTMAN_TWO_ADDRESSES";
+    if let (Ok(ports), Ok(ca)) = (std::env::var(PORTS), std::env::var("CA")) {
+        let first = tokio::net::lookup_host("localhost:1").await.unwrap().next().unwrap();
+        assert_eq!(first.ip().to_string(), "127.0.0.2");
+        let at = |port| ZooKeeper::host(format!("localhost:{port}")).unwrap().connect_timeout(ms(20_000));
+        let (plain, secure) = ports.split_once(' ').unwrap();
+        assert_works(at(plain)).await;
+        return assert_works(at(secure).ca(ca)).await;
+    }
+    let server = Server::start_with(Security::Tls, &[]).unwrap();
+    let (plain, secure) = (server.port(), server.secure_port().unwrap());
+    // A listener with a full backlog drops new connections silently.
+    let (mut listeners, mut backlog) = (Vec::new(), Vec::new());
+    for port in [plain, secure] {
+        let (socket, address) = (TcpSocket::new_v4().unwrap(), ([127, 0, 0, 2], port).into());
+        socket.bind(address).unwrap();
+        listeners.push(socket.listen(0).unwrap());
+        while let Ok(stream) = tokio::time::timeout(ms(250), TcpStream::connect(address)).await {
+            backlog.push(stream.unwrap());
+        }
+    }
+    let hosts = server.log().with_file_name("hosts");
+    fs::write(&hosts, "127.0.0.2 localhost\n127.0.0.1 localhost\n").unwrap();
+    let child = Command::new(std::env::current_exe().unwrap())
+        .args(["--ignored", "second_address_is_used_if_the_first_is_silent"])
+        .env("LD_PRELOAD", servers::program(&needs::NSS_WRAPPER).unwrap())
+        .env("NSS_WRAPPER_HOSTS", hosts)
+        .env(PORTS, format!("{plain} {secure}"))
+        .env("CA", fs::read_to_string(server.certificates().ca).unwrap())
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&child.stdout).contains("ok. 1 passed"), "{child:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn password_is_read_for_each_session() {
+    let server = Server::start_with(Security::Sasl, &[]).unwrap();
+    let password = Arc::new(Mutex::new("outdated"));
+    let source = password.clone();
+    let locks = locks_of(
+        options(server.port()).sasl_digest_md5_with(SASL_USER, move || Ok(source.lock().unwrap().to_string())),
+    );
+    assert_eq!(locks.check().await.unwrap_err().kind(), ErrorKind::Misconfigured);
+    *password.lock().unwrap() = SASL_PASSWORD;
+    locks.check().await.unwrap();
+}
