@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream;
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Inspection, Outcome, Prepared,
-    RecordStore, Released, Renewal,
+    RecordStore, Released, Renewal, operation_limit,
 };
 use pilotman_core::{
     Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Primitive, Result, Target, Waiting,
@@ -24,8 +24,6 @@ use crate::{doctor, inspect, tokens, watch};
 
 /// The number of concurrent requests for one batch of holds, each on its own connection.
 const MAX_CONCURRENT: usize = 64;
-/// The time limit of a batch, the same as for one operation.
-const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time limit for inspecting one lock.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for listing locks and checking the container.
@@ -120,7 +118,7 @@ async fn run_batch<T>(
     {
         return vec![one.await];
     }
-    let limit = OPERATION_TIMEOUT.min(lease.unwrap_or(AzureBackend::LONGEST_LEASE) / 6) * 3 / 4;
+    let limit = operation_limit(lease) * 3 / 4;
     let unanswered = || Err(Error::unavailable(format!("the request did not finish within {limit:?}")));
     let mut results: Vec<_> = requests.iter().map(|_| unanswered()).collect();
     let numbered = requests.into_iter().enumerate().map(|(at, request)| async move { (at, request.await) });

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
 use crate::hold::{self, Acquired, LeaseRequest, Lock, lease_id};
-use crate::store::Store;
+use crate::store::{Store, within};
 
 /// How much longer than its lease an attempt may run. A lease that it acquires later than that ends by itself.
 const EXTRA_TIME: Duration = Duration::from_secs(5);
@@ -115,15 +115,11 @@ async fn run_attempt(
     let (blob, id) = (&target.blob, lease_id(attempt));
     let take = hold::take(&store, blob, &id, request);
     // A lease that never ends must be released whenever it arrives, so this has no limit.
-    let answer = match (request.lease, store.environment()) {
-        (Some(lease), Some(environment)) => {
-            let timeout = Sleep::new(environment.clock.clone(), lease + EXTRA_TIME);
-            tokio::select! {
-                answer = take => answer,
-                () = timeout => Err(Error::unavailable("the service did not respond in time")),
-            }
-        }
-        _ => take.await,
+    let answer = match request.lease {
+        Some(lease) => within(store.environment(), lease + EXTRA_TIME, take)
+            .await
+            .unwrap_or_else(|| Err(Error::unavailable("the service did not respond in time"))),
+        None => take.await,
     };
     // It doesn't matter if `undo` releases it at the same time.
     let unwanted = reply.send(answer).err();

@@ -38,6 +38,7 @@ mod retry;
 mod sas;
 mod shared_key;
 mod store;
+mod tls;
 mod tokens;
 mod url;
 mod watch;

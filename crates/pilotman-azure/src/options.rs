@@ -44,7 +44,7 @@ pub struct AzureBlob {
     pub(crate) create_container: bool,
     pub(crate) keep_blobs: bool,
     pub(crate) connect_timeout: Duration,
-    pub(crate) ca: Option<Arc<[u8]>>,
+    pub(crate) ca: Option<Source<Vec<u8>>>,
 }
 
 /// The location of the blobs.
@@ -340,9 +340,17 @@ impl AzureBlob {
         self
     }
 
-    /// Sets certificate authorities in PEM, instead of those of the system.
-    pub fn ca(mut self, pem: impl AsRef<[u8]>) -> Self {
-        self.ca = Some(pem.as_ref().into());
+    /// Sets certificate authorities in PEM, instead of those of the system. A service whose own certificate is among
+    /// them is accepted under any name.
+    pub fn ca(self, pem: impl AsRef<[u8]>) -> Self {
+        let pem = pem.as_ref().to_vec();
+        self.ca_from(move || Ok(pem.clone()))
+    }
+
+    /// Calls `source` for the certificate authorities in PEM, when the backend is created and for each new connection.
+    /// If a later call fails, the last authorities stay in use. The function must not block for long.
+    pub fn ca_from(mut self, source: impl Fn() -> Result<Vec<u8>> + Send + Sync + 'static) -> Self {
+        self.ca = Some(Arc::new(source));
         self
     }
 }

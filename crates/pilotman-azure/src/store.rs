@@ -13,7 +13,7 @@ use azure_storage_blob::{
     BlobClient, BlobContainerClient, BlobContainerClientOptions, BlobServiceClient, BlobServiceClientOptions,
 };
 use pilotman_core::backend::Environment;
-use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::clock::Time;
 use pilotman_core::{Error, Name, Result};
 
 use crate::answer::require_service;
@@ -296,10 +296,7 @@ pub(crate) async fn within<T>(
     work: impl Future<Output = T>,
 ) -> Option<T> {
     let Some(environment) = environment else { return Some(work.await) };
-    tokio::select! {
-        done = work => Some(done),
-        () = Sleep::new(environment.clock.clone(), limit) => None,
-    }
+    pilotman_core::backend::within(&environment.clock, limit, work).await
 }
 
 /// Limits operations that the engine doesn't limit, such as inspecting locks.
@@ -319,7 +316,7 @@ fn create_clients(
 ) -> Result<(Clients, String)> {
     let mut client_options = ClientOptions {
         retry: RetryOptions::none(),
-        transport: Some(Transport::new(http::client(endpoint, options.ca.as_deref(), options.connect_timeout)?)),
+        transport: Some(Transport::new(http::client(endpoint, options.ca.clone(), options.connect_timeout)?)),
         ..ClientOptions::default()
     };
     let mut credential: Option<Arc<dyn TokenCredential>> = None;
@@ -382,21 +379,8 @@ fn blob_name(url: &Url) -> Option<String> {
     let has_account = host == "localhost" || host.starts_with('[') || host.parse::<std::net::Ipv4Addr>().is_ok();
     let mut path = url.path().trim_start_matches('/').splitn(if has_account { 3 } else { 2 }, '/');
     let name = if has_account { path.nth(2) } else { path.nth(1) };
-    name.filter(|name| !name.is_empty()).and_then(decoded)
-}
-
-/// Decodes a percent-encoded path.
-fn decoded(path: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(path.len());
-    let mut rest = path.bytes();
-    while let Some(byte) = rest.next() {
-        let hex = |digit: Option<u8>| digit.and_then(|digit| char::from(digit).to_digit(16));
-        match byte {
-            b'%' => bytes.push(u8::try_from(hex(rest.next())? * 16 + hex(rest.next())?).ok()?),
-            byte => bytes.push(byte),
-        }
-    }
-    String::from_utf8(bytes).ok()
+    let name = name.filter(|name| !name.is_empty())?;
+    Some(percent_encoding::percent_decode_str(name).decode_utf8().ok()?.into_owned())
 }
 
 #[cfg(test)]

@@ -38,7 +38,7 @@ pilotman_core::url_options! {
     ACCOUNT_KEY = "account-key" | "account-key-env" | "account-key-file";
     /// A shared access signature, or the variable or file that contains it. It is read for each request.
     SAS = "sas" | "sas-env" | "sas-file";
-    /// The file with the trusted certificate authorities. It is read once.
+    /// The file with the trusted certificate authorities. It is read for each connection.
     CA_FILE = "ca-file", default "the system's";
     /// The time limit for connecting, creating the container and getting an Entra token.
     CONNECT_TIMEOUT = "connect-timeout", default "5 s";
@@ -108,7 +108,7 @@ fn read(address: &mut Address) -> Result<AzureBlob> {
         azure = azure.connect_timeout(limit);
     }
     if let Some(ca) = tls::authorities(query, CA_FILE)? {
-        azure = azure.ca(ca.read()?);
+        azure = azure.ca_from(move || ca.read());
     }
     Ok(azure)
 }

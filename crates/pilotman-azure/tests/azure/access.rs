@@ -99,6 +99,24 @@ async fn entra_tokens_work_over_tls() {
     assert!(error.to_string().contains("certificate") && error.to_string().contains("ca-file"), "{error}");
 }
 
+#[tokio::test]
+async fn authorities_are_read_for_each_connection_and_can_be_a_pin() {
+    let server = Azurite::start(Mode::Tokens).unwrap();
+    let files = server.certificates().unwrap();
+    for trusted in [&files.ca, &files.server] {
+        let file = Arc::new(Mutex::new(files.client.clone()));
+        let source = file.clone();
+        let azure = AzureBlob::endpoint(&server.endpoint(), "locks").unwrap().credential(Arc::new(Unsigned));
+        let locks = locks_of(
+            azure.create_container(true).ca_from(move || Ok(std::fs::read(&*source.lock().unwrap()).unwrap())),
+        );
+        let error = locks.mutex("a").acquire().await.unwrap_err();
+        assert!(error.to_string().contains("not trusted"), "{error}");
+        file.lock().unwrap().clone_from(trusted);
+        locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
+    }
+}
+
 /// Returns one token that is valid for less than five minutes, and hangs on every later call.
 #[derive(Debug, Default)]
 struct Once(AtomicUsize);
