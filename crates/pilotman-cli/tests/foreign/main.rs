@@ -1,0 +1,114 @@
+//! The command beside real lock clients in other languages. `cargo xtask test --full --install` installs them.
+#![cfg(all(target_os = "linux", feature = "file", feature = "redis", feature = "zookeeper"))]
+
+mod harness;
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use harness::{Client, assert_exclusion, assert_same_lock, assert_sharing};
+use pilotman_testkit::servers::{self, shared};
+use pilotman_testkit::{Program, needs, unique};
+
+fn installed(program: Program) -> PathBuf {
+    servers::program(&program).unwrap()
+}
+
+fn pilotman(url: &str, lock: &[&str]) -> Client {
+    Client::start(
+        Command::new("sh").args(["command.sh", env!("CARGO_BIN_EXE_pilotman"), "run", "--backend", url]).args(lock),
+    )
+}
+
+fn node_redlock(name: &str, ports: &[u16]) -> Client {
+    let manifest = installed(needs::NODE_REDLOCK);
+    let urls = ports.iter().map(|port| format!("redis://127.0.0.1:{port}"));
+    let mut node = Command::new(installed(needs::NODE));
+    Client::start(
+        node.env("NODE_PATH", manifest.ancestors().nth(2).unwrap()).args(["node-redlock.cjs", name]).args(urls),
+    )
+}
+
+fn curator(name: &str, kind: &str) -> Client {
+    let recipes = installed(needs::CURATOR);
+    let jars = ["slf4j-nop", "curator-recipes", "curator-framework", "curator-client", "guava", "zookeeper"];
+    let class_path = std::env::join_paths(jars.map(|jar| recipes.with_file_name(format!("{jar}.jar")))).unwrap();
+    let address = format!("127.0.0.1:{}", shared("zookeeper").unwrap().ports()[0]);
+    let mut java = Command::new(installed(needs::JDK).with_file_name("java"));
+    java.args(["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp"]).arg(class_path);
+    Client::start(java.args(["Curator.java", &address, &format!("/{name}"), kind]))
+}
+
+fn in_curator_layout(lock: &[&str]) -> Client {
+    pilotman(&format!("{}?layout=curator&session-timeout=30s", shared("zookeeper").unwrap().url()), lock)
+}
+
+#[test]
+#[ignore = "long: it runs flock(1)"]
+fn flock_shares_the_mutex() {
+    let directory = tempfile::tempdir().unwrap();
+    let (url, file) = (format!("file://{}", directory.path().display()), directory.path().join("job"));
+    let flock =
+        |mode| Client::start(Command::new("sh").arg("command.sh").arg(installed(needs::FLOCK)).arg(mode).arg(&file));
+    let ours = || pilotman(&url, &["--physical", file.to_str().unwrap()]);
+    assert_same_lock(ours, || flock("-x"));
+    assert_exclusion(&mut ours(), &mut flock("-s"));
+}
+
+#[test]
+#[ignore = "long: it runs redis-py"]
+fn redis_py_shares_the_mutex() {
+    let (server, name) = (shared("redis").unwrap(), unique());
+    // Only the system's Python sees the system's packages.
+    let theirs = || Client::start(Command::new("/usr/bin/python3").args(["redis_py.py", &name, server.url()]));
+    assert_same_lock(|| pilotman(server.url(), &[&name]), theirs);
+}
+
+#[test]
+#[ignore = "long: it runs node-redlock"]
+fn node_redlock_shares_the_mutex_on_one_server() {
+    let (server, name) = (shared("redis").unwrap(), unique());
+    assert_same_lock(|| pilotman(server.url(), &[&name]), || node_redlock(&name, &server.ports()));
+}
+
+#[test]
+#[ignore = "long: it runs node-redlock"]
+fn node_redlock_shares_the_mutex_on_a_quorum() {
+    let (ports, name) = (shared("redlock").unwrap().ports(), unique());
+    let nodes: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    assert_same_lock(|| pilotman(&format!("redlock://{}", nodes.join(",")), &[&name]), || node_redlock(&name, &ports));
+}
+
+#[test]
+#[ignore = "long: it runs Curator"]
+fn curator_shares_the_mutex() {
+    let name = unique();
+    assert_same_lock(|| in_curator_layout(&[&name]), || curator(&name, "mutex"));
+}
+
+#[test]
+#[ignore = "long: it runs Curator"]
+fn curator_shares_the_reader_writer_lock() {
+    let name = unique();
+    let (our_writer, their_writer) = (|| in_curator_layout(&["-x", &name]), || curator(&name, "write"));
+    let (mut our_reader, mut their_reader) = (in_curator_layout(&["-s", &name]), curator(&name, "read"));
+    assert_sharing(&mut our_reader, &mut their_reader);
+    assert_exclusion(&mut our_reader, &mut their_writer());
+    assert_exclusion(&mut our_writer(), &mut their_reader);
+    assert_same_lock(our_writer, their_writer);
+}
+
+#[test]
+#[ignore = "long: it runs Curator"]
+fn curator_shares_the_semaphore() {
+    let name = unique();
+    let (ours, theirs) = (|| in_curator_layout(&["--permits", "3", &name]), || curator(&name, "3"));
+    let (mut our_holder, mut their_holder) = (ours(), theirs());
+    assert_sharing(&mut our_holder, &mut their_holder);
+    // With one permit held by each side, the third one acts as a mutex.
+    our_holder.request("wait", "held");
+    their_holder.request("wait", "held");
+    assert_same_lock(ours, theirs);
+    our_holder.request("release", "released");
+    their_holder.request("release", "released");
+}
