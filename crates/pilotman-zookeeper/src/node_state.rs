@@ -105,6 +105,11 @@ impl NodeState {
         lock(&self.state).held.is_some()
     }
 
+    /// Returns the lease and its end, if the node is a hold.
+    pub(crate) fn held(&self) -> Option<(Duration, Time)> {
+        lock(&self.state).held
+    }
+
     /// Returns the lease, if the node is a hold.
     pub(crate) fn held_lease(&self) -> Option<Duration> {
         lock(&self.state).held.map(|(lease, _)| lease)

@@ -2,32 +2,20 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Holding, Renewal};
-use pilotman_core::clock::Sleep;
+use pilotman_core::backend::{AttemptId, Holding, Renewal, operation_limit};
+use pilotman_core::clock::Time;
 use pilotman_core::{Error, LossReason, Result};
 use zookeeper_client::Error as DriverError;
 
 use crate::attempt_node::AttemptNode;
-use crate::session_deadline::SessionDeadline;
 use crate::{failure, reads};
-
-/// The longest pause between renewals of a lease that is always due.
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
 /// Returns one result for each hold.
 pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
     let nodes: Vec<Option<Arc<AttemptNode>>> =
         holds.iter().map(|hold| hold.state::<Arc<AttemptNode>>().cloned()).collect();
-    // A lease that is longer than its session is due again right after a renewal. Pause to avoid a busy loop, but stay
-    // well below the engine's operation limit.
-    let is_short =
-        |node: &&Arc<AttemptNode>| node.state.held_lease().is_some_and(|lease| node.session.timeout() < lease);
-    if let Some(node) = nodes.iter().flatten().find(is_short) {
-        let pause = SessionDeadline::heartbeat_interval(node.session.timeout()).min(LONGEST_PAUSE);
-        Sleep::new(node.session.clock().clone(), pause).await;
-    }
+    let start = nodes.iter().flatten().next().map(|node| node.session.now());
     // Watched nodes report their own deletion. Read at least one node, to detect a silent server.
     let mut to_read: Vec<&Arc<AttemptNode>> = nodes.iter().flatten().filter(|node| node.loss().is_none()).collect();
     let watched = to_read.iter().filter(|node| node.state.is_watched()).count();
@@ -52,6 +40,9 @@ pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
             Err(error) => failed = Some(failure::of_request(error, &first.state.lock.path)),
         }
     }
+    if let Some(start) = start.filter(|_| failed.is_none() && missing.is_empty()) {
+        wait_for_progress(&nodes, start).await;
+    }
     let renewed = |node: &Option<Arc<AttemptNode>>| {
         let Some(node) = node else { return Ok(Renewal::Gone(LossReason::Gone)) };
         if missing.contains(&node.state.id) {
@@ -74,4 +65,19 @@ pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
         }
     };
     nodes.iter().map(renewed).collect()
+}
+
+/// Waits for the next heartbeat if no lease can be extended yet. The engine would otherwise renew them again at once, in a
+/// busy loop. The wait ends well before the engine gives up on a renewal that began at `start`.
+async fn wait_for_progress(nodes: &[Option<Arc<AttemptNode>>], start: Time) {
+    let is_stalled = |node: &Arc<AttemptNode>| {
+        let is_current = |(lease, until)| node.session.valid_from(lease).after(lease) <= until;
+        node.loss().is_none() && node.state.held().is_some_and(is_current)
+    };
+    if let Some(node) = nodes.iter().flatten().next()
+        && nodes.iter().flatten().all(is_stalled)
+    {
+        let end = start.after(operation_limit(node.state.held_lease()) / 2);
+        node.session.next_heartbeat(end.since(node.session.now())).await;
+    }
 }

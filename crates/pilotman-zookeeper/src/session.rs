@@ -189,6 +189,11 @@ impl Session {
         }
     }
 
+    /// Waits until a heartbeat is answered or the session ends, but at most for `limit`.
+    pub(crate) async fn next_heartbeat(&self, limit: Duration) {
+        within(self.clock(), limit, self.deadline_changed.notified()).await;
+    }
+
     /// Registers a node. Returns `false` if the session is closing.
     pub(crate) fn register(&self, node: &Arc<NodeState>) -> bool {
         let mut nodes = lock(&self.nodes);

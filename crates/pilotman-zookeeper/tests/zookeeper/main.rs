@@ -16,5 +16,6 @@ mod numbers;
 mod old;
 mod others;
 mod physical;
+mod renewals;
 mod stopped;
 mod sweep;
