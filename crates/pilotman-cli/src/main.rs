@@ -52,6 +52,7 @@ fn main() -> ExitCode {
     let ending = ending.unwrap_or_else(report);
     #[cfg(unix)]
     run::leave(ending);
+    #[cfg(not(unix))]
     ExitCode::from(ending.status())
 }
 

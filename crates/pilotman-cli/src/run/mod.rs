@@ -392,15 +392,20 @@ impl Job<'_> {
     }
 }
 
-/// Ends the process by a signal if the caller must see one. Otherwise returns.
-pub(crate) fn leave(ending: Ending) {
+/// Ends the process, by a signal if the caller must see one. All output must be flushed.
+pub(crate) fn leave(ending: Ending) -> ! {
     let signal = match ending {
-        Ending::Signal(signal) => signal,
+        Ending::Signal(signal) => Signal::try_from(signal).ok(),
         // A shell stops its script after Ctrl-C only if the command died of the signal.
-        Ending::ChildSignal(signal) if signal == Signal::SIGINT as i32 => signal,
-        _ => return,
+        Ending::ChildSignal(signal) if signal == Signal::SIGINT as i32 => Some(Signal::SIGINT),
+        _ => None,
     };
-    if let Ok(signal) = Signal::try_from(signal) {
+    if let Some(signal) = signal {
         signals::die_by(signal);
+    }
+    #[expect(unsafe_code, reason = "exit handlers only free memory, and cost both processes page faults")]
+    // SAFETY: the call has no preconditions.
+    unsafe {
+        nix::libc::_exit(ending.status().into())
     }
 }
