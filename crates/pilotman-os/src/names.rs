@@ -1,5 +1,6 @@
 //! The names of the .NET DistributedLock library's wait handles.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use sha2::{Digest, Sha512};
 
 /// The maximum length of the name of a kernel object with its prefix, in UTF-16 units.
@@ -19,7 +20,7 @@ pub(crate) fn safe(name: &str, max: usize) -> String {
     if converted == name && units(name) <= max {
         return converted;
     }
-    let hash = base64(&Sha512::digest(name.as_bytes()));
+    let hash = BASE64_STANDARD.encode(Sha512::digest(name.as_bytes()));
     if hash.len() >= max {
         return hash[..max].to_owned();
     }
@@ -39,19 +40,6 @@ fn cut(text: &str, units: usize) -> &str {
         used > units
     });
     end.map_or(text, |(at, _)| &text[..at])
-}
-
-fn base64(bytes: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for group in bytes.chunks(3) {
-        let bits = group.iter().fold(0_u32, |bits, byte| bits << 8 | u32::from(*byte)) << (8 * (3 - group.len()));
-        for place in 0..4 {
-            let character = ALPHABET[(bits >> (18 - 6 * place) & 63) as usize];
-            text.push(if place <= group.len() { char::from(character) } else { '=' });
-        }
-    }
-    text
 }
 
 #[cfg(test)]
@@ -88,13 +76,6 @@ mod tests {
             // The recording has a replacement character for half a surrogate pair, which `cut` omits.
             let whole = |name: &str| name.replace('\u{fffd}', "");
             assert_eq!(whole(&dotnet(&row[0])), whole(row.last().unwrap()), "{:?}", row[0]);
-        }
-    }
-
-    #[test]
-    fn base64_matches_the_standard() {
-        for (plain, coded) in [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foobar", "Zm9vYmFy")] {
-            assert_eq!(base64(plain.as_bytes()), coded);
         }
     }
 }

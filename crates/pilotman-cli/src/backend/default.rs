@@ -4,10 +4,11 @@
 //! exclude each other. So only the passwd database determines the directory.
 
 use std::ffi::OsStr;
-use std::fmt::Write as _;
 use std::path::Path;
 #[cfg(unix)]
 use std::path::PathBuf;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use crate::exit::Failure;
 
@@ -133,14 +134,8 @@ fn encode(path: &Path) -> String {
 }
 
 fn encode_bytes(bytes: &[u8]) -> String {
-    let mut encoded = String::with_capacity(bytes.len());
-    for &byte in bytes {
-        match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' | b'/' => encoded.push(byte as char),
-            _ => _ = write!(encoded, "%{byte:02X}"),
-        }
-    }
-    encoded
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
+    percent_encode(bytes, ESCAPED).to_string()
 }
 
 /// Adds the options that record `program` as the holder, unless the URL sets them. Changes only file URLs.
