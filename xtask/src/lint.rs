@@ -6,6 +6,7 @@ mod dependencies;
 mod forbidden;
 mod length;
 mod links;
+mod retired;
 mod source;
 mod unsafe_code;
 
@@ -81,6 +82,7 @@ fn rules() -> Result<Vec<Finding>> {
 
     let mut findings = Vec::new();
     findings.extend(sources.iter().flat_map(forbidden::check));
+    findings.extend(sources.iter().flat_map(retired::check));
     findings.extend(unsafe_code::check(&metadata.packages, &sources));
     findings.extend(backends::check(&metadata.packages)?);
     findings.extend(dependencies::check_directions(&metadata.packages));

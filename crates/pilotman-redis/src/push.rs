@@ -32,7 +32,7 @@ pub(crate) struct Mail {
     /// The lock was left free.
     pub(crate) free: bool,
     /// A quarantined node granted the lock.
-    pub(crate) aside: bool,
+    pub(crate) quarantined: bool,
     /// A notification may have been lost, so the waiter must query the server.
     pub(crate) ask: bool,
 }
@@ -94,7 +94,7 @@ impl Pushes {
                 }
             }
             // The node is quarantined, so its grant doesn't count.
-            "aside" => self.deliver(id, |mail| mail.aside = true),
+            "aside" => self.deliver(id, |mail| mail.quarantined = true),
             "free" => self.deliver(id, |mail| mail.free = true),
             "lost" => {
                 if let Some(on_lost) = self.on_lost.get() {

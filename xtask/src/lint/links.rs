@@ -1,4 +1,5 @@
 //! Links in the documentation lead somewhere: to a file that exists, and to a heading that it has.
+//! A link from the name of a Rust item leads to a file that defines it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,32 @@ pub(super) fn check(files: &[PathBuf]) -> Result<Vec<Finding>> {
         for (line, target) in links(&text) {
             if let Some(message) = broken(file, &target)? {
                 findings.push(Finding::new(file, line, message));
+            }
+        }
+        findings.extend(missing_items(file, &text)?);
+    }
+    Ok(findings)
+}
+
+/// Checks the links whose text is a Rust path in backticks and whose target is a Rust file.
+fn missing_items(file: &Path, text: &str) -> Result<Vec<Finding>> {
+    let is_identifier = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let mut findings = Vec::new();
+    for (number, line) in prose(text) {
+        for (item, target) in line.split("[`").filter_map(|link| link.split_once(')')?.0.split_once("`](")) {
+            let linked = file.with_file_name("").join(target);
+            let Some((parent, name)) = item.rsplit_once("::").filter(|_| target.ends_with(".rs") && linked.exists())
+            else {
+                continue;
+            };
+            let source = fs::read_to_string(&linked).with_context(|| format!("cannot read {}", linked.display()))?;
+            let words: Vec<&str> = source.split(|c| !is_identifier(c)).collect();
+            let has_parent = words.contains(&parent) || linked.file_stem().is_some_and(|stem| stem == parent);
+            let has_name = words
+                .windows(2)
+                .any(|pair| ["const", "enum", "fn", "struct", "trait"].contains(&pair[0]) && pair[1] == name);
+            if !(has_parent && has_name) {
+                findings.push(Finding::new(file, number, format!("{target} doesn't define `{item}`")));
             }
         }
     }
@@ -103,6 +130,15 @@ mod tests {
             anchors("# The `run` command, v2\n## A\n```\n# no\n```\n## A\n"),
             ["the-run-command-v2", "a", "a-1"]
         );
+    }
+
+    #[test]
+    fn linked_items_must_be_defined() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("hold.rs"), "struct Hold; impl Hold { fn lose() { end() } }").unwrap();
+        let missing = |text| missing_items(&directory.path().join("a.md"), text).unwrap().len();
+        assert_eq!(missing("[`Hold::lose`](hold.rs), [`hold::Hold`](hold.rs), [`hold.rs`](hold.rs)"), 0);
+        assert_eq!(missing("[`Hold::end`](hold.rs) ([`Guard::lose`](hold.rs))"), 2);
     }
 
     #[test]

@@ -303,7 +303,7 @@ impl<'a> QuorumAcquire<'a> {
             node.vote = None;
             node.refusal = None;
         }
-        if mail.ask || mail.aside {
+        if mail.ask || mail.quarantined {
             node.next_request = now;
         }
         let Some(refusal) = &node.refusal else { return };
