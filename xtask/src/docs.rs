@@ -4,6 +4,7 @@ mod backends;
 mod blocks;
 mod summary;
 mod tables;
+mod urls;
 
 use std::fs;
 

@@ -72,8 +72,8 @@ pilotman_core::url_options! {
     const NODE_OPTIONS;
     /// The number of the database, instead of the path.
     DB = "db", default "0";
-    /// The file with the trusted certificate authorities, in PEM or DER. A cluster reads the TLS files only when the
-    /// locks connect.
+    /// The file with the trusted certificate authorities, in PEM or DER. A cluster reads the TLS files again when it
+    /// replaces its connections.
     CA_FILE = "ca-file", default "the system's";
     /// The file with the client's certificate.
     CERT_FILE = "cert-file";

@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn each_table_has_a_row_for_each_backend() {
         assert_eq!(last(JSON, Table::Locks), "| file | `file:///locks` | mutex, reader-writer | queue | none |");
-        assert_eq!(last(JSON, Table::Holds), "| file | none | within 250 ms | `status`, `release --force` |");
+        assert_eq!(last(JSON, Table::Holds), "| file | none | within 250 ms | `status`, `release --force` | yes |");
         assert_eq!(last(JSON, Table::Tokens), "| file | always | the file |");
         assert_eq!(last(JSON, Table::Unverified), "|---|---|", "all of it is verified");
     }
@@ -164,7 +164,7 @@ mod tests {
         let json = JSON
             .replace(r#""lease_ms": null"#, r#""lease_ms": {"min": 100.0, "max": 604800000.0, "default": 30000.0}"#)
             .replace(r#""unverified": null"#, r#""unverified": "NFS""#);
-        let row = "| file | 30 s (100 ms to 7 days) | when its lease ends | `status`, `release --force` |";
+        let row = "| file | 30 s (100 ms to 7 days) | when its lease ends | `status`, `release --force` | yes |";
         assert_eq!(last(&json, Table::Holds), row);
         assert_eq!(last(&json, Table::Unverified), "| file | NFS |");
     }

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result, bail};
 
 use super::backends::{self, Table};
-use super::summary;
+use super::{summary, urls};
 use crate::bench::budgets::Budgets;
 use crate::bench::report::{self, Row};
 use crate::{bench, shell, workspace};
@@ -35,7 +35,8 @@ impl Tables {
 }
 
 fn make(name: &str) -> Result<String> {
-    let backends = |table| backends::table(&pilotman(&["backends", "--json"])?, table);
+    let json = || pilotman(&["backends", "--json"]);
+    let backends = |table| backends::table(&json()?, table);
     match name.split(' ').collect::<Vec<_>>()[..] {
         ["bench"] => bench(&report::read(&bench::recorded())?),
         ["bench", "headlines"] => Ok(report::headlines(&report::read(&bench::recorded())?, &all_budgets()?)),
@@ -45,6 +46,8 @@ fn make(name: &str) -> Result<String> {
         ["backends", "holds"] => backends(Table::Holds),
         ["backends", "tokens"] => backends(Table::Tokens),
         ["backends", "unverified"] => backends(Table::Unverified),
+        ["urls"] => urls::all(&json()?),
+        ["urls", kind] => urls::one(&json()?, kind),
         ["example", name] => example(name),
         ["metrics"] => {
             fs::read_to_string(workspace::root().join("crates/pilotman-core/src/metrics.md")).context("no metrics")
@@ -53,7 +56,7 @@ fn make(name: &str) -> Result<String> {
         ["help", ref command @ ..] => Ok(fenced(&pilotman(&[command, &["--help"]].concat())?)),
         _ => bail!(
             "nothing generates {name:?} (known: backends [holds | tokens | unverified], bench [headlines | summary], \
-             budgets, example NAME, metrics, exit-status, help [COMMAND])"
+             budgets, example NAME, metrics, exit-status, help [COMMAND], urls [BACKEND])"
         ),
     }
 }

@@ -1,0 +1,98 @@
+//! The tables of URLs and their options, from `pilotman backends --json`.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result};
+use serde::Deserialize;
+
+#[derive(Deserialize)]
+struct Backend {
+    kind: String,
+    urls: Urls,
+}
+
+#[derive(Deserialize)]
+struct Urls {
+    forms: Vec<Form>,
+    options: Vec<UrlOption>,
+    lock_options: Vec<UrlOption>,
+}
+
+#[derive(Deserialize)]
+struct Form {
+    form: String,
+    description: String,
+}
+
+#[derive(Deserialize)]
+struct UrlOption {
+    names: Vec<String>,
+    default: String,
+    description: String,
+}
+
+/// Returns the options that all backends share, and a section for each backend.
+pub(super) fn all(json: &str) -> Result<String> {
+    let backends = parse(json)?;
+    let shared = &backends.first().context("`pilotman backends --json` lists no backend")?.urls.lock_options;
+    let sections = backends.iter().map(|backend| format!("\n### {}\n\n{}", backend.kind, tables(&backend.urls)));
+    Ok(format!("### All backends\n\n{}{}", option_table(shared), sections.collect::<String>()))
+}
+
+/// Returns the tables for the page of one backend.
+pub(super) fn one(json: &str, kind: &str) -> Result<String> {
+    let backend = parse(json)?.into_iter().find(|backend| backend.kind == kind);
+    let urls = backend.with_context(|| format!("no backend is called {kind}"))?.urls;
+    let shared: Vec<String> = urls.lock_options.iter().filter_map(|option| option.names.first()).cloned().collect();
+    Ok(format!(
+        "{}\nThe page of the crate `pilotman` has the general options: `{}`.\n",
+        tables(&urls),
+        shared.join("`, `")
+    ))
+}
+
+fn parse(json: &str) -> Result<Vec<Backend>> {
+    serde_json::from_str(json).context("`pilotman backends --json` doesn't have the URLs of all backends")
+}
+
+fn tables(urls: &Urls) -> String {
+    let mut text = "| URL | meaning |\n|---|---|\n".to_owned();
+    text.extend(urls.forms.iter().map(|form| format!("| `{}` | {} |\n", form.form, form.description)));
+    if urls.options.is_empty() { text } else { format!("{text}\n{}", option_table(&urls.options)) }
+}
+
+fn option_table(options: &[UrlOption]) -> String {
+    let mut text = "| option | default | meaning |\n|---|---|---|\n".to_owned();
+    // The first declaration of a name wins: a quorum takes its own options before those of its nodes.
+    let mut seen = BTreeSet::new();
+    for UrlOption { names, default, description } in options.iter().filter(|option| seen.insert(&option.names)) {
+        text.push_str(&format!("| `{}` | {default} | {description} |\n", names.join("`, `")));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const JSON: &str = r#"[{"kind": "x", "urls": {
+        "forms": [{"form": "x://HOST", "description": "A server."}],
+        "options": [{"names": ["a", "b"], "default": "1", "description": "First."},
+                    {"names": ["a", "b"], "default": "", "description": "Second."}],
+        "lock_options": [{"names": ["lease"], "default": "", "description": "Shared."}]}}]"#;
+
+    #[test]
+    fn each_form_and_option_has_one_row() {
+        for text in [all(JSON).unwrap(), one(JSON, "x").unwrap()] {
+            assert!(text.contains("| `x://HOST` | A server. |\n\n| option |"), "{text}");
+            assert!(text.contains("| `a`, `b` | 1 | First. |\n") && !text.contains("Second"), "{text}");
+            assert_eq!(text.matches("`lease`").count(), 1, "{text}");
+        }
+    }
+
+    #[test]
+    fn unknown_or_missing_backend_is_an_error() {
+        assert!(one(JSON, "y").is_err());
+        assert!(all(r#"[{"kind": "x", "urls": null}]"#).is_err());
+    }
+}
