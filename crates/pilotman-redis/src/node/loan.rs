@@ -1,8 +1,10 @@
-//! Lends a connection to the runtime that keeps it busy, which saves two thread switches for each request.
+//! Lends a connection to the runtime of a task that keeps it busy, which saves two thread switches for each request.
 //!
 //! One future reads and writes the connection, and the I/O thread normally polls it. During a loan, a task of the callers'
 //! runtime polls it, and the [socket](super::socket) follows. Requests keep their order, because they still pass through
 //! one queue and one socket.
+//!
+//! Concurrent tasks get no loan. The I/O thread writes their requests in batches, which saves more.
 //!
 //! No hold depends on the borrower. The I/O thread ends the loan without its help:
 //!
@@ -17,10 +19,11 @@ use std::time::{Duration, Instant};
 use pilotman_core::backend::BoxFuture;
 use tokio::runtime::{Handle, Id, RuntimeFlavor};
 use tokio::sync::watch;
+use tokio::task;
 
 use super::lock;
 
-/// A runtime gets the connection after this many requests in a row, if they average one for each [`INTERVAL`] or more.
+/// A task gets the connection after this many requests in a row, if they average one for each [`INTERVAL`] or more.
 const STREAK: u32 = 8;
 /// How often the I/O thread checks that the borrower polls the connection.
 const INTERVAL: Duration = Duration::from_millis(5);
@@ -34,10 +37,10 @@ pub(super) struct Lender {
     borrower: watch::Sender<Option<Handle>>,
 }
 
-/// The latest requests, which all came from one runtime.
+/// The latest requests, which all came from one task.
 struct Streak {
     /// `None`: from callers that can't borrow.
-    runtime: Option<Id>,
+    task: Option<task::Id>,
     requests: u32,
     since: Instant,
 }
@@ -56,7 +59,7 @@ impl Lender {
         let borrower = watch::Sender::new(None);
         let connection = Connection { future: Some(Box::pin(future)), epoch: 0, was_polled: false };
         tokio::spawn(own(Arc::new(Mutex::new(connection)), borrower.clone()));
-        let streak = Streak { runtime: None, requests: 0, since: Instant::now() };
+        let streak = Streak { task: None, requests: 0, since: Instant::now() };
         Self { owner: Handle::current().id(), streak: Mutex::new(streak), borrower }
     }
 
@@ -64,20 +67,20 @@ impl Lender {
     pub(super) fn count_request(&self) {
         // A caller in `block_on` needs a thread switch in any case. A current-thread runtime often has no I/O driver,
         // and stops between two calls of `block_on`.
-        let caller = tokio::task::try_id()
+        let caller = task::try_id()
             .and_then(|_| Handle::try_current().ok())
             .filter(|caller| caller.runtime_flavor() == RuntimeFlavor::MultiThread && caller.id() != self.owner);
-        let runtime = caller.as_ref().map(Handle::id);
+        let task = caller.as_ref().and(task::try_id());
         let mut streak = lock(&self.streak);
         streak.requests += 1;
-        if streak.runtime != runtime {
+        if streak.task != task {
             self.borrower.send_if_modified(|borrower| borrower.take().is_some());
         } else if streak.requests < STREAK {
             return;
         } else if caller.is_some() && self.borrower.borrow().is_none() && streak.since.elapsed() < STREAK * INTERVAL {
             self.borrower.send_replace(caller);
         }
-        *streak = Streak { runtime, requests: 0, since: Instant::now() };
+        *streak = Streak { task, requests: 0, since: Instant::now() };
     }
 }
 
