@@ -126,7 +126,7 @@ async fn run_batch<T>(
         results[at] = done;
         ready(())
     });
-    // Responses up to the limit count.
+    // Keep the responses that arrived before the limit.
     let _ = within(store.environment(), limit, all).await;
     results
 }

@@ -20,7 +20,7 @@ const EXTRA_TIME: Duration = Duration::from_secs(5);
 
 type Pending = HashMap<AttemptId, AttemptState>;
 
-/// See the [module](self).
+/// The attempts whose requests are still running.
 #[derive(Default)]
 pub(crate) struct InFlight {
     attempts: Arc<Mutex<Pending>>,
@@ -33,7 +33,7 @@ pub(crate) struct InFlight {
 enum AttemptState {
     /// Running, or with an unknown result. The channel shows whether it has ended.
     Pending(watch::Receiver<bool>),
-    /// It acquired nothing.
+    /// The attempt acquired nothing.
     Refused,
 }
 
@@ -66,7 +66,7 @@ impl InFlight {
         match nothing && attempt.waits {
             // A waiter tries again, and the engine reports when it gives up.
             true => drop(self.attempts().insert(id, AttemptState::Refused)),
-            // It has ended, so a release needs to wait for nothing.
+            // The attempt has ended, so a release need not wait for it.
             false => drop(self.attempts().remove(&id)),
         }
         answer

@@ -31,7 +31,7 @@ const MAX_CACHED: usize = 1000;
 /// runs.
 const DELETE_RETRY_PAUSE: Duration = Duration::from_secs(5 * 60);
 
-/// See the [module](self).
+/// The clients and shared state of one container.
 pub(crate) struct Store {
     pub(crate) options: AzureBlob,
     pub(crate) naming: Naming,
@@ -102,7 +102,7 @@ impl Store {
         self.environment.get()
     }
 
-    /// What the metadata of blobs say of this process.
+    /// Returns the description of this process for blob metadata.
     pub(crate) fn owner(&self) -> String {
         self.environment.get().map_or_else(String::new, Environment::process)
     }
