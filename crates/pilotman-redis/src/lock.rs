@@ -1,4 +1,4 @@
-//! What the scripts are told and what they answer, for a mutex and for the others.
+//! Builds the arguments of the lock scripts and parses their replies.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use crate::options::RedisNode;
 use crate::push::show_id;
 use crate::scripts::{self, Script};
 
-/// A lock that is handed to a waiter is the waiter's for a third of the lease at first, since it may hang; but for this
-/// long at least, so that it has the time to renew.
+/// The minimum first lease, which leaves time to renew. A hand-off otherwise grants only a third of the lease, because
+/// the waiter may be hung.
 const FIRST_LEASE: Duration = Duration::from_secs(3);
 
 /// One lock, as prepared for its scripts.
@@ -27,7 +27,7 @@ const FIRST_LEASE: Duration = Duration::from_secs(3);
 pub(crate) struct RedisLock {
     pub(crate) keys: Keys,
     pub(crate) kind: Kind,
-    /// It is a reader-writer lock in the layout of .NET, which has scripts of its own.
+    /// Whether this is a reader-writer lock in the .NET layout, which has its own scripts.
     pub(crate) is_dotnet_rw: bool,
     pub(crate) turns: LockTurns,
     pub(crate) needs_token: bool,
@@ -35,7 +35,7 @@ pub(crate) struct RedisLock {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A string, as other libraries have it.
+    /// A string key, as in other libraries.
     Mutex,
     /// Holders in a sorted set.
     Shared { mode: char, permits: u32 },
@@ -52,38 +52,38 @@ impl Kind {
     }
 }
 
-/// How long a grant lasts that was not asked for at that moment.
+/// Returns the initial lease of a hold that is granted by a hand-off.
 pub(crate) fn first_lease(lease: Duration) -> Duration {
     (lease / 3).max(FIRST_LEASE).min(lease)
 }
 
-/// How an attempt was answered.
+/// The reply to an attempt.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     Ours {
         token: u64,
-        /// How long the lock would have been left free for single attempts, of which this is one.
+        /// The time left in the free turn during which this single attempt succeeded.
         free: Duration,
     },
     Others {
         /// How long the holder has left, if its hold ends.
         left: Option<Duration>,
-        /// How many wait before us.
+        /// The number of waiters ahead of us.
         place: u64,
         holder: Other,
-        /// Our place's number; 0 if we don't wait.
+        /// The ticket of our queue entry, or 0 if we aren't queued.
         ticket: u64,
     },
 }
 
-/// Whoever has a lock that is not ours.
+/// The kind of holder that blocks an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Other {
-    /// It knows of our queue.
+    /// A client that uses our queue.
     Queued,
     /// Another program.
     Plain,
-    /// The key holds what is no lock, for all that can be seen.
+    /// The key appears to hold data rather than a lock.
     Data,
     /// Nobody: it is left free for single attempts.
     Nobody,
@@ -99,7 +99,7 @@ impl Other {
         }
     }
 
-    /// Whether it doesn't tell our waiters when it releases the lock.
+    /// Returns whether the holder releases without notifying our waiters.
     pub(crate) fn is_foreign(self) -> bool {
         matches!(self, Self::Plain | Self::Data)
     }
@@ -108,15 +108,15 @@ impl Other {
 /// How an attempt asks for the lock.
 #[derive(Clone, Copy)]
 pub(crate) enum AcquireMode<'a> {
-    /// Once.
+    /// A single attempt.
     Once,
-    /// As long as it isn't in the queue: it waits next.
+    /// The first request of a wait, before joining the queue.
     First,
-    /// From its place in the queue.
+    /// A request that adds or refreshes a queue entry.
     Queued(&'a QueueEntry),
 }
 
-/// An attempt's place in the queue, the same whenever it is asked for.
+/// The queue entry of an attempt. It stays the same across requests.
 pub(crate) struct QueueEntry {
     pub(crate) entry: String,
     pub(crate) first: Duration,
@@ -137,7 +137,7 @@ impl RedisLock {
         })
     }
 
-    /// The keys as the scripts want them.
+    /// Returns the keys in the order that the scripts expect.
     fn script_keys(&self) -> Vec<&str> {
         let Keys { lock, queue, waiters, counter, details, .. } = &self.keys;
         vec![lock, queue, waiters, counter, details]
@@ -148,7 +148,7 @@ impl RedisLock {
         node.run(script, self.keys.slot, &self.script_keys(), arguments).await
     }
 
-    /// What a hold is called in the lock.
+    /// Returns the name under which a hold is stored.
     pub(crate) fn member(&self, id: AttemptId) -> String {
         match self.kind {
             Kind::Mutex => show_id(id),
@@ -171,7 +171,7 @@ impl RedisLock {
         Some(QueueEntry { entry, first })
     }
 
-    /// The one of three scripts that is for this lock.
+    /// Selects the script for this lock's layout.
     pub(crate) fn script(
         &self,
         mutex: &'static Script,
@@ -224,7 +224,7 @@ impl RedisLock {
         self.needs_token.then_some(token)
     }
 
-    /// Asks for the lock, or for the place in the queue.
+    /// Acquires the lock or joins the queue.
     pub(crate) async fn acquire(
         &self,
         node: &Arc<Node>,
@@ -253,7 +253,7 @@ impl RedisLock {
         let answer = self.run(node, script, arguments).await?;
         let reply = parse_reply(&answer.value).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
         match &reply {
-            // A place in the queue is given up by whoever asked for it.
+            // A caller that joined the queue is responsible for leaving it.
             Reply::Others { holder: Other::Data, .. } if !node.spec.foreign_without_expiry => {
                 return Err(no_lock(&self.keys.lock).no_effect(!matches!(mode, AcquireMode::Queued(_))));
             }
@@ -265,7 +265,7 @@ impl RedisLock {
         Ok((reply, answer.live))
     }
 
-    /// Gives back the hold of an attempt, and leaves the queue. Whether there was a hold.
+    /// Releases the hold of an attempt and leaves the queue. Returns whether the hold existed.
     pub(crate) async fn release(&self, node: &Arc<Node>, id: AttemptId, place: Option<&QueueEntry>) -> Result<bool> {
         let member = self.member(id);
         let entry = place.map_or("", |place| place.entry.as_str());
@@ -284,7 +284,7 @@ impl RedisLock {
         let answer = node.run(script, self.keys.slot, &keys, &arguments).await?;
         match answer.value {
             Value::Int(1) => Ok(true),
-            // If it was asked before, that may be what took it away.
+            // On a retry, the first request may have released the hold.
             Value::Int(0 | 2) => Ok(answer.repeated),
             value => Err(unexpected_reply("a release", &value)),
         }
@@ -326,21 +326,21 @@ fn parse_reply(value: &Value) -> Option<Reply> {
         return Some(Reply::Ours { token: number(token)?, free: Duration::from_millis(number(free)?) });
     }
     let [left, place, holder, ticket] = &parts[..] else { return None };
-    // Without an end: -1. Just ended: -2.
+    // -1 means no expiry, and -2 means just expired.
     let left = match left {
         Value::Int(left) => u64::try_from(*left).ok().map(Duration::from_millis),
         _ => return None,
     };
     Some(Reply::Others {
         left,
-        // Nil if the place went to somebody who was before us, which the next question finds out.
+        // Nil if our entry is no longer queued. The next request finds out why.
         place: number(place).unwrap_or(0),
         holder: Other::read(holder),
         ticket: number(ticket).unwrap_or(0),
     })
 }
 
-/// When a hold ends that was handed to us, by our clock and with the drift that the engine allows for.
+/// Returns the local deadline of a hold granted by a hand-off, allowing for drift.
 pub(crate) fn ends(answered: Time, first: Duration) -> Time {
     answered.after(first).before(drift(first))
 }
@@ -374,7 +374,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_reply_does_harm(numbers in prop::collection::vec(any::<i64>(), 0..6), text in any::<Vec<u8>>()) {
+        fn arbitrary_replies_do_not_panic(numbers in prop::collection::vec(any::<i64>(), 0..6), text in any::<Vec<u8>>()) {
             let mut parts: Vec<_> = numbers.into_iter().map(Value::Int).collect();
             parts.push(Value::BulkString(text.clone()));
             parse_reply(&Value::Array(parts));

@@ -531,7 +531,7 @@ fn parse_address(text: &str, default_port: u16) -> Result<ConnectionAddr> {
     }
     match port.map_or(Ok(default_port), str::parse) {
         Ok(port) if port > 0 => Ok(ConnectionAddr::Tcp(host.to_owned(), port)),
-        _ => refuse("has a port that is no number from 1 to 65535"),
+        _ => refuse("has a port that is not a number from 1 to 65535"),
     }
 }
 

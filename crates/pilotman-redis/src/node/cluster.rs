@@ -255,7 +255,7 @@ impl Node {
         let mut builder = ClusterClientBuilder::new(infos)
             .use_protocol(ProtocolVersion::RESP3)
             .connection_timeout(spec.connect_timeout)
-            // The engine ends what takes too long; this only keeps lost commands from piling up.
+            // The engine enforces the real timeouts. This one only keeps lost commands from piling up.
             .response_timeout(spec.connect_timeout)
             .retries(4)
             .min_retry_wait(5)
@@ -266,7 +266,7 @@ impl Node {
             builder = builder.tls(TlsMode::Secure).certs(certificates(tls)?);
         }
         if let Some(password) = &spec.password {
-            // What is wrong with it now is told now.
+            // Report an unreadable password early.
             password.read()?;
             let username = spec.username.clone().unwrap_or_else(|| "default".to_owned());
             builder = builder.set_credentials_provider(Credentials { username, password: password.clone() });
@@ -284,7 +284,7 @@ async fn identify_after_reconnects(live: Weak<Live>, mut disconnections: watch::
     }
 }
 
-/// Has the driver read the password for each connection to a node of a cluster.
+/// Supplies the current password for each new connection to a cluster node.
 struct Credentials {
     username: String,
     password: Password,
@@ -296,7 +296,7 @@ impl StreamingCredentialsProvider for Credentials {
         let read = read.map_err(|error| {
             RedisError::from((redis::ErrorKind::AuthenticationFailed, "no password", error.to_string()))
         });
-        // A connection stays logged in: there is never another one for it.
+        // A connection stays logged in, so it never needs new credentials.
         Box::pin(stream::iter([read]).chain(stream::pending()))
     }
 }

@@ -27,16 +27,16 @@ use crate::failure::{self, failed, unconnected};
 use crate::incident::IncidentKind;
 use crate::options::{Password, RedisNode, Source, Tls, Topology};
 
-/// Once one primary was found among several servers, the others have this long to say that they are one too.
+/// After one primary is found, the other servers have this long to reveal a second one.
 const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);
-/// A peer that is cut off is given up after this long; a frozen one still acknowledges what it gets, and is kept.
+/// The timeout for an unreachable peer. A frozen peer still acknowledges packets, so it stays connected.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a server has to repeat why it closes new connections.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Commands that may wait to be written.
 const BUFFER: usize = 4096;
 
-/// A connection to one server, and what it said about itself.
+/// A new connection and the identity of its server.
 pub(super) struct NewConnection {
     pub(super) connection: MultiplexedConnection,
     lender: Option<Lender>,
@@ -46,16 +46,16 @@ pub(super) struct NewConnection {
     pub(super) connector: Connector,
 }
 
-/// How a server is connected to.
+/// The settings for connecting to one server.
 pub(super) struct Connector {
     pub(super) info: ConnectionInfo,
     resolver: Option<Resolver>,
-    /// The server, for people.
+    /// The server's name in messages.
     pub(super) server: String,
 }
 
 impl Connector {
-    /// Makes a connection over which nothing is pushed.
+    /// Opens a connection that receives no notifications.
     pub(super) async fn open_silent(&self) -> Result<MultiplexedConnection> {
         Ok(open(self, |_: PushInfo| Ok(())).await?.0)
     }
@@ -106,13 +106,13 @@ impl Node {
         }
     }
 
-    /// Bounds what it takes to connect.
+    /// Limits the time for connecting.
     pub(super) async fn in_time<T>(&self, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
         match tokio::time::timeout(limit, work).await {
             Ok(result) => result,
             Err(_) => Err(Error::unavailable(format!("no connection to the Redis within {limit:?}"))
                 .with_advice(match self.spec.tls {
-                    // A server that waits for the rest of what it takes for a command says nothing.
+                    // A plain server may mistake the TLS handshake for an incomplete command, and stay silent.
                     Some(_) => "check that the server runs and can be reached from here, and that its port speaks TLS",
                     None => "check that the server runs and can be reached from here",
                 })
@@ -189,7 +189,7 @@ impl Node {
             connector.info = connector.info.set_redis_settings(settings);
         }
         let reached = self.reach_by(connector).await;
-        // What is read for each connection may be about to change.
+        // Credentials that are read for each connection may be in the middle of a rotation.
         let rotates = matches!(spec.password, Some(Password::Read(_)));
         reached.map_err(|error| if rotates { error.retryable(true) } else { error })
     }
@@ -218,7 +218,7 @@ impl Node {
             for script in &self.scripts {
                 let mut load = redis::cmd("SCRIPT");
                 load.arg("LOAD").arg(&script.body);
-                // It is loaded with its first use otherwise.
+                // If this fails, the script is loaded on first use.
                 if let Err(error) = exchange(&connection, &load).await {
                     tracing::debug!(%error, script = script.name, "a script could not be loaded beforehand");
                     break;
@@ -259,12 +259,12 @@ impl Node {
         }))
     }
 
-    /// Ends the connection before this one at the server. What was sent over it and waits there would otherwise be done after
-    /// what comes over this one: an acquire after the release that undoes it.
+    /// Kills the previous connection on the server. Otherwise its pending requests could run after newer ones, such as
+    /// an acquire after the release that undoes it.
     async fn end_predecessor(&self, connection: &MultiplexedConnection, run_id: &str) {
         let (mut ask, mut kill) = (redis::cmd("CLIENT"), redis::cmd("CLIENT"));
         let session = match exchange(connection, ask.arg("ID")).await {
-            // Ids begin anew with the server.
+            // Client ids are unique only within one run of the server.
             Ok(Value::Int(id)) if !run_id.is_empty() => Some(Session { run_id: run_id.to_owned(), id }),
             _ => None,
         };
@@ -277,7 +277,7 @@ impl Node {
     }
 }
 
-/// Takes what a connection to one server brings.
+/// Handles a push message from a single server.
 fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) -> Result<(), Infallible> {
     if let Some(node) = node.upgrade() {
         // During a loan, this runs on a caller's runtime. Tasks that it spawns must not depend on that runtime.
@@ -290,7 +290,7 @@ fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) ->
                     node.report(server, IncidentKind::Disconnected);
                 }
             }
-            // A server that was given up may still speak.
+            // Messages may still arrive on a discarded connection.
             _ if lock(&node.live).as_ref().is_some_and(|live| live.generation != generation) => {}
             _ => node.pushes.take(push),
         }
@@ -298,7 +298,7 @@ fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) ->
     Ok(())
 }
 
-/// Makes a connection and has its pushes taken by `push`.
+/// Opens a connection that passes its push messages to `push`.
 pub(super) async fn open<F>(connector: &Connector, push: F) -> Result<(MultiplexedConnection, Option<Lender>)>
 where
     F: Fn(PushInfo) -> std::result::Result<(), Infallible> + Send + Sync + 'static,
@@ -326,7 +326,7 @@ fn is_tls(info: &ConnectionInfo) -> bool {
     matches!(info.addr(), ConnectionAddr::TcpTls { .. })
 }
 
-/// How connections are made. Their time-outs are ours.
+/// Returns the driver's connection settings. This crate enforces the timeouts itself.
 fn config(resolver: Option<Resolver>) -> AsyncConnectionConfig {
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
@@ -338,7 +338,7 @@ fn config(resolver: Option<Resolver>) -> AsyncConnectionConfig {
     }
 }
 
-/// Finds the address of a host whose certificate has another name: the driver is told that name instead of the host's.
+/// Resolves the real host when the driver was given the certificate's name instead.
 #[derive(Clone)]
 pub(super) struct Resolver {
     host: String,
@@ -357,7 +357,7 @@ impl AsyncDNSResolver for Resolver {
     }
 }
 
-/// How an address of this node is connected to.
+/// Returns the connector for one address of this node.
 pub(super) fn connector(
     address: ConnectionAddr,
     spec: &RedisNode,
@@ -409,10 +409,10 @@ pub(super) fn certificates(tls: &Tls) -> Result<TlsCertificates> {
     Ok(TlsCertificates { client_tls, root_cert: tls.ca.as_ref().map(Source::read).transpose()? })
 }
 
-/// The driver uses the provider of the process; we set one only if nobody has.
+/// Installs a process-wide crypto provider for the driver, unless one is set.
 pub(super) fn install_tls() {
     if rustls::crypto::CryptoProvider::get_default().is_none() {
-        // Somebody else was faster: as good.
+        // Losing the race to another installer is fine.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     }
 }
