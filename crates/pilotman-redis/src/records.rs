@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
+use pilotman_core::backend::{AttemptId, BoxFuture, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
 use pilotman_core::{Primitive, Result};
 use redis::Value;
 
@@ -12,6 +12,7 @@ use crate::failure::unexpected_reply;
 use crate::keys::Keys;
 use crate::lock::millis;
 use crate::node::Node;
+use crate::push::show_id;
 use crate::scripts::Script;
 use crate::waiting;
 
@@ -19,17 +20,39 @@ static READ: LazyLock<Script> =
     LazyLock::new(|| Script::new("record_read", &[include_str!("scripts/record_read.lua")]));
 static WRITE: LazyLock<Script> =
     LazyLock::new(|| Script::new("record_write", &[include_str!("scripts/record_write.lua")]));
+static WATCH: LazyLock<Script> = LazyLock::new(|| {
+    Script::new("record_watch", &[include_str!("scripts/record_watch.lua"), include_str!("scripts/record_read.lua")])
+});
 
-/// The key of a record and its slot on this node.
-fn place(node: &Node, key: &RecordKey) -> (String, u16) {
-    let format = &node.spec.key_format;
+/// The keys of a record, of its observers, and of its lock on this node.
+fn place(node: &Node, key: &RecordKey) -> (String, String, Keys) {
+    let (format, kind) = (&node.spec.key_format, key.kind.as_str());
     let keys = Keys::new(format, node.spec.is_clustered(), key.name.as_str(), Primitive::Mutex);
-    (keys.record(format, key.kind.as_str()), keys.slot)
+    (keys.record(format, kind), keys.record(format, &format!("{kind}-observers")), keys)
 }
 
 pub(crate) async fn read(node: &Arc<Node>, key: &RecordKey) -> Result<Option<Record>> {
-    let (key, slot) = place(node, key);
-    let answer = node.run(&READ, slot, &[&key], &[]).await?.value;
+    let (key, _, lock) = place(node, key);
+    record_in(node.run(&READ, lock.slot, &[&key], &[]).await?.value)
+}
+
+/// Waits until this node has a later record than `seen`.
+pub(crate) async fn changed(node: &Arc<Node>, key: &RecordKey, seen: Option<RecordVersion>) -> Result<()> {
+    let (key, observers, lock) = place(node, key);
+    let id = AttemptId(node.random().into());
+    let registered = node.pushes.register(id);
+    let observer = format!("{} {}{}", show_id(id), lock.channels, node.process());
+    loop {
+        node.listen(lock.slot, &lock.channels).await?;
+        let answer = node.run(&WATCH, lock.slot, &[&key, &observers], &[&observer]).await?;
+        if record_in(answer.value)?.map(|record| record.version) > seen {
+            return Ok(());
+        }
+        registered.mail().await;
+    }
+}
+
+fn record_in(answer: Value) -> Result<Option<Record>> {
     let Value::Array(parts) = &answer else { return Err(unexpected_reply("a record", &answer)) };
     match &parts[..] {
         [Value::Nil | Value::Boolean(false), _] => Ok(None),
@@ -53,10 +76,11 @@ fn parse(record: &[u8], now: &[u8]) -> Option<Record> {
 }
 
 pub(crate) async fn write(node: &Arc<Node>, key: &RecordKey, record: &NewRecord) -> Result<bool> {
-    let (key, slot) = place(node, key);
+    let (key, observers, lock) = place(node, key);
     let NewRecord { version: RecordVersion { token, revision }, value, keep } = record;
     let numbers = [token.to_string(), revision.to_string(), keep.map_or(0, millis).to_string()];
-    let answer = node.run(&WRITE, slot, &[&key], &[&numbers[0], &numbers[1], value, &numbers[2]]).await?;
+    let arguments = [&numbers[0], &numbers[1], value, &numbers[2], node.publish()];
+    let answer = node.run(&WRITE, lock.slot, &[&key, &observers], &arguments).await?;
     node.confirm(&answer.live).await?;
     match answer.value {
         Value::Int(written) => Ok(written == 1),
@@ -71,5 +95,9 @@ impl RecordStore for RedisBackend {
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
         Box::pin(waiting::asked(&self.node, write(&self.node, key, record)))
+    }
+
+    fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(changed(&self.node, key, seen))
     }
 }

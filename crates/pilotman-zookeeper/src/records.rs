@@ -129,4 +129,18 @@ impl RecordStore for ZooKeeperBackend {
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
         Box::pin(self.write_record(key, record))
     }
+
+    fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (node, session) = (self.record(key)?, self.sessions.session().await?);
+            loop {
+                let watch = session.client.check_and_watch_stat(&node).await;
+                let (_, watcher) = watch.map_err(|error| failure::of_request(error, &node))?;
+                if self.read_record(key).await?.map(|record| record.version) > seen {
+                    return Ok(());
+                }
+                watcher.changed().await;
+            }
+        })
+    }
 }

@@ -79,4 +79,12 @@ pub trait RecordStore: Sync {
     /// Atomically replaces the record, unless the stored one has a later version. Returns whether it was written. Must
     /// be idempotent.
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>>;
+
+    /// Completes when [`read`](Self::read) would return a later version than `seen`. `None`: there was no record.
+    ///
+    /// The engine drops the future after about a second, and reads in any case. By default it never completes.
+    fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
+        let _ = (key, seen);
+        Box::pin(std::future::pending())
+    }
 }

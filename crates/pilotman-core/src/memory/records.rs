@@ -48,7 +48,21 @@ impl RecordStore for MemoryBackend {
                 key.clone(),
                 StoredRecord { version: record.version, value: record.value.clone(), since, until },
             );
+            drop(records);
+            self.space.record_written.notify_waiters();
             Ok(true)
+        })
+    }
+
+    fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            loop {
+                let written = self.space.record_written.notified();
+                if self.read(key).await?.map(|record| record.version) > seen {
+                    return Ok(());
+                }
+                written.await;
+            }
         })
     }
 }

@@ -16,6 +16,7 @@ pub(super) struct Space {
     entries: Mutex<HashMap<Key, State>>,
     tokens: AtomicU64,
     pub(super) records: Mutex<Records>,
+    pub(super) record_written: tokio::sync::Notify,
 }
 
 /// Identifies a lock. Different kinds of lock with the same name are independent.

@@ -102,6 +102,10 @@ impl Election {
         &self.mutex.engine().clock
     }
 
+    pub(super) fn records(&self) -> Result<Records> {
+        Records::new(&self.mutex, RecordKind::Election)
+    }
+
     pub(super) fn random(&self) -> u64 {
         self.mutex.engine().random.next()
     }
@@ -127,7 +131,7 @@ impl Election {
         value: impl Into<String> + Send,
         limit: Duration,
     ) -> Result<Option<Leadership>> {
-        let (value, records) = (value.into(), Records::new(&self.mutex, RecordKind::Election)?);
+        let (value, records) = (value.into(), self.records()?);
         check(&value).map_err(|error| records.about(error))?;
         let (fenced, ends) = (self.mutex.fenced()?, self.clock().now().after(limit));
         let guard = loop {
@@ -168,7 +172,7 @@ impl Election {
     ///
     /// A durable write.
     pub async fn lead(&self, guard: &FencedGuard, value: impl Into<String> + Send) -> Result<Term> {
-        let (value, records) = (value.into(), Records::new(&self.mutex, RecordKind::Election)?);
+        let (value, records) = (value.into(), self.records()?);
         check(&value).map_err(|error| records.about(error))?;
         self.mutex.check_guard(guard)?;
         self.begin(guard, records, value).await
@@ -289,9 +293,16 @@ impl Election {
     ///
     /// Two round trips.
     pub async fn leader(&self) -> Result<Option<Leader>> {
-        let records = Records::new(&self.mutex, RecordKind::Election)?;
+        Ok(self.read().await?.0)
+    }
+
+    /// Returns the leader and the version of the record, which stays when nobody leads.
+    pub(super) async fn read(&self) -> Result<(Option<Leader>, Option<RecordVersion>)> {
+        let records = self.records()?;
         let asked = self.clock().now();
-        let Some(record) = records.read().await?.filter(|record| !record.value.is_empty()) else { return Ok(None) };
+        let record = records.read().await?;
+        let version = record.as_ref().map(|record| record.version);
+        let Some(record) = record.filter(|record| !record.value.is_empty()) else { return Ok((None, version)) };
         // The record of a dead leader stays.
         let (engine, target) = (self.mutex.engine().clone(), self.mutex.target()?.clone());
         let look = self.mutex.engine().ask(async move { engine.backend.inspect(&target).await });
@@ -304,7 +315,7 @@ impl Election {
                 && holder.token.is_none_or(|token| token == record.version.token)
         });
         let leader = || Leader { value: record.value, version: record.version, asked, clock: self.clock().clone() };
-        Ok(leads.then(leader))
+        Ok((leads.then(leader), version))
     }
 
     /// Observes who leads.

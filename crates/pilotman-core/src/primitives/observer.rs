@@ -68,19 +68,21 @@ pub struct Observer {
     /// The version last reported, or `Some(None)` for "no leader". `None` before the first report and after an error.
     reported: Option<Option<RecordVersion>>,
     newest: Option<RecordVersion>,
+    /// The version of the record that was read last.
+    seen: Option<RecordVersion>,
     is_cut_off: bool,
 }
 
 impl Observer {
     pub(super) fn new(election: Election) -> Self {
-        Self { election, due: Time::ZERO, reported: None, newest: None, is_cut_off: false }
+        Self { election, due: Time::ZERO, reported: None, newest: None, seen: None, is_cut_off: false }
     }
 
     /// Waits for a change and returns the new leader, or `None` if there is none. The first call returns the current
     /// leader.
     ///
-    /// The backend is asked about once a second. An older term never follows a newer one; terms that were shorter than the interval
-    /// may be missed.
+    /// Redis, a quorum, ZooKeeper and memory report a new leader or value at once. Every backend is also asked about once a
+    /// second. An older term never follows a newer one; short terms may be missed.
     ///
     /// # Errors
     ///
@@ -93,16 +95,19 @@ impl Observer {
     ///
     /// # Cost
     ///
-    /// Two requests each second.
+    /// Two requests each second, and up to three more on backends that report changes.
     pub async fn next(&mut self) -> Result<Option<Leader>> {
         let clock = self.election.clock().clone();
         loop {
-            Sleep::until(clock.clone(), self.due).await;
-            let found = self.election.leader().await;
+            match self.is_cut_off {
+                true => Sleep::until(clock.clone(), self.due).await,
+                false => self.election.records()?.changed(self.seen, self.due).await,
+            }
+            let found = self.election.read().await;
             let jitter = self.election.random() % (INTERVAL.as_nanos() as u64 / 2);
             self.due = clock.now().after(INTERVAL * 3 / 4 + Duration::from_nanos(jitter));
-            let leader = match found {
-                Ok(leader) => leader,
+            let (leader, seen) = match found {
+                Ok(found) => found,
                 Err(error) if self.is_cut_off && error.is_retryable() => continue,
                 Err(error) => {
                     self.is_cut_off = true;
@@ -111,6 +116,7 @@ impl Observer {
                 }
             };
             self.is_cut_off = false;
+            self.seen = seen;
             let version = leader.as_ref().map(|leader| leader.version);
             if version.is_some() && version < self.newest || self.reported == Some(version) {
                 continue;

@@ -4,7 +4,8 @@ use std::future::Future;
 use std::sync::Arc;
 
 use super::Lock;
-use crate::backend::{NewRecord, Record, RecordKey, RecordKind, RecordStore, operation_limit};
+use crate::backend::{NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion, operation_limit};
+use crate::clock::{Sleep, Time};
 use crate::engine::Engine;
 use crate::engine::select::within;
 use crate::{Error, Result};
@@ -33,6 +34,20 @@ impl Records {
     pub(super) async fn write(&self, record: NewRecord) -> Result<bool> {
         let (engine, key) = (self.engine.clone(), self.key.clone());
         self.ask(async move { store(&engine)?.write(&key, &record).await }).await
+    }
+
+    /// Waits until the backend reports a later record than `seen`, or until `due`.
+    pub(super) async fn changed(&self, seen: Option<RecordVersion>, due: Time) {
+        let (engine, key) = (self.engine.clone(), self.key.clone());
+        let limit = due.since(engine.clock.now());
+        if limit.is_zero() {
+            return;
+        }
+        let change = async move { within(&engine.clock, limit, store(&engine)?.changed(&key, seen)).await.transpose() };
+        if let Err(error) = self.engine.ask(change).await {
+            tracing::debug!(%error, "a record can't be watched; polling instead");
+            Sleep::until(self.engine.clock.clone(), due).await;
+        }
     }
 
     async fn ask<T: Send + 'static>(&self, request: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use pilotman_core::backend::{BoxFuture, NewRecord, OPERATION_LIMIT, Record, RecordKey, RecordStore};
+use pilotman_core::backend::{BoxFuture, NewRecord, OPERATION_LIMIT, Record, RecordKey, RecordStore, RecordVersion};
 use pilotman_core::{Error, ErrorKind, Result};
 
 use super::backend::RedlockBackend;
@@ -70,6 +70,28 @@ impl RecordStore for RedlockBackend {
                 async move { records::write(&node, &key, &record).await }
             };
             Ok(self.quorum.query_majority(request).await?.into_iter().all(|written| written))
+        })
+    }
+
+    fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let quorum = &self.quorum;
+            let mut changes: FuturesUnordered<_> = (0..quorum.members.len())
+                .map(|at| async move {
+                    quorum.admit(at).await?;
+                    records::changed(&quorum.members[at].node, key, seen).await
+                })
+                .collect();
+            // A read may miss a record that only a minority has.
+            let (mut missing, mut result) = (quorum.majority(), Ok(()));
+            while let Some(change) = changes.next().await {
+                match change {
+                    Ok(()) if missing == 1 => return Ok(()),
+                    Ok(()) => missing -= 1,
+                    failed => result = failed,
+                }
+            }
+            result
         })
     }
 }

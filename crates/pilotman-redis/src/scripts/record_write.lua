@@ -1,5 +1,5 @@
 -- Replaces the record of an election or a job, unless a later holder has written it.
--- ARGV: token, revision, text, expiry in ms or 0
+-- KEYS: record, observers. ARGV: token, revision, text, expiry in ms or 0, publish command
 -- Returns whether the record was written.
 local time = redis.call('TIME')
 local since = time[1] .. string.sub('00000' .. time[2], -6)
@@ -17,4 +17,9 @@ if ARGV[4] == '0' then
 else
   redis.call('SET', KEYS[1], record, 'PX', ARGV[4])
 end
+for _, observer in ipairs(redis.call('ZRANGE', KEYS[2], 0, -1)) do
+  local id, channel = string.match(observer, '^(%S+) (.*)$')
+  if id then redis.call(ARGV[5], channel, 'free ' .. id) end
+end
+redis.call('DEL', KEYS[2])
 return 1

@@ -6,6 +6,8 @@ mod aliases;
 mod leave_free;
 #[cfg(feature = "mssql")]
 mod mssql;
+#[cfg(all(unix, feature = "memory", feature = "redis", feature = "zookeeper"))]
+mod observers;
 mod properties;
 #[cfg(all(unix, feature = "redis"))]
 mod redis;
