@@ -5,6 +5,8 @@
 //! files and blobs. The resource need not be the lock backend. If your own service is the resource, use
 //! [`FenceGate`](crate::FenceGate).
 //!
+//! A database needs the table `pilotman_fence`: call `create_table` of its module once.
+//!
 //! ```no_run
 //! # #[cfg(all(feature = "postgres", feature = "redis"))]
 //! # mod example {
