@@ -118,7 +118,11 @@ impl Found {
         // A prepared transaction has no process.
         let process: Option<i32> = column(0).and_then(|text| text.parse().ok());
         let name = column(3).unwrap_or_default();
-        let mut owner = process.map_or_else(|| "a prepared transaction".to_owned(), |process| format!("pid {process}"));
+        // Killing a server process can restart the whole server, so it must not look like the holder's program.
+        let mut owner = process.map_or_else(
+            || "a prepared transaction".to_owned(),
+            |process| format!("pid {process}, a process of the database server (don't kill it)"),
+        );
         if !name.is_empty() {
             owner += ", ";
             owner.extend(name.chars().take(100).flat_map(char::escape_debug));
