@@ -35,9 +35,15 @@
 //! );
 //! ```
 //!
-//! and write it with `UPDATE invoices SET paid = 1, fence_epoch = :epoch, fence_token = :token WHERE id = :id AND
-//! (fence_epoch < :epoch OR fence_epoch = :epoch AND fence_token <= :token)`. If it changes no row, a newer holder has
-//! written, or the row is missing.
+//! Add [`SET_ROW`] and [`ROW_IS_NOT_NEWER`] to the `UPDATE`. If it changes no row, a newer holder has written, or the
+//! row is missing:
+//!
+//! ```
+//! use pilotman_oracle::fence::{ROW_IS_NOT_NEWER, SET_ROW};
+//!
+//! let sql = format!("UPDATE invoices SET paid = 1, {SET_ROW} WHERE id = :id AND {ROW_IS_NOT_NEWER}");
+//! # drop(sql);
+//! ```
 
 use pilotman_core::{Error, Fence, Result};
 use pilotman_session::fence::{check_length, missing_table, signed_token};
@@ -82,6 +88,13 @@ BEGIN
   SELECT epoch, token INTO :newest_epoch, :newest_token FROM pilotman_fence
    WHERE lock_name = :lock_name AND source = :source;
 END;";
+
+/// The part of an `UPDATE` that stores the fence in the row. Binds: the numbers `epoch` and `token`.
+pub const SET_ROW: &str = "fence_epoch = :epoch, fence_token = :token";
+
+/// The condition that goes with [`SET_ROW`]: no newer holder has written the row. It repeats the same binds, so bind
+/// them by name.
+pub const ROW_IS_NOT_NEWER: &str = "(fence_epoch < :epoch OR fence_epoch = :epoch AND fence_token <= :token)";
 
 /// A connection of one of the drivers.
 pub trait Connection: sealed::Connection {}

@@ -1,8 +1,8 @@
 //! Fencing tokens: the sequence, and the permission to create it.
 
-use pilotman_core::ErrorKind;
+use pilotman_core::{ErrorKind, FenceGate};
 
-use crate::common::{locks, locks_of, options};
+use crate::common::{holder, locks, locks_of, options, soon};
 use crate::fake::Database;
 
 #[tokio::test]
@@ -67,4 +67,17 @@ async fn missing_sequence_error_has_the_statement_and_holds_nothing() {
     database.until("nothing is held", |database| database.locks.seen().is_empty());
     // Without a token, the lock can be acquired.
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
+}
+
+/// The fake database has no tables, so a gate is the resource.
+#[tokio::test]
+async fn late_write_after_the_end_of_a_session_is_refused() {
+    let database = Database::start();
+    let (one, other, gate) = (locks(&database), locks(&database), FenceGate::new());
+    let old = one.mutex("m").fenced().unwrap().acquire().await.unwrap();
+    gate.admit(&old.fence()).unwrap();
+    database.kill(holder(&database, "m"));
+    let new = soon("the lock is free", other.mutex("m").fenced().unwrap().acquire()).await.unwrap();
+    gate.admit(&new.fence()).unwrap();
+    assert_eq!(gate.admit(&old.fence()).unwrap_err().kind(), ErrorKind::Stale);
 }

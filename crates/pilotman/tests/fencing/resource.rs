@@ -68,9 +68,9 @@ impl Resource for File {
 
 #[cfg(feature = "postgres")]
 pub(crate) struct Postgres {
-    client: pilotman::postgres::tokio_postgres::Client,
+    pub(crate) client: pilotman::postgres::tokio_postgres::Client,
     port: u16,
-    table: String,
+    pub(crate) table: String,
 }
 
 #[cfg(feature = "postgres")]
