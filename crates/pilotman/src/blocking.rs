@@ -38,6 +38,11 @@ impl Locks {
     pub fn builder() -> Builder {
         Builder::new()
     }
+
+    /// Returns locks between the threads of this process. Only clones of the returned value share them.
+    pub fn memory() -> Self {
+        crate::Locks::memory().into()
+    }
 }
 
 impl From<crate::Locks> for Locks {

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::Backend;
+use pilotman_core::clock::Clock;
+use pilotman_core::random::Random;
 use pilotman_core::{Error, Labels, LockOptions, Result};
 
 use crate::{Locks, registry};
@@ -25,6 +27,8 @@ use crate::{Locks, registry};
 pub struct Builder {
     backends: Vec<Result<Arc<dyn Backend>>>,
     options: LockOptions,
+    clock: Option<Arc<dyn Clock>>,
+    random: Option<Arc<dyn Random>>,
     runtime: Option<tokio::runtime::Handle>,
     labels: Labels,
 }
@@ -165,6 +169,20 @@ impl Builder {
         self
     }
 
+    /// Sets the clock for timeouts and deadlines, such as a [`ManualClock`](crate::clock::ManualClock) in a test.
+    /// Servers still expire leases by their own clocks. Default: the system's.
+    pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
+        self.clock = Some(clock);
+        self
+    }
+
+    /// Sets the source of owner ids and jitter, such as a [`SeededRandom`](crate::random::SeededRandom) in a test.
+    /// Clients of one lock must not use the same seed. Default: the system's.
+    pub fn random(mut self, random: Arc<dyn Random>) -> Self {
+        self.random = Some(random);
+        self
+    }
+
     /// Runs connections and renewals on this runtime instead of the library's I/O thread; see
     /// [`LocksBuilder::runtime`](pilotman_core::LocksBuilder::runtime).
     pub fn runtime(mut self, runtime: tokio::runtime::Handle) -> Self {
@@ -227,6 +245,12 @@ impl Builder {
             _ => {}
         }
         let mut locks = pilotman_core::Locks::builder_shared(backend).options(self.options).labels(self.labels);
+        if let Some(clock) = self.clock {
+            locks = locks.clock(clock);
+        }
+        if let Some(random) = self.random {
+            locks = locks.random(random);
+        }
         if let Some(runtime) = self.runtime {
             locks = locks.runtime(runtime);
         }

@@ -4,6 +4,8 @@ mod addresses;
 mod aliases;
 #[cfg(all(target_os = "linux", feature = "file", feature = "redis"))]
 mod leave_free;
+#[cfg(feature = "memory")]
+mod memory;
 #[cfg(feature = "mssql")]
 mod mssql;
 #[cfg(all(unix, feature = "memory", feature = "redis", feature = "zookeeper"))]
