@@ -67,7 +67,12 @@ fn label(key: &str, value: &str) -> Result<String> {
 
 /// Describes this process and its labels: `pid 4711 on web-1 deploy=blue`.
 pub(crate) fn process(labels: &str) -> String {
-    join(&format!("pid {} on {}", std::process::id(), host_name()), labels, usize::MAX)
+    process_of(std::process::id(), labels)
+}
+
+/// Describes a process of this host and its labels.
+pub(crate) fn process_of(pid: u32, labels: &str) -> String {
+    join(&format!("pid {pid} on {}", host_name()), labels, usize::MAX)
 }
 
 /// Appends labels to a name, truncating them with `...` to fit into `limit` bytes.

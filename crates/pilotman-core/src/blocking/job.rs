@@ -31,7 +31,7 @@ pub struct Job {
 }
 
 impl Job {
-    setters!(Job: skip_if_held(), at_least(interval: Duration), at_most(limit: Duration), retry_failed());
+    setters!(Job: skip_if_held(), at_least(interval: Duration), at_most(limit: Duration), retry_failed(), owner_pid(pid: u32));
 
     /// Runs `work` under the lock, or skips it.
     ///

@@ -49,6 +49,7 @@ pub struct Job {
     at_least: Option<Duration>,
     pub(crate) at_most: Option<Duration>,
     retry_failed: bool,
+    owner_pid: Option<u32>,
 }
 
 /// The outcome of a [`Job`].
@@ -84,7 +85,7 @@ impl<T> fmt::Display for JobOutcome<T> {
             Self::SkippedHeld(Some(holder)) => {
                 write!(f, "skipped: {} runs the job", crate::error::shown(&holder.owner))?;
                 match holder.since.and_then(|since| since.elapsed().ok()) {
-                    Some(age) => write!(f, " since {} s", age.as_secs()),
+                    Some(age) => write!(f, " (started {} s ago)", age.as_secs()),
                     None => Ok(()),
                 }
             }
@@ -161,6 +162,7 @@ pub enum JobStart {
 pub struct JobRun {
     record: Option<(Records, Duration)>,
     token: u64,
+    pid: u32,
 }
 
 /// The result of `Job::begin`.
@@ -171,7 +173,14 @@ pub(crate) enum Begun<T> {
 
 impl Job {
     pub(crate) fn new(mutex: &Mutex) -> Self {
-        Self { mutex: mutex.clone(), skip_if_held: false, at_least: None, at_most: None, retry_failed: false }
+        Self {
+            mutex: mutex.clone(),
+            skip_if_held: false,
+            at_least: None,
+            at_most: None,
+            retry_failed: false,
+            owner_pid: None,
+        }
     }
 
     /// Skips the job while others run it. Default: wait until they are done.
@@ -206,6 +215,13 @@ impl Job {
         Self { retry_failed: true, ..self }
     }
 
+    /// Sets the process that [`LastRun::owner`] names. Default: this one. Use it if this process holds the lock on
+    /// behalf of another one on the same host.
+    #[must_use]
+    pub fn owner_pid(self, pid: u32) -> Self {
+        Self { owner_pid: Some(pid), ..self }
+    }
+
     fn check(&self) -> Result<()> {
         let refuse = |why: &'static str, advice: &'static str| {
             Err(Error::misconfigured(why).with_advice(advice).with_lock(self.mutex.name()))
@@ -228,7 +244,7 @@ impl Job {
         self.check()?;
         if self.at_least.is_none() {
             return Ok(match self.acquire(&self.mutex).await? {
-                Some(guard) => Begun::Running(guard, JobRun { record: None, token: 0 }),
+                Some(guard) => Begun::Running(guard, JobRun { record: None, token: 0, pid: 0 }),
                 None => Begun::Skipped(self.held().await),
             });
         }
@@ -269,7 +285,8 @@ impl Job {
 
     async fn start_with(&self, guard: &Guard) -> Result<JobStart> {
         let token = guard.token().unwrap_or_default();
-        let Some(at_least) = self.at_least else { return Ok(JobStart::Started(JobRun { record: None, token })) };
+        let pid = self.owner_pid.unwrap_or_else(std::process::id);
+        let Some(at_least) = self.at_least else { return Ok(JobStart::Started(JobRun { record: None, token, pid })) };
         let records = Records::new(&self.mutex, RecordKind::Job)?;
         if let Some(record) = records.read().await?
             && record.age < at_least
@@ -280,7 +297,7 @@ impl Job {
             }
         }
         guard.ensure_held()?;
-        let run = JobRun { record: Some((records, at_least)), token };
+        let run = JobRun { record: Some((records, at_least)), token, pid };
         if run.write(State::Running).await? {
             return Ok(JobStart::Started(run));
         }
@@ -385,7 +402,7 @@ impl JobRun {
     async fn write(&self, state: State) -> Result<bool> {
         let Some((records, at_least)) = &self.record else { return Ok(true) };
         let version = RecordVersion { token: self.token, revision: state as u32 };
-        let owner = crate::labels::process(records.engine.labels.as_str());
+        let owner = crate::labels::process_of(self.pid, records.engine.labels.as_str());
         let value = format!("{} {owner}", state.as_str());
         records.write(NewRecord { version, value, keep: Some(*at_least) }).await
     }
