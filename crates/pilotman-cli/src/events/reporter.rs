@@ -25,6 +25,7 @@ pub(crate) struct Reporter {
     name: String,
     verbosity: Verbosity,
     on_terminal: bool,
+    skip_if_held: bool,
     /// Standard error, opened for the first message.
     errors: Option<Sink>,
     status: Option<Sink>,
@@ -34,7 +35,12 @@ impl Reporter {
     /// Creates a reporter for the lock `name`. `status` is the user's status descriptor.
     pub(crate) fn new(name: String, verbosity: Verbosity, status: Option<File>) -> Self {
         let status = status.map(|status| Sink::new(status, name.clone(), dropped_events));
-        Self { name, verbosity, on_terminal: stderr().is_terminal(), errors: None, status }
+        Self { name, verbosity, on_terminal: stderr().is_terminal(), skip_if_held: false, errors: None, status }
+    }
+
+    /// Sets whether the message for a conflict says that the job was skipped. The JSON event stays the same.
+    pub(crate) fn skip_if_held(self, skip_if_held: bool) -> Self {
+        Self { skip_if_held, ..self }
     }
 
     /// Returns whether any output shows holders. Querying them costs a request.
@@ -143,6 +149,10 @@ impl Reporter {
             Event::Released { held } if verbose => Some(format!("released '{name}' after {}", shown(*held))),
             Event::Unreleased { reason, .. } if !quiet => {
                 Some(format!("warning: the lock is not released yet: {reason}"))
+            }
+            Event::NotAcquired { waited, inspection } if !quiet && self.skip_if_held => {
+                let waited = if waited.is_zero() { String::new() } else { format!(" after {}", shown(*waited)) };
+                Some(format!("skipped '{name}'{waited}: {}", held_by(*inspection)))
             }
             Event::NotAcquired { waited, inspection } if !quiet => {
                 let waited = if waited.is_zero() { String::new() } else { format!(" within {}", shown(*waited)) };

@@ -81,7 +81,7 @@ fn split(args: Run, campaign: Option<Campaign>, backend: Option<String>) -> Endi
     match split() {
         Ok((.., Role::Wrapper(relay))) => relay.run(),
         Ok((request, status, blocked, Role::Guardian(wrapper))) => {
-            let reporter = Reporter::new(request.shown(), args.verbosity, status);
+            let reporter = Reporter::new(request.shown(), args.verbosity, status).skip_if_held(args.skip_if_held);
             guard(Job { args, campaign, request, wrapper: &wrapper }, backend, blocked, reporter)
         }
         Err(failure) => crate::report(failure),
@@ -197,7 +197,7 @@ impl Job<'_> {
             Err(ending) => return Ok((ending, true)),
         };
         let value = self.campaign.as_ref().map(|campaign| campaign.value.as_str());
-        let record = match Record::begin(&self.args, value, &hold, locks)? {
+        let record = match Record::begin(&self.args, value, &hold, locks, self.wrapper)? {
             Ok(record) => record,
             Err(last) => {
                 reporter.report(&Event::Skipped(&last));
@@ -272,7 +272,10 @@ impl Job<'_> {
         if let (Some(least), Some(most)) = (at_least, hold_at_most)
             && least > most
         {
-            return Err(Failure::usage("--at-least is longer than --at-most"));
+            return Err(Failure::usage(
+                "--at-least is longer than --at-most; shorten --at-least: \
+                 it only has to cover the time between the starts on different machines",
+            ));
         }
         if hold_at_most.is_some_and(|most| most.is_zero()) {
             return Err(Failure::usage("--hold-at-most must be greater than 0"));

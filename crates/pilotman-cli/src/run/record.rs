@@ -6,6 +6,7 @@ use pilotman::LastRun;
 use pilotman::blocking::{JobRun, JobStart, Locks, Term};
 
 use super::hold::Hold;
+use super::wrapper::Wrapper;
 use crate::args::Run;
 use crate::connection::{is_local, within};
 use crate::exit::{Code, Failure};
@@ -28,13 +29,15 @@ impl Record {
         value: Option<&str>,
         hold: &Hold,
         locks: &Locks,
+        wrapper: &Wrapper,
     ) -> Result<Result<Self, LastRun>, Failure> {
         let Hold::Fenced(guard) = hold else { return Ok(Ok(Self::Nothing)) };
         if let Some(value) = value {
             return Ok(Ok(Self::Term(locks.election(guard.name()).lead(guard, value)?)));
         }
         let Some(at_least) = args.at_least else { return Ok(Ok(Self::Nothing)) };
-        let job = locks.mutex(guard.name()).job().at_least(at_least);
+        // The record outlives the guardian, so its readers can't look up the wrapper.
+        let job = locks.mutex(guard.name()).job().at_least(at_least).owner_pid(wrapper.pid().as_raw().cast_unsigned());
         let job = if args.retry_failed { job.retry_failed() } else { job };
         Ok(match job.start(guard)? {
             JobStart::Started(run) => Ok(Self::Job(run)),

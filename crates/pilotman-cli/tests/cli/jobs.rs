@@ -10,7 +10,9 @@ fn job_is_skipped_while_held() {
     let holder = scratch.hold("x", &[]);
     let output = scratch.run(&["run", "--skip-if-held", "x", "--", "false"]);
     assert_eq!(code(&output), 0);
-    assert!(err(&output).contains("held by pid"), "{output:?}");
+    assert!(err(&output).contains("skipped 'x': held by pid"), "{output:?}");
+    let output = scratch.run(&["run", "-n", "-E", "0", "x", "--", "false"]);
+    assert!(err(&output).contains("could not acquire 'x'"), "{output:?}");
     let output = scratch.run(&["run", "--skip-if-held", "-w", "50ms", "x", "--", "false"]);
     assert_eq!(code(&output), 0);
     drop(holder);
@@ -44,6 +46,22 @@ fn job_runs_once_in_its_interval() {
     assert_eq!(skipped["succeeded"], true);
     // The lock is free, and other commands under it are not jobs.
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0);
+}
+
+#[test]
+fn last_run_is_shown_with_pid_of_wrapper() {
+    let scratch = Scratch::new();
+    let job = ["run", "--at-least", "1h", "x", "--", "true"];
+    let mut first = scratch.pilotman(&job).spawn().unwrap();
+    assert!(first.wait().unwrap().success());
+    let output = scratch.run(&job);
+    assert!(err(&output).contains(&format!("(pid {} on ", first.id())), "{output:?}");
+}
+
+#[test]
+fn interval_above_the_limit_is_refused_with_advice() {
+    let output = Scratch::new().run(&["run", "--at-least", "24h", "--at-most", "1h", "x", "--", "true"]);
+    assert!(err(&output).contains("shorten --at-least"), "{output:?}");
 }
 
 /// A job that is killed at any moment of its run must not run twice in its interval.
