@@ -121,7 +121,7 @@ impl Found {
         // Killing a server process can restart the whole server, so it must not look like the holder's program.
         let mut owner = process.map_or_else(
             || "a prepared transaction".to_owned(),
-            |process| format!("pid {process}, a process of the database server (don't kill it)"),
+            |process| format!("pid {process} of the database server"),
         );
         if !name.is_empty() {
             owner += ", ";

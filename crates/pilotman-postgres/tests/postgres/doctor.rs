@@ -73,7 +73,7 @@ async fn documented_right_breaks_locks_of_other_roles() {
     let seen = breaker.inspect("m", Primitive::Mutex).await.unwrap();
     let owner = &seen.holders[0].owner;
     assert!(owner.starts_with("pid ") && !owner.contains("this host"), "the server hides the address: {owner}");
-    assert!(owner.contains(", a process of the database server (don't kill it)"), "{owner}");
+    assert!(owner.contains(" of the database server"), "{owner}");
     assert_eq!(seen.holders[0].since, None);
     assert_eq!(
         holder.inspect("m", Primitive::Mutex).await.unwrap().holders[0].since,
