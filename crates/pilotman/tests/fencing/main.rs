@@ -1,7 +1,7 @@
 //! Fenced writes on real resources: the late write of a stopped holder, and the rules that all resources share.
 #![cfg(target_os = "linux")]
 
-#[cfg(all(feature = "oracle", feature = "postgres"))]
+#[cfg(feature = "postgres")]
 mod oracle_row;
 mod resource;
 mod rules;

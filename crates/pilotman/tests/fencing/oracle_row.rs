@@ -1,8 +1,8 @@
 //! Oracle's SQL for rows that hold the token. It is standard SQL, and runs on PostgreSQL here because the stand-ins for
 //! Oracle Database have no tables.
 
-use pilotman::fence::oracle::{ROW_IS_NOT_NEWER, SET_ROW};
 use pilotman::{Error, ErrorKind, Fence, Result};
+use pilotman_oracle::fence::{ROW_IS_NOT_NEWER, SET_ROW};
 
 use crate::resource::{Postgres, Resource, block_on};
 
