@@ -374,7 +374,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_replies_do_not_panic(numbers in prop::collection::vec(any::<i64>(), 0..6), text in any::<Vec<u8>>()) {
+        fn parsing_never_panics(numbers in prop::collection::vec(any::<i64>(), 0..6), text in any::<Vec<u8>>()) {
             let mut parts: Vec<_> = numbers.into_iter().map(Value::Int).collect();
             parts.push(Value::BulkString(text.clone()));
             parse_reply(&Value::Array(parts));
