@@ -1,38 +1,40 @@
-//! Draws the results as bars.
+//! Draws latency, throughput and fairness as bars.
 
-use std::fmt::Write;
+use crate::report::{Kind, PILOTMAN, Row, number};
 
-use crate::Row;
+const WIDTH: u32 = 720;
+/// Where the bars begin, and the length of the longest one in a row.
+const LEFT: f64 = 330.0;
+const LONGEST: f64 = 330.0;
 
-const WIDTH: f64 = 720.0;
-/// Where bars begin, and how long they can be.
-const LEFT: f64 = 110.0;
-const LONGEST: f64 = 480.0;
-
-/// A picture that can be read on a light and on a dark page.
+/// Returns an SVG picture. It has its own background, so it is readable on light and dark pages.
 pub(crate) fn draw(rows: &[Row]) -> String {
-    let (mut body, mut y) = (String::new(), 10.0);
-    for row in rows {
-        let figures = row.figures();
-        let most = figures.iter().map(|(_, median, _)| *median).fold(0.0, f64::max);
-        y += 18.0;
-        // Writing to a string does not fail.
-        let _ = writeln!(body, r#"<text x="0" y="{y}" class="title">{} ({})</text>"#, row.name, row.unit);
-        for (side, median, _) in figures {
-            y += 20.0;
-            let (length, kind) = (median / most * LONGEST, if side == "pilotman" { "ours" } else { "other" });
-            let _ = writeln!(body, r#"<text x="8" y="{y}">{side}</text>"#);
-            let _ =
-                writeln!(body, r#"<rect x="{LEFT}" y="{}" width="{length:.1}" height="13" class="{kind}"/>"#, y - 11.0);
-            let _ = writeln!(body, r#"<text x="{:.1}" y="{y}">{median:.2}</text>"#, LEFT + length + 6.0);
+    let (mut body, mut y) = (Vec::new(), 0);
+    for kind in [Kind::Latency, Kind::Throughput, Kind::Fairness] {
+        let (heading, unit) = kind.title();
+        y += 30;
+        body.push(format!(r#"<text x="12" y="{y}"><tspan font-weight="bold">{heading}.</tspan> {unit}</text>"#));
+        for row in rows.iter().filter(|row| row.kind == kind) {
+            let largest = row.medians().map(|(_, median)| median).fold(0.0, f64::max);
+            y += 8;
+            body.push(format!(r#"<text x="12" y="{}">{}</text>"#, y + 15, row.name));
+            for (side, median) in row.medians() {
+                y += 15;
+                let (length, fill) = (median / largest * LONGEST, if side == PILOTMAN { "#2a7de1" } else { "#b4bcc6" });
+                body.extend([
+                    format!(r#"<text x="{}" y="{y}" text-anchor="end">{side}</text>"#, LEFT - 6.0),
+                    format!(r#"<rect x="{LEFT}" y="{}" width="{length:.1}" height="11" fill="{fill}"/>"#, y - 10),
+                    format!(r#"<text x="{:.1}" y="{y}">{}</text>"#, LEFT + length + 6.0, number(median)),
+                ]);
+            }
         }
-        y += 12.0;
     }
-    let height = y + 8.0;
+    let (height, body) = (y + 16, body.join("\n"));
     format!(
-        r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" role="img" aria-label="pilotman beside other lock libraries">
-<style>text {{ font: 13px sans-serif; fill: #666 }} .title {{ font-weight: bold }} .ours {{ fill: #2a7de1 }} .other {{ fill: #9aa5b1 }}</style>
-{body}</svg>
-"#
+        r##"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif" font-size="12" fill="#222">
+<rect width="100%" height="100%" rx="6" fill="#fff"/>
+{body}
+</svg>
+"##
     )
 }

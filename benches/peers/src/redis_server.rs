@@ -1,123 +1,186 @@
-//! Redis: the bare commands, `pilotman` and `rslock`.
+//! Redis and quorums: the bare commands, `pilotman` and `rslock`.
 
 use std::time::Duration;
 
-use pilotman::Locks;
+use futures_util::future::try_join_all;
 use pilotman_testkit::servers::redis::Node;
-use redis::Script;
 use redis::aio::MultiplexedConnection;
+use redis::io::tcp::TcpSettings;
+use redis::{AsyncConnectionConfig, Cmd, IntoConnectionInfo, cmd};
 use rslock::LockManager;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::fairness::{CONTENDERS, Waits, contend};
-use crate::{Failure, Goal, ROUNDS, Row, micros, throughput};
+use crate::report::{BARE, Goal, Kind, PILOTMAN, Row};
+use crate::workload::{CONTENDERS, Client, Pilotman, contend, latency, throughput};
+use crate::{CONTENDED_ROUNDS, ROUNDS, Result};
 
-const PAIRS: u32 = 1000;
 const TASKS: usize = 64;
 const LEASE: Duration = Duration::from_secs(30);
 const RELEASE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
+const OWNER: &str = "0123456789abcdef0123456789abcdef";
 
-async fn bare_pair(connection: &MultiplexedConnection, release: &Script, key: &str) -> Result<(), Failure> {
-    let mut connection = connection.clone();
-    let mut set = redis::cmd("SET");
-    set.arg(key).arg("owner").arg("NX").arg("PX").arg(30_000);
-    let taken: Option<String> = set.query_async(&mut connection).await?;
-    let deleted: u64 = release.key(key).arg("owner").invoke_async(&mut connection).await?;
-    if taken.is_some() && deleted == 1 { Ok(()) } else { Err("somebody else uses the key".into()) }
+fn url(nodes: &[Node]) -> String {
+    let hosts: Vec<_> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.port())).collect();
+    format!("{}://{}", if nodes.len() == 1 { "redis" } else { "redlock" }, hosts.join(","))
 }
 
-async fn our_pair(locks: &Locks, name: &str) -> Result<(), Failure> {
-    locks.mutex(name).acquire().await?.release().await?;
-    Ok(())
+/// Opens a connection with the fastest settings of the driver.
+async fn connect(url: &str) -> Result<MultiplexedConnection> {
+    let info = url.into_connection_info()?.set_tcp_settings(TcpSettings::default().set_nodelay(true));
+    let config = AsyncConnectionConfig::new().set_response_timeout(None);
+    Ok(redis::Client::open(info)?.get_multiplexed_async_connection_with_config(&config).await?)
 }
 
-async fn rslock_pair(manager: &LockManager, name: &str) -> Result<(), Failure> {
-    let lock = manager.lock(name, LEASE).await?;
-    manager.unlock(&lock).await;
-    Ok(())
+/// `SET NX PX` and a script that deletes, sent to all nodes at once.
+struct Bare {
+    nodes: Vec<MultiplexedConnection>,
+    script: String,
+    key: String,
 }
 
-pub(crate) async fn measure() -> Result<Vec<Row>, Failure> {
-    let node = Node::start(&[])?;
-    let url = format!("redis://127.0.0.1:{}", node.port());
-    let locks = Locks::connect(&url).await?;
-    locks.check().await?;
-    let connection = redis::Client::open(url.as_str())?.get_multiplexed_async_connection().await?;
-    let (release, manager) = (Script::new(RELEASE), LockManager::new(vec![url.as_str()]));
-    let sides = ["bare", "pilotman", "rslock"];
-
-    let mut pair = Row::new("redis: acquire and release", "µs", &sides, Goal::Time { multiple: 1.25, or_more: 15.0 });
-    let mut many = Row::new("redis: pairs by 64 tasks", "1000/s", &sides, Goal::Throughput(0.7));
-    for _ in 0..ROUNDS {
-        pair.add("bare", micros(PAIRS, async || bare_pair(&connection, &release, "bare").await).await?);
-        pair.add("pilotman", micros(PAIRS, async || our_pair(&locks, "ours").await).await?);
-        pair.add("rslock", micros(PAIRS, async || rslock_pair(&manager, "rslock").await).await?);
-
-        let bare = |task: usize| {
-            let (connection, release) = (connection.clone(), release.clone());
-            async move {
-                let key = format!("bare-{task}");
-                for _ in 0..PAIRS {
-                    bare_pair(&connection, &release, &key).await?;
-                }
-                Ok(())
-            }
-        };
-        many.add("bare", throughput(TASKS, PAIRS, bare).await?);
-        let ours = |task: usize| {
-            let locks = locks.clone();
-            async move {
-                let name = format!("ours-{task}");
-                for _ in 0..PAIRS {
-                    our_pair(&locks, &name).await?;
-                }
-                Ok(())
-            }
-        };
-        many.add("pilotman", throughput(TASKS, PAIRS, ours).await?);
-        let theirs = |task: usize| {
-            let manager = manager.clone();
-            async move {
-                let name = format!("rslock-{task}");
-                for _ in 0..PAIRS {
-                    rslock_pair(&manager, &name).await?;
-                }
-                Ok(())
-            }
-        };
-        many.add("rslock", throughput(TASKS, PAIRS, theirs).await?);
+impl Bare {
+    async fn send(&mut self, command: &Cmd) -> Result<()> {
+        let replies = try_join_all(self.nodes.iter_mut().map(|node| command.query_async::<bool>(node))).await?;
+        if replies.contains(&false) { Err("the key of the bare commands is in use".into()) } else { Ok(()) }
     }
+}
 
-    let mut fair = Row::new("redis: longest wait of 16 clients", "× mean", &["pilotman", "rslock"], Goal::Value(3.0));
-    for _ in 0..3 {
-        let waits = Waits::default();
-        let mut running = Vec::new();
-        for _ in 0..CONTENDERS {
-            let (locks, waits) = (Locks::connect(&url).await?, waits.clone());
-            running.push(tokio::spawn(contend!(
-                waits,
-                locks.mutex("fair").acquire().await?,
-                guard => guard.release().await?
-            )));
-        }
-        for task in running {
-            task.await??;
-        }
-        fair.add("pilotman", waits.longest());
-
-        let waits = Waits::default();
-        let mut running = Vec::new();
-        for _ in 0..CONTENDERS {
-            let (manager, waits) = (LockManager::new(vec![url.as_str()]), waits.clone());
-            running.push(tokio::spawn(contend!(
-                waits,
-                manager.acquire_no_guard("rslock-fair", LEASE).await?,
-                lock => manager.unlock(&lock).await
-            )));
-        }
-        for task in running {
-            task.await??;
-        }
-        fair.add("rslock", waits.longest());
+impl Client for Bare {
+    async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {
+        self.send(cmd("SET").arg(&self.key).arg(OWNER).arg("NX").arg("PX").arg(LEASE.as_millis() as u64)).await?;
+        work.await;
+        self.send(cmd("EVALSHA").arg(&self.script).arg(1).arg(&self.key).arg(OWNER)).await
     }
-    Ok(vec![pair, many, fair])
+}
+
+/// A list with one element, for which all clients wait on the server.
+struct List(MultiplexedConnection);
+
+impl Client for List {
+    async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {
+        cmd("BLPOP").arg("list").arg(0).exec_async(&mut self.0).await?;
+        work.await;
+        Ok(cmd("RPUSH").arg("list").arg(OWNER).exec_async(&mut self.0).await?)
+    }
+}
+
+struct Rslock(LockManager, String);
+
+impl Client for Rslock {
+    async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {
+        let lock = self.0.acquire_no_guard(self.1.as_bytes(), LEASE).await?;
+        work.await;
+        self.0.unlock(&lock).await;
+        Ok(())
+    }
+}
+
+/// New servers, and the tasks of each side on them.
+struct Sides {
+    bare: Vec<Bare>,
+    ours: Vec<Pilotman>,
+    rslock: Vec<Rslock>,
+    _nodes: Vec<Node>,
+}
+
+impl Sides {
+    async fn start(count: usize, options: &str) -> Result<Self> {
+        let nodes = (0..count).map(|_| Node::start(&[])).collect::<std::io::Result<Vec<_>>>()?;
+        let urls: Vec<String> = nodes.chunks(1).map(url).collect();
+        let (mut connections, mut script) = (Vec::new(), String::new());
+        for url in &urls {
+            let mut connection = connect(url).await?;
+            script = cmd("SCRIPT").arg("LOAD").arg(RELEASE).query_async(&mut connection).await?;
+            connections.push(connection);
+        }
+        let manager = LockManager::new(urls);
+        let bare = |task| Bare { nodes: connections.clone(), script: script.clone(), key: format!("bare:{task}") };
+        Ok(Self {
+            bare: (0..TASKS).map(bare).collect(),
+            ours: Pilotman::tasks(&(url(&nodes) + options), TASKS).await?,
+            rslock: (0..TASKS).map(|task| Rslock(manager.clone(), format!("rslock:{task}"))).collect(),
+            _nodes: nodes,
+        })
+    }
+}
+
+pub(crate) async fn measure() -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for (name, nodes, more) in [("Redis", 1, 15.0), ("quorum of 5", 5, 25.0)] {
+        let mut sides = Sides::start(nodes, "").await?;
+        let mut row = Row::new(Kind::Latency, name, Goal::MultipleOr(1.25, more));
+        for _ in 0..ROUNDS {
+            row.add(BARE, latency(&mut sides.bare[0]).await?);
+            row.add(PILOTMAN, latency(&mut sides.ours[0]).await?);
+            row.add("rslock", latency(&mut sides.rslock[0]).await?);
+        }
+        rows.push(row);
+    }
+    for (name, nodes, options, share) in [
+        ("Redis, 64 tasks", 1, "", 0.7),
+        ("Redis, 64 tasks, no tokens", 1, "?tokens=false", 0.9),
+        ("quorum of 3, 64 tasks", 3, "", 0.55),
+        ("quorum of 3, 64 tasks, no tokens", 3, "?tokens=false", 0.65),
+    ] {
+        let mut sides = Sides::start(nodes, options).await?;
+        let mut row = Row::new(Kind::Throughput, name, Goal::Share(share));
+        for _ in 0..ROUNDS {
+            row.add(BARE, throughput(&mut sides.bare).await?);
+            row.add(PILOTMAN, throughput(&mut sides.ours).await?);
+            row.add("rslock", throughput(&mut sides.rslock).await?);
+        }
+        rows.push(row);
+    }
+    let nodes = [Node::start(&[])?];
+    nodes[0].cli(&["RPUSH", "list", OWNER])?;
+    rows.extend(contended(&url(&nodes)).await?);
+    rows.extend(growth(&url(&nodes)).await?);
+    Ok(rows)
+}
+
+async fn contended(url: &str) -> Result<[Row; 2]> {
+    let (mut list, mut ours, mut rslock) = (Vec::new(), Pilotman::contenders(url, CONTENDERS).await?, Vec::new());
+    for _ in 0..CONTENDERS {
+        list.push(List(connect(url).await?));
+        rslock.push(Rslock(LockManager::new(vec![url]), "rslock".to_owned()));
+    }
+    let (mut fair, mut hand_off) = (Row::fairness("Redis"), Row::new(Kind::HandOff, "Redis", Goal::Multiple(1.8)));
+    for _ in 0..CONTENDED_ROUNDS {
+        let results = [contend(&mut list).await?, contend(&mut ours).await?, contend(&mut rslock).await?];
+        for (side, result) in [BARE, PILOTMAN, "rslock"].into_iter().zip(results) {
+            fair.add(side, result.longest_wait);
+            hand_off.add(side, result.hand_off);
+        }
+    }
+    Ok([fair, hand_off])
+}
+
+async fn growth(url: &str) -> Result<Vec<Row>> {
+    // Each waiter has its own connection.
+    let limit = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit })?;
+    let mut rows = Vec::new();
+    for waiters in [1, 10, 100, 1000] {
+        let mut clients = Pilotman::contenders(url, waiters + 1).await?;
+        let mut row = Row::new(Kind::Growth, format!("hand-off, {waiters} waiting"), Goal::None);
+        for _ in 0..CONTENDED_ROUNDS {
+            row.add(PILOTMAN, contend(&mut clients).await?.hand_off);
+        }
+        rows.push(row);
+    }
+    let (mut client, mut guards) = (Pilotman::tasks(url, 1).await?.remove(0), Vec::new());
+    for holds in [1, 100, 1000, 10_000] {
+        while guards.len() < holds {
+            guards.push(client.locks.mutex(format!("held:{}", guards.len())).acquire().await?);
+        }
+        let mut row = Row::new(Kind::Growth, format!("acquire and release, {holds} held"), Goal::None);
+        for _ in 0..ROUNDS {
+            row.add(PILOTMAN, latency(&mut client).await?);
+        }
+        rows.push(row);
+    }
+    for guard in guards {
+        guard.finish().await?;
+    }
+    Ok(rows)
 }

@@ -1,0 +1,94 @@
+//! Locks of one machine: `flock`, `pilotman` and `named-lock`.
+
+use std::fs::File;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use futures_util::FutureExt;
+use named_lock::NamedLock;
+
+use crate::report::{BARE, Goal, Kind, PILOTMAN, Row, quantile};
+use crate::workload::{CONTENDERS, Client, Pilotman, contend, latency};
+use crate::{CONTENDED_ROUNDS, ROUNDS, Result};
+
+impl Client for File {
+    const BLOCKS: bool = true;
+
+    async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {
+        self.lock()?;
+        work.await;
+        Ok(self.unlock()?)
+    }
+}
+
+impl Client for NamedLock {
+    const BLOCKS: bool = true;
+
+    async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {
+        // The guard must stay on this thread.
+        let (_guard, mut work) = (self.lock()?, std::pin::pin!(tokio::task::unconstrained(work)));
+        if work.as_mut().now_or_never().is_none() {
+            pollster::block_on(work);
+        }
+        Ok(())
+    }
+}
+
+pub(crate) async fn measure() -> Result<Vec<Row>> {
+    let directory = tempfile::tempdir()?;
+    let path = directory.path();
+    let mut files = Pilotman::contenders(&format!("file://{}/locks", path.display()), CONTENDERS).await?;
+    let mut os = Pilotman::contenders(&format!("os://?directory={}", path.display()), CONTENDERS).await?;
+    let (mut bare, mut named) = (Vec::new(), Vec::new());
+    for _ in 0..CONTENDERS {
+        bare.push(File::create(path.join("bare"))?);
+        named.push(NamedLock::with_path(path.join("named"))?);
+    }
+
+    let mut pair = Row::new(Kind::Latency, "file", Goal::Multiple(3.0));
+    for _ in 0..ROUNDS {
+        pair.add(BARE, latency(&mut bare[0]).await?);
+        pair.add(PILOTMAN, latency(&mut files[0]).await?);
+        pair.add("named-lock", latency(&mut named[0]).await?);
+    }
+    let (mut fair, mut fair_os) = (Row::fairness("file"), Row::fairness("os"));
+    for _ in 0..CONTENDED_ROUNDS {
+        fair.add(BARE, contend(&mut bare).await?.longest_wait);
+        fair.add(PILOTMAN, contend(&mut files).await?.longest_wait);
+        fair.add("named-lock", contend(&mut named).await?.longest_wait);
+        fair_os.add(PILOTMAN, contend(&mut os).await?.longest_wait);
+    }
+    Ok(vec![pair, fair, fair_os])
+}
+
+/// Measures the command that `cargo xtask bench` has built beside this program.
+pub(crate) fn command() -> Result<[Row; 2]> {
+    let directory = tempfile::tempdir()?;
+    let mut flock = Command::new("flock");
+    flock.arg(directory.path().join("bare")).arg("true");
+    let mut ours = Command::new(std::env::current_exe()?.with_file_name("pilotman"));
+    ours.args(["run", "--backend", &format!("file://{}", directory.path().display()), "x", "--", "true"]);
+
+    let mut median = Row::new(Kind::Command, "median", Goal::Multiple(2.0));
+    let mut tail = Row::new(Kind::Command, "99th percentile", Goal::Multiple(3.0));
+    for _ in 0..CONTENDED_ROUNDS {
+        let (mut flock_times, mut our_times) = (Vec::new(), Vec::new());
+        for _ in 0..300 {
+            flock_times.push(milliseconds(&mut flock)?);
+            our_times.push(milliseconds(&mut ours)?);
+        }
+        for (side, times) in [(BARE, flock_times), (PILOTMAN, our_times)] {
+            median.add(side, quantile(&times, 0.5));
+            tail.add(side, quantile(&times, 0.99));
+        }
+    }
+    Ok([median, tail])
+}
+
+fn milliseconds(command: &mut Command) -> Result<f64> {
+    let start = Instant::now();
+    match command.stdin(Stdio::null()).status()? {
+        status if status.success() => Ok(start.elapsed().as_secs_f64() * 1e3),
+        status => Err(format!("{command:?} failed ({status})").into()),
+    }
+}

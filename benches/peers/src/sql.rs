@@ -1,0 +1,101 @@
+//! PostgreSQL and MariaDB: the bare statements, `pilotman` and `sqlx`.
+
+use mysql_async::prelude::Queryable;
+use mysql_async::{Conn, Opts, OptsBuilder};
+use pilotman_testkit::servers::mysql::{Flavour, MySql};
+use pilotman_testkit::servers::postgres::Postgres;
+use sqlx::postgres::{PgAdvisoryLock, PgPool, PgPoolOptions};
+use tokio_postgres::NoTls;
+
+use crate::report::{BARE, Goal, Kind, PILOTMAN, Row};
+use crate::workload::{CONTENDERS, Client, Pilotman, contend, latency, throughput};
+use crate::{CONTENDED_ROUNDS, ROUNDS, Result};
+
+const LATENCY_GOAL: Goal = Goal::MultipleOr(1.35, 40.0);
+
+/// A connection, and the key that it locks.
+struct BarePostgres(tokio_postgres::Client, usize);
+
+impl Client for BarePostgres {
+    async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {
+        self.0.simple_query(&format!("select pg_advisory_lock({})", self.1)).await?;
+        work.await;
+        self.0.simple_query(&format!("select pg_advisory_unlock({})", self.1)).await?;
+        Ok(())
+    }
+}
+
+struct Sqlx(PgPool, PgAdvisoryLock);
+
+impl Client for Sqlx {
+    async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {
+        let guard = self.1.acquire(self.0.acquire().await?).await?;
+        work.await;
+        guard.release_now().await?;
+        Ok(())
+    }
+}
+
+impl Client for Conn {
+    async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {
+        self.query_drop("SELECT GET_LOCK('bare',1000)").await?;
+        work.await;
+        Ok(self.query_drop("SELECT RELEASE_LOCK('bare')").await?)
+    }
+}
+
+pub(crate) async fn postgres() -> Result<[Row; 3]> {
+    let server = Postgres::start(&["max_connections=200"])?;
+    let url = server.url();
+    let pool = PgPoolOptions::new().max_connections(CONTENDERS as u32).connect(&url).await?;
+    let (mut bare, mut ours, mut sqlx) = (Vec::new(), Pilotman::tasks(&url, CONTENDERS).await?, Vec::new());
+    for task in 0..CONTENDERS {
+        let (client, connection) = tokio_postgres::connect(&url, NoTls).await?;
+        tokio::spawn(connection);
+        bare.push(BarePostgres(client, task));
+        sqlx.push(Sqlx(pool.clone(), PgAdvisoryLock::new(format!("sqlx:{task}"))));
+    }
+
+    let mut pair = Row::new(Kind::Latency, "PostgreSQL", LATENCY_GOAL);
+    for _ in 0..ROUNDS {
+        pair.add(BARE, latency(&mut bare[0]).await?);
+        pair.add(PILOTMAN, latency(&mut ours[0]).await?);
+        pair.add("sqlx", latency(&mut sqlx[0]).await?);
+    }
+    let mut many = Row::new(Kind::Throughput, "PostgreSQL, 16 tasks", Goal::Share(0.9));
+    for _ in 0..ROUNDS {
+        many.add(BARE, throughput(&mut bare).await?);
+        many.add(PILOTMAN, throughput(&mut ours).await?);
+        many.add("sqlx", throughput(&mut sqlx).await?);
+    }
+
+    bare.iter_mut().for_each(|client| client.1 = 0);
+    sqlx.iter_mut().for_each(|client| client.1 = PgAdvisoryLock::new("sqlx"));
+    ours = Pilotman::contenders(&url, CONTENDERS).await?;
+    let mut fair = Row::fairness("PostgreSQL");
+    for _ in 0..CONTENDED_ROUNDS {
+        fair.add(BARE, contend(&mut bare).await?.longest_wait);
+        fair.add(PILOTMAN, contend(&mut ours).await?.longest_wait);
+        fair.add("sqlx", contend(&mut sqlx).await?.longest_wait);
+    }
+    Ok([pair, many, fair])
+}
+
+pub(crate) async fn mariadb() -> Result<[Row; 2]> {
+    let server = MySql::start(Flavour::MariaDb, &[])?;
+    let url = server.url();
+    let (mut bare, mut ours) = (Vec::new(), Pilotman::contenders(&url, CONTENDERS).await?);
+    for _ in 0..CONTENDERS {
+        bare.push(Conn::new(OptsBuilder::from_opts(Opts::from_url(&url)?).prefer_socket(false)).await?);
+    }
+    let (mut pair, mut fair) = (Row::new(Kind::Latency, "MariaDB", LATENCY_GOAL), Row::fairness("MariaDB"));
+    for _ in 0..ROUNDS {
+        pair.add(BARE, latency(&mut bare[0]).await?);
+        pair.add(PILOTMAN, latency(&mut ours[0]).await?);
+    }
+    for _ in 0..CONTENDED_ROUNDS {
+        fair.add(BARE, contend(&mut bare).await?.longest_wait);
+        fair.add(PILOTMAN, contend(&mut ours).await?.longest_wait);
+    }
+    Ok([pair, fair])
+}

@@ -1,0 +1,153 @@
+//! The work that every side does.
+
+use std::time::{Duration, Instant};
+
+use pilotman::Locks;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+use crate::Result;
+use crate::report::quantile;
+
+/// How many clients contend for one lock.
+pub(crate) const CONTENDERS: usize = 16;
+/// How long a contender holds the lock.
+const HOLD: Duration = Duration::from_millis(1);
+/// How long one round takes, without and with contention.
+const ROUND: Duration = Duration::from_millis(40);
+const CONTENDED_ROUND: Duration = Duration::from_millis(700);
+
+/// One client of one lock.
+pub(crate) trait Client: Send + 'static {
+    /// Whether waiting blocks the thread.
+    const BLOCKS: bool = false;
+
+    /// Acquires the lock, runs `work`, and releases the lock.
+    fn run(&mut self, work: impl Future<Output = ()> + Send) -> impl Future<Output = Result<()>> + Send;
+}
+
+/// `pilotman` as users write it: it asks for the mutex by name each time.
+pub(crate) struct Pilotman {
+    pub(crate) locks: Locks,
+    name: String,
+}
+
+impl Pilotman {
+    /// Returns the tasks of one program, each with a lock of its own.
+    pub(crate) async fn tasks(url: &str, count: usize) -> Result<Vec<Self>> {
+        let locks = Locks::connect(url).await?;
+        locks.check().await?;
+        Ok((0..count).map(|task| Self { locks: locks.clone(), name: format!("invoice:{task}") }).collect())
+    }
+
+    /// Returns clients of one lock that share no connection and no queue.
+    pub(crate) async fn contenders(url: &str, count: usize) -> Result<Vec<Self>> {
+        let mut clients = Vec::new();
+        for _ in 0..count {
+            clients.extend(Self::tasks(url, 1).await?);
+        }
+        Ok(clients)
+    }
+}
+
+impl Client for Pilotman {
+    async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {
+        let guard = self.locks.mutex(&self.name).acquire().await?;
+        work.await;
+        Ok(guard.finish().await?)
+    }
+}
+
+/// Acquires and releases for one round. Returns the number of pairs.
+async fn repeat(client: &mut impl Client, start: Instant, batch: u32) -> Result<f64> {
+    let mut pairs = 0;
+    while start.elapsed() < ROUND {
+        for _ in 0..batch {
+            client.run(async {}).await?;
+        }
+        pairs += batch;
+    }
+    Ok(pairs.into())
+}
+
+/// Returns the microseconds of one acquire and release.
+pub(crate) async fn latency(client: &mut impl Client) -> Result<f64> {
+    let start = Instant::now();
+    // In batches: reading the clock takes a tenth of a pair on files.
+    let pairs = repeat(client, start, 50).await?;
+    Ok(micros(start.elapsed()) / pairs)
+}
+
+/// Returns the thousands of pairs that all clients together make in a second.
+pub(crate) async fn throughput<C: Client>(clients: &mut Vec<C>) -> Result<f64> {
+    let start = Instant::now();
+    let task = |mut client: C| async move { (repeat(&mut client, start, 1).await, client) };
+    let mut pairs = 0.0;
+    for (count, client) in clients.drain(..).map(task).collect::<JoinSet<_>>().join_all().await {
+        pairs += count?;
+        clients.push(client);
+    }
+    Ok(pairs / micros(start.elapsed()) * 1e3)
+}
+
+/// The result of a round in which all clients want one lock.
+pub(crate) struct Contention {
+    /// The longest wait divided by the mean wait.
+    pub(crate) longest_wait: f64,
+    /// The median microseconds from the start of a release until another client holds the lock.
+    pub(crate) hand_off: f64,
+}
+
+struct Hold {
+    client: usize,
+    requested: Instant,
+    acquired: Instant,
+    released: Instant,
+}
+
+/// Lets the clients contend for one round. Every third client pauses between its holds.
+pub(crate) async fn contend<C: Client>(clients: &mut Vec<C>) -> Result<Contention> {
+    let (start, mut tasks) = (Instant::now(), JoinSet::new());
+    for (number, mut client) in clients.drain(..).enumerate() {
+        let task = async move { (take_turns(&mut client, number, start).await, client) };
+        match C::BLOCKS {
+            true => tasks.spawn_blocking(|| Handle::current().block_on(task)),
+            false => tasks.spawn(task),
+        };
+    }
+    let mut holds = Vec::new();
+    for (turns, client) in tasks.join_all().await {
+        holds.extend(turns?);
+        clients.push(client);
+    }
+    holds.sort_by_key(|hold| hold.acquired);
+    if holds.windows(2).any(|pair| pair[1].acquired < pair[0].released) {
+        return Err("two clients held the lock at once".into());
+    }
+    let hand_offs = holds.windows(2).filter(|pair| pair[0].client != pair[1].client);
+    let hand_offs: Vec<f64> = hand_offs.map(|pair| micros(pair[1].acquired - pair[0].released)).collect();
+    let waits: Vec<f64> = holds.iter().map(|hold| micros(hold.acquired - hold.requested)).collect();
+    let mean = waits.iter().sum::<f64>() / waits.len() as f64;
+    Ok(Contention { longest_wait: quantile(&waits, 1.0) / mean, hand_off: quantile(&hand_offs, 0.5) })
+}
+
+async fn take_turns(client: &mut impl Client, number: usize, start: Instant) -> Result<Vec<Hold>> {
+    let mut holds = Vec::new();
+    while start.elapsed() < CONTENDED_ROUND {
+        let requested = Instant::now();
+        let work = async {
+            let acquired = Instant::now();
+            tokio::time::sleep(HOLD).await;
+            holds.push(Hold { client: number, requested, acquired, released: Instant::now() });
+        };
+        client.run(work).await?;
+        if number % 3 == 2 {
+            tokio::time::sleep(HOLD).await;
+        }
+    }
+    Ok(holds)
+}
+
+fn micros(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e6
+}
