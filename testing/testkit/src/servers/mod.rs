@@ -15,6 +15,8 @@ pub mod postgres;
 pub mod redis;
 mod shared;
 #[cfg(unix)]
+mod template;
+#[cfg(unix)]
 pub mod zookeeper;
 
 use std::fmt;

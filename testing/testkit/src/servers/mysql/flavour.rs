@@ -7,6 +7,7 @@ use std::process::Command;
 
 use super::{ADMIN, ADMIN_PASSWORD, MARIADB_CLIENT, MARIADB_INSTALL, MARIADBD, MYSQL_CLIENT, MYSQLD};
 use crate::needs::Program;
+use crate::servers::template;
 use crate::{process, user};
 
 /// MariaDB or MySQL.
@@ -56,7 +57,14 @@ impl Programs {
         };
         let mut option = OsString::from("--datadir=");
         option.push(data);
-        process::output(command.arg(option).env("TMPDIR", directory)).map(drop)
+        template::create(&self.server, data, || {
+            process::output(command.arg(option).env("TMPDIR", directory))?;
+            match self.flavour {
+                // Each server needs its own UUID.
+                Flavour::MySql => std::fs::remove_file(data.join("auto.cnf")),
+                Flavour::MariaDb => Ok(()),
+            }
+        })
     }
 
     /// Returns the command of the server, without its options.

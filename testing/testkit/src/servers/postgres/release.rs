@@ -6,6 +6,7 @@ use std::process::Command;
 
 use super::{DATABASE, DEBIAN, LOCKER, PASSWORD, PSQL};
 use crate::needs::Program;
+use crate::servers::template;
 use crate::{process, user};
 
 /// The paths of the programs, and their environment.
@@ -44,7 +45,7 @@ impl Release {
             "--locale=C",
             "--no-sync",
         ]);
-        process::output(command.arg("--pwfile").arg(password)).map(drop)
+        template::create(&self.server, data, || process::output(command.arg("--pwfile").arg(password)).map(drop))
     }
 
     /// Returns the command of the server, without its options.

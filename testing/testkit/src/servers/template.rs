@@ -1,0 +1,31 @@
+//! Data directories of new database servers. Initializing one takes a second of processor time, so each process does it
+//! once and copies the result.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+
+use crate::{process, watchdog};
+
+/// Creates `data` for the server `program`. The first call runs `initialize`; later calls copy what it wrote.
+pub(super) fn create(program: &Path, data: &Path, initialize: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    static TEMPLATES: Mutex<BTreeMap<PathBuf, PathBuf>> = Mutex::new(BTreeMap::new());
+    let templates = || TEMPLATES.lock().unwrap_or_else(PoisonError::into_inner);
+    let template = templates().get(program).cloned();
+    if let Some(template) = template {
+        return copy(&template, data);
+    }
+    initialize()?;
+    let home = tempfile::Builder::new().prefix("pilotman-template-").tempdir()?.keep();
+    watchdog::remove(&home)?;
+    copy(data, &home.join("data"))?;
+    templates().insert(program.to_owned(), home.join("data"));
+    Ok(())
+}
+
+/// Keeps owners and modes, which the servers check.
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    process::output(Command::new("cp").arg("-Rp").arg(from).arg(to)).map(drop)
+}
