@@ -43,8 +43,7 @@ fn released_command(directory: &Path) -> Result<PathBuf> {
     let mut cargo = shell::cargo();
     cargo.args(["build", "--locked", "--package", "pilotman-cli"]).args(FEATURES);
     cargo.arg("--manifest-path").arg(source.join("Cargo.toml")).arg("--target-dir").arg(&build);
-    // As in today's manifest: it halves the time and the size.
-    shell::run(cargo.env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
+    shell::run(&mut cargo)?;
     fs::rename(build.join("debug/pilotman"), &program).context("cannot keep the released command")?;
     for directory in [source, build] {
         fs::remove_dir_all(&directory).with_context(|| format!("cannot remove {}", directory.display()))?;
