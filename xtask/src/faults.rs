@@ -1,33 +1,41 @@
-//! `cargo xtask faults`: the long runs of tests that break things, whose short form is among the tests.
+//! `cargo xtask faults`: the long forms of the tests that break processes, servers and connections.
 
-use anyhow::{Context, Result};
+use anyhow::{Result, bail};
 use clap::Args;
 
 use crate::shell;
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// What to run (default: everything that has a long run).
+    /// What to run (default: all): os, elections, command, quorum, redis, postgres, mysql.
     #[arg(value_name = "RUN")]
-    backends: Vec<String>,
-    /// How many processes are killed in each test.
+    runs: Vec<String>,
+    /// How many processes each test of os kills.
     #[arg(long, default_value_t = 1500)]
     kills: u32,
-    /// How long each test of elections goes on.
+    /// How many seconds each test of elections lasts.
     #[arg(long, default_value_t = 1200)]
     seconds: u32,
 }
 
-/// What is run, each with its package, the test program and the tests in it that break things: as often as the environment variable
-/// `PILOTMAN_FAULTS_KILLS` says, or for as long as `PILOTMAN_FAULTS_SECONDS` says.
-const RUNS: [(&str, &str, &str, &str); 2] =
-    [("os", "pilotman-os", "os", "kill::"), ("elections", "pilotman-cli", "cli", "elections::")];
+/// The name of a run, its crate without `pilotman-`, and the filters of its tests.
+type Run = (&'static str, &'static str, &'static [&'static str]);
+
+const RUNS: [Run; 7] = [
+    ("os", "os", &["kill::"]),
+    ("elections", "cli", &["elections::"]),
+    ("command", "cli", &["load::"]),
+    ("quorum", "redis", &["redlock::minority::", "redlock::faults::"]),
+    ("redis", "redis", &["hung::", "failover::", "lost_replies::"]),
+    ("postgres", "postgres", &["loss::", "faults::"]),
+    ("mysql", "mysql", &["loss::", "faults::"]),
+];
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    for (_, package, program, filter) in chosen(&options.backends)? {
-        // One test at a time: they measure how soon others get on.
+    for (_, program, filters) in chosen(&options.runs)? {
         let mut test = shell::cargo();
-        test.args(["test", "--package", package, "--test", program, filter, "--"]);
+        test.args(["test", "--package", &format!("pilotman-{program}"), "--test", program, "--"]).args(filters);
+        // One test at a time, because they measure how soon others get the lock.
         test.args(["--include-ignored", "--nocapture", "--test-threads=1"]);
         test.env("PILOTMAN_FAULTS_KILLS", options.kills.to_string());
         test.env("PILOTMAN_FAULTS_SECONDS", options.seconds.to_string());
@@ -36,16 +44,12 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn chosen(names: &[String]) -> Result<Vec<(&'static str, &'static str, &'static str, &'static str)>> {
-    if names.is_empty() {
-        return Ok(RUNS.to_vec());
+fn chosen(names: &[String]) -> Result<Vec<Run>> {
+    let known = RUNS.map(|(name, ..)| name);
+    if let Some(name) = names.iter().find(|name| !known.contains(&name.as_str())) {
+        bail!("there is no run {name:?} (known: {})", known.join(", "));
     }
-    let find = |name: &String| {
-        let known = || RUNS.map(|(backend, ..)| backend).join(", ");
-        let run = RUNS.into_iter().find(|(backend, ..)| backend == name);
-        run.with_context(|| format!("there is no long run for {name:?} (known: {})", known()))
-    };
-    names.iter().map(find).collect()
+    Ok(RUNS.into_iter().filter(|run| names.is_empty() || names.iter().any(|name| name == run.0)).collect())
 }
 
 #[cfg(test)]
@@ -53,9 +57,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_backend_lists_the_known_ones() {
+    fn runs_are_chosen_by_name() {
         let error = chosen(&["oss".to_owned()]).unwrap_err().to_string();
         assert!(error.contains("oss") && error.contains("known: os, elections"), "{error}");
-        assert_eq!(chosen(&[]).unwrap(), chosen(&["os".to_owned()]).unwrap());
+        assert_eq!(chosen(&[]).unwrap(), RUNS);
+        assert_eq!(chosen(&["os".to_owned()]).unwrap(), RUNS[..1]);
+    }
+
+    #[test]
+    fn each_filter_names_a_file_of_tests() {
+        for (_, program, filters) in RUNS {
+            let tests = crate::workspace::root().join(format!("crates/pilotman-{program}/tests/{program}"));
+            for filter in filters {
+                let file = tests.join(filter.trim_end_matches("::").replace("::", "/") + ".rs");
+                assert!(file.exists(), "{}", file.display());
+            }
+        }
     }
 }
