@@ -63,16 +63,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let budgets = Budgets::read(&workspace::root().join("budgets.toml"))?;
     budgets.check_rows(&ROWS.map(|(name, _)| name))?;
     let target = workspace::metadata()?.target_directory;
-    let mut build = shell::cargo();
-    shell::run(build.args([
-        "build",
-        "--release",
-        "--package",
-        "pilotman-bench",
-        "--package",
-        "pilotman-cli",
-        "--bins",
-    ]))?;
+    build(&["--bins"])?;
 
     let mut done = Vec::new();
     for (name, program) in rows {
@@ -98,11 +89,18 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Builds programs with optimisation. Naming both packages keeps the features of their dependencies the same.
+fn build(programs: &[&str]) -> Result<()> {
+    let packages = ["--package", "pilotman-bench", "--package", "pilotman-cli"];
+    shell::run(shell::cargo().args(["build", "--release"]).args(packages).args(programs))
+}
+
 fn run_peers(options: &Options) -> Result<()> {
+    build(&["--bin", "pilotman"])?;
     let mut run = shell::cargo();
     run.args(["run", "--release", "--locked", "--manifest-path"]);
     run.arg(workspace::root().join("benches/peers/Cargo.toml"));
-    run.arg("--target-dir").arg(workspace::metadata()?.target_directory.join(PEERS)).arg("--");
+    run.arg("--target-dir").arg(workspace::metadata()?.target_directory).arg("--");
     run.args(options.check.then_some("--check")).args(options.record.then_some("--record"));
     shell::run(&mut run)
 }

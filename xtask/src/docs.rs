@@ -2,7 +2,6 @@
 
 mod backends;
 mod blocks;
-mod summary;
 mod tables;
 mod urls;
 

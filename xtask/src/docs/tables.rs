@@ -7,7 +7,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result, bail};
 
 use super::backends::{self, Table};
-use super::{summary, urls};
+use super::urls;
 use crate::bench::budgets::Budgets;
 use crate::bench::report::{self, Row};
 use crate::{bench, shell, workspace};
@@ -40,8 +40,10 @@ fn make(name: &str) -> Result<String> {
     match name.split(' ').collect::<Vec<_>>()[..] {
         ["bench"] => bench(&report::read(&bench::recorded())?),
         ["bench", "headlines"] => Ok(report::headlines(&report::read(&bench::recorded())?, &all_budgets()?)),
-        ["bench", "summary"] => summary::table(&fs::read_to_string(bench::recorded()).context("no figures recorded")?),
-        ["budgets"] => Ok(budgets(&all_budgets()?)),
+        ["bench", part @ ("results" | "summary")] => {
+            fs::read_to_string(workspace::root().join(format!("benches/peers/{part}.txt")))
+                .context("no figures are recorded: run `cargo xtask bench peers --record`")
+        }
         ["backends"] => backends(Table::Locks),
         ["backends", "holds"] => backends(Table::Holds),
         ["backends", "tokens"] => backends(Table::Tokens),
@@ -55,8 +57,8 @@ fn make(name: &str) -> Result<String> {
         ["exit-status"] => exit_status(&pilotman(&["--help"])?),
         ["help", ref command @ ..] => Ok(fenced(&pilotman(&[command, &["--help"]].concat())?)),
         _ => bail!(
-            "nothing generates {name:?} (known: backends [holds | tokens | unverified], bench [headlines | summary], \
-             budgets, example NAME, metrics, exit-status, help [COMMAND], urls [BACKEND])"
+            "nothing generates {name:?} (known: backends [holds | tokens | unverified], bench [headlines | results | summary], \
+             example NAME, metrics, exit-status, help [COMMAND], urls [BACKEND])"
         ),
     }
 }
@@ -70,14 +72,6 @@ fn bench(rows: &[Row]) -> Result<String> {
         return Ok("No figures are recorded yet: `cargo xtask bench --record` does it.\n".to_owned());
     }
     Ok(report::table(rows))
-}
-
-fn budgets(budgets: &Budgets) -> String {
-    let mut table = "| row | what is measured | ceiling |\n|---|---|---|\n".to_owned();
-    for (row, _, budget) in budgets.iter() {
-        table.push_str(&format!("| {row} | {} | {} {} |\n", budget.about, budget.at_most, budget.unit));
-    }
-    table
 }
 
 /// A program of the examples, whole. Those of the crate `pilotman` need no server, so the tests of the guide run them as they
@@ -122,9 +116,9 @@ mod tests {
     #[test]
     fn known_parts_are_made_and_others_refused() {
         let mut tables = Tables::default();
-        let budgets = tables.get("budgets").unwrap();
-        assert!(budgets.contains("| run | pilotman run x -- true"), "{budgets}");
-        assert_eq!(tables.get("budgets").unwrap(), budgets);
+        let headlines = tables.get("bench headlines").unwrap();
+        assert!(headlines.contains("| zookeeper | "), "{headlines}");
+        assert_eq!(tables.get("bench headlines").unwrap(), headlines);
         assert!(tables.get("nonsense").is_err());
     }
 
