@@ -128,7 +128,7 @@ fn dropped_attempt_and_release_leave_nothing() {
 #[test]
 fn the_timeout_holds_while_an_attempt_is_withdrawn() {
     let world = direct_world();
-    world.faults.fail(Operation::TryAcquire, Error::misconfigured("refused for a test"));
+    world.faults.fail(Operation::TryAcquire, Error::misconfigured("refused for a test").no_effect(false));
     world.faults.hang(Operation::Abandon);
     let mutex = world.locks.mutex("a");
     let asked = world.spawn(async move { mutex.try_acquire_for(10 * MILLI).await.map(drop) });

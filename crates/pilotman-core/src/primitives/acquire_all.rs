@@ -88,7 +88,9 @@ impl Call {
 
     fn rest_with(&self, grace: Duration) -> Option<Duration> {
         match self.wait {
-            Wait::For(limit) => Some((limit + grace).saturating_sub(self.engine.clock.now().since(self.since))),
+            Wait::For(limit) => {
+                Some(limit.saturating_add(grace).saturating_sub(self.engine.clock.now().since(self.since)))
+            }
             Wait::No | Wait::Forever => None,
         }
     }

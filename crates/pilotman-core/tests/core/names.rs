@@ -138,3 +138,9 @@ async fn call_with_an_alias_times_out_and_leaves_nothing() {
         }
     }
 }
+
+#[tokio::test]
+async fn call_with_an_alias_accepts_the_longest_timeout() {
+    let limit = Duration::MAX - Duration::from_nanos(1);
+    assert!(locks().try_acquire_all_for([LOWER, "m"], limit).await.unwrap().is_some());
+}

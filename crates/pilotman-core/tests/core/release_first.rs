@@ -46,7 +46,7 @@ async fn failed_local_attempt_is_abandoned_before_returning() {
     let locks = Locks::new(backend);
     script.lose_answer();
     locks.mutex("a").try_acquire().await.unwrap_err();
-    assert!(locks.list().await.is_err() || script.log() == ["abandon"]);
+    assert_eq!(script.log().last(), Some(&"abandon"));
     assert!(locks.mutex("a").try_acquire().await.unwrap().is_some());
 }
 
