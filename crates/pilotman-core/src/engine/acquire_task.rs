@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::attempt::AttemptGuard;
 use super::lock_queue::Waiter;
+use super::ownership::send_grant;
 use super::select::{Either, either};
 use super::under_way::Pending;
 use super::{LockQueue, Ownership};
@@ -71,14 +72,14 @@ pub(super) async fn attempt_behind(lock_queue: &Arc<LockQueue>) -> Result<Option
             lock_queue.queue().grant_past();
             None
         }
-        false => lock_queue.queue().grant(),
+        false => lock_queue.queue().grant_ticketed(),
     };
     // The acquire task may no longer be needed.
     lock_queue.changed.notify_one();
     let ownership = lock_queue.grant(attempt, grant, sent);
     match waiter {
         Some(waiter) => {
-            waiter.send(ownership.map(Some));
+            send_grant(waiter, ownership, sent);
             Ok(None)
         }
         None => ownership.map(Some),
@@ -177,10 +178,10 @@ impl AcquireTask {
     }
 
     fn deliver(&self, attempt: Attempt, grant: Grant, sent: Time) {
-        let waiter = self.lock_queue.queue().grant();
-        let answer = self.lock_queue.grant(attempt, grant, sent).map(Some);
+        let waiter = self.lock_queue.queue().grant_ticketed();
+        let answer = self.lock_queue.grant(attempt, grant, sent);
         match waiter {
-            Some(waiter) => waiter.send(answer),
+            Some(waiter) => send_grant(waiter, answer, sent),
             None => drop(answer),
         }
     }

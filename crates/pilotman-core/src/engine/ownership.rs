@@ -8,6 +8,7 @@ use super::Hold;
 use super::lock_queue::Waiter;
 use super::queue::{ReleaseStep, Ticketed};
 use super::release::Ended;
+use crate::clock::Time;
 use crate::metrics::Stopwatch;
 use crate::primitives::Release;
 use crate::{Error, ErrorKind, LossReason, Result};
@@ -209,6 +210,18 @@ fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
     }
     if let Err(error) = hold.engine().next_token(hold.holding(), |token| deliver(ownership, next, token)) {
         tracing::warn!(%error, "a hand-off failed");
+    }
+}
+
+/// Gives a waiter the grant of an attempt that was sent at `sent`.
+///
+/// The attempt may have been made for an earlier waiter. Other holders of a shared lock may then have received newer tokens
+/// before this waiter came, so it needs a new one.
+pub(super) fn send_grant(next: Ticketed<Waiter>, granted: Result<Ownership>, sent: Time) {
+    let is_shared = |ownership: &Ownership| ownership.hold().lock_queue().spec.target.primitive.limit() != Some(1);
+    match granted {
+        Ok(ownership) if next.1.since > sent && is_shared(&ownership) => hand_off(ownership, next),
+        granted => next.1.send(granted.map(Some)),
     }
 }
 

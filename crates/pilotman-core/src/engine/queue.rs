@@ -141,6 +141,12 @@ impl<W> Queue<W> {
         next
     }
 
+    /// Calls [`Self::grant`], and returns the waiter with its ticket.
+    pub(crate) fn grant_ticketed(&mut self) -> Option<Ticketed<W>> {
+        let ticket = self.waiting.front().map(|(ticket, _)| *ticket);
+        ticket.zip(self.grant())
+    }
+
     /// Counts a grant to a single attempt that bypassed the waiters. The hold can't be handed off locally.
     pub(crate) fn grant_past(&mut self) {
         self.out += 1;

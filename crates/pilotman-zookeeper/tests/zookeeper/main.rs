@@ -19,3 +19,4 @@ mod physical;
 mod renewals;
 mod stopped;
 mod sweep;
+mod tokens;

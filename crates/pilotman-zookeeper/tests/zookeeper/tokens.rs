@@ -1,0 +1,30 @@
+//! The order of fencing tokens on a slow connection.
+
+use pilotman_testkit::proxy::Proxy;
+
+use crate::common::{children, client, eventually, locks, locks_of, make, ms, options, unique, zookeeper};
+
+/// After a second without a reply, the engine makes a second attempt for the same waiter. A semaphore grants both, and the
+/// spare permit goes to the next caller.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: each reply takes 0.8 s"]
+async fn spare_permit_has_no_older_token_than_an_earlier_holder() {
+    let (client, name) = (client(zookeeper()).await, unique("spare"));
+    let path = format!("/{name}");
+    make(&client, &path).await;
+    let proxy = Proxy::before(zookeeper()).unwrap();
+    let (slow, fast) = (locks_of(options(proxy.port()).session_timeout(ms(60_000))), locks(zookeeper()));
+    slow.check().await.unwrap();
+    fast.check().await.unwrap();
+    proxy.delay(ms(0), ms(800));
+    let semaphore = slow.semaphore(&name, 5);
+    let _first = semaphore.acquire().await.unwrap();
+    eventually("each permit has its token", || async {
+        let Some(last) = children(&client, &path).await.pop() else { return false };
+        client.get_data(&format!("{path}/{last}")).await.is_ok_and(|(data, _)| data == b"ACQUIRED")
+    })
+    .await;
+    let earlier = fast.semaphore(&name, 5).acquire().await.unwrap();
+    let later = semaphore.acquire().await.unwrap();
+    assert!(later.token() > earlier.token(), "{:?} came after {:?}", later.token(), earlier.token());
+}
