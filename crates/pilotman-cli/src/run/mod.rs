@@ -210,6 +210,14 @@ impl Job<'_> {
             }
         };
         let (acquired, waited) = (Moment::now(), start.elapsed());
+        // The library counts the URL's limit from the first grant, which may be long ago with several locks. The
+        // supervisor doesn't check the deadlines of local holds.
+        let at_most = match at_most {
+            Some(most) if is_local(locks) && locks.capabilities().lease.is_none() => {
+                Some(hold.remaining().map_or(most, |left| left.min(most)))
+            }
+            other => other,
+        };
         let variables = LockVariables {
             name: hold.name(),
             token: hold.token(),

@@ -32,6 +32,24 @@ fn job_that_ignores_term_is_killed_in_time() {
 }
 
 #[test]
+fn limit_in_url_counts_from_first_of_several_locks() {
+    let scratch = Scratch::new();
+    let second = scratch.hold("b", &[]);
+    let mut command = scratch.pilotman(&["run", "--grace", "3s", "--all", "a,b", "--", "sh", "-c", STUBBORN]);
+    command.env("PILOTMAN_BACKEND", with_option(&scratch.url(), "hold-at-most=8s"));
+    let job = std::thread::spawn(move || Running::start(command, "held "));
+    let is_first_held = || code(&scratch.run(&["wait", "-n", "a"])) == 75;
+    until("the first grant", is_first_held);
+    // The wait for the second lock must be longer than the grace.
+    std::thread::sleep(Duration::from_millis(3_300));
+    drop(second);
+    let mut job = job.join().unwrap();
+    assert_eq!(job.next_line().as_deref(), Some("term"));
+    assert!(is_first_held(), "the job runs without its first lock");
+    assert_eq!(job.finish().0.code(), Some(76));
+}
+
+#[test]
 fn loss_exits_with_76_even_if_job_succeeds() {
     let scratch = Scratch::new();
     let polite = "trap 'exit 0' TERM; while :; do sleep 0.02; done";
