@@ -41,6 +41,8 @@ struct State {
     /// Open files that this process has not locked.
     spare: Vec<(u32, Arc<LockFile>)>,
     sizes: Sizes,
+    /// Whether the last full search skipped a file that this process can't open.
+    has_refusals: bool,
     waiters: Option<Arc<Waiters>>,
 }
 
@@ -52,6 +54,11 @@ impl Permits {
     /// Returns whether the files of all permits stay open, so that a search closes none.
     pub(crate) fn is_small(&self) -> bool {
         self.count as usize <= MAX_SPARE_FILES
+    }
+
+    /// Returns whether this process can't use some of the permits.
+    pub(crate) fn has_refusals(&self) -> bool {
+        lock(&self.state).has_refusals
     }
 
     /// Makes one attempt. `once`: the caller won't try again.
@@ -117,6 +124,7 @@ impl Permits {
                 granted => return granted,
             }
         }
+        state.has_refusals = refusals > 0;
         Ok(None)
     }
 

@@ -82,7 +82,9 @@ impl FileSlot {
 
     /// Makes one attempt. `waits`: the caller is a waiter.
     pub(crate) fn try_acquire(&self, shared: &Shared, attempt: &Attempt, waits: bool) -> Result<Outcome> {
-        if waits && self.queue.as_ref().is_some_and(|queue| queue.has_earlier(shared, attempt)) {
+        // A waiter that can't use every permit lets its ticket expire. Otherwise it would keep others from a free one.
+        let queues = waits && !matches!(&self.files, Files::Permit(permits) if permits.has_refusals());
+        if queues && self.queue.as_ref().is_some_and(|queue| queue.has_earlier(shared, attempt)) {
             return Ok(Outcome::Contended { retry_after: None });
         }
         let once = !attempt.waits;

@@ -89,6 +89,22 @@ fn waiter_of_small_semaphore_does_not_delay_larger_one() {
 }
 
 #[test]
+fn waiter_that_cannot_open_a_permit_is_passed() {
+    let directory = tempfile::tempdir().unwrap();
+    let [first, second] = [(); 2].map(|()| Waiter::new(directory.path(), permits(2)));
+    let holder = lock(directory.path(), "a", permits(2));
+    // The obstacle exists only for the first waiter, like a file of another user.
+    let obstacle = Path::new(&holder.backend.physical_name(&holder.spec.target).unwrap()).join("1");
+    std::fs::create_dir(&obstacle).unwrap();
+    let _held = holder.take();
+    assert!(!first.acquires());
+    std::thread::sleep(TURN_TIMEOUT + Duration::from_millis(10));
+    assert!(!first.acquires());
+    std::fs::remove_dir(&obstacle).unwrap();
+    assert!(second.acquires());
+}
+
+#[test]
 fn waiters_of_two_directories_all_get_their_turns() {
     let [main, fallback] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     std::thread::scope(|scope| {
