@@ -33,7 +33,7 @@ pub(crate) struct Queue {
     lock_path: LockPath,
     /// Whether the queue may have tickets. Otherwise an acquire doesn't read it.
     is_contended: AtomicBool,
-    /// Stays open while the queue has tickets, because closing it wakes the waiters.
+    /// Stays open until a ticket takes it or the queue is empty, because closing it wakes the waiters.
     file: Mutex<Option<LockFile>>,
     tickets: Mutex<Vec<(AttemptId, Weak<Ticket>)>>,
 }
@@ -62,7 +62,9 @@ impl Queue {
     /// Adds a waiter at the end. Returns `None` on a file server, whose clients have different clocks.
     pub(crate) fn join(&self, shared: &Shared, id: AttemptId) -> Result<Option<Arc<Ticket>>> {
         let fail = |errno| failed("can't join the queue", &self.lock_path.path, errno);
-        let file = open::open_or_create(&self.lock_path, shared.trust, Access::Lock, None)?;
+        // Reuse the file of the first attempt, so that a wait needs one descriptor and leaves none.
+        let kept = lock(&self.file).take();
+        let file = kept.map_or_else(|| open::open_or_create(&self.lock_path, shared.trust, Access::Lock, None), Ok)?;
         if file.is_remote {
             return Ok(None);
         }

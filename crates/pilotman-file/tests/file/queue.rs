@@ -58,6 +58,19 @@ fn new_wait_queues_but_single_attempt_does_not() {
 }
 
 #[test]
+fn ended_wait_keeps_no_descriptor_of_the_queue() {
+    let directory = tempfile::tempdir().unwrap();
+    let first = Waiter::new(directory.path(), Primitive::Mutex);
+    let late = lock(directory.path(), "a", Primitive::Mutex);
+    let _outcome = late.backend.begin_wait(&late.attempt(false)).unwrap();
+    let watch = block_on(late.backend.watch(&late.attempt(true))).unwrap();
+    drop((first, watch));
+    let queue = directory.path().canonicalize().unwrap().join(".pilotman-queue-");
+    let mut open = std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|entry| entry.ok()?.path().read_link().ok());
+    assert!(!open.any(|path| path.to_string_lossy().starts_with(queue.to_str().unwrap())));
+}
+
+#[test]
 fn stopped_waiters_are_passed_until_they_continue() {
     let directory = tempfile::tempdir().unwrap();
     let [_stopped, resumed, _also_stopped, last] = [(); 4].map(|()| Waiter::new(directory.path(), Primitive::Mutex));
