@@ -35,7 +35,7 @@ pilotman_core::url_options! {
     /// `disable`, `prefer` (also `allow`), `require`, `verify-ca` or `verify-full`.
     SSLMODE = "sslmode", default "`prefer`";
     /// The file with the trusted certificate authorities, in PEM or DER. The TLS files are read for each session.
-    /// `sslrootcert=system` selects the default.
+    /// `sslrootcert=system` selects the default, and implies `sslmode=verify-full`.
     CA_FILE = "ca-file" | "sslrootcert", default "the system's";
     /// The file with the client's certificate.
     CERT_FILE = "cert-file" | "sslcert";
@@ -199,10 +199,14 @@ fn with_tls(mut postgres: Postgres, query: &mut Query) -> Result<Postgres> {
     if let Some(name) = query.take(SERVER_NAME) {
         postgres = postgres.server_name(name);
     }
-    // `system` selects the system's authorities, which are the default.
-    if !query.take_exact("sslrootcert", "system")
-        && let Some(ca) = tls::authorities(query, CA_FILE)?
-    {
+    if query.take_exact("sslrootcert", "system") {
+        // Anybody can get a certificate from a public authority, so only the name identifies the server.
+        if mode.is_some_and(|mode| mode != TlsMode::VerifyFull) {
+            return Err(Error::misconfigured("this sslmode is too weak for sslrootcert=system")
+                .with_advice("set sslmode=verify-full"));
+        }
+        postgres = postgres.tls(TlsMode::VerifyFull);
+    } else if let Some(ca) = tls::authorities(query, CA_FILE)? {
         postgres = postgres.ca_from(move || ca.read());
     }
     Ok(match tls::identity(query, CERT_FILE, KEY_FILE)? {
@@ -277,6 +281,16 @@ mod tests {
             Postgres::from_url("postgres://h?connect_timeout=7&application_name=app&options=-c%20a%3Db").unwrap();
         assert_eq!(postgres.connect_timeout, Duration::from_secs(7));
         assert_eq!((&*postgres.application_name, postgres.startup_options.as_deref()), ("app", Some("-c a=b")));
+    }
+
+    #[test]
+    fn system_authorities_imply_verify_full() {
+        for mode in ["", "&sslmode=verify-full"] {
+            let postgres = Postgres::from_url(&format!("postgres://h?sslrootcert=system{mode}")).unwrap();
+            assert_eq!(postgres.tls, TlsMode::VerifyFull);
+        }
+        let error = parsed("postgres://h?sslrootcert=system&sslmode=require").unwrap_err();
+        assert!(error.to_string().contains("verify-full"), "{error}");
     }
 
     #[test]
