@@ -86,7 +86,10 @@ pub(crate) fn of_connecting(host: &str, user: &str, error: tokio_postgres::Error
     let with_cause = |what: String| format!("{what}: {message} ({})", code.code());
     // PgBouncer uses this code for all its refusals.
     let is_poolers = |words: &str| code == SqlState::PROTOCOL_VIOLATION && message.contains(words);
-    let refuses_role = ["password", "no such user", "login"].into_iter().any(is_poolers);
+    // These two settings appear in its errors while the server is down.
+    let is_outage = ["server_login_retry", "client_login_timeout"].into_iter().any(is_poolers);
+    let refuses_role =
+        !is_outage && ["password", "no such user", "login", "authentication failed"].into_iter().any(is_poolers);
     let error = if code == SqlState::INVALID_PASSWORD
         || code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION
         || refuses_role

@@ -121,3 +121,22 @@ async fn doctor_reports_the_pooler() {
         assert!(finding.severity == severity && finding.what.contains(says), "{finding}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pooler_reports_wrong_password_as_permanent_and_outage_as_temporary() {
+    let mut server = Cluster::start(&[]).unwrap();
+    let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
+    let options = || at(pool.port()).scope(Scope::Transaction);
+    locks(options()).check().await.unwrap();
+    says(
+        &locks(options().password("wrong")).check().await.unwrap_err(),
+        ErrorKind::Misconfigured,
+        &["refuses the role"],
+    );
+    server.terminate().unwrap();
+    // The first client waits for the server. The pooler refuses later ones at once.
+    for _ in 0..3 {
+        let error = locks(options().connect_timeout(ms(1000))).check().await.unwrap_err();
+        says(&error, ErrorKind::Unavailable, &[]);
+    }
+}
