@@ -23,9 +23,12 @@ use crate::wire::{self, CancelKey, KeyRecorder, SessionKey};
 
 /// No timeout of the server may end a session or a wait, and the server must notice a vanished client. Settings of
 /// newer versions are separate.
+///
+/// TCP sends no keepalives while data is unacknowledged, such as the notice of a wait. `tcp_user_timeout` covers that.
 const SETTINGS: &str = "set lock_timeout=0;set statement_timeout=0;set idle_in_transaction_session_timeout=0;\
                         set synchronous_commit=on;set default_transaction_read_only=off;set client_min_messages=notice;\
-                        set tcp_keepalives_idle=10;set tcp_keepalives_interval=5;set tcp_keepalives_count=3";
+                        set tcp_keepalives_idle=10;set tcp_keepalives_interval=5;set tcp_keepalives_count=3;\
+                        set tcp_user_timeout=25000";
 const SETTINGS_14: &str = "set idle_session_timeout=0;set client_connection_check_interval=2000";
 const VERSION_14: i32 = 140_000;
 const SETTINGS_17: &str = "set transaction_timeout=0";

@@ -162,3 +162,18 @@ async fn missing_client_certificate_is_named() {
         locks(options.client_certificate(&certificate, &key)).check().await.unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_limits_retransmissions_to_a_vanished_client() {
+    let server = Cluster::start(&[]).unwrap();
+    // The trigger runs in the backend's session when that creates the sequence.
+    let sql = "create table seen(setting text);\
+               create function note() returns event_trigger language plpgsql as \
+               $$begin insert into seen values(current_setting('tcp_user_timeout'));end$$;\
+               create event trigger note on ddl_command_end execute function note()";
+    client(server.port()).await.batch_execute(sql).await.unwrap();
+    let locks = locks(at(server.port()));
+    locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
+    let expected = if cfg!(target_os = "linux") { "25000" } else { "0" };
+    assert_eq!(server.sql("select setting from seen").unwrap().trim(), expected);
+}
