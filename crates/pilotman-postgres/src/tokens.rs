@@ -137,12 +137,15 @@ impl PostgresSession {
     }
 
     /// Raises the sequence to the server's time. Sessions take turns, so that a slow one can't set it back.
+    ///
+    /// A sequence that is ahead stays unchanged: `setval` would repeat the numbers that others draw meanwhile.
     async fn raise(&self, floor: TokenFloor) -> Result<u64> {
         let sequence = self.sequence_name();
         let lock = PostgresKey::of_sequence(&sequence).arguments();
         let sql = format!(
             "select pg_catalog.pg_advisory_lock({lock});\
-             select pg_catalog.setval('{sequence}',greatest({MICROSECONDS},'{}'::int8,pg_catalog.nextval('{sequence}')));\
+             select case when drawn>=wanted then drawn else pg_catalog.setval('{sequence}',wanted) end from \
+             (select pg_catalog.nextval('{sequence}') as drawn,greatest({MICROSECONDS},'{}'::int8) as wanted offset 0) s;\
              select pg_catalog.pg_advisory_unlock({lock})",
             floor.least()
         );

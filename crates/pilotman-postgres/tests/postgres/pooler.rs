@@ -140,3 +140,14 @@ async fn pooler_reports_wrong_password_as_permanent_and_outage_as_temporary() {
         says(&error, ErrorKind::Unavailable, &[]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sequence_ahead_of_the_clock_is_not_set() {
+    let server = Cluster::start(&[]).unwrap();
+    let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
+    server.sql("create sequence pilotman_fencing_token start 8000000000000000").unwrap();
+    let locks = locks(at(pool.port()).scope(Scope::Transaction));
+    locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
+    // `setval` resets this count.
+    assert_ne!(server.sql("select log_cnt from pilotman_fencing_token").unwrap().trim(), "0");
+}
