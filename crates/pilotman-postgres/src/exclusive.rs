@@ -6,7 +6,7 @@ use tokio_postgres::{Client, Error, Statement};
 use crate::key::PostgresKey;
 use crate::statements;
 
-/// The most calls in one statement. The server allows 1664 columns.
+/// The most calls in one statement.
 pub(crate) const MAX_CALLS: usize = 1000;
 
 /// A function of the server that takes a key and returns a boolean.
@@ -21,10 +21,24 @@ impl KeyFunction {
         Self { name, big: CachedStatement::default(), pair: CachedStatement::default() }
     }
 
-    /// Returns the statement that calls the function for each key.
+    /// Returns the statement that calls the function for each key, with one row for each.
     pub(crate) fn sql(&self, keys: &[PostgresKey]) -> String {
-        let calls: Vec<_> = keys.iter().map(|key| format!("{}({})", self.name, key.arguments())).collect();
-        format!("select {}", calls.join(","))
+        let name = self.name;
+        if let [key] = keys {
+            return format!("select {name}({})", key.arguments());
+        }
+        let parts = |key: &PostgresKey| match key {
+            PostgresKey::Big(key) => (key.to_string(), "null".to_owned()),
+            PostgresKey::Pair(first, second) => (first.to_string(), second.to_string()),
+        };
+        let (firsts, seconds): (Vec<_>, Vec<_>) = keys.iter().map(parts).unzip();
+        // With arrays, all batches share one entry in `pg_stat_statements`.
+        format!(
+            "select case when b is null then {name}(a) else {name}(a::int4,b) end from \
+             (select pg_catalog.unnest('{{{}}}'::int8[]) a,pg_catalog.unnest('{{{}}}'::int4[]) b) k",
+            firsts.join(","),
+            seconds.join(",")
+        )
     }
 
     /// Calls the function for each key. Returns `None` unless the server answers with a boolean for each.
@@ -46,7 +60,8 @@ impl KeyFunction {
             }
         }
         let messages = client.simple_query(&self.sql(keys)).await?;
-        let result = |at: usize| match statements::first_row(&messages)?.try_get(at).ok()?? {
+        let mut rows = statements::rows(&messages);
+        let result = |_: usize| match rows.next()?.try_get(0).ok()?? {
             "t" => Some(true),
             "f" => Some(false),
             _ => None,

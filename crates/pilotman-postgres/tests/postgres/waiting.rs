@@ -204,3 +204,20 @@ async fn long_waits_are_listed_as_waiters() {
         assert_eq!(listed.len(), 3, "{listed:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batches_share_their_entries_in_the_statistics() {
+    let server = Cluster::start(&["shared_preload_libraries=pg_stat_statements"]).unwrap();
+    server.sql("create extension pg_stat_statements").unwrap();
+    let locks = locks(at(server.port()));
+    // Short and long names have different kinds of keys.
+    let pair = async |length: usize| {
+        locks.mutex("m".repeat(length)).acquire().await.unwrap().release().await.unwrap();
+    };
+    for count in 2..40 {
+        futures_util::future::join_all((1..count).map(&pair)).await;
+    }
+    let sql = "select count(*) from pg_stat_statements where query like '%advisory%'";
+    let entries: u32 = server.sql(sql).unwrap().trim().parse().unwrap();
+    assert!(entries <= 16, "{entries}");
+}
