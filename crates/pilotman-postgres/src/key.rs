@@ -133,7 +133,7 @@ impl PostgresKey {
     pub(crate) fn short_name(self) -> Option<String> {
         let Self::Pair(first, second) = self else { return None };
         let packed = u64::from(first.cast_unsigned()) << 32 | u64::from(second.cast_unsigned());
-        let length = (63 - packed.trailing_ones()) / 7;
+        let length = 63u32.checked_sub(packed.trailing_ones())? / 7;
         let name: String = (0..length).map(|at| char::from((packed >> (64 - 7 * (at + 1)) & 0x7F) as u8)).collect();
         (!name.is_empty() && Self::of_name(&name) == self).then_some(name)
     }
@@ -236,6 +236,11 @@ mod tests {
         assert_ne!(permit, permit.permit(0));
         let last = permit.permit(4094);
         assert!(matches!((permit, last), (PostgresKey::Big(gate), PostgresKey::Big(last)) if last - gate == 4095));
+    }
+
+    #[test]
+    fn key_of_only_ones_has_no_name() {
+        assert_eq!(PostgresKey::Pair(-1, -1).short_name(), None);
     }
 
     proptest! {
