@@ -6,6 +6,7 @@ use pilotman_core::backend::Finding;
 use crate::failure;
 use crate::options::{Postgres, Scope};
 use crate::session::PostgresSession;
+use crate::tokens::{FITS_CLOCK, IS_INCREASING};
 
 /// Returns the free and total connections, the capacity for locks, the interval of client checks, and the number of
 /// standbys.
@@ -27,7 +28,7 @@ const SETTINGS: &str = "select least(\
                         (select count(*) from pg_catalog.pg_stat_replication)";
 
 /// Returns a query for what the role may do with the token sequence: `raise` it, only `use` it, `nothing`, or `make` a
-/// missing one.
+/// missing one. The sequence may also be `invalid`, or too `small` for the clock.
 fn rights(postgres: &Postgres) -> String {
     let quoted = |part: &str| format!("'{}'", part.replace('\'', "''"));
     let (schema, name) = match postgres.token_sequence.split_once('.') {
@@ -39,9 +40,11 @@ fn rights(postgres: &Postgres) -> String {
            when not pg_catalog.has_schema_privilege(n.oid,'USAGE') then 'nothing' \
            when c.oid is null then case when pg_catalog.has_schema_privilege(n.oid,'CREATE') then 'make' end \
            when not pg_catalog.has_sequence_privilege(c.oid,'USAGE,UPDATE') then 'nothing' \
+           when not ({IS_INCREASING}) then 'invalid' when not ({FITS_CLOCK}) then 'small' \
            when pg_catalog.has_sequence_privilege(c.oid,'UPDATE') then 'raise' else 'use' end \
          from pg_catalog.pg_namespace n left join pg_catalog.pg_class c \
-           on c.relnamespace=n.oid and c.relname={name} and c.relkind='S' where n.nspname={schema}),'missing')"
+           on c.relnamespace=n.oid and c.relname={name} and c.relkind='S' \
+         left join pg_catalog.pg_sequence on seqrelid=c.oid where n.nspname={schema}),'missing')"
     )
 }
 
@@ -129,6 +132,12 @@ fn tokens(sequence: &str, rights: &str) -> Finding {
             "the role may use the sequence of the fencing tokens, but not raise it after the server has lost some",
         )
         .advice(grant),
+        "invalid" => Finding::warning("tokens", "the sequence doesn't keep fencing tokens in order: they will fail")
+            .advice(format!("run: alter sequence {sequence} increment 1 minvalue 0 cache 1 no cycle")),
+        "small" => {
+            Finding::warning("tokens", "the sequence is too small for the clock: tokens can repeat after a crash")
+                .advice(format!("run: alter sequence {sequence} as bigint no maxvalue"))
+        }
         "nothing" => {
             Finding::warning("tokens", "the role may not use the sequence of the fencing tokens: they will fail")
                 .advice(format!("{grant}, and usage on its schema"))

@@ -15,6 +15,11 @@ use crate::statements;
 /// The server's time in microseconds since 1970.
 pub(crate) const MICROSECONDS: &str = "(extract(epoch from pg_catalog.clock_timestamp())*1000000)::int8";
 
+/// The condition on `pg_sequence` for numbers that increase across sessions.
+pub(crate) const IS_INCREASING: &str = "seqincrement>0 and seqcache=1 and not seqcycle and seqmin>=0";
+/// The condition on `pg_sequence` for a maximum that leaves room for the server's time.
+pub(crate) const FITS_CLOCK: &str = "seqmax>=9007199254740991";
+
 impl PostgresSession {
     fn sequence(&self) -> &Sequence {
         &self.connector.sequence
@@ -43,8 +48,7 @@ impl PostgresSession {
             return Ok(());
         }
         let sql = format!(
-            "select seqincrement>0 and seqcache=1 and not seqcycle and seqmin>=0, \
-             seqmax>=9007199254740991 and pg_catalog.has_sequence_privilege(seqrelid,'UPDATE') \
+            "select {IS_INCREASING}, {FITS_CLOCK} and pg_catalog.has_sequence_privilege(seqrelid,'UPDATE') \
              from pg_catalog.pg_sequence where seqrelid=pg_catalog.to_regclass('{}')",
             self.sequence_name()
         );

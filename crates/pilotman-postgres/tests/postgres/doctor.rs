@@ -33,6 +33,9 @@ async fn findings_appear_and_vanish_with_their_causes() {
         ("create sequence pilotman_fencing_token", "tokens", Severity::Warning, "will fail"),
         ("grant usage on sequence pilotman_fencing_token to plain", "tokens", Severity::Warning, "not raise"),
         ("grant update on sequence pilotman_fencing_token to plain", "tokens", Severity::Fine, "raise"),
+        ("alter sequence pilotman_fencing_token cache 20", "tokens", Severity::Warning, "cache 1"),
+        ("alter sequence pilotman_fencing_token as integer cache 1", "tokens", Severity::Warning, "can repeat"),
+        ("alter sequence pilotman_fencing_token as bigint no maxvalue", "tokens", Severity::Fine, "raise"),
         ("revoke usage on schema public from public, plain", "tokens", Severity::Warning, "usage on its schema"),
         ("grant usage on schema public to plain", "tokens", Severity::Fine, "raise"),
     ] {
