@@ -11,6 +11,7 @@ use rustls::crypto::{
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme, SupportedProtocolVersion,
 };
@@ -62,7 +63,7 @@ impl Certificates {
             .cloned()
             .unwrap_or_else(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
         let verifier = self.verifier(check, &provider)?;
-        let builder = ClientConfig::builder_with_provider(provider)
+        let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
             .map_err(|error| bad("no TLS version is available").with_source(error))?
             .dangerous()
@@ -71,8 +72,8 @@ impl Certificates {
         let (certificate, key) = client.read()?;
         let certificates = read(&certificate, "the client's certificate")?;
         let key = PrivateKeyDer::from_pem_slice(&key).map_err(|_| bad("the client's key is not in PEM format"))?;
-        builder
-            .with_client_auth_cert(certificates, key)
+        certified_key(certificates, key, &provider)
+            .map(|key| builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))))
             .map_err(|error| bad("the client's certificate and key can't be used").with_source(error))
     }
 
@@ -123,6 +124,20 @@ impl Certificates {
         };
         Ok(Verifier { check, authorities, pins, algorithms })
     }
+}
+
+/// Pairs the client's certificates with their key. The TLS library's own check refuses X.509 version 1.
+fn certified_key(
+    certificates: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, rustls::Error> {
+    let key = provider.key_provider.load_private_key(key)?;
+    let certified = certificates.first().and_then(|first| Certificate::read(first)).map(|first| first.key);
+    if key.public_key().is_some_and(|public| certified != Some(&*public)) {
+        return Err(rustls::InconsistentKeys::KeyMismatch.into());
+    }
+    Ok(CertifiedKey::new(certificates, key))
 }
 
 /// Installs the default cryptography provider of the process, unless there is one. For drivers that rely on it.

@@ -177,3 +177,22 @@ async fn server_limits_retransmissions_to_a_vanished_client() {
     let expected = if cfg!(target_os = "linux") { "25000" } else { "0" };
     assert_eq!(server.sql("select setting from seen").unwrap().trim(), expected);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_certificate_of_version_1_is_accepted() {
+    let mut server = Cluster::start_with(Encryption::Demanded, &[]).unwrap();
+    let directory = server.directory().join("made");
+    std::fs::create_dir(&directory).unwrap();
+    openssl(&directory, "req -x509 -newkey rsa:2048 -nodes -keyout cakey -out ca -subj /CN=authority -days 2");
+    openssl(&directory, "req -new -newkey rsa:2048 -nodes -keyout key -subj /CN=client -out request");
+    openssl(&directory, "x509 -req -in request -CA ca -CAkey cakey -CAcreateserial -days 2 -out version1");
+    let read = |name: &str| std::fs::read(directory.join(name)).unwrap();
+    let rules = "local all all scram-sha-256\nhostssl all all 127.0.0.1/32 scram-sha-256 clientcert=verify-ca\n";
+    std::fs::write(server.sql("show hba_file").unwrap().trim(), rules).unwrap();
+    std::fs::write(server.sql("show ssl_ca_file").unwrap().trim(), read("ca")).unwrap();
+    server.terminate().unwrap();
+    server.restart().unwrap();
+    let with_key = |key: &str| locks(at(server.port()).client_certificate(read("version1"), read(key)));
+    with_key("key").check().await.unwrap();
+    says(&with_key("cakey").check().await.unwrap_err(), ErrorKind::Misconfigured, &["certificate and key"]);
+}
