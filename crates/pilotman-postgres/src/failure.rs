@@ -13,6 +13,11 @@ pub(crate) fn is_cancelled(error: &tokio_postgres::Error) -> bool {
     error.code() == Some(&SqlState::QUERY_CANCELED)
 }
 
+/// Returns whether a `create .. if not exists` lost the race against another client.
+pub(crate) fn is_duplicate(error: &tokio_postgres::Error) -> bool {
+    matches!(error.code(), Some(&SqlState::UNIQUE_VIOLATION | &SqlState::DUPLICATE_TABLE | &SqlState::DUPLICATE_OBJECT))
+}
+
 /// Converts the error of a statement.
 pub(crate) fn of_statement(error: tokio_postgres::Error) -> Error {
     let Some(db) = error.as_db_error() else { return lost(error) };

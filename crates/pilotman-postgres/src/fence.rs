@@ -66,7 +66,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Transaction};
 
-use crate::user_connection;
+use crate::{failure, user_connection};
 
 /// The longest lock name that fits the table's index, in bytes.
 const MAX_LOCK_NAME: usize = 2048;
@@ -114,7 +114,7 @@ const SEEN: &str = "SELECT epoch, token FROM pilotman_fence WHERE lock_name = $1
 pub async fn create_table(client: &Client) -> Result<()> {
     match client.batch_execute(CREATE_TABLE).await {
         // Another client has just created it.
-        Err(error) if matches!(error.code(), Some(&SqlState::UNIQUE_VIOLATION | &SqlState::DUPLICATE_TABLE)) => Ok(()),
+        Err(error) if failure::is_duplicate(&error) => Ok(()),
         made => made.map_err(|error| of(error).with_backend("postgres")),
     }
 }

@@ -79,12 +79,10 @@ impl PostgresSession {
              revision int8 not null, since timestamptz not null, value bytea not null)"
         );
         match self.query(&sql).await {
-            Err(error) if !["23505", "42P07"].contains(&error.code().map_or("", SqlState::code)) => {
-                Err(failure::of_statement(error).with_advice(format!(
-                    "elections and jobs need a table: let an administrator create it ({sql}), and grant select, insert and \
+            Err(error) if !failure::is_duplicate(&error) => Err(failure::of_statement(error).with_advice(format!(
+                "elections and jobs need a table: let an administrator create it ({sql}), and grant select, insert and \
                      update on it"
-                )))
-            }
+            ))),
             _ => Ok(()),
         }
     }

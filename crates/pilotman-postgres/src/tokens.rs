@@ -74,7 +74,7 @@ impl PostgresSession {
     async fn make_sequence(&self) -> Result<()> {
         let sql = format!("create sequence if not exists {}", self.connector.postgres.quoted_sequence());
         let Err(error) = self.query(&sql).await else { return Ok(()) };
-        match ["23505", "42P07"].contains(&error.code().map_or("", |code| code.code())) {
+        match failure::is_duplicate(&error) {
             true => Ok(()),
             false => Err(failure::of_statement(error).with_advice(format!(
                 "fencing tokens come from a sequence: let an administrator create it ({sql}), and grant usage and update on it"

@@ -3,6 +3,7 @@
 use pilotman_core::{ErrorKind, Fence};
 use pilotman_postgres::fence::{self, ROW_IS_NOT_NEWER, SET_ROW};
 use pilotman_postgres::tokio_postgres::IsolationLevel;
+use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
 use crate::common::{LONG, Server, client, eventually, ms, says, unique, value, within};
 
@@ -77,4 +78,14 @@ async fn invalid_fences_are_refused() {
     says(&error, ErrorKind::Misconfigured, &["pilotman_fence is missing", "create_table"]);
     transaction.rollback().await.unwrap();
     tokio::time::timeout(ms(30_000), fence::create_table(&client)).await.unwrap().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_clients_all_create_the_table() {
+    let server = Cluster::start(&[]).unwrap();
+    let clients = futures_util::future::join_all((0..4).map(|_| client(server.port()))).await;
+    for _ in 0..100 {
+        futures_util::future::try_join_all(clients.iter().map(fence::create_table)).await.unwrap();
+        clients[0].batch_execute("drop table pilotman_fence").await.unwrap();
+    }
 }
