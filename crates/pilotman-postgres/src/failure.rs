@@ -65,6 +65,11 @@ fn is_transient(code: &SqlState) -> bool {
     ["08", "53", "57", "40"].iter().any(|class| code.code().starts_with(class))
 }
 
+/// Returns the error for a wait whose connection is open but silent.
+pub(crate) fn silent_wait() -> Error {
+    Error::unavailable("a waiting session doesn't respond").no_effect(false)
+}
+
 /// Returns the error for a failed connection.
 pub(crate) fn lost(error: tokio_postgres::Error) -> Error {
     Error::unavailable("the connection to the server has failed").with_source(error).no_effect(false)

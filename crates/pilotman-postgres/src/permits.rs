@@ -93,12 +93,10 @@ pub(crate) async fn wait(
         return Ok(None);
     }
     let leave = format!("select {}", statements::unlock(gate, Mode::Exclusive));
-    let found = wait_at_gate(session, gate, permits, stop).await;
+    let found = wait_at_gate(session, gate, permits, stop).await.inspect_err(|_| session.mark_lost())?;
     let channel = statements::channel(gate);
-    match session.query(&format!("{leave};unlisten \"{channel}\"")).await {
-        Ok(_) => found,
-        Err(error) => Err(unknown(session, error)),
-    }
+    session.query_in_wait(&format!("{leave};unlisten \"{channel}\"")).await?;
+    Ok(found)
 }
 
 /// Waits for a permit while this session has the gate.
@@ -110,16 +108,14 @@ async fn wait_at_gate(
 ) -> Result<Option<Cookie>> {
     let channel = statements::channel(gate);
     // `listen` must commit before the first attempt, or a notification could be missed.
-    if let Err(error) = session.query(&format!("listen \"{channel}\"")).await {
-        return Err(unknown(session, error));
-    }
+    session.query_in_wait(&format!("listen \"{channel}\"")).await?;
     loop {
         if stop.is_requested() {
             return Ok(None);
         }
         let any = statements::any_permit(gate, permits, &[], Scope::Session);
         let sql = format!("select {any};{}", statements::held_permits(gate, permits, &[]));
-        let messages = session.query(&sql).await.map_err(|error| unknown(session, error))?;
+        let messages = session.query_in_wait(&sql).await?;
         if let Some(cookie) = keep_or_release(session, gate, found(&messages, Mode::Permit(permits))).await? {
             return Ok(Some(cookie));
         }

@@ -84,6 +84,13 @@ impl PostgresSession {
         Ok(statements::rows(&messages).last().and_then(|row| row.get(0)).map(str::to_owned))
     }
 
+    /// Runs short statements during a wait, for which the session's task has no time limit. Any failure ends the session.
+    pub(crate) async fn query_in_wait(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>> {
+        let work = async { self.query(sql).await.map_err(failure::of_statement) };
+        let heartbeat = self.connector.postgres.sessions.heartbeat;
+        self.connector.environment.within(heartbeat, work, failure::silent_wait).await.inspect_err(|_| self.mark_lost())
+    }
+
     /// Runs a wait, and cancels it when `stop` is requested. With `has_notices`, the wait fails if the server's notices
     /// stop.
     pub(crate) async fn query_until(&self, sql: &str, stop: &mut Stop, has_notices: bool) -> Result<(), WaitFailure> {

@@ -15,7 +15,7 @@
 use std::pin::pin;
 
 use futures_util::future::{Either, select};
-use pilotman_core::{Error, Result};
+use pilotman_core::Result;
 use pilotman_session::Stop;
 use sha2::{Digest, Sha256};
 use tokio_postgres::error::SqlState;
@@ -81,7 +81,7 @@ pub(crate) async fn wait(
 ) -> Result<Option<Option<String>>> {
     if session.waits_for != Some((key, mode)) {
         session.waits_for = None;
-        session.query(&settings(key, mode)).await.map_err(failure::of_statement)?;
+        session.query_in_wait(&settings(key, mode)).await?;
         // A pooler may reset the settings.
         session.waits_for = (!session.is_claimed()).then_some((key, mode));
     }
@@ -115,7 +115,7 @@ async fn wait_and_next(
 async fn finish(session: &PostgresSession, ended: Result<(), WaitFailure>, stop: &Stop) -> Result<bool> {
     match ended {
         Ok(()) => Ok(true),
-        Err(WaitFailure::Silent) => Err(Error::unavailable("a waiting session doesn't respond").no_effect(false)),
+        Err(WaitFailure::Silent) => Err(failure::silent_wait()),
         Err(WaitFailure::Refused(error)) => {
             let stopped = failure::is_cancelled(&error) && stop.is_requested();
             let error = session.recover(error, "select pg_catalog.pg_advisory_unlock_all()").await;

@@ -263,3 +263,19 @@ async fn breaking_a_lock_lists_what_else_ends() {
     let admin = server.admin().await;
     assert_eq!(value(&admin, "select 1").await.as_deref(), Some("1"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_for_a_permit_replaces_its_silent_connection() {
+    let (server, name) = (Server::get(), unique("gate"));
+    let (admin, proxy) = (server.admin().await, Proxy::before(server.port()).unwrap());
+    let (holder, waiter) = (locks(server.options("holder")), locks(quick(at(proxy.port()).application_name(&name))));
+    let guard = holder.semaphore(&name, 1).acquire().await.unwrap();
+    let lock = waiter.semaphore(&name, 1);
+    let wait = tokio::spawn(async move { lock.acquire().await });
+    let polls =
+        format!("select 1 from pg_stat_activity where application_name='{name}' and query like 'select (select i %'");
+    eventually("the waiter has the gate", || async { value(&admin, &polls).await.is_some() }).await;
+    proxy.stick();
+    guard.release().await.unwrap();
+    within("the permit is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
+}
