@@ -32,6 +32,8 @@ pilotman_core::url_options! {
     DATABASE = "database" | "dbname", default "the user's name";
     /// The directory of a Unix socket, instead of hosts.
     HOST = "host";
+    /// From libpq: the port of the option `host`.
+    PORT = "port";
     /// `disable`, `prefer` (also `allow`), `require`, `verify-ca` or `verify-full`.
     SSLMODE = "sslmode", default "`prefer`";
     /// The file with the trusted certificate authorities, in PEM or DER. The TLS files are read for each session.
@@ -101,9 +103,18 @@ fn read(address: &mut Address) -> Result<Postgres> {
     let query = &mut address.query;
     let user = secret::take_username(query, in_url)?;
     let database = query.take_or(DATABASE, in_path, "database")?;
+    let port = query.take_number(PORT)?;
     // libpq also takes the directory of a socket from the option `host`.
     let mut postgres = match (hosts == [""], query.take(HOST)) {
-        (true, Some(host)) => Postgres::host(host)?,
+        (true, Some(host)) => Postgres::host(match port {
+            Some(port) if host.contains(':') && !host.starts_with(['/', '[']) => format!("[{host}]:{port}"),
+            Some(port) => format!("{host}:{port}"),
+            None => host,
+        })?,
+        (false, None) if port.is_some() => {
+            return Err(Error::misconfigured("the option 'port' needs the option 'host'")
+                .with_advice("write the port after the host, as in db.example:5433"));
+        }
         (false, None) => Postgres::hosts(hosts)?,
         (true, None) => {
             return Err(Error::misconfigured("this postgres:// URL names no host").with_advice(
@@ -256,6 +267,8 @@ mod tests {
             host("[::1]:7").user("us/er").password("x").database("a b"),
         );
         assert_parses("postgres://a:1,b/db", Postgres::hosts(["a:1", "b"]).unwrap().database("db"));
+        assert_parses("postgres:///db?host=/run/pg&port=6", host("/run/pg:6").database("db"));
+        assert_parses("postgres:///db?host=::1&port=6", host("[::1]:6").database("db"));
         assert_parses("postgres:///db?host=/run/pg", host("/run/pg").database("db"));
         assert_parses(
             "postgres://h?sslmode=verify-full&scope=transaction",
