@@ -1,5 +1,4 @@
-//! One Redis as the protocols see it: something that runs scripts and pushes. Where its primary is, and that it moves,
-//! is dealt with here.
+//! One Redis that runs scripts and delivers notifications. This module finds the primary and follows failovers.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -40,13 +39,13 @@ pub(crate) use survey::{Login, Primary, ServerConnection};
 
 /// A command that a cluster can't serve at the moment is repeated after this pause.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
-/// The server is looked at this often at most, and only while it is used.
+/// The minimum interval between health checks. An idle server isn't checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the [module](self).
+/// The connection to one Redis, which is reopened on demand.
 pub(crate) struct Node {
     pub(crate) spec: RedisNode,
-    /// What this process is called: in the values of its locks, and in the channel where it is told.
+    /// The name of this process in lock values and in its notification channel.
     process: OnceLock<String>,
     pub(crate) pushes: Pushes,
     environment: OnceLock<Environment>,
@@ -54,11 +53,11 @@ pub(crate) struct Node {
     connecting: Mutex<Option<ConnectResult>>,
     generation: AtomicU64,
     health: Health,
-    /// The connection that was made last, as its server knows it.
+    /// The server-side identity of the latest connection.
     last: Mutex<Option<Session>>,
     /// Connections to a cluster that the next connect puts to use.
     replacement: Mutex<Option<Replacement>>,
-    /// `true` once nothing is to be connected any more.
+    /// Becomes `true` when the node is closed.
     closed: watch::Sender<bool>,
     sentinel_watched: AtomicBool,
     /// The runtime that drives the connections. Callers have others, or none.
@@ -68,18 +67,18 @@ pub(crate) struct Node {
     notices: OnceLock<OnNotice>,
 }
 
-/// Is told of what happens to the node.
+/// A callback for node events.
 type OnNotice = Box<dyn Fn(Notice) + Send + Sync>;
 
-/// What happens to a node.
+/// A node event.
 #[derive(Debug, Clone)]
 pub(crate) enum Notice {
     Connected,
-    /// Among these that a connection ended.
+    /// An incident, including a disconnect.
     Incident(IncidentKind),
 }
 
-/// How an attempt to connect ends, for all who wait for it.
+/// The result of a connection attempt, shared by all callers that wait for it.
 type ConnectResult = watch::Receiver<Option<Result<Arc<Live>>>>;
 
 /// A connection that works, as far as is known.
@@ -87,9 +86,9 @@ pub(crate) struct Live {
     conn: Conn,
     /// `None`: the connection stays with the I/O thread.
     lender: Option<Lender>,
-    /// What is at the other end, for people.
+    /// The server's name in messages.
     pub(crate) server: String,
-    /// Another one after each start of the server; empty where this user may not ask for it.
+    /// Changes with each server start. Empty if the user may not read it.
     pub(crate) run_id: String,
     pub(crate) generation: u64,
     /// Channels of the cluster's slots that are subscribed to.
@@ -99,7 +98,7 @@ pub(crate) struct Live {
     silence: Silence,
 }
 
-/// A connection as its server knows it.
+/// The server-side identity of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Session {
     run_id: String,
@@ -114,13 +113,13 @@ enum Conn {
 /// The answer of a script.
 pub(crate) struct Answer {
     pub(crate) value: Value,
-    /// It had been sent before without an answer, so what it found may be its own doing.
+    /// Whether this was a retry, which may have seen the effects of the first request.
     pub(crate) repeated: bool,
-    /// What answered.
+    /// The connection that delivered the reply.
     pub(crate) live: Arc<Live>,
 }
 
-/// One command and its answer. The driver hands a refusal on as an answer.
+/// Sends one command. The driver returns server errors as values, so this converts them.
 async fn exchange(connection: &MultiplexedConnection, cmd: &Cmd) -> RedisResult<Value> {
     connection.clone().send_packed_command(cmd).await?.extract_error()
 }
@@ -171,7 +170,7 @@ impl Node {
         })
     }
 
-    /// `on_lost` is told of holds that were broken.
+    /// Starts the node. `on_lost` is called for each force-released hold.
     pub(crate) fn start(
         &self,
         environment: Environment,
@@ -179,19 +178,19 @@ impl Node {
         on_lost: impl Fn(AttemptId) + Send + Sync + 'static,
     ) {
         self.pushes.report_to(on_lost);
-        // A backend belongs to one engine; a second one is none.
+        // A backend belongs to one engine, so later calls are ignored.
         let _ = self.process.set(process);
         let _ = self.environment.set(environment);
     }
 
-    /// What this process is called here; nothing before the start.
+    /// Returns the name of this process, which is empty before the start.
     pub(crate) fn process(&self) -> &str {
         self.process.get().map_or("", String::as_str)
     }
 
-    /// Has somebody told of what happens to this node.
+    /// Sets the callback for node events.
     pub(crate) fn notify(&self, on_notice: impl Fn(Notice) + Send + Sync + 'static) {
-        // As above.
+        // Only the first callback is kept.
         let _ = self.notices.set(Box::new(on_notice));
     }
 
@@ -234,7 +233,8 @@ impl Node {
         lock(&self.live).as_ref().map(|live| live.generation)
     }
 
-    /// The connection, made if there is none. Many who ask at once share one attempt, which goes on when they leave.
+    /// Returns the connection, opening it if needed. Concurrent callers share one attempt, which continues if they are
+    /// cancelled.
     pub(crate) async fn live(self: &Arc<Self>) -> Result<Arc<Live>> {
         if let Some(live) = self.current() {
             return Ok(live);
@@ -274,13 +274,13 @@ impl Node {
                 if let Ok(environment) = node.environment() {
                     environment.events.reconnected();
                 }
-                // Closed meanwhile: nobody would ever end it.
+                // If the node was closed meanwhile, nothing would ever close this connection.
                 if *node.closed.borrow() {
                     lock(&node.live).take();
                 }
             }
             sender.send_replace(Some(result));
-            // Whoever waits for it has it; here it would keep a connection that is given up.
+            // Waiters have their own receivers. This one would keep a discarded connection alive.
             let mut connecting = lock(&node.connecting);
             if connecting.as_ref().is_some_and(|outcome| outcome.same_channel(&own)) {
                 connecting.take();
@@ -295,7 +295,7 @@ impl Node {
         self.runtime.get_or_init(Handle::current).spawn(task);
     }
 
-    /// This connection is of no further use. Returns whether it was in use.
+    /// Discards a connection. Returns whether it was the current one.
     fn invalidate(&self, generation: u64) -> bool {
         let mut live = lock(&self.live);
         let is_current = live.as_ref().is_some_and(|live| live.generation == generation);
@@ -329,7 +329,7 @@ impl Node {
         })
     }
 
-    /// Runs a script. It is repeated once if the connection breaks, where the script bears that.
+    /// Runs a script. A repeatable script is retried once if the connection breaks.
     pub(crate) async fn run(
         self: &Arc<Self>,
         script: &Script,
@@ -352,7 +352,7 @@ impl Node {
         let mut repeated = false;
         let mut unsent = 1;
         loop {
-            // What was sent before may have been done.
+            // The earlier request may have been executed.
             let live = self.live().await.map_err(|error| if repeated { error.no_effect(false) } else { error })?;
             let mut result = self.send(&live, slot, &cmd).await;
             if let Err(error) = &result
@@ -392,14 +392,14 @@ impl Node {
 
     fn drop_connection(&self, live: &Live, error: &RedisError) {
         if matches!(live.conn, Conn::Cluster(_)) {
-            // It finds its nodes again by itself.
+            // The cluster driver reconnects by itself.
             return;
         }
         tracing::debug!(server = live.server, %error, "dropping a connection");
         self.invalidate(live.generation);
     }
 
-    /// A command of our own on the connection.
+    /// Sends a plain command.
     pub(crate) async fn command(self: &Arc<Self>, cmd: &Cmd) -> Result<Value> {
         let live = self.live().await?;
         match self.send(&live, 0, cmd).await {
@@ -413,7 +413,7 @@ impl Node {
         }
     }
 
-    /// Makes sure that this process hears of what happens in a slot. On one node it does so from the start.
+    /// Subscribes to the notifications of a cluster slot. A single server is subscribed to when it connects.
     pub(crate) async fn listen(self: &Arc<Self>, slot: u16, channels: &str) -> Result<()> {
         let live = self.live().await?;
         let Conn::Cluster(cluster) = &live.conn else { return Ok(()) };
@@ -430,12 +430,12 @@ impl Node {
             Ok(()) => {
                 lock(&live.channels).insert(slot);
             }
-            // A client that was handed in may not speak RESP3: then waiters ask every now and then.
+            // A user-supplied client may not speak RESP3. Waiters then poll.
             Err(error) if error.kind() == redis::ErrorKind::InvalidClientConfig => {
                 tracing::debug!(%error, "no pushes from this cluster");
                 lock(&live.channels).insert(slot);
             }
-            // Who waits asks without it, too, and then tries it again.
+            // Waiters also poll, and each poll retries the subscription.
             Err(error) => tracing::debug!(%error, slot, "no subscription"),
         }
         Ok(())
@@ -446,13 +446,13 @@ impl Node {
         if self.spec.is_clustered() { "SPUBLISH" } else { "PUBLISH" }
     }
 
-    /// Waits until what was written on this connection before this call has gone as far as was asked for. The server that
-    /// did it is asked and no other: a new primary would speak of what it has itself.
+    /// Waits until earlier writes on this connection have reached the required replicas or disks. Only the server that
+    /// took the writes is queried, because a new primary may not have them.
     pub(crate) async fn confirm(&self, live: &Live) -> Result<()> {
         let Some(confirmer) = &live.confirmer else { return Ok(()) };
         let confirmed = confirmer.confirm().await;
         if confirmer.has_ended() {
-            // Both connections are made anew.
+            // Reopen both connections.
             self.invalidate(live.generation);
         }
         confirmed.map_err(|error| error.no_effect(false))?;
@@ -465,7 +465,7 @@ impl Node {
         }
     }
 
-    /// The cluster may have forgotten what we listen to.
+    /// Makes all waiters subscribe again, because the cluster may have dropped the subscriptions.
     fn listen_again(&self) {
         if let Some(live) = self.current() {
             lock(&live.channels).clear();
