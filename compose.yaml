@@ -1,11 +1,11 @@
-# Servers that no package manager has, for tests on a contributor's machine:
+# Test servers that aren't available from a package manager:
 #
 #   MSSQL_IMAGE=… docker compose up --wait mssql
 #   PILOTMAN_TEST_MSSQL_URL=mssql://sa:Only-4-this-container@127.0.0.1:1433/master \
 #     cargo test -p pilotman-mssql --test conformance_server
 services:
   mssql:
-    # Microsoft publishes it: the image of SQL Server 2022 for Linux.
+    # Microsoft's SQL Server 2022 image for Linux.
     image: ${MSSQL_IMAGE:?the image of SQL Server 2022}
     environment:
       ACCEPT_EULA: "Y"

@@ -41,7 +41,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
-      # Built to another place: on Windows a running program can't be replaced, and the tests build xtask too.
+      # Use a separate target directory: on Windows a running program can't be replaced, and the tests build xtask too.
       - run: cargo build --package xtask --target-dir target/xtask
       # Servers come from Debian's and npm's packages, so they are installed on Linux only.
       - if: runner.os == 'Linux'
@@ -49,7 +49,7 @@ jobs:
       - if: runner.os != 'Linux'
         run: target/xtask/debug/xtask test
 
-  # Servers that no package manager has run as service containers, one job each. All others (Redis, PostgreSQL, MariaDB,
+  # Unpackaged servers run as service containers, one job each. All others (Redis, PostgreSQL, MariaDB,
   # ZooKeeper, Azurite) are installed and started by the test kit in the job above, as on every developer's machine.
   mssql:
     name: SQL Server
@@ -58,7 +58,7 @@ jobs:
     timeout-minutes: 45
     services:
       database:
-        # A variable of the repository: the image of SQL Server 2022 that Microsoft publishes.
+        # A repository variable that names Microsoft's SQL Server 2022 image.
         image: ${{ vars.MSSQL_IMAGE }}
         env:
           ACCEPT_EULA: "Y"

@@ -1,4 +1,4 @@
-//! What the programs in `src/bin` share.
+//! Helpers shared by the programs in `src/bin`.
 
 #![forbid(unsafe_code)]
 
@@ -6,7 +6,7 @@ use std::{env, io, process, thread};
 
 use pilotman_testkit::servers;
 
-/// What can go wrong in a program of this directory.
+/// Error handling shared by the examples.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// Returns the URL in `PILOTMAN_BACKEND`. Without one, starts a server of its own on loopback, which ends with the program:
@@ -22,7 +22,7 @@ pub fn backend(server: &str) -> io::Result<String> {
     }
 }
 
-/// Ends this process when its parent has ended, which holds the other end of its standard input.
+/// Exits when the parent process does, which closes this process's standard input.
 pub fn end_with_parent() {
     thread::spawn(|| {
         let _ = io::copy(&mut io::stdin(), &mut io::sink());

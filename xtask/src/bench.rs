@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: measures side by side with the limit, and compares with `budgets.toml`.
+//! `cargo xtask bench`: measures pilotman against its baselines and checks the results against `budgets.toml`.
 
 pub(crate) mod budgets;
 mod measure;

@@ -1,4 +1,4 @@
-//! `cargo xtask compat`: what users have written since the first release goes on working.
+//! `cargo xtask compat`: checks that code and scripts written for the first release still work.
 
 mod beside_release;
 mod inventory;
@@ -27,7 +27,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         .with_context(|| format!("cannot write {}", lock.display()))?;
     let target = workspace::metadata()?.target_directory;
     for package in packages(&directory)? {
-        // One call for each: together, cargo would give every package the features of all.
+        // Build each package separately, or cargo would unify their features.
         let mut tests = shell::cargo();
         tests.args(["test", "--quiet", "--package", &package, "--target-dir"]).arg(&target);
         shell::run(tests.arg("--manifest-path").arg(directory.join("Cargo.toml")))?;

@@ -12,7 +12,7 @@ use crate::{shell, test};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Install what is missing: the servers of the examples, and mdBook where `micromamba` is there.
+    /// Install missing servers for the examples, and mdBook if `micromamba` is available.
     #[arg(long)]
     install: bool,
     /// Only build the book.

@@ -29,7 +29,7 @@ pub(crate) struct Options {
     full: bool,
 }
 
-/// A place that breaks a rule.
+/// A rule violation.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Finding {
     file: String,
@@ -54,7 +54,7 @@ impl fmt::Display for Finding {
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    // The quick ones first; all run, so that one pass shows everything.
+    // Run the fast checks first, and continue after a failure so that one pass reports everything.
     let mut failed = Vec::new();
     let findings = rules()?;
     for finding in &findings {

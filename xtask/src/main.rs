@@ -26,7 +26,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Run all tests, after checking that the programs and servers that they need are there.
+    /// Run the tests, after checking that the required programs and servers are installed.
     Test(test::Options),
     /// Check format, clippy, and the rules of this repository.
     Lint(lint::Options),
@@ -34,15 +34,15 @@ enum Task {
     Servers(servers::Options),
     /// Measure, and compare with budgets.toml.
     Bench(bench::Options),
-    /// Run the long form of the tests that break things.
+    /// Run the long fault-injection tests.
     Faults(faults::Options),
-    /// Check that what users have written since the first release goes on working.
+    /// Check that code and scripts written for the first release still work.
     Compat(compat::Options),
     /// Build the API documentation without a warning, and write the generated tables.
     Docs(docs::Options),
     /// Run the examples and the code in the documentation, and build the book.
     Guide(guide::Options),
-    /// What mdBook calls while it builds the book.
+    /// Run as an mdBook preprocessor.
     #[command(hide = true)]
     Chapters(guide::chapters::Options),
 }

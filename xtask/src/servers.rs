@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_runs_until_told() {
+    fn a_server_runs_until_stopped() {
         let waited = Cell::new(false);
         start(KINDS, "shell", &[], || {
             waited.set(true);

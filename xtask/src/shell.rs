@@ -1,4 +1,4 @@
-//! Runs other programs and says which.
+//! Runs external commands and echoes their command lines.
 
 use std::env;
 use std::ffi::OsString;
@@ -16,7 +16,7 @@ pub(crate) fn cargo() -> Command {
     if env::var_os("CARGO_INCREMENTAL").is_none() {
         command.env("CARGO_INCREMENTAL", "0");
     }
-    // What `cargo run` sets for this program would change what the builds that it starts see.
+    // Keep the variables that `cargo run` sets from leaking into nested builds.
     for (name, _) in env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
             command.env_remove(&name);

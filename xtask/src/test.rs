@@ -1,4 +1,4 @@
-//! `cargo xtask test`: the tests of the workspace, and first what they need from the machine.
+//! `cargo xtask test`: checks the prerequisites, then runs the workspace's tests.
 
 mod build;
 pub(crate) mod install;
@@ -78,7 +78,7 @@ fn tests(
     interrupt.check()?;
     let servers = Servers::start(&running::needed(backends, options.full, &skipped), programs::search_path()?)?;
     let mut environment = servers.environment()?;
-    // The tests leave out what needs these, and fail for any other server that is missing.
+    // Tests that need these servers are skipped. Any other missing server is a failure.
     environment.push((SKIP_VARIABLE.to_owned(), skipped.join(",").into()));
     // Most tests wait for something most of the time, but those of the full tier alone keep two processors busy.
     let (arguments, programs): (&[&str], _) = if options.full { (&["--include-ignored"], 2) } else { (&[], 3) };
@@ -106,7 +106,7 @@ fn chosen(names: &[String]) -> Result<Vec<&'static BackendNeeds>> {
     names.iter().map(find).collect()
 }
 
-/// What cargo builds, as arguments. The quick tier leaves out what no user gets: the tests of the tests' own tools.
+/// Returns cargo's package arguments. The quick tier skips the tests of the unpublished test tools.
 pub(crate) fn packages(options: &Options, backends: &[&BackendNeeds]) -> Result<Vec<String>> {
     if options.full && options.backend.is_empty() {
         return Ok(vec!["--workspace".to_owned()]);
@@ -140,11 +140,8 @@ pub(crate) fn prepare(backends: &[&BackendNeeds], options: &Options) -> Result<V
         missing = look();
     }
     if !missing.required.is_empty() {
-        let hint = if options.install {
-            "its package was installed, but the program is not where it is looked for"
-        } else {
-            ""
-        };
+        let hint =
+            if options.install { "its package was installed, but the program is not on the search path" } else { "" };
         bail!("{}{hint}", missing.report());
     }
     for server in &missing.skipped {

@@ -14,7 +14,7 @@ pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the xtask package is a directory of the workspace")
 }
 
-/// What `cargo metadata` says about the workspace, as far as the tasks use it.
+/// The fields of `cargo metadata` that the tasks use.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Metadata {
     /// The members of the workspace.
@@ -56,7 +56,7 @@ impl Package {
         self.manifest_path.parent().unwrap_or_else(|| root())
     }
 
-    /// Whether other people get it.
+    /// Returns whether the package is published.
     pub(crate) fn is_published(&self) -> bool {
         self.publish.as_ref().is_none_or(|registries| !registries.is_empty())
     }
@@ -77,7 +77,7 @@ pub(crate) fn metadata() -> Result<Metadata> {
     serde_json::from_str(&json).context("cargo metadata printed something unexpected")
 }
 
-/// All files of the repository whose names end with `extension`, sorted: what is built and what git keeps is left out.
+/// Returns the sorted paths of all files that end with `extension`, excluding build output and `.git`.
 ///
 /// # Errors
 ///
@@ -94,7 +94,7 @@ fn collect(directory: &Path, extension: &str, found: &mut Vec<PathBuf>) -> Resul
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name());
         if entry.file_type()?.is_dir() {
-            // A build directory inside the tree has this mark of cargo's, whatever it is called.
+            // Cargo puts this marker in every build directory, whatever its name.
             if ![".git", "node_modules", "target"].iter().any(|other| name == *other)
                 && !path.join("CACHEDIR.TAG").exists()
             {

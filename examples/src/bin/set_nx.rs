@@ -1,4 +1,4 @@
-//! Shares a lock with a program that knows no pilotman: it takes the lock with Redis' own `SET key value NX PX`.
+//! Shares a lock with a program that doesn't use pilotman and locks with a plain `SET key value NX PX`.
 //!
 //! Start `cargo example set_nx`. You see each side refuse the lock while the other one holds it.
 

@@ -5,14 +5,14 @@
 pub(crate) struct Block {
     /// The line of its first fence, from 1.
     pub(crate) line: usize,
-    /// What stands after that fence, such as `rust,no_run`.
+    /// The info string after that fence, such as `rust,no_run`.
     pub(crate) info: String,
-    /// What stands between the fences.
+    /// The text between the fences.
     pub(crate) code: String,
 }
 
 impl Block {
-    /// Whether it has this language or mark. The mark `no_run` says that it needs something that only the reader has.
+    /// Returns whether the block has this language or attribute. `no_run` blocks need the reader's own setup.
     pub(crate) fn is(&self, mark: &str) -> bool {
         self.info.split(',').any(|word| word == mark)
     }

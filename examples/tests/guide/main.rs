@@ -13,7 +13,7 @@ use std::{env, fs};
 
 use pilotman_testkit::{Process, servers};
 
-/// What the short examples take for granted.
+/// Names that the short examples assume are in scope.
 mod prelude {
     pub(super) use std::time::Duration;
 

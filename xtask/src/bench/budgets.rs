@@ -21,18 +21,18 @@ pub(crate) struct Budgets {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Budget {
     pub(crate) about: String,
-    /// Whether the README has it.
+    /// Whether the README shows this measure.
     #[serde(default)]
     pub(crate) headline: bool,
     pub(crate) unit: String,
     pub(crate) design: f64,
     pub(crate) at_most: f64,
     pub(crate) reason: Option<String>,
-    /// Another measure of the row: if that one is low enough, this one may be what it likes.
+    /// Another measure of the same row. If that measure is low enough, this ceiling doesn't apply.
     pub(crate) or: Option<Or>,
 }
 
-/// The other way to keep a budget.
+/// An alternative way to meet a budget.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Or {
@@ -120,7 +120,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_above_or_missing_is_named() {
+    fn exceeded_and_missing_measures_are_reported() {
         assert!(sample().above("file", &measured(1.5)).is_empty());
         assert_eq!(sample().above("file", &measured(1.6)), ["pair"]);
         assert_eq!(sample().above("file", &measured(f64::NAN)), ["pair"]);
@@ -161,7 +161,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_file_of_the_repository_is_right() {
+    fn checked_in_budgets_are_valid() {
         let budgets = Budgets::read(&crate::workspace::root().join("budgets.toml")).unwrap();
         budgets.check_rows(&super::super::ROWS.map(|(name, _)| name)).unwrap();
         for (row, _) in super::super::ROWS {

@@ -44,7 +44,7 @@ fn parse(text: &str) -> Result<BTreeMap<String, Measure>> {
     Ok(measures)
 }
 
-/// Takes over the figures of another run that are better, or new.
+/// Merges in the figures of another run that are better or new.
 pub(super) fn keep_better(best: &mut BTreeMap<String, Measure>, run: BTreeMap<String, Measure>) {
     for (name, measure) in run {
         match best.get(&name) {

@@ -52,7 +52,7 @@ impl Row {
                 }
             })
             .collect();
-        // What has a ceiling comes first.
+        // Figures with a ceiling come first.
         figures.sort_by(|a, b| (a.at_most.is_none(), &a.name).cmp(&(b.at_most.is_none(), &b.name)));
         Self { row: row.to_owned(), figures }
     }
@@ -102,7 +102,7 @@ pub(crate) fn table(rows: &[Row]) -> String {
     lines.iter().enumerate().map(|(at, line)| if at == 0 { format(line) + &rule } else { format(line) }).collect()
 }
 
-/// A Markdown table of the figures that the README has, each with what it is.
+/// Returns a Markdown table of the README's figures and their descriptions.
 pub(crate) fn headlines(rows: &[Row], budgets: &Budgets) -> String {
     let mut table = "| | what is measured | figure | at most |\n|---|---|---|---|\n".to_owned();
     for row in rows {
@@ -134,7 +134,7 @@ pub(crate) fn read(file: &Path) -> Result<Vec<Row>> {
     }
 }
 
-/// Puts these rows into the file, in the place of older ones of the same names.
+/// Writes these rows to the file, replacing rows of the same name.
 ///
 /// # Errors
 ///
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn json_has_the_same() {
+    fn json_has_figures_and_ceilings() {
         let json: serde_json::Value = serde_json::from_str(&row(1.75).json().unwrap()).unwrap();
         assert_eq!(json["figures"][0]["name"], "pair");
         assert_eq!(json["figures"][0]["within"], false);

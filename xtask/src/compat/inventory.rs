@@ -1,4 +1,4 @@
-//! Every public name of the first release occurs in a program that holds it.
+//! Checks that the compatibility programs use every public name of the first release.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::workspace;
 
-/// What the lines of the inventory begin with.
+/// The prefixes of inventory lines.
 const ITEMS: [&str; 8] = ["const", "enum", "fn", "static", "struct", "trait", "type", "use"];
 const QUALIFIERS: [&str; 4] = ["async", "const", "non_exhaustive", "unsafe"];
 

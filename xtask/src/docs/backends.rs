@@ -37,7 +37,7 @@ struct Lease {
     default: Option<f64>,
 }
 
-/// Which table.
+/// The table to generate.
 #[derive(Clone, Copy)]
 pub(super) enum Table {
     /// Addresses, primitives, waiting.

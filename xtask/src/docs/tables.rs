@@ -12,7 +12,7 @@ use crate::bench::budgets::Budgets;
 use crate::bench::report::{self, Row};
 use crate::{bench, shell, workspace};
 
-/// Makes each part once.
+/// Generates and caches the parts.
 #[derive(Default)]
 pub(super) struct Tables {
     made: BTreeMap<String, String>,
@@ -74,8 +74,8 @@ fn bench(rows: &[Row]) -> Result<String> {
     Ok(report::table(rows))
 }
 
-/// A program of the examples, whole. Those of the crate `pilotman` need no server, so the tests of the guide run them as they
-/// stand there; the others have tests of their own.
+/// Returns the full source of an example. The guide's tests run the examples of the `pilotman` crate, which need
+/// no server. The other examples have their own tests.
 fn example(name: &str) -> Result<String> {
     let read = |directory: &str| fs::read_to_string(workspace::root().join(directory).join(format!("{name}.rs")));
     let (info, text) = match read("crates/pilotman/examples") {
@@ -85,12 +85,12 @@ fn example(name: &str) -> Result<String> {
     Ok(format!("```{info}\n{}\n```\n", text.trim_end()))
 }
 
-/// What the command prints.
+/// Runs the command and returns its output.
 fn pilotman(arguments: &[&str]) -> Result<String> {
     let mut command = shell::cargo();
     command.args(["run", "--quiet", "--package", "pilotman-cli", "--all-features", "--bin", "pilotman", "--"]);
     command.args(arguments);
-    // Help is wrapped to the terminal; the documentation must not depend on whose it was written at.
+    // Help text wraps to the terminal width, which must not affect the documentation.
     let output = command.env("COLUMNS", "100").stdin(Stdio::null()).output().context("cannot start cargo")?;
     if !output.status.success() {
         bail!("`{}` failed: {}", shell::line(&command), String::from_utf8_lossy(&output.stderr).trim_end());

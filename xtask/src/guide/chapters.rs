@@ -1,4 +1,4 @@
-//! What mdBook calls before it builds the book: pages from outside of `docs` get a place in the book, and all links follow.
+//! An mdBook preprocessor that adds pages from outside `docs` to the book and rewrites links to match.
 //!
 //! The pages themselves have the links that work in the repository.
 
@@ -14,7 +14,7 @@ use super::site::normal;
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// `supports RENDERER`, or nothing: then the book comes on standard input.
+    /// `supports RENDERER`. Without arguments, reads the book from standard input.
     question: Vec<String>,
 }
 
@@ -49,12 +49,12 @@ fn each(items: &mut Value, change: &mut dyn FnMut(&mut Value)) {
     }
 }
 
-/// The path of a page from the root of the repository; mdBook has it from `docs`.
+/// Converts mdBook's path, which is relative to `docs`, to a path from the repository root.
 fn from_root(source: &Path) -> PathBuf {
     normal(&Path::new("docs").join(source))
 }
 
-/// Where a page is in the book, which has no directories: a page of a crate that is called `README.md` is named after it.
+/// Returns a page's name in the book, which is flat. A crate's `README.md` is named after the crate.
 fn place(source: &Path) -> String {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     match (name(source).as_str(), source.parent()) {
@@ -74,7 +74,7 @@ fn target(source: &Path, link: &str, places: &BTreeMap<PathBuf, String>) -> Opti
     Some(format!("{place}{anchor}"))
 }
 
-/// The page of the book that docs.rs shows under a link: of a crate, or of a module.
+/// Maps a docs.rs link to a crate or module to the matching page of the book.
 fn documented<'a>(link: &str, places: &'a BTreeMap<PathBuf, String>) -> Option<&'a str> {
     let (_, name) = link.strip_prefix("https://docs.rs/")?.rsplit_once('/').or(link.rsplit_once('/'))?;
     let is_named = |place: &&String| {
@@ -124,7 +124,7 @@ fn middles(text: &str) -> Vec<usize> {
     found
 }
 
-/// The position of the bracket that the text leaves open last.
+/// Returns the position of the last unclosed bracket.
 fn start(text: &str) -> Option<usize> {
     let mut depth = 0;
     text.char_indices().rev().find_map(|(index, character)| {

@@ -12,7 +12,7 @@ pub(super) fn broken_links(book: &Path) -> Result<Vec<String>> {
     collect(book, &mut pages)?;
     let mut broken = Vec::new();
     for (path, text) in &pages {
-        // The page for missing pages, and the one with all pages, repeat what the others have.
+        // The 404 page and the print page only repeat links from other pages.
         if ["404.html", "print.html", "toc.html"].iter().any(|name| path.ends_with(name)) {
             continue;
         }

@@ -16,7 +16,7 @@ const FURTHER: [&[&str]; 3] = [
     &["--package", "pilotman", "--no-default-features"],
 ];
 
-/// What users choose features of.
+/// The crates whose features users select.
 const CHOSEN: [&str; 2] = ["pilotman", "pilotman-cli"];
 
 /// Runs clippy on everything, and with `full` in all other combinations; returns what failed.

@@ -1,4 +1,4 @@
-//! Imports point one way, and some crates never come in.
+//! Checks the layering of the workspace and rejects banned dependencies.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,7 +17,7 @@ const BANNED: [(&str, &str); 4] = [
     ("ring", "aws-lc-rs is used"),
 ];
 
-/// The place of a crate of the workspace.
+/// The layer of a workspace crate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role<'a> {
     Core,
@@ -32,7 +32,7 @@ pub(super) enum Role<'a> {
     Tool,
 }
 
-/// The place of a crate of the workspace by its name; `None` for everybody else's crates.
+/// Returns the layer of a crate, or `None` for a third-party crate.
 pub(super) fn role(package: &str) -> Option<Role<'_>> {
     Some(match package {
         "pilotman" => Role::Facade,
@@ -43,7 +43,7 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
             "cli" => Role::Command,
             "conformance" => Role::Conformance,
             "testkit" => Role::Testkit,
-            // Servers that can't be had, for the tests of their backends.
+            // Stand-ins for servers that tests can't install.
             stand_in if stand_in.starts_with("testkit-") => Role::Testkit,
             "bench" | "models" => Role::Tool,
             backend => Role::Backend(backend),
@@ -55,7 +55,7 @@ fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
     use Role::{Backend, Command, Conformance, Core, Facade, Session, Testkit, Tool};
     let usual = match from {
         Core => false,
-        // A server of our own uses what the test kit has.
+        // Stand-in servers build on the test kit.
         Testkit => to == Testkit,
         Session | Conformance => to == Core,
         Backend(_) => matches!(to, Core | Session),
@@ -92,12 +92,12 @@ pub(super) fn check_directions(packages: &[Package]) -> Vec<Finding> {
     findings
 }
 
-/// Everything that is built for any platform with every feature of the workspace on. The lock file has more: what some
-/// feature of a dependency would bring that nobody turns on.
+/// Lists the dependencies for all platforms with all workspace features enabled. The lock file won't do: it also lists
+/// optional dependencies that nothing enables.
 ///
 /// # Errors
 ///
-/// When cargo can't tell.
+/// When cargo fails.
 pub(super) fn tree() -> Result<String> {
     let arguments = ["--workspace", "--all-features", "--target", "all", "--edges", "all", "--prefix", "none"];
     let output = shell::cargo().arg("tree").args(arguments).args(["--format", "{p}"]).output()?;

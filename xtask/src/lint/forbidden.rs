@@ -1,11 +1,11 @@
-//! Nothing unfinished and no test that is switched off.
+//! Rejects unfinished code and disabled tests.
 
 use proc_macro2::TokenTree;
 
 use super::Finding;
 use super::source::{self, Source, bracketed, is_sign, is_word};
 
-/// A remark that something is broken; written in two parts, or this file would have one.
+/// The marker for broken code, split in two so that this file passes its own lint.
 const REMARK: &str = concat!("FIX", "ME");
 
 /// Checks one file.
@@ -38,12 +38,11 @@ fn forbidden(list: &[TokenTree], at: usize) -> Option<String> {
         let conditional = is_word(attribute.first(), "cfg_attr")
             && matches!(attribute.get(1), Some(TokenTree::Group(group))
                 if group.stream().into_iter().any(|tree| is_word(Some(&tree), "ignore")));
-        // The full tier runs what only lasts long.
+        // Tests that are merely slow run in the full tier.
         let is_long = matches!(attribute.get(2), Some(reason) if reason.to_string().starts_with("\"long: "));
         if (is_word(attribute.first(), "ignore") && !is_long) || conditional {
             return Some(
-                "an ignored test: make it run, or say `#[ignore = \"long: …\"]` if only its duration is wrong"
-                    .to_owned(),
+                "an ignored test: make it run, or say `#[ignore = \"long: …\"]` if it is just slow".to_owned(),
             );
         }
     }

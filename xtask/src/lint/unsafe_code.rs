@@ -7,7 +7,7 @@ use crate::workspace::Package;
 /// The crates that may contain unsafe code, and why.
 const ALLOWED: [(&str, &str); 5] = [
     ("pilotman-bench", "an allocator that counts"),
-    ("pilotman-cli", "what runs between fork and exec in the child"),
+    ("pilotman-cli", "code that runs between fork and exec in the child"),
     ("pilotman-core", "noticing a fork"),
     ("pilotman-file", "a token that is read through a mapping"),
     ("pilotman-os", "a table that processes share, the kernel's list of what a thread owns, kernel objects of Windows"),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn crates_on_the_list_may() {
+    fn listed_crates_may_use_unsafe() {
         assert_eq!(found("pilotman-core", "fn f() { unsafe {} }"), 0);
     }
 }

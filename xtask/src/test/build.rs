@@ -21,7 +21,7 @@ pub(super) struct Program {
     pub(super) directory: PathBuf,
 }
 
-/// What cargo says about something that it has built, as far as it is needed.
+/// The relevant fields of cargo's artifact message.
 #[derive(Deserialize)]
 struct Message {
     reason: String,
@@ -60,7 +60,7 @@ pub(super) fn build(packages: &[String], done: &Sender<Program>, interrupt: &Int
             let mut ready = Ready::default();
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 for program in ready.after(&line) {
-                    // Nobody receives any more after a signal.
+                    // The receiver is gone after a signal.
                     let _ = done.send(program);
                 }
             }
@@ -98,7 +98,7 @@ impl Ready {
     }
 }
 
-/// The program that a line of cargo's output announces, if it does, and whether it is one of tests.
+/// Returns the executable that a line of cargo's output announces, if any, and whether it is a test.
 fn program(line: &str) -> Option<(Program, bool)> {
     let message: Message = serde_json::from_str(line).ok()?;
     if message.reason != "compiler-artifact" {
@@ -107,14 +107,14 @@ fn program(line: &str) -> Option<(Program, bool)> {
     let directory = message.manifest_path?.parent()?.to_owned();
     let package = directory.file_name()?.to_string_lossy().into_owned();
     let name = match message.target?.name {
-        // The unit tests of a library are called after it.
+        // A library's unit tests are named after the library.
         target if target.replace('_', "-") == package => package,
         target => format!("{package}::{target}"),
     };
     Some((Program { name, path: message.executable?, directory }, message.profile?.test))
 }
 
-/// Lets tests that already run have the processors first.
+/// Lowers the build's priority in favour of running tests.
 fn behind_tests(cargo: Command) -> Command {
     if cfg!(windows) {
         return cargo;

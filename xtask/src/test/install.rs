@@ -14,7 +14,7 @@ use crate::shell;
 ///
 /// # Errors
 ///
-/// When a package manager fails or is missing. What others have is installed all the same.
+/// When a package manager fails or is missing. The other package managers still run.
 pub(crate) fn install(packages: &BTreeSet<Package>) -> Result<()> {
     let (build, mut outcome) = (programs::build()?, Ok(()));
     for mut command in commands(packages, &build) {
@@ -64,7 +64,7 @@ fn commands(packages: &BTreeSet<Package>, build: &Path) -> Vec<Command> {
 }
 
 fn apt_get(arguments: &[&str]) -> Command {
-    // `env`, because sudo doesn't pass the environment on. Another apt run is waited for, not failed at.
+    // `env`, because sudo doesn't pass the environment on. If another apt is running, wait for it.
     let mut command = Command::new(if is_root() { "env" } else { "sudo" });
     if !is_root() {
         command.arg("env");

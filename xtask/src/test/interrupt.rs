@@ -1,4 +1,4 @@
-//! Ctrl-C and its like while servers run: the tests end first, then the servers are stopped.
+//! Handles Ctrl-C and similar signals: stops the tests first, then the servers.
 
 use std::process::{Child, ExitStatus};
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use anyhow::{Context, Result, bail};
 
 const POLL: Duration = Duration::from_millis(20);
 
-/// Notes the first signal instead of dying of it; the second one kills as usual.
+/// Records the first signal instead of exiting. A second signal kills the process as usual.
 #[derive(Debug, Default)]
 pub(super) struct Interrupt {
     asked: Arc<AtomicBool>,
 }
 
 impl Interrupt {
-    /// From now on.
+    /// Installs the signal handlers.
     ///
     /// # Errors
     ///
@@ -30,7 +30,7 @@ impl Interrupt {
             use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
             [SIGHUP, SIGINT, SIGQUIT, SIGTERM]
         } {
-            // The order matters: the first signal finds the flag down.
+            // The order matters: the first signal must see the flag unset.
             signal_hook::flag::register_conditional_default(signal, asked.clone())
                 .and_then(|_| signal_hook::flag::register(signal, asked.clone()))
                 .context("cannot wait for Ctrl-C")?;
@@ -38,11 +38,11 @@ impl Interrupt {
         Ok(Self { asked })
     }
 
-    /// An error when a signal has come.
+    /// Checks for an interruption.
     ///
     /// # Errors
     ///
-    /// See above.
+    /// When a signal has arrived.
     pub(super) fn check(&self) -> Result<()> {
         if self.asked.load(Ordering::SeqCst) {
             bail!("interrupted");
@@ -50,11 +50,11 @@ impl Interrupt {
         Ok(())
     }
 
-    /// Waits for the end of a child. A signal is passed on to it; one that takes longer than `limit` is killed.
+    /// Waits for a child to exit and forwards signals to it. Kills the child if it runs longer than `limit`.
     ///
     /// # Errors
     ///
-    /// When the system refuses.
+    /// When a system call fails.
     pub(super) fn wait(&self, child: &mut Child, limit: Option<Duration>) -> std::io::Result<ExitStatus> {
         let (start, mut is_told) = (Instant::now(), false);
         loop {
@@ -73,7 +73,7 @@ impl Interrupt {
     }
 }
 
-/// Asks the child to end. It heard a Ctrl-C at the terminal by itself, and doesn't mind to be told twice.
+/// Asks the child to exit. The terminal may already have sent it Ctrl-C; a second signal is harmless.
 #[cfg(unix)]
 fn end(child: &mut Child) -> std::io::Result<()> {
     let child = rustix::process::Pid::from_child(child);

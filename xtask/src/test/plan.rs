@@ -10,7 +10,7 @@ use super::skips::Skips;
 /// The outcome of looking for everything that the chosen tests need.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Missing {
-    /// Programs that must be there and are not, each with what needs it.
+    /// Required programs that are missing, each with the reason it is needed.
     pub(super) required: Vec<(Program, String)>,
     /// Servers that are not there and may be skipped.
     pub(super) skipped: Vec<String>,

@@ -1,4 +1,4 @@
-//! Where programs are looked for that `cargo xtask test --install` installed for this workspace only.
+//! The search path for programs that `cargo xtask test --install` puts in the build directory.
 
 use std::path::PathBuf;
 

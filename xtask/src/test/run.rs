@@ -16,10 +16,10 @@ use super::interrupt::Interrupt;
 /// How many tests run at once in each program.
 const THREADS: usize = 4;
 
-/// A program that takes longer than this hangs.
+/// A program that runs longer than this is considered hung.
 const LIMIT: Duration = Duration::from_secs(30 * 60);
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Summary {
     pub(super) passed: usize,
@@ -83,16 +83,16 @@ fn run_one(program: &Program, settings: &Settings<'_>) -> Result<Summary> {
         .with_context(what)?;
     let status = settings.interrupt.wait(&mut child, Some(LIMIT)).with_context(what)?;
     let text = String::from_utf8_lossy(&fs::read(&log).with_context(what)?).into_owned();
-    // Some tests run their program once more, which closes with a line of its own.
+    // Some tests re-run their own binary, which prints an extra summary line.
     let closing = text.lines().rfind(|line| line.starts_with(CLOSING)).unwrap_or_default();
     let mut summary = Summary { all: count(program).with_context(what)?, ..Summary::of(closing) };
     if !status.success() {
         summary.programs.push(program.name.clone());
-        // One that was killed, or that failed before its first test, has counted nothing.
+        // A program that was killed, or failed before its first test, reports no counts.
         summary.failed = summary.failed.max(1);
     }
     let seconds = start.elapsed().as_secs();
-    // In one piece, so that the programs beside it don't mix theirs in.
+    // Print in one write so that the output of concurrent programs doesn't interleave.
     if !status.success() {
         let name = &program.name;
         print!("\n--- {name}: FAILED in {seconds} s\n{text}\n--- end of {name}\n\n");

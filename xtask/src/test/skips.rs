@@ -25,7 +25,7 @@ struct Skip {
 ///
 /// # Errors
 ///
-/// When the file can't be read, is not as it should be, or an entry gives no reason.
+/// When the file can't be read, is malformed, or an entry gives no reason.
 pub(super) fn read(path: &Path) -> Result<Skips> {
     let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     Skips::parse(&text).with_context(|| format!("{} is not right", path.display()))
@@ -36,7 +36,7 @@ impl Skips {
     ///
     /// # Errors
     ///
-    /// When it is not as it should be, or an entry gives no reason.
+    /// When it is malformed, or an entry gives no reason.
     pub(super) fn parse(text: &str) -> Result<Self> {
         let skips: Self = toml::from_str(text)?;
         for skip in &skips.skip {
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_of_the_repository_is_right() {
+    fn checked_in_list_is_valid() {
         read(&crate::workspace::root().join("skips.toml")).unwrap();
     }
 }

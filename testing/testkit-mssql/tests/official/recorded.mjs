@@ -1,5 +1,5 @@
 // @ts-check
-// Asks a server what SQL Server 2025 was recorded to answer, with tedious, Microsoft's driver for Node.js.
+// Compares a server's replies with those recorded from SQL Server 2025, using tedious, Microsoft's Node.js driver.
 //
 //     node recorded.mjs PORT USER PASSWORD DATABASE
 //
@@ -191,7 +191,7 @@ SELECT @rc, ${modeOf(long)}, APPLOCK_MODE('public', @l, 'Session')`;
 }
 
 /**
- * Every mode beside every other.
+ * Checks the compatibility of every pair of modes.
  * @param {Client} a
  * @param {Client} b
  */

@@ -33,7 +33,7 @@ def run(connection: oracledb.Connection, block: str, **binds: str | int) -> int:
 
 
 def request(connection: oracledb.Connection, timeout: int) -> int:
-    """Asks for the lock, for so many seconds."""
+    """Requests the lock with a timeout in seconds."""
     return run(connection, REQUEST, name="m", lockmode=EXCLUSIVE, timeout=timeout)
 
 
@@ -43,7 +43,7 @@ def release(connection: oracledb.Connection) -> int:
 
 
 def check(what: str, answer: object, expected: object) -> None:
-    """Ends the program if an answer is another one."""
+    """Exits if the result is not the expected one."""
     if answer != expected:
         sys.exit(f"{what}: {answer!r} instead of {expected!r}")
 
@@ -63,7 +63,7 @@ def cancel_a_wait(waiter: oracledb.Connection) -> None:
 
 
 def main() -> None:
-    """Does all of it."""
+    """Runs all checks."""
     user, password, dsn = sys.argv[1:]
     holder = oracledb.connect(user=user, password=password, dsn=dsn)
     waiter = oracledb.connect(user=user, password=password, dsn=dsn)
