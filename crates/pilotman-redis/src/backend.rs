@@ -230,7 +230,7 @@ impl Backend for RedisBackend {
     }
 
     fn direct(&self) -> Option<&dyn DirectBackend> {
-        (self.node.bears_callers() && self.node.is_connected()).then_some(self)
+        (self.node.runs_on_any_thread() && self.node.is_connected()).then_some(self)
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {

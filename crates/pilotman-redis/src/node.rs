@@ -219,7 +219,7 @@ impl Node {
     }
 
     /// Whether scripts can be run from any thread, without any runtime, once there is a connection.
-    pub(crate) fn bears_callers(&self) -> bool {
+    pub(crate) fn runs_on_any_thread(&self) -> bool {
         // The drivers of clusters and confirmations need timers of the runtime.
         !self.spec.is_clustered() && self.spec.confirm.is_none()
     }
@@ -302,7 +302,7 @@ impl Node {
         if is_current {
             live.take();
             drop(live);
-            self.pushes.all_ask();
+            self.pushes.wake_all();
         }
         is_current
     }
@@ -470,7 +470,7 @@ impl Node {
         if let Some(live) = self.current() {
             lock(&live.channels).clear();
         }
-        self.pushes.all_ask();
+        self.pushes.wake_all();
     }
 
     /// Ends the connection.

@@ -68,7 +68,7 @@ impl Pushes {
     }
 
     /// Makes all waiters query the server, because notifications may have been lost.
-    pub(crate) fn all_ask(&self) {
+    pub(crate) fn wake_all(&self) {
         let all: Vec<_> = lock(&self.mailboxes).values().cloned().collect();
         for mailbox in all {
             lock(&mailbox.mail).ask = true;
@@ -161,7 +161,7 @@ mod tests {
         pushes.take(&message(format!("free {} 9", show_id(AttemptId(2))).as_bytes()));
         assert_eq!(one.mail().await, Mail { granted: vec![(7, 8)], ..Mail::default() });
         assert_eq!(other.mail().await, Mail { free: true, ..Mail::default() });
-        pushes.all_ask();
+        pushes.wake_all();
         assert!(one.mail().await.ask && other.mail().await.ask);
         drop(one);
         assert_eq!(lock(&pushes.mailboxes).len(), 1);

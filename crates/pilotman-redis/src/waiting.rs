@@ -126,7 +126,7 @@ pub(crate) async fn asked<T>(node: &Arc<Node>, work: impl Future<Output = Result
 /// Bounds one exchange with the server.
 pub(crate) async fn within<T>(node: &Arc<Node>, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
     backend::within(&node.environment()?.clock, limit, pin!(work)).await.unwrap_or_else(|| {
-        node.doubt();
+        node.check_after_timeout();
         Err(no_answer(limit))
     })
 }

@@ -50,7 +50,7 @@ impl Silence {
 
 impl Node {
     /// Checks the connection after a request has timed out.
-    pub(crate) fn doubt(self: &Arc<Self>) {
+    pub(crate) fn check_after_timeout(self: &Arc<Self>) {
         if let Some(live) = self.current() {
             self.watch_silence(&live);
         }

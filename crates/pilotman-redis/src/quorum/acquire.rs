@@ -284,7 +284,7 @@ impl<'a> QuorumAcquire<'a> {
         for at in 0..self.nodes.len() {
             if let Some(number) = self.nodes[at].in_flight {
                 let error = no_answer(self.limit);
-                self.quorum.members[at].node.doubt();
+                self.quorum.members[at].node.check_after_timeout();
                 self.quorum.set_error(at, Some(&error));
                 self.on_reply(NodeReply { at, number, sent, reply: Err(error) });
             }

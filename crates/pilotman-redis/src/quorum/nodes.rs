@@ -307,7 +307,7 @@ impl Quorum {
     /// Returns whether a caller's task can send the requests itself.
     pub(super) fn serves_callers(&self) -> bool {
         let now = self.now();
-        self.members.iter().all(|member| member.node.bears_callers())
+        self.members.iter().all(|member| member.node.runs_on_any_thread())
             && self.members.iter().filter(|member| member.is_ready(now)).count() >= self.majority()
     }
 

@@ -8,7 +8,7 @@ use pilotman_core::{Guard, Locks, Release};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::servers::redis::{Cluster, Reply};
 
-use crate::common::{LONG, SHORTLY, eventually, granted, is_apart, locks, ms, waiter};
+use crate::common::{LONG, SHORTLY, eventually, granted, locks, ms, run_isolated, waiter};
 
 const COUNT: usize = 100;
 const LEASE: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ async fn nothing_left(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "long: a hundred slots are moved one by one"]
 async fn resharding_loses_none_of_100_locks_and_serves_their_100_waiters() {
-    if !is_apart(module_path!(), "resharding_loses_none_of_100_locks_and_serves_their_100_waiters") {
+    if !run_isolated(module_path!(), "resharding_loses_none_of_100_locks_and_serves_their_100_waiters") {
         return;
     }
     let cluster = Cluster::start(&[]).unwrap();

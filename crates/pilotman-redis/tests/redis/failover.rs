@@ -9,7 +9,7 @@ use pilotman_core::{Guard, Held, Locks, Release};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::servers::redis::{SERVICE, Sentinels, ServerRelease};
 
-use crate::common::{LONG, believes, eventually, is_apart, locks, ms, within};
+use crate::common::{LONG, believes, eventually, locks, ms, run_isolated, within};
 
 const COUNT: usize = 100;
 /// How many tasks share the names.
@@ -132,7 +132,7 @@ async fn a_failover_with_confirmed_locks_has_no_overlap() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "long: two failovers, one with leases that outlast it"]
 async fn a_failover_with_100_confirmed_locks_has_no_overlap() {
-    if !is_apart(module_path!(), "a_failover_with_100_confirmed_locks_has_no_overlap") {
+    if !run_isolated(module_path!(), "a_failover_with_100_confirmed_locks_has_no_overlap") {
         return;
     }
     for lease in LEASES {
@@ -146,7 +146,7 @@ async fn a_failover_with_100_confirmed_locks_has_no_overlap() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "long: two failovers, one with leases that outlast it"]
 async fn a_failover_with_100_unconfirmed_locks_ends_and_its_overlaps_are_counted() {
-    if !is_apart(module_path!(), "a_failover_with_100_unconfirmed_locks_ends_and_its_overlaps_are_counted") {
+    if !run_isolated(module_path!(), "a_failover_with_100_unconfirmed_locks_ends_and_its_overlaps_are_counted") {
         return;
     }
     for lease in LEASES {

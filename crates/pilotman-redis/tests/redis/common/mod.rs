@@ -78,7 +78,7 @@ pub(crate) fn granted(
 
 /// Runs a heavy test in its own process, and returns whether this is that process. All locks of a process share an I/O
 /// thread, so the load would delay other tests.
-pub(crate) fn is_apart(module: &str, test: &str) -> bool {
+pub(crate) fn run_isolated(module: &str, test: &str) -> bool {
     const MARK: &str = "PILOTMAN_TEST_APART";
     if std::env::var_os(MARK).is_some() {
         return true;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::{ErrorKind, HoldState, Primitive, Release};
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{KEPT, LONG, SHORTLY, eventually, granted, is_apart, ms, waiter, within};
+use crate::common::{KEPT, LONG, SHORTLY, eventually, granted, ms, run_isolated, waiter, within};
 use crate::redlock::quorum::{Quorum, SOON, queued, scripts_run};
 
 /// A lease below a constant of the library (500 ms) panicked, or was never extended.
@@ -241,7 +241,7 @@ async fn redisson_waiters_run_out_of_subscriptions() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: two thousand locks"]
 async fn redisson_many_locks_overflow_the_stack() {
-    if !is_apart(module_path!(), "redisson_many_locks_overflow_the_stack") {
+    if !run_isolated(module_path!(), "redisson_many_locks_overflow_the_stack") {
         return;
     }
     const LEASE: Duration = Duration::from_millis(1500);

@@ -12,7 +12,7 @@ use pilotman_redis::Redlock;
 use pilotman_testkit::servers::redis::{Node, Reply};
 use tokio::task::JoinHandle;
 
-use crate::common::{LONG, eventually, is_apart, ms, within};
+use crate::common::{LONG, eventually, ms, run_isolated, within};
 use crate::redlock::history::{Believer, History};
 use crate::redlock::quorum::{Proxies, Quorum, of, start};
 
@@ -261,7 +261,7 @@ async fn one_node_hung_during_a_hundred_contended_rounds() {
     one_node_hung_during_contended_rounds(&[3, 5]).await;
 }
 
-fn all_asked(holds: &[(Guard, History, Believer)]) -> usize {
+fn count_held(holds: &[(Guard, History, Believer)]) -> usize {
     holds.iter().filter(|(_, _, believer)| believer.believes()).count()
 }
 
@@ -322,7 +322,7 @@ async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
     renewed_or_lost(&holds).await;
     stop.store(true, Ordering::Relaxed);
     let (taken, tries) = within("the rival ends", LONG, rival).await.unwrap();
-    let still = all_asked(&holds);
+    let still = count_held(&holds);
     println!("{still} of {locks_held} kept, {taken} taken by a rival in {tries} tries");
     assert!(tries > locks_held);
     holds.iter().for_each(|(_, history, _)| history.check());
@@ -339,7 +339,7 @@ async fn two_of_five_lost_under_new_holds_keeps_them() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a hundred holds, which are renewed first"]
 async fn two_of_five_lost_under_a_hundred_holds_that_were_renewed_keeps_them() {
-    if !is_apart(module_path!(), "two_of_five_lost_under_a_hundred_holds_that_were_renewed_keeps_them") {
+    if !run_isolated(module_path!(), "two_of_five_lost_under_a_hundred_holds_that_were_renewed_keeps_them") {
         return;
     }
     // A hold that the rival contended at that moment may lack a node, and is then reported lost.
@@ -350,7 +350,7 @@ async fn two_of_five_lost_under_a_hundred_holds_that_were_renewed_keeps_them() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a hundred holds"]
 async fn two_of_five_lost_under_a_hundred_new_holds_keeps_them() {
-    if !is_apart(module_path!(), "two_of_five_lost_under_a_hundred_new_holds_keeps_them") {
+    if !run_isolated(module_path!(), "two_of_five_lost_under_a_hundred_new_holds_keeps_them") {
         return;
     }
     let kept = two_of_five_lost(100, false).await;

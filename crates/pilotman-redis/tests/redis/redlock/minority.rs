@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use pilotman_testkit::servers::redis::Reply;
 use pilotman_testkit::timing::Stalls;
 
-use crate::common::{LONG, eventually, granted, is_apart, ms, waiter};
+use crate::common::{LONG, eventually, granted, ms, run_isolated, waiter};
 use crate::redlock::faults::Rival;
 use crate::redlock::history::History;
 use crate::redlock::quorum::{Quorum, queued};
@@ -101,7 +101,7 @@ async fn a_minority_that_fails_at_any_moment_costs_no_hold() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: 200 trials with five nodes each"]
 async fn a_minority_that_fails_at_any_moment_costs_no_hold_in_200_trials() {
-    if !is_apart(module_path!(), "a_minority_that_fails_at_any_moment_costs_no_hold_in_200_trials") {
+    if !run_isolated(module_path!(), "a_minority_that_fails_at_any_moment_costs_no_hold_in_200_trials") {
         return;
     }
     for batch in 0..40 {

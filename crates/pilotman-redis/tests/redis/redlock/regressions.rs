@@ -8,7 +8,7 @@ use pilotman_core::{ErrorKind, HoldState};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::servers::redis::{Cluster, Node, Reply};
 
-use crate::common::{KEPT, LONG, assert_says, at, eventually, is_apart, ms, within};
+use crate::common::{KEPT, LONG, assert_says, at, eventually, ms, run_isolated, within};
 use crate::redlock::quorum::{Quorum, of, redlock, start};
 
 /// A clock that was always slow must not count as stepped or as the median, whichever nodes a client reaches.
@@ -33,7 +33,7 @@ async fn slow_clock_causes_no_quarantine() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: load for three leases"]
 async fn load_with_a_node_down_loses_no_hold() {
-    if !is_apart(module_path!(), "load_with_a_node_down_loses_no_hold") {
+    if !run_isolated(module_path!(), "load_with_a_node_down_loses_no_hold") {
         return;
     }
     const LEASE: Duration = Duration::from_millis(3000);

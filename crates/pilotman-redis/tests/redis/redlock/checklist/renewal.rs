@@ -7,7 +7,7 @@ use pilotman_redis::{RedisBackend, Redlock};
 use pilotman_testkit::servers::redis::{Node, Replicated, Reply};
 
 use crate::common::{
-    KEPT, LONG, SHORTLY, at, believes, eventually, get, granted, insistent_waiter, is_apart, ms, waiter, within,
+    KEPT, LONG, SHORTLY, at, believes, eventually, get, granted, insistent_waiter, ms, run_isolated, waiter, within,
 };
 use crate::redlock::history::History;
 use crate::redlock::quorum::{Quorum, detach, of, queued, scripts_run};
@@ -223,7 +223,7 @@ async fn holds_are_renewed_in_batches() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: ten thousand holds, and a lease of 30 s"]
 async fn ten_thousand_holds_are_renewed_in_batches() {
-    if is_apart(module_path!(), "ten_thousand_holds_are_renewed_in_batches") {
+    if run_isolated(module_path!(), "ten_thousand_holds_are_renewed_in_batches") {
         renewed_in_batches(10_000, LONG).await;
     }
 }
