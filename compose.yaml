@@ -2,7 +2,7 @@
 #
 #   MSSQL_IMAGE=… docker compose up --wait mssql
 #   PILOTMAN_TEST_MSSQL_URL=mssql://sa:Only-4-this-container@127.0.0.1:1433/master \
-#     cargo test -p pilotman-mssql --test conformance_server
+#     cargo test -p pilotman-mssql --test conformance -- --include-ignored mssql-server
 services:
   mssql:
     # Microsoft's SQL Server 2022 image for Linux.
