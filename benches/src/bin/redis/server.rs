@@ -7,7 +7,7 @@ use pilotman_bench::Failure;
 use pilotman_testkit::servers::redis::{Node, Reply};
 
 /// Commands to exclude from the request count: those that scripts call, and the benchmark's own `INFO`.
-const IGNORED_COMMANDS: [&str; 25] = [
+const IGNORED_COMMANDS: [&str; 26] = [
     "del",
     "exists",
     "get",
@@ -17,6 +17,7 @@ const IGNORED_COMMANDS: [&str; 25] = [
     "hset",
     "hvals",
     "info",
+    "mget",
     "pexpire",
     "pttl",
     "publish",
