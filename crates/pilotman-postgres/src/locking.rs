@@ -148,6 +148,15 @@ impl PostgresSession {
         }
     }
 
+    /// Adds the requested fencing token after a wait, which may already have drawn a number.
+    async fn with_number(&self, request: &PostgresRequest, number: Option<String>) -> Result<Granted<Cookie>> {
+        let Some(number) = number else { return self.with_token(request, 0).await };
+        match self.token_after_wait(&number).await {
+            Ok(token) => Ok(Granted { cookie: 0, token: Some(token) }),
+            Err(error) => Err(self.undo(request, 0, error).await),
+        }
+    }
+
     /// Releases a hold whose token failed, and returns the error.
     async fn undo(&self, request: &PostgresRequest, cookie: Cookie, error: Error) -> Error {
         if self.release(&[(*request, cookie)]).await.is_err() {
@@ -214,7 +223,7 @@ impl Session for PostgresSession {
 
     async fn lock(&mut self, request: &PostgresRequest, mut stop: Stop) -> Result<Option<Granted<Cookie>>> {
         if request.token {
-            self.ensure_sequence().await?;
+            self.step_in_wait(Box::pin(self.ensure_sequence())).await?;
         }
         let cookie = match (self.scope(), request.mode) {
             // The wait would occupy one of a pooler's few sessions. See `shares_sessions`.
@@ -226,15 +235,11 @@ impl Session for PostgresSession {
                 let next = request.token.then(|| format!("select {}", self.next_number()));
                 let waited = waiting::wait(self, request.key, mode, next.as_deref(), &mut stop).await?;
                 let Some(number) = waited else { return Ok(None) };
-                let Some(number) = number else { return self.with_token(request, 0).await.map(Some) };
-                return match self.token_after_wait(&number).await {
-                    Ok(token) => Ok(Some(Granted { cookie: 0, token: Some(token) })),
-                    Err(error) => Err(self.undo(request, 0, error).await),
-                };
+                return self.step_in_wait(Box::pin(self.with_number(request, number))).await.map(Some);
             }
         };
         match cookie {
-            Some(cookie) => self.with_token(request, cookie).await.map(Some),
+            Some(cookie) => self.step_in_wait(Box::pin(self.with_token(request, cookie))).await.map(Some),
             None => Ok(None),
         }
     }

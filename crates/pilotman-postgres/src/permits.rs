@@ -53,7 +53,7 @@ async fn keep_or_release(session: &PostgresSession, gate: PostgresKey, found: Fo
         Found::Nothing => Ok(None),
         Found::TooMany(number) => {
             let unlock = statements::unlock(gate.permit(number), Mode::Exclusive);
-            session.query(&format!("select {unlock}")).await.map_err(|error| unknown(session, error))?;
+            session.query_in_wait(&format!("select {unlock}")).await?;
             Ok(None)
         }
     }

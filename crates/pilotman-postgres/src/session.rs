@@ -87,8 +87,16 @@ impl PostgresSession {
     /// Runs short statements during a wait, for which the session's task has no time limit. Any failure ends the session.
     pub(crate) async fn query_in_wait(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>> {
         let work = async { self.query(sql).await.map_err(failure::of_statement) };
-        let heartbeat = self.connector.postgres.sessions.heartbeat;
-        self.connector.environment.within(heartbeat, work, failure::silent_wait).await.inspect_err(|_| self.mark_lost())
+        self.step_in_wait(work).await.inspect_err(|_| self.mark_lost())
+    }
+
+    /// Runs a short step of a wait. Ends the session if the step takes longer than a heartbeat.
+    pub(crate) async fn step_in_wait<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let late = || {
+            self.mark_lost();
+            failure::silent_wait()
+        };
+        self.connector.environment.within(self.connector.postgres.sessions.heartbeat, work, late).await
     }
 
     /// Runs a wait, and cancels it when `stop` is requested. With `has_notices`, the wait fails if the server's notices

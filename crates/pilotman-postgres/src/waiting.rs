@@ -104,7 +104,10 @@ async fn wait_and_next(
     let Some(next) = next else { return (wait.await, None) };
     // The driver pipelines both statements.
     match select(pin!(wait), pin!(session.value(next))).await {
-        Either::Left((Ok(()), value)) => (Ok(()), value.await.ok().flatten()),
+        Either::Left((Ok(()), value)) => match session.step_in_wait(async { Ok(value.await.ok().flatten()) }).await {
+            Ok(value) => (Ok(()), value),
+            Err(_) => (Err(WaitFailure::Silent), None),
+        },
         Either::Left((ended, _)) => (ended, None),
         // The connection has failed.
         Either::Right((_, wait)) => (wait.await, None),
@@ -118,7 +121,8 @@ async fn finish(session: &PostgresSession, ended: Result<(), WaitFailure>, stop:
         Err(WaitFailure::Silent) => Err(failure::silent_wait()),
         Err(WaitFailure::Refused(error)) => {
             let stopped = failure::is_cancelled(&error) && stop.is_requested();
-            let error = session.recover(error, "select pg_catalog.pg_advisory_unlock_all()").await;
+            let recover = async { Ok(session.recover(error, "select pg_catalog.pg_advisory_unlock_all()").await) };
+            let error = session.step_in_wait(recover).await?;
             if stopped { Ok(false) } else { Err(error) }
         }
     }

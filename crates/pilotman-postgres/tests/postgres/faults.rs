@@ -7,7 +7,9 @@ use pilotman_postgres::PostgresBackend;
 use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
-use crate::common::{LONG, Server, at, count, eventually, kill, locked, locks, ms, sessions, unique, value, within};
+use crate::common::{
+    LONG, Server, at, client, count, eventually, kill, locked, locks, ms, sessions, unique, value, within,
+};
 
 const HEARTBEAT: Duration = Duration::from_millis(1000);
 
@@ -278,4 +280,22 @@ async fn wait_for_a_permit_replaces_its_silent_connection() {
     proxy.stick();
     guard.release().await.unwrap();
     within("the permit is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_ends_its_session_if_the_token_hangs() {
+    let server = Cluster::start(&[]).unwrap();
+    let (admin, blocker) = (client(server.port()).await, client(server.port()).await);
+    let (holder, waiter) = (locks(at(server.port())), locks(quick(at(server.port()))));
+    let guard = holder.mutex("m").fenced().unwrap().acquire().await.unwrap();
+    let lock = waiter.mutex("m").fenced().unwrap();
+    let wait = tokio::spawn(async move { lock.acquire().await });
+    let waiting = "select pid from pg_stat_activity where state='active' and query like 'do $pilotman$%'";
+    eventually("the wait begins", || async { value(&admin, waiting).await.is_some() }).await;
+    let held = format!("select 1 from pg_locks where pid={}", value(&admin, waiting).await.unwrap());
+    // This transaction blocks `nextval`.
+    blocker.batch_execute("begin;alter sequence pilotman_fencing_token cache 1").await.unwrap();
+    guard.release().await.unwrap();
+    eventually("the session frees the lock", || async { value(&admin, &held).await.is_none() }).await;
+    wait.abort();
 }
