@@ -27,6 +27,12 @@ const SETTINGS: &str = "select least(\
                         coalesce(pg_catalog.current_setting('client_connection_check_interval',true),''),\
                         (select count(*) from pg_catalog.pg_stat_replication)";
 
+/// Returns whether commits wait for more standbys than are connected. A standby counts if this role can't see its state.
+const LACKS_STANDBY: &str = "select wanted<>'' and coalesce(substring(wanted from '^[A-Za-z ]*([0-9]+) *[(]')::int8,1)>\
+                               (select count(*) from pg_catalog.pg_stat_replication \
+                               where sync_state is null or sync_state in('sync','quorum')) \
+                             from pg_catalog.current_setting('synchronous_standby_names') wanted";
+
 /// Returns a query for what the role may do with the token sequence: `raise` it, only `use` it, `nothing`, or `make` a
 /// missing one. The sequence may also be `invalid`, or too `small` for the clock.
 fn rights(postgres: &Postgres) -> String {
@@ -52,6 +58,7 @@ fn rights(postgres: &Postgres) -> String {
 pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Finding>> {
     let messages = session.query(SETTINGS).await.map_err(failure::of_statement)?;
     let rights = session.value(&rights(&session.connector.postgres)).await.map_err(failure::of_statement)?;
+    let lacks_standby = session.value(LACKS_STANDBY).await.map_err(failure::of_statement)?;
     let row = crate::statements::first_row(&messages);
     let text = |at: usize| row.and_then(|row| row.get(at)).unwrap_or_default().to_owned();
     let number = |at: usize| text(at).parse::<i64>().unwrap_or(0);
@@ -78,7 +85,11 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
         .advice("use PostgreSQL 14 or newer, on a system where client_connection_check_interval works"),
         _ => Finding::fine("vanished clients", "the server notices clients that vanish"),
     });
-    let sequence = tokens(&postgres.quoted_sequence(), rights.as_deref().unwrap_or_default());
+    let sequence = match lacks_standby.as_deref() {
+        Some("t") => Finding::warning("tokens", "a synchronous standby is missing: fencing tokens will hang or fail")
+            .advice("start the standby, or change synchronous_standby_names at the server"),
+        _ => tokens(&postgres.quoted_sequence(), rights.as_deref().unwrap_or_default()),
+    };
     findings.push(session.connector.sequence.tokens.finding(sequence));
     findings.push(match number(4) {
         0 => Finding::note("failover", "no standby is connected: the locks end with this server"),

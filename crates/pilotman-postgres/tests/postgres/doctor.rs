@@ -6,7 +6,7 @@ use pilotman_postgres::Scope;
 use pilotman_testkit::findings::assert_all_made;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
-use crate::common::{Server, at, client, locks, value};
+use crate::common::{Server, at, client, eventually, locks, value};
 
 async fn finding(options: pilotman_postgres::Postgres, about: &str) -> Finding {
     let findings = locks(options).diagnose().await.unwrap();
@@ -126,4 +126,17 @@ const MADE: [(&str, &str, &str); 7] = [
 #[test]
 fn each_finding_has_a_test() {
     assert_all_made(env!("CARGO_MANIFEST_DIR"), &MADE);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_synchronous_standby_is_a_warning() {
+    let server = Cluster::start(&[]).unwrap();
+    let _standby = server.standby(&[]).unwrap();
+    let (port, admin) = (server.port(), client(server.port()).await);
+    for (names, is_missing) in [("absent", true), ("*", false), ("ANY 2 (*)", true), ("", false)] {
+        admin.batch_execute(&format!("alter system set synchronous_standby_names='{names}'")).await.unwrap();
+        admin.batch_execute("select pg_reload_conf()").await.unwrap();
+        let severity = if is_missing { Severity::Warning } else { Severity::Fine };
+        eventually(names, || async { finding(at(port), "tokens").await.severity == severity }).await;
+    }
 }
