@@ -84,7 +84,7 @@ pub(crate) fn of_statement(error: DriversError) -> Error {
 /// Returns the error for a read-only server, such as a replica.
 pub(crate) fn is_read_only(host: &str) -> Error {
     Error::misconfigured(format!("{host} is read-only, like a replica: its locks don't exclude clients of the primary"))
-        .with_advice("connect to the primary; if several hosts are set, read-only ones are skipped")
+        .with_advice(pilotman_session::STANDBY_ADVICE)
         .no_effect(true)
 }
 

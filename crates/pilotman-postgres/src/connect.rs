@@ -240,7 +240,7 @@ impl Connector {
             return Err(Error::unavailable(format!(
                 "{host} is a standby, whose locks don't exclude clients of the primary"
             ))
-            .with_advice("connect to the primary; standbys in a list of hosts are skipped")
+            .with_advice(pilotman_session::STANDBY_ADVICE)
             .no_effect(true));
         }
         let scope = self.postgres.scope;

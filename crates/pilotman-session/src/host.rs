@@ -39,7 +39,7 @@ impl fmt::Display for Host {
 ///
 /// # Errors
 ///
-/// Returns the error of the first host if all fail.
+/// If all hosts fail, returns the error of the first one. Standbys come last.
 pub async fn connect_any<S, F>(
     clock: &Arc<dyn Clock>,
     hosts: &[Host],

@@ -77,7 +77,7 @@ pub use panics::{catch_panic, catch_panic as calmly};
 pub use records::{from_hex, hex, record_id};
 pub use sessions::{SessionHold, Sessions};
 pub use source::Source;
-pub use stagger::first_success;
+pub use stagger::{STANDBY_ADVICE, first_success};
 pub use statement_cache::CachedStatement;
 #[cfg(feature = "tls")]
 pub use tls::{CertificateCheck, Certificates, install_crypto_provider};

@@ -8,7 +8,11 @@ use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::{Error, Result};
 use tokio::task::JoinSet;
 
-/// Returns the first success. If all attempts fail, returns the error of the first item; without items, returns `None`.
+/// The advice for a standby or replica. An error with this advice never hides the error of another host.
+pub const STANDBY_ADVICE: &str = "connect to the primary; if several hosts are set, read-only ones are skipped";
+
+/// Returns the first success. If all attempts fail, returns the error of the first item; errors with
+/// [`STANDBY_ADVICE`] come last. Without items, returns `None`.
 ///
 /// An attempt starts when another one fails, or `head_start` after the previous one. So a host that doesn't answer
 /// delays the next one only briefly.
@@ -36,7 +40,7 @@ where
 {
     let mut items = items.into_iter().enumerate().peekable();
     let mut running = JoinSet::new();
-    let mut failed: Option<(usize, Error)> = None;
+    let mut failed: Option<((bool, usize), Error)> = None;
     loop {
         if let Some((nth, item)) = items.next() {
             let attempt = attempt(item);
@@ -50,12 +54,18 @@ where
         };
         match ended {
             Some(Ok((_, Ok(found)))) => return Some(Ok(found)),
-            Some(Ok((nth, Err(error)))) if failed.as_ref().is_none_or(|(before, _)| nth < *before) => {
-                failed = Some((nth, error));
+            Some(Ok((nth, Err(error))))
+                if failed.as_ref().is_none_or(|(before, _)| (is_standby(&error), nth) < *before) =>
+            {
+                failed = Some(((is_standby(&error), nth), error));
             }
             // The task's runtime has ended.
             Some(_) => {}
             None => return failed.map(|(_, error)| Err(error)),
         }
     }
+}
+
+fn is_standby(error: &Error) -> bool {
+    error.advice() == Some(STANDBY_ADVICE)
 }

@@ -196,3 +196,16 @@ async fn client_certificate_of_version_1_is_accepted() {
     with_key("key").check().await.unwrap();
     says(&with_key("cakey").check().await.unwrap_err(), ErrorKind::Misconfigured, &["certificate and key"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standby_does_not_hide_a_wrong_password() {
+    let primary = Cluster::start(&[]).unwrap();
+    primary.sql("create role plain login password 'old'").unwrap();
+    let standby = primary.standby(&["recovery_min_apply_delay=1h"]).unwrap();
+    primary.sql("alter role plain password 'new'").unwrap();
+    let alone = locks(at(standby.port()).user("plain").password("old"));
+    says(&alone.check().await.unwrap_err(), ErrorKind::Unavailable, &["is a standby"]);
+    let hosts = [standby.port(), primary.port()].map(|port| format!("127.0.0.1:{port}"));
+    let both = locks(Postgres::hosts(hosts).unwrap().user("plain").password("old").database("postgres"));
+    says(&both.check().await.unwrap_err(), ErrorKind::Misconfigured, &["refuses the role"]);
+}
