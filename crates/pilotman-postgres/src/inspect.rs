@@ -19,7 +19,8 @@ use crate::waiting::WaitQueue;
 /// a transaction has a known start time.
 const COLUMNS: &str = "l.pid, l.mode, l.granted, a.application_name, \
                        coalesce(pg_catalog.host(a.client_addr), case when a.client_port=-1 then 'this host' end), \
-                       extract(epoch from a.xact_start)::int8, coalesce(o.in_session, 0)";
+                       case when a.state='idle in transaction' then extract(epoch from a.xact_start)::int8 end, \
+                       coalesce(o.in_session, 0)";
 /// Joins a lock with its session, and with that session's number of advisory locks.
 const JOINS: &str = "left join pg_catalog.pg_stat_activity a on a.pid=l.pid \
                       left join (select pid, count(*) as in_session from pg_catalog.pg_locks \
@@ -134,7 +135,8 @@ impl Found {
             // The server knows only the key, which other programs may use for something else.
             owner += ", perhaps for another lock with this number";
         }
-        let since = column(5).and_then(|text| text.parse().ok());
+        // The server doesn't show the scope of a lock. This backend leaves a transaction open only for its one hold.
+        let since = column(5).filter(|_| is_of(application, name)).and_then(|text| text.parse().ok());
         Self {
             kind,
             process,

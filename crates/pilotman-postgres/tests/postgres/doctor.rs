@@ -140,3 +140,16 @@ async fn missing_synchronous_standby_is_a_warning() {
         eventually(names, || async { finding(at(port), "tokens").await.severity == severity }).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_holds_of_transactions_have_a_start() {
+    let server = Cluster::start(&[]).unwrap();
+    let (locks, user) = (locks(at(server.port()).scope(Scope::Transaction)), client(server.port()).await);
+    user.batch_execute("select pg_advisory_lock(255)").await.unwrap();
+    user.batch_execute("begin").await.unwrap();
+    assert_eq!(locks.inspect("00000000000000ff", Primitive::Mutex).await.unwrap().holders[0].since, None);
+    let guard = locks.mutex("m").acquire().await.unwrap();
+    let has_start = || async { locks.inspect("m", Primitive::Mutex).await.unwrap().holders[0].since.is_some() };
+    eventually("the start is shown", has_start).await;
+    guard.release().await.unwrap();
+}
