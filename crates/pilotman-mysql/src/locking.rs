@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mysql_async::prelude::Queryable;
-use pilotman_core::backend::BoxFuture;
+use pilotman_core::backend::{BoxFuture, within};
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
 use pilotman_session::{Attempted, Driver, Granted, Session, Stop};
 
@@ -94,7 +94,15 @@ impl Session for MySqlSession {
     async fn lock(&mut self, request: &MySqlRequest, mut stop: Stop) -> Result<Option<Granted<()>>> {
         let name = self.name(request);
         match self.wait(name, &mut stop).await? {
-            true => self.with_token(request).await.map(Some),
+            true => {
+                // The session's task sets no time limit during a wait.
+                let (clock, limit) = (self.connector.environment.get()?.clock.clone(), self.mysql().sessions.heartbeat);
+                let Some(granted) = within(&clock, limit, Box::pin(self.with_token(request))).await else {
+                    self.mark_lost();
+                    return Err(Error::unavailable("the server returned no fencing token in time").no_effect(false));
+                };
+                granted.map(Some)
+            }
             false => Ok(None),
         }
     }
@@ -151,5 +159,60 @@ impl Session for MySqlSession {
         {
             tracing::debug!(%error, "a session didn't end cleanly");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pilotman_core::Locks;
+    use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, DATABASE, Flavour, MySql as Server};
+
+    use super::*;
+    use crate::{MySql, MySqlBackend, SessionOptions};
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "long: starts its own server"]
+    async fn wait_ends_its_session_if_the_token_hangs() {
+        let server = Server::start(Flavour::MariaDb, &[]).unwrap();
+        let mysql = MySql::host(format!("127.0.0.1:{}", server.port()))
+            .unwrap()
+            .user(ADMIN)
+            .password(ADMIN_PASSWORD)
+            .database(DATABASE);
+        let mut sessions = SessionOptions::default();
+        sessions.heartbeat = Duration::from_secs(1);
+        let [holder, waiter] =
+            [mysql.clone(), mysql.sessions(sessions)].map(|mysql| Locks::new(MySqlBackend::new(mysql).unwrap()));
+        let options = mysql_async::OptsBuilder::default()
+            .ip_or_hostname("127.0.0.1")
+            .tcp_port(server.port())
+            .prefer_socket(false)
+            .user(Some(ADMIN))
+            .pass(Some(ADMIN_PASSWORD))
+            .db_name(Some(DATABASE));
+        let mut admin = mysql_async::Conn::new(options).await.unwrap();
+        let guard = holder.mutex("m").fenced().unwrap().acquire().await.unwrap();
+        let lock = waiter.mutex("m").fenced().unwrap();
+        let wait = tokio::spawn(async move { lock.acquire().await });
+        let sessions = "SELECT id FROM information_schema.processlist WHERE";
+        let ended = async {
+            let id = loop {
+                match admin
+                    .query_first::<u64, _>(format!("{sessions} state='User lock' AND time_ms>200"))
+                    .await
+                    .unwrap()
+                {
+                    Some(id) => break id,
+                    None => tokio::time::sleep(Duration::from_millis(10)).await,
+                }
+            };
+            admin.query_drop("LOCK TABLES pilotman_fencing_token WRITE").await.unwrap();
+            guard.release().await.unwrap();
+            while admin.query_first::<u64, _>(format!("{sessions} id={id}")).await.unwrap().is_some() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), ended).await.unwrap();
+        wait.abort();
     }
 }
