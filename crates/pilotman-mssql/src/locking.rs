@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use pilotman_core::backend::BoxFuture;
+use pilotman_core::backend::{BoxFuture, within};
 use pilotman_core::{Error, LossReason, Result};
 use pilotman_session::{Attempted, Driver, Granted, Session, Stop, connect_timed_out};
 
@@ -97,7 +97,11 @@ impl Session for MsSqlSession {
             }
         };
         match permit {
-            Some(cookie) => self.with_token(request, cookie).await.map(Some),
+            Some(cookie) => {
+                let (clock, limit) = self.step_limit()?;
+                let granted = within(&clock, limit, Box::pin(self.with_token(request, cookie))).await;
+                self.check_step(granted).map(Some)
+            }
             None => Ok(None),
         }
     }
@@ -159,5 +163,45 @@ impl Session for MsSqlSession {
         if self.is_usable() {
             self.client.end().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use pilotman_testkit_mssql::{Fault, StandIn};
+
+    use crate::statements::any_permit;
+    use crate::testing::locks;
+
+    const TIMEOUT: Duration = Duration::from_secs(30);
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn wait_replaces_its_session_if_the_token_hangs() {
+        let server = StandIn::start().unwrap();
+        let (holder, waiter) = (locks(&server), locks(&server));
+        let guard = holder.mutex("m").acquire().await.unwrap();
+        let lock = waiter.mutex("m").fenced().unwrap();
+        let wait = tokio::spawn(async move { lock.acquire().await });
+        assert!(server.wait_until(TIMEOUT, |server| server.locks().iter().any(|row| !row.granted)));
+        server.fault("NEXT VALUE FOR", Fault::StallAfter(0));
+        guard.release().await.unwrap();
+        tokio::time::timeout(TIMEOUT, wait).await.unwrap().unwrap().unwrap().release().await.unwrap();
+        assert_eq!(server.pending_faults(), 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn wait_for_a_permit_replaces_its_silent_connection() {
+        let server = StandIn::start().unwrap();
+        let (holder, waiter) = (locks(&server), locks(&server));
+        let guard = holder.semaphore("s", 1).acquire().await.unwrap();
+        let lock = waiter.semaphore("s", 1);
+        let wait = tokio::spawn(async move { lock.acquire().await });
+        assert!(server.wait_until(TIMEOUT, |server| server.locks().iter().any(|row| !row.granted)));
+        server.fault(&any_permit(true), Fault::StallAfter(0));
+        guard.release().await.unwrap();
+        tokio::time::timeout(TIMEOUT, wait).await.unwrap().unwrap().unwrap().release().await.unwrap();
+        assert_eq!(server.pending_faults(), 0);
     }
 }

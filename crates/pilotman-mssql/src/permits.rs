@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use pilotman_core::Result;
+use pilotman_core::backend::within;
 use pilotman_session::Stop;
 
 use crate::driver::Value;
@@ -71,7 +72,9 @@ pub(crate) async fn wait(
         return Ok(None);
     }
     let found = wait_at_gate(session, resource, permits, stop).await;
-    session.undo(gate).await;
+    let (clock, limit) = session.step_limit()?;
+    let left = within(&clock, limit, Box::pin(session.undo(gate))).await;
+    session.check_step(left.map(Ok))?;
     found
 }
 
@@ -83,8 +86,12 @@ async fn wait_at_gate(
     stop: &mut Stop,
 ) -> Result<Option<Cookie>> {
     let (sql, mut granted) = (any_permit(true), NO_PERMIT);
+    let (clock, limit) = session.step_limit()?;
+    let wait_limit = limit.saturating_add(Duration::from_millis(PERMIT_TIMEOUT.0.unsigned_abs().into()));
     while granted != NO_PERMIT || !stop.is_requested() {
-        match acquire(session, &sql, resource, permits, std::mem::replace(&mut granted, NO_PERMIT)).await? {
+        let attempt = acquire(session, &sql, resource, permits, std::mem::replace(&mut granted, NO_PERMIT));
+        let answer = within(&clock, limit, Box::pin(attempt)).await;
+        match session.check_step(answer)? {
             NO_PERMIT => {}
             // A wait on the server would get the free permit at once.
             TOO_MANY_HOLDERS => {
@@ -98,7 +105,11 @@ async fn wait_at_gate(
         // A single permit needs no time limit. One of several is waited for only briefly, so that wait needs no `stop`.
         let asked = match permits {
             1 => session.ask(&waited, Mode::Exclusive.name(), Millis::FOREVER, Some(stop)).await?,
-            _ => session.ask(&waited, Mode::Exclusive.name(), PERMIT_TIMEOUT, None).await?,
+            _ => {
+                let ask = session.ask(&waited, Mode::Exclusive.name(), PERMIT_TIMEOUT, None);
+                let answer = within(&clock, wait_limit, Box::pin(ask)).await;
+                session.check_step(answer)?
+            }
         };
         match asked {
             LockResult::Granted => granted = number,

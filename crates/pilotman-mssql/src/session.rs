@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pilotman_core::backend::{OPERATION_LIMIT, within};
+use pilotman_core::clock::Clock;
 use pilotman_core::{Error, Result};
 use pilotman_session::{Stop, Tokens};
 
@@ -84,6 +85,19 @@ impl MsSqlSession {
     /// Marks the session as lost, because its holds are unknown.
     pub(crate) fn mark_lost(&mut self) {
         self.is_lost = true;
+    }
+
+    /// Returns the clock and the time limit for a short step of a wait. The session's task sets no limit there.
+    pub(crate) fn step_limit(&self) -> Result<(Arc<dyn Clock>, Duration)> {
+        Ok((self.connector.environment.get()?.clock.clone(), self.mssql().sessions.heartbeat))
+    }
+
+    /// Returns the result of such a step. Marks the session as lost if there is none.
+    pub(crate) fn check_step<T>(&mut self, answer: Option<Result<T>>) -> Result<T> {
+        answer.unwrap_or_else(|| {
+            self.mark_lost();
+            Err(Error::unavailable("a waiting session doesn't respond").no_effect(false))
+        })
     }
 
     fn check_end<T>(&mut self, answer: Result<T, Failure>) -> Result<T, Failure> {
@@ -219,7 +233,7 @@ impl MsSqlSession {
     /// reported. And nothing has to be cancelled, which could lose the hold. If a grant arrives as the upgrade is
     /// stopped, it stays, because the server can only release the whole lock.
     pub(crate) async fn upgrade_in_slices(&mut self, name: &str, stop: &Stop) -> Result<bool> {
-        let (clock, beat) = (self.connector.environment.get()?.clock.clone(), self.mssql().sessions.heartbeat);
+        let (clock, beat) = self.step_limit()?;
         let slice = UPGRADE_SLICE.min(beat / 4);
         let limit = Millis(i32::try_from(slice.as_millis()).unwrap_or(i32::MAX).max(1));
         while !stop.is_requested() {

@@ -21,6 +21,16 @@ pub(crate) async fn connection(server: &StandIn) -> Connection {
     Client::connect(config, stream.compat_write()).await.unwrap()
 }
 
+/// Returns locks with a short heartbeat.
+pub(crate) fn locks(server: &StandIn) -> pilotman_core::Locks {
+    let (user, password) = server.credentials();
+    let mut sessions = crate::SessionOptions::default();
+    sessions.heartbeat = std::time::Duration::from_secs(1);
+    let mssql = crate::MsSql::host(server.address().to_string()).unwrap().login(user, password);
+    let mssql = mssql.database(server.database()).tls(crate::TlsMode::Disable).sessions(sessions);
+    pilotman_core::Locks::new(crate::MsSqlBackend::new(mssql).unwrap())
+}
+
 /// Acquires a free lock.
 pub(crate) async fn get(client: &mut Connection, resource: &str) {
     let arguments = [
