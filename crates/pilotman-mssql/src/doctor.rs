@@ -97,6 +97,10 @@ async fn tokens(session: &mut MsSqlSession) -> Finding {
     let may = |at: usize| rights.first().and_then(|row| row.get(at)).and_then(Value::number) == Some(1);
     let next_least = session.tokens().floor(0).least();
     match tokens::settings(session, &sequence).await {
+        Ok(Some(settings)) if !settings.is_increasing() => {
+            Finding::warning("tokens", format!("the sequence {sequence} can't be used for fencing tokens"))
+                .advice("use a sequence that increases from 0 or more without a cycle")
+        }
         Ok(Some(settings)) if settings.last.is_some_and(|last| last + 1 < next_least) => Finding::warning(
             "tokens",
             format!("the sequence {sequence} went back; the next fencing token raises it above all known ones"),
@@ -114,5 +118,23 @@ async fn tokens(session: &mut MsSqlSession) -> Finding {
         }
         _ => Finding::note("tokens", format!("no sequence {sequence} is visible, so there are no fencing tokens"))
             .advice("let an administrator create it, and grant UPDATE on it"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pilotman_testkit_mssql::StandIn;
+
+    use crate::testing::{connection, locks};
+
+    #[tokio::test]
+    async fn sequence_with_a_cycle_is_a_warning() {
+        let server = StandIn::start().unwrap();
+        let sequence = crate::MsSql::host("127.0.0.1").unwrap().quoted_sequence();
+        let sql = crate::statements::make(&sequence, 1).replace("NO CYCLE", "CYCLE");
+        let mut client = connection(&server).await;
+        client.execute(sql, &[]).await.unwrap();
+        let findings = locks(&server).diagnose().await.unwrap();
+        assert!(findings.iter().any(|finding| finding.what.contains("can't be used")), "{findings:?}");
     }
 }

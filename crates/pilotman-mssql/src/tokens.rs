@@ -61,7 +61,7 @@ async fn ensure(session: &mut MsSqlSession) -> Result<()> {
         settings = self::settings(session, &sequence).await?;
     }
     match settings {
-        Some(Settings { increment, least, cycles: false, .. }) if increment > 0 && least >= 0 => {
+        Some(settings) if settings.is_increasing() => {
             session.has_sequence();
             Ok(())
         }
@@ -77,6 +77,13 @@ pub(crate) struct Settings {
     cycles: bool,
     /// The last number that the sequence returned.
     pub(crate) last: Option<u64>,
+}
+
+impl Settings {
+    /// Returns whether the numbers can be fencing tokens.
+    pub(crate) fn is_increasing(&self) -> bool {
+        self.increment > 0 && self.least >= 0 && !self.cycles
+    }
 }
 
 /// Returns the settings of a sequence, or `None` if it doesn't exist or isn't visible to the login.
