@@ -39,3 +39,17 @@ fn key_in_an_argument_is_warned_about_and_not_shown() {
     assert!(!err(&output).contains(key), "{output:?}");
     assert!(err(&output).contains("secret") || err(&output).contains("password"), "{output:?}");
 }
+
+#[test]
+fn two_names_of_one_lock_are_acquired_once() {
+    let server = shared("azurite").unwrap();
+    let endpoint = endpoint_of(server.url()).unwrap();
+    let secret = format!("AccountName={ACCOUNT};AccountKey={KEY};BlobEndpoint={endpoint}");
+    let url = format!("azblob://cli-alias-{}?create-container=true", std::process::id());
+    let pilotman = |arguments: &[&str]| {
+        let mut command = bare(arguments);
+        command.env("PILOTMAN_BACKEND", &url).env("AZURE_STORAGE_CONNECTION_STRING", &secret);
+        command
+    };
+    assert_one_lock(pilotman, "x/y", r"x\y");
+}

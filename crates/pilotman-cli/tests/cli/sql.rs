@@ -196,3 +196,18 @@ fn wait_ends_in_time_on_account_with_one_connection() {
     assert_eq!(code(&output), 75, "{output:?}");
     assert!(took < std::time::Duration::from_secs(3), "{took:?}");
 }
+
+#[test]
+fn two_names_of_one_lock_are_acquired_once() {
+    for server in Server::all("Alias") {
+        let name = match server.kind {
+            "postgres" => format!("ABCDEF01{:08X}", std::process::id()),
+            _ => server.name.clone(),
+        };
+        let alias = match server.kind {
+            "postgres" => name.to_lowercase(),
+            _ => out(&server.run(&["name", &name])).trim().to_owned(),
+        };
+        assert_one_lock(|arguments| server.pilotman(arguments), &name, &alias);
+    }
+}

@@ -244,3 +244,14 @@ pub fn signal(pid: i32, signal: nix::sys::signal::Signal) {
 pub fn with_option(url: &str, option: &str) -> String {
     format!("{url}{}{option}", if url.contains('?') { '&' } else { '?' })
 }
+
+/// Asserts that two names mean the same lock, and that `--all` with both doesn't wait for itself.
+pub fn assert_one_lock(pilotman: impl Fn(&[&str]) -> Command, name: &str, alias: &str) {
+    assert_ne!(name, alias);
+    let both = format!("{name},{alias}");
+    let output = pilotman(&["run", "-w", "20s", "--all", &both, "--", "echo", "ran"]).output().unwrap();
+    assert_eq!((code(&output), out(&output).as_str()), (0, "ran\n"), "{output:?}");
+    let _holder = Running::start(pilotman(&["run", name, "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
+    let output = pilotman(&["run", "-n", alias, "--", "true"]).output().unwrap();
+    assert_eq!(code(&output), 75, "{output:?}");
+}
