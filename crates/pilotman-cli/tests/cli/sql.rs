@@ -211,3 +211,46 @@ fn two_names_of_one_lock_are_acquired_once() {
         assert_one_lock(|arguments| server.pilotman(arguments), &name, &alias);
     }
 }
+
+/// The server can't see that a process is stopped, so it grants the lock.
+#[test]
+#[ignore = "long: starts its own MariaDB"]
+fn stopped_waiter_is_shown_as_holder_and_can_be_broken() {
+    use nix::sys::signal::Signal;
+    use pilotman::Primitive::Mutex;
+    use pilotman_testkit::servers::mysql::{Flavour, MySql};
+
+    /// Continues the process even if the test fails.
+    struct Stopped(i32);
+    impl Drop for Stopped {
+        fn drop(&mut self) {
+            signal(self.0, Signal::SIGCONT);
+        }
+    }
+
+    let (postgres, mariadb) = (shared("postgres").unwrap(), MySql::start(Flavour::MariaDb, &[]).unwrap());
+    let name = format!("cli-{}-stopped", std::process::id());
+    for url in [postgres.url().to_owned(), mariadb.url()] {
+        let locks = pilotman::blocking::Locks::connect(&url).unwrap();
+        let inspect = || locks.inspect(&name, Mutex).unwrap();
+        let holder = Running::start(on(&url, &["run", &name, "sh", "-c", "echo held; exec sleep 600"]), "held");
+        let first = inspect().holders;
+        let mut waiter = on(&url, &["run", "-w", "60s", &name, "true"]).spawn().unwrap();
+        until("a waiter", || match url == postgres.url() {
+            true => inspect().waiters == Some(1),
+            false => mariadb.sql("SHOW PROCESSLIST").unwrap().contains("User lock"),
+        });
+        // The guardian has the session. It is the wrapper's only child.
+        let guardian = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", waiter.id())).unwrap();
+        let stopped = Stopped(guardian.trim().parse().unwrap());
+        signal(stopped.0, Signal::SIGSTOP);
+        drop(holder);
+        until("the grant", || inspect().holders.iter().any(|holder| !holder.is_among(&first)));
+        let run = |arguments: &[&str]| code(&on(&url, arguments).output().unwrap());
+        assert_eq!(run(&["run", "-n", &name, "true"]), 75);
+        assert_eq!(run(&["release", "--force", "--yes", &name]), 0);
+        assert_eq!(run(&["run", "-w", "20s", &name, "true"]), 0);
+        drop(stopped);
+        waiter.wait().unwrap();
+    }
+}
