@@ -289,3 +289,22 @@ fn name_of_ten_thousand_characters_is_fine() {
     let name = "ü".repeat(10_000);
     assert_eq!(code(&scratch.run(&["run", &name, "--", "true"])), 0);
 }
+
+/// Oracle's thin driver panics during both of these logins.
+#[cfg(feature = "oracle")]
+#[test]
+fn panic_of_a_driver_is_not_printed() {
+    use pilotman_testkit_oracle::{Settings, StandIn};
+
+    for (settings, reason) in [
+        (Settings { demands_encryption: true, ..Settings::default() }, "native network encryption"),
+        (Settings { has_old_password: true, ..Settings::default() }, "11g"),
+    ] {
+        let server = StandIn::start_with(settings).unwrap();
+        for arguments in [&["run", "x", "--", "true"][..], &["status", "x"]] {
+            let output = bare(arguments).env("PILOTMAN_BACKEND", server.url()).output().unwrap();
+            assert_eq!(code(&output), 78, "{output:?}");
+            assert!(err(&output).contains(reason) && !err(&output).contains("panicked"), "{output:?}");
+        }
+    }
+}
