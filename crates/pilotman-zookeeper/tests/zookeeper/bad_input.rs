@@ -1,5 +1,6 @@
 //! Invalid configurations fail promptly with a clear error, and leave no nodes.
 
+use std::io::Write;
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
@@ -204,4 +205,26 @@ async fn lowest_member_limit_caps_leases() {
     let bounds = findings.iter().filter(at_short).find(|finding| finding.about == "bounds").expect("it is asked");
     assert_eq!(bounds.severity, pilotman_core::backend::Severity::Problem, "{bounds}");
     locks.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_reply_is_an_error() {
+    // The last two have a negative length, and a body that is too short for a session.
+    let replies: [&[u8]; 4] = [b"HTTP/1.1 200 OK\r\n\r\n", &[0; 64], &[0x80; 64], &[0, 0, 0, 2, 1, 1]];
+    for reply in replies {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let (replied, has_replied) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            for mut client in listener.incoming().map_while(Result::ok) {
+                // The client may have left, and the test may be over.
+                let _ = client.write_all(reply).map(|()| replied.send(()));
+                let _ = std::io::copy(&mut client, &mut std::io::sink());
+            }
+        });
+        let error = refusal(&locks_of(options(port).connect_timeout(ms(600)))).await;
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{reply:?}: {error}");
+        assert!(error.has_no_effect(), "{reply:?}: {error}");
+        has_replied.recv_timeout(ms(30_000)).unwrap();
+    }
 }
