@@ -156,7 +156,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
     BackendNeeds {
         backend: "redis",
         crates: &["pilotman-redis", "pilotman", "pilotman-cli"],
-        programs: if cfg!(target_os = "linux") { &[FAKETIME] } else { &[] },
+        programs: if cfg!(target_os = "linux") { &[FAKETIME, NSS_WRAPPER] } else { &[] },
         further_programs: if cfg!(target_os = "linux") { &[REDIS_PY, NODE, NODE_REDLOCK, IOREDIS] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["redis", "redlock"] } else { &[] },
         further_servers: if cfg!(target_os = "linux") {
@@ -168,7 +168,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
     BackendNeeds {
         backend: "redlock",
         crates: &["pilotman-redis", "pilotman", "pilotman-cli"],
-        programs: if cfg!(target_os = "linux") { &[FAKETIME] } else { &[] },
+        programs: if cfg!(target_os = "linux") { &[FAKETIME, NSS_WRAPPER] } else { &[] },
         further_programs: if cfg!(target_os = "linux") { &[NODE, NODE_REDLOCK, IOREDIS] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["redis", "redlock"] } else { &[] },
         further_servers: if cfg!(target_os = "linux") { &["redis-sentinel"] } else { &[] },

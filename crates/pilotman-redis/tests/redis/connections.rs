@@ -93,3 +93,39 @@ async fn cluster_reads_rotated_certificates() {
     drop(locks.mutex("m").retry_unreachable().acquire_timeout(LONG / 2).await.unwrap());
     assert_eq!(held.release().await.unwrap(), Release::Released);
 }
+
+/// The test runs again in a child process, in which `localhost` has two addresses.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn second_address_is_used_if_the_first_is_silent() {
+    use pilotman_testkit::{needs, servers};
+    use tokio::net::{TcpSocket, TcpStream, lookup_host};
+
+    const ENDPOINT: &str = "PILOTMAN_TWO_ADDRESSES";
+    if let Ok(endpoint) = std::env::var(ENDPOINT) {
+        let first = lookup_host("localhost:1").await.unwrap().next().unwrap();
+        assert_eq!(first.ip().to_string(), "127.0.0.2");
+        let locks = locks(RedisNode::endpoint(endpoint).unwrap());
+        let guard = locks.mutex("m").acquire_timeout(LONG).await.unwrap();
+        assert_eq!(guard.release().await.unwrap(), Release::Released);
+        return;
+    }
+    let node = Node::start(&[]).unwrap();
+    // A listener with a full backlog drops new connections silently.
+    let (socket, address) = (TcpSocket::new_v4().unwrap(), ([127, 0, 0, 2], node.port()).into());
+    socket.bind(address).unwrap();
+    let (_listener, mut backlog) = (socket.listen(0).unwrap(), Vec::new());
+    while let Ok(stream) = tokio::time::timeout(ms(250), TcpStream::connect(address)).await {
+        backlog.push(stream.unwrap());
+    }
+    let hosts = node.directory().join("hosts");
+    std::fs::write(&hosts, "127.0.0.2 localhost\n127.0.0.1 localhost\n").unwrap();
+    let child = std::process::Command::new(std::env::current_exe().unwrap())
+        .arg("second_address_is_used_if_the_first_is_silent")
+        .env("LD_PRELOAD", servers::program(&needs::NSS_WRAPPER).unwrap())
+        .env("NSS_WRAPPER_HOSTS", hosts)
+        .env(ENDPOINT, format!("localhost:{}", node.port()))
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&child.stdout).contains("ok. 1 passed"), "{child:?}");
+}
