@@ -4,7 +4,7 @@ use pilotman_core::backend::{Backend, Finding, Severity};
 use pilotman_core::{Locks, Primitive};
 use pilotman_testkit::findings::assert_all_made;
 
-use crate::common::{backend_of, locks, locks_of, options};
+use crate::common::{backend_of, locks, locks_of, options, soon};
 use crate::fake::{Database, Rights};
 
 async fn findings(change: impl FnOnce(&mut Rights)) -> Vec<Finding> {
@@ -109,4 +109,19 @@ const FINDINGS: [(&str, &str, &str); 14] = [
 #[test]
 fn each_finding_has_a_test() {
     assert_all_made(env!("CARGO_MANIFEST_DIR"), &FINDINGS);
+}
+
+#[tokio::test]
+async fn force_release_spares_holder_that_was_not_shown() {
+    let database = Database::start();
+    let (one, other, admin) = (locks(&database), locks(&database), locks(&database));
+    let first = one.mutex("m").acquire().await.unwrap();
+    let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
+    assert_eq!(shown.len(), 1);
+    first.release().await.unwrap();
+    let second = other.mutex("m").acquire().await.unwrap();
+    assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap(), []);
+    let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
+    assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap().len(), 1);
+    soon("the loss is reported", second.lost()).await;
 }
