@@ -94,7 +94,8 @@ fn parse_row(row: &Row) -> Option<LockRow> {
         return None;
     }
     let mut owner = format!("session {session}");
-    for (at, what) in [(4, ""), (5, "from "), (6, "login ")] {
+    // The server reuses session numbers at once, so only the login time distinguishes two runs of one job.
+    for (at, what) in [(4, ""), (5, "from "), (6, "login "), (7, "connected ")] {
         if let Some(text) = text(at) {
             owner += &format!(", {what}{}", shown(&text.chars().take(100).collect::<String>()));
         }

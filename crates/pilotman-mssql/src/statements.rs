@@ -74,7 +74,8 @@ pub(crate) const TIME: &str = "DECLARE @t datetime2 = SYSUTCDATETIME(); SELECT C
 
 /// Returns all application locks of the database.
 pub(crate) const LOCKS: &str = "SELECT CAST(l.request_session_id AS int), l.request_mode, l.request_status, \
-     l.resource_description, s.program_name, s.host_name, s.login_name FROM sys.dm_tran_locks AS l LEFT JOIN \
+     l.resource_description, s.program_name, s.host_name, s.login_name, \
+     CONVERT(nvarchar(30), s.login_time, 126) FROM sys.dm_tran_locks AS l LEFT JOIN \
      sys.dm_exec_sessions AS s ON s.session_id = l.request_session_id WHERE l.resource_type = 'APPLICATION' AND \
      l.resource_database_id = DB_ID()";
 

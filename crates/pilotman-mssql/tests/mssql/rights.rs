@@ -3,7 +3,7 @@
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_testkit_mssql::{Fault, Permissions, SqlError, StandIn};
 
-use crate::common::{connection, locks, nothing_left, says, server, soon};
+use crate::common::{connection, holder, locks, nothing_left, says, server, soon, until};
 
 #[tokio::test]
 async fn force_release_ends_the_holders_session() {
@@ -200,4 +200,26 @@ async fn login_is_read_for_each_session() {
     says(&locks.mutex("m").acquire().await.unwrap_err(), ErrorKind::Misconfigured, &["refuses the login"]);
     *password.lock().unwrap() = server.credentials().1;
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
+}
+
+/// The second holder has the session number, program, host and login of the first.
+#[tokio::test]
+async fn force_release_spares_holder_that_was_not_shown() {
+    let server = server();
+    let (one, admin) = (locks(&server), locks(&server));
+    let first = one.mutex("m").acquire().await.unwrap();
+    let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
+    assert_eq!(shown.len(), 1);
+    let number = holder(&server, "m");
+    first.release().await.unwrap();
+    one.close().await;
+    until("the session ends", || server.sessions().iter().all(|session| session.id != number)).await;
+    let other = locks(&server);
+    let second = other.mutex("m").acquire().await.unwrap();
+    assert_eq!(holder(&server, "m"), number);
+    assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap(), []);
+    let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
+    assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap().len(), 1);
+    soon("the loss is reported", second.lost()).await;
+    nothing_left(&server).await;
 }

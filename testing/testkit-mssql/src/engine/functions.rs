@@ -39,6 +39,8 @@ impl Run<'_> {
                 }
                 return Ok(Value::Null);
             }
+            // Style 126 formats a time. The views have their times as text already.
+            ("CONVERT", [_, time, Expression::Value(Value::Int(126))]) => return self.evaluate(time, row),
             ("DATEDIFF", [Expression::Column(None, part), from, to]) => {
                 let (from, to) = (self.evaluate(from, row)?, self.evaluate(to, row)?);
                 return difference(part, &from, &to).ok_or_else(|| no_function(name).into());

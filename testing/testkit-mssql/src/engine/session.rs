@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use crate::wire::packet::Message;
 
@@ -39,6 +39,8 @@ pub(crate) struct Activity {
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) id: i32,
+    /// The time of the login, since 1970.
+    pub(crate) login_time: Duration,
     pub(crate) login: String,
     pub(crate) host: String,
     pub(crate) program: String,
@@ -77,6 +79,7 @@ impl Session {
             Activity { database: identity.database, running: false, transactions: 0, idle_since: Instant::now() };
         Self {
             id,
+            login_time: UNIX_EPOCH.elapsed().unwrap_or_default(),
             login: identity.login,
             host: identity.host,
             program: identity.program,

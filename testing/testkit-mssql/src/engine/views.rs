@@ -108,9 +108,12 @@ impl Run<'_> {
             column("host_name", TEXT),
             column("program_name", TEXT),
             column("login_name", TEXT),
+            // The real server has a datetime here.
+            column("login_time", TEXT),
         ];
         let row = |session: &Session| {
-            vec![number(session.id), text(&session.host), text(&session.program), text(&session.login)]
+            let time = text(session.login_time.as_micros().to_string());
+            vec![number(session.id), text(&session.host), text(&session.program), text(&session.login), time]
         };
         View { columns, rows: self.visible_sessions().iter().map(|session| row(session)).collect() }
     }
