@@ -262,7 +262,13 @@ impl Backend for AzureBackend {
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(with_limit(&self.store, INSPECT_TIMEOUT, async move {
-            inspect::force_release(&self.store, &*self.blob(target)?).await
+            inspect::force_release(&self.store, &*self.blob(target)?, None).await
+        }))
+    }
+
+    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(with_limit(&self.store, INSPECT_TIMEOUT, async move {
+            inspect::force_release(&self.store, &*self.blob(target)?, Some(holders)).await
         }))
     }
 

@@ -85,6 +85,10 @@ fn holder(properties: &Properties) -> Holder {
         }
         None => format!("{lease}; Azure doesn't report the holder"),
     };
+    // The ETag distinguishes holds that recreate or write the blob. With data, it also changes during a hold.
+    if properties.size == 0 && !properties.etag.is_empty() {
+        holder.owner += &format!("; ETag {}", failure::shown(properties.etag.trim_matches('"')));
+    }
     holder.primitive = Some("mutex");
     holder
 }
@@ -118,6 +122,7 @@ fn listed(store: &Store, item: BlobItem) -> Option<Inspection> {
         metadata: item.metadata.and_then(|metadata| metadata.values).unwrap_or_default(),
         lease: properties.lease_state.or(Some(LeaseState::Available)),
         is_infinite: properties.lease_duration == Some(LeaseDuration::Infinite),
+        etag: properties.etag.map(String::from).unwrap_or_default(),
         size: properties.content_length.unwrap_or(0),
         ..Properties::default()
     };
@@ -125,8 +130,12 @@ fn listed(store: &Store, item: BlobItem) -> Option<Inspection> {
 }
 
 /// Breaks the lease of a lock, and returns its holder. Spares the lease of a blob that was recreated in between.
-pub(crate) async fn force_release(store: &Store, blob: &Blob) -> Result<Vec<Holder>> {
+/// With `shown`, also spares a holder that is not among them.
+pub(crate) async fn force_release(store: &Store, blob: &Blob, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
     let Some(properties) = properties(store, blob).await?.filter(Properties::is_leased) else { return Ok(Vec::new()) };
+    if shown.is_some_and(|shown| !holder(&properties).is_among(shown)) {
+        return Ok(Vec::new());
+    }
     let broken = retry(store.environment(), || blob.break_lease(&properties.etag)).await;
     match broken.answer {
         Ok(()) => Ok(vec![holder(&properties)]),

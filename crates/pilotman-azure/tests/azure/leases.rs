@@ -198,3 +198,20 @@ async fn number_of_requests_matches_the_documentation() {
         assert_eq!(counter.taken(), requests, "{name}, fenced: {fenced}");
     }
 }
+
+/// Both holders are in one process, so only the ETag of the blob differs.
+#[tokio::test]
+async fn force_release_spares_holder_that_was_not_shown() {
+    let endpoint = azurite();
+    let (_container, name) = new_container(&endpoint, "shown").await;
+    let [one, other, admin] = [(); 3].map(|()| locks_of(keyed(&endpoint, &name)));
+    let first = one.mutex("m").acquire().await.unwrap();
+    let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
+    assert_eq!(shown.len(), 1);
+    first.release().await.unwrap();
+    let second = other.mutex("m").acquire().await.unwrap();
+    assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap(), []);
+    let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
+    assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap().len(), 1);
+    assert_eq!(second.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
+}
