@@ -109,7 +109,7 @@ fn chosen(names: &[String]) -> Result<Vec<&'static BackendNeeds>> {
 /// Returns cargo's package arguments. The quick tier skips the tests of the unpublished test tools.
 pub(crate) fn packages(options: &Options, backends: &[&BackendNeeds]) -> Result<Vec<String>> {
     if options.full && options.backend.is_empty() {
-        return Ok(vec!["--workspace".to_owned()]);
+        return Ok(vec!["--workspace".to_owned(), "--features=pilotman-cli/oracle".to_owned()]);
     }
     let metadata = workspace::metadata()?;
     let published = metadata.packages.iter().filter(|package| package.is_published()).map(|package| &*package.name);
@@ -180,7 +180,7 @@ mod tests {
         let quick = packages(&options(false, &[]), &[]).unwrap();
         assert!(quick.iter().any(|name| name == "pilotman-cli") && quick.iter().any(|name| name == "pilotman-core"));
         assert!(quick.iter().all(|name| !name.contains("testkit")), "{quick:?}");
-        assert_eq!(packages(&options(true, &[]), &[]).unwrap(), ["--workspace"]);
+        assert_eq!(packages(&options(true, &[]), &[]).unwrap(), ["--workspace", "--features=pilotman-cli/oracle"]);
     }
 
     #[test]

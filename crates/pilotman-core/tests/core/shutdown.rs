@@ -91,10 +91,7 @@ async fn close_continues_after_its_future_is_dropped() {
         if again {
             within_long(locks.close()).await;
         }
-        eventually("the backend is closed, and after the release", async || {
-            script.log() == ["release", "the backend should close after the release"]
-        })
-        .await;
+        eventually("the backend should close after the release", async || script.log() == ["release", "close"]).await;
     }
 }
 
