@@ -25,7 +25,7 @@ use crate::clock::Time;
 use crate::engine::select::{Either, either, within};
 use crate::{Capabilities, Error, ErrorKind, Held, HoldState, LockOptions, LossReason, Primitive, Release, Result};
 
-/// Setters that pass their argument to the `async` form, which is in the field `inner`.
+/// Generates setters that delegate to the `async` type in the `inner` field.
 macro_rules! setters {
     ($form:ident: $($name:ident($($argument:ident: $type:ty)?)),*) => {$(
         #[doc = concat!("See [`crate::", stringify!($form), "::", stringify!($name), "`].")]
@@ -36,8 +36,8 @@ macro_rules! setters {
     )*};
 }
 
-/// Generates the methods shared by all named types that can wait.
-macro_rules! waits {
+/// Generates the `name` and `with_cancel` methods.
+macro_rules! name_and_cancel_methods {
     () => {
         /// The name.
         pub fn name(&self) -> &str {
@@ -53,7 +53,7 @@ macro_rules! waits {
 }
 
 /// Implements `Deref` to the corresponding `async` type.
-macro_rules! derefs {
+macro_rules! impl_deref {
     ($($form:ident),*) => {$(
         impl Deref for $form {
             type Target = crate::$form;
@@ -87,7 +87,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Blocks on a wait, which the token can end.
+/// Blocks on a future until it completes or the token is cancelled.
 fn wait<T>(cancel: Option<&CancelToken>, future: impl Future<Output = Result<T>>) -> Result<T> {
     let Some(cancel) = cancel else { return block_on(future) };
     // Don't make an attempt if the token is already cancelled.
@@ -266,7 +266,7 @@ impl Locks {
 }
 
 /// Generates the acquire methods. `$guard` wraps the guard of the `async` API.
-macro_rules! acquires {
+macro_rules! acquire_methods {
     ($guard:ident) => {
         /// Tries once to acquire the lock. Returns `None` if it is taken.
         ///
@@ -304,11 +304,11 @@ macro_rules! acquires {
             wait(self.cancel.as_ref(), self.inner.acquire_timeout(limit)).map($guard)
         }
 
-        waits!();
+        name_and_cancel_methods!();
     };
 }
 
-/// The methods of locks that are not fenced.
+/// Generates the lock option setters.
 macro_rules! options {
     () => {
         setters!(Lock: lease(lease: Duration), retry(pause: Duration), hold_at_most(limit: Duration));
@@ -365,7 +365,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    acquires!(Guard);
+    acquire_methods!(Guard);
     options!();
     fenced!();
 }
@@ -391,7 +391,7 @@ pub struct Mutex {
 }
 
 impl Mutex {
-    acquires!(Guard);
+    acquire_methods!(Guard);
     options!();
     fenced!();
 
@@ -419,7 +419,7 @@ pub struct Semaphore {
 }
 
 impl Semaphore {
-    acquires!(Guard);
+    acquire_methods!(Guard);
     options!();
     fenced!();
 
@@ -447,7 +447,7 @@ pub struct Fenced {
 }
 
 impl Fenced {
-    acquires!(FencedGuard);
+    acquire_methods!(FencedGuard);
 }
 
 /// The blocking form of [`crate::RwLock`].
@@ -521,7 +521,7 @@ impl RwLock {
         upgradeable_read_timeout
     );
     options!();
-    waits!();
+    name_and_cancel_methods!();
 
     /// The shared side.
     pub fn reader(&self) -> Lock {

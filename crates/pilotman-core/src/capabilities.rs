@@ -44,7 +44,7 @@ pub struct LeaseBounds {
     pub min: Duration,
     /// The longest lease.
     pub max: Duration,
-    /// The lease of locks whose options set none. `None`: their holds don't expire.
+    /// The lease used when a lock's options don't set one. `None` means that such holds don't expire.
     pub default: Option<Duration>,
 }
 
@@ -73,17 +73,18 @@ pub struct Capabilities {
     pub fifo: bool,
     /// Fencing tokens.
     pub fencing: Fencing,
-    /// One sentence for the docs on which events the token order survives, such as a restart.
+    /// A sentence for the docs, saying under which conditions (such as a restart) tokens keep increasing.
     pub fencing_scope: &'static str,
     /// How the backend waits for a lock.
     pub waiting: Waiting,
     /// Holds are leases with these bounds; `None`: holds don't expire.
     pub lease: Option<LeaseBounds>,
-    /// A hold can be lost while its process lives. Its guard reports that.
+    /// A hold can be lost while its process is running, and the guard reports the loss.
     pub loss: bool,
     /// Holds are shared between processes.
     pub cross_process: bool,
-    /// How long after the end of the lease, or of the process if there is no lease, a dead holder's lock becomes free.
+    /// The maximum delay before a dead holder's lock is freed. Measured from lease expiry, or from the process's death
+    /// if there is no lease.
     pub frees_dead_holder_within: Duration,
     /// [`Backend::inspect`](crate::backend::Backend::inspect) returns holders.
     pub inspect: bool,

@@ -23,26 +23,26 @@ pub enum ErrorKind {
     Unavailable,
     /// Too few nodes of a quorum answered, or too few agreed.
     NoQuorum,
-    /// The configuration is wrong: an option, an address, a permission or a credential. A person has to change it.
+    /// An option, address, permission or credential is wrong. Retrying won't help.
     Misconfigured,
-    /// The backend can't do this. Its capabilities say so beforehand.
+    /// The backend doesn't support this operation. Check its capabilities to find out in advance.
     Unsupported,
     /// The name is not valid.
     InvalidName,
     /// The server found a deadlock and chose this acquire as its victim.
     Deadlock,
-    /// A resource refused a write, since a newer holder has written there before. Stop the protected work.
+    /// A resource rejected a write because a newer holder has already written to it. Stop the protected work.
     Stale,
     /// The [`Locks`](crate::Locks) were closed, or belong to the process that this one was forked from.
     Closed,
     /// A blocking wait was ended by its cancel token.
     Cancelled,
-    /// A defect of this library, or an answer that no correct server gives.
+    /// A bug in this library, or an invalid response from the server.
     Internal,
 }
 
 impl ErrorKind {
-    /// Returns the stable lower-case name, as in logs and metrics.
+    /// Returns the stable lower-case name used in logs and metrics.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::TimedOut => "timed_out",
@@ -61,11 +61,11 @@ impl ErrorKind {
     }
 }
 
-/// An error of a lock operation.
+/// An error from a lock operation.
 ///
-/// It is cheap to clone, and contains no secret. It prints as one sentence with the lock, the backend and, if there is
-/// one, advice. [`kind`](Self::kind) says what the caller can do. [`has_no_effect`](Self::has_no_effect) says whether
-/// the operation certainly changed nothing.
+/// Errors are cheap to clone and never contain secrets. The message includes the lock, the backend and any advice. Use
+/// [`kind`](Self::kind) to decide how to react, and [`has_no_effect`](Self::has_no_effect) to check whether the
+/// operation is known to have changed nothing.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -100,11 +100,11 @@ struct Inner {
 }
 
 impl Error {
-    /// Creates an error. `message` says what happened, without the lock and the backend, which callers add.
+    /// Creates an error. `message` says what happened. Leave out the lock and the backend, which are added separately.
     ///
-    /// By default, `TimedOut`, `Unavailable`, `NoQuorum` and `Deadlock` are retryable. All kinds but
-    /// [`ErrorKind::Unavailable`], [`ErrorKind::NoQuorum`], [`ErrorKind::Lost`] and [`ErrorKind::Internal`] have had no
-    /// effect.
+    /// By default, `TimedOut`, `Unavailable`, `NoQuorum` and `Deadlock` are retryable. The operation is assumed to have
+    /// had no effect, unless the kind is [`ErrorKind::Unavailable`], [`ErrorKind::NoQuorum`], [`ErrorKind::Lost`] or
+    /// [`ErrorKind::Internal`].
     pub fn new(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
         use ErrorKind::*;
         Self(Arc::new(Inner {
@@ -152,7 +152,7 @@ impl Error {
         Arc::make_mut(&mut self.0)
     }
 
-    /// Adds the part that the error concerns, such as one node of several, before the message.
+    /// Prefixes the message with the affected component, such as one node of a quorum.
     #[must_use]
     pub fn with_part(mut self, part: &str) -> Self {
         let message = format!("{part}: {}", self.0.message);
@@ -160,7 +160,7 @@ impl Error {
         self
     }
 
-    /// Adds the name of the lock, unless there is one. The message shortens long names.
+    /// Sets the lock name, unless it is already set. Long names are truncated for display.
     #[must_use]
     pub fn with_lock(mut self, lock: &str) -> Self {
         if self.0.lock.is_none() {
@@ -169,7 +169,7 @@ impl Error {
         self
     }
 
-    /// Adds the backend, unless there is one.
+    /// Sets the backend, unless it is already set.
     #[must_use]
     pub fn with_backend(mut self, backend: &'static str) -> Self {
         if self.0.backend.is_none() {
@@ -206,7 +206,7 @@ impl Error {
         self
     }
 
-    /// Sets whether the operation certainly changed nothing.
+    /// Sets whether the operation is known to have changed nothing.
     #[must_use]
     pub fn no_effect(mut self, no_effect: bool) -> Self {
         self.edit().no_effect = no_effect;
@@ -228,7 +228,7 @@ impl Error {
         self.is_retryable() && matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::NoQuorum)
     }
 
-    /// Returns whether the operation certainly changed nothing at the backend.
+    /// Returns whether the operation is known to have changed nothing at the backend.
     pub fn has_no_effect(&self) -> bool {
         self.0.no_effect
     }

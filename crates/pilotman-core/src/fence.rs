@@ -12,7 +12,7 @@ pub use gate::FenceGate;
 /// The maximum length of [`Fence::source`] in bytes. It must fit a column in the SQL fence tables.
 const LONGEST_SOURCE: usize = 64;
 
-/// A fencing token together with its lock and source, which a resource needs to compare it.
+/// A fencing token, together with the lock name and source that identify its sequence.
 ///
 /// A paused holder can resume after losing its lock and write stale data. To prevent that, send a fence with each
 /// write. The resource remembers the newest fence of each lock, and rejects older ones with [`ErrorKind::Stale`].
@@ -52,8 +52,8 @@ impl Fence {
     ///
     /// # Errors
     ///
-    /// `InvalidName` if no lock can have this name. `Misconfigured` if the source is empty, longer than 64 bytes, or
-    /// has control characters.
+    /// `InvalidName` if the lock name is invalid. `Misconfigured` if the source is empty, is longer than 64 bytes, or
+    /// contains control characters.
     pub fn new(lock: impl Into<Arc<str>>, source: impl Into<Arc<str>>, token: u64) -> Result<Self> {
         let (lock, source) = (Name::new(lock)?, source.into());
         let refuse = |why: &str| {
@@ -70,7 +70,7 @@ impl Fence {
     }
 
     /// The fence of a hold.
-    pub(crate) fn of_hold(lock: &Name, backend: &str, primitive: Primitive, token: u64) -> Self {
+    pub(crate) fn for_hold(lock: &Name, backend: &str, primitive: Primitive, token: u64) -> Self {
         let family = match primitive {
             Primitive::Mutex => "mutex",
             Primitive::Read | Primitive::UpgradeableRead | Primitive::Write => "rw_lock",

@@ -1,4 +1,4 @@
-//! `Locks`: one backend, and the locks of this process on it.
+//! `Locks`, the entry point for creating locks on a backend.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::primitives::{Election, Lock, MultiGuard, Mutex, RwLock, Semaphore};
 use crate::random::{Random, SystemRandom};
 use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, Name, Primitive, Result, Target};
 
-/// The locks of one backend. Clones are cheap, and share lock queues, connections and renewals.
+/// Creates locks on one backend. Clones are cheap, and share lock queues, connections and renewals.
 ///
 /// Create one `Locks` for each backend and process, and clone it. Waiters of separate `Locks` don't share a queue.
 ///
@@ -107,7 +107,7 @@ impl Locks {
         Self::builder(backend).build()
     }
 
-    /// Returns a builder with a custom clock, random source, runtime or options.
+    /// Returns a builder for setting a custom clock, random source, runtime or options.
     pub fn builder(backend: impl Backend) -> LocksBuilder {
         Self::builder_shared(Arc::new(backend))
     }
@@ -130,45 +130,44 @@ impl Locks {
         Self::new(MemoryBackend::new())
     }
 
-    /// Returns a mutex. The first acquire reports a bad name.
+    /// Returns a mutex. An invalid name is reported on acquire.
     pub fn mutex(&self, name: impl AsRef<str>) -> Mutex {
         Mutex::new(&self.engine, &self.options, self.name(name.as_ref()))
     }
 
-    /// Returns a reader-writer lock. The first acquire reports a bad name.
+    /// Returns a reader-writer lock. An invalid name is reported on acquire.
     pub fn rw_lock(&self, name: impl AsRef<str>) -> RwLock {
         RwLock::new(&self.engine, &self.options, &self.name(name.as_ref()))
     }
 
-    /// Returns a semaphore with this many permits. The first acquire reports a bad name or zero permits.
+    /// Returns a semaphore with this many permits. An invalid name or zero permits is reported on acquire.
     pub fn semaphore(&self, name: impl AsRef<str>, permits: u32) -> Semaphore {
         Semaphore::new(&self.engine, &self.options, self.name(name.as_ref()), permits)
     }
 
-    /// Returns an election: one of the processes that campaign under this name leads. The first campaign reports a bad
-    /// name.
+    /// Returns a leader election among the processes that use this name. An invalid name is reported when campaigning.
     pub fn election(&self, name: impl AsRef<str>) -> Election {
         Election::new(&self.mutex(name))
     }
 
-    /// Returns a lock of a primitive that is chosen at run time.
+    /// Returns a lock whose primitive is chosen at run time.
     pub fn lock(&self, name: impl AsRef<str>, primitive: Primitive) -> Lock {
         Lock::new(&self.engine, &self.options, self.name(name.as_ref()), Ok(primitive))
     }
 
-    /// Returns the same locks with other default options.
+    /// Returns a clone with different default options.
     #[must_use]
     pub fn with_options(&self, options: LockOptions) -> Self {
         Self { options, ..self.clone() }
     }
 
-    /// Returns the same locks, addressed by their physical names: the file, key or row, as [`Self::physical_name`] and
-    /// [`Self::list`] return it. The backend adds no prefix and applies no rule for names.
+    /// Returns a clone that addresses locks by physical name: the file, key or row, as returned by
+    /// [`Self::physical_name`] and [`Self::list`]. The backend uses such names verbatim, without a prefix or mapping.
     ///
     /// Use it for the locks of other programs, such as a migration tool that holds the PostgreSQL key `143310882`:
     /// `locks.with_physical_names().mutex("143310882")`. Each backend's page describes the form of its physical names.
     ///
-    /// Where the [capabilities](Capabilities::physical_names) don't include it, each acquire fails as `Unsupported`.
+    /// If the backend lacks this [capability](Capabilities::physical_names), every acquire fails with `Unsupported`.
     #[must_use]
     pub fn with_physical_names(&self) -> Self {
         Self { are_names_physical: true, ..self.clone() }
@@ -176,7 +175,7 @@ impl Locks {
 
     fn name(&self, name: &str) -> Result<Name> {
         let checked = if self.are_names_physical { Name::physical(name) } else { Name::new(name) };
-        checked.map_err(|error| self.about(error, name))
+        checked.map_err(|error| self.add_context(error, name))
     }
 
     /// Waits for several mutexes, and acquires all or none. Names are sorted and deduplicated, so that two callers
@@ -202,7 +201,7 @@ impl Locks {
         all.ok_or_else(|| Error::new(ErrorKind::Internal, "a wait without limit has ended"))
     }
 
-    /// Tries once to acquire several mutexes. `None`: others hold one of them, and nothing is acquired.
+    /// Tries once to acquire several mutexes. If any is taken, returns `None` and holds none of them.
     pub async fn try_acquire_all<I>(&self, names: I) -> Result<Option<MultiGuard>>
     where
         I: IntoIterator + Send,
@@ -220,7 +219,7 @@ impl Locks {
         crate::primitives::acquire_all(self, names, limit.into()).await
     }
 
-    /// Returns the technology of the backend, such as `"redis"`.
+    /// Returns the kind of backend, such as `"redis"`.
     pub fn backend_kind(&self) -> &'static str {
         self.engine.kind
     }
@@ -241,7 +240,7 @@ impl Locks {
 
     fn target(&self, name: &str, primitive: Primitive) -> Result<Target> {
         let target = Target { name: self.name(name)?, primitive };
-        self.engine.capabilities.check_name(&target.name).map_err(|error| self.about(error, name))?;
+        self.engine.capabilities.check_name(&target.name).map_err(|error| self.add_context(error, name))?;
         Ok(target)
     }
 
@@ -252,14 +251,14 @@ impl Locks {
     /// `InvalidName`, or another error of the backend.
     pub fn physical_name(&self, name: &str, primitive: Primitive) -> Result<String> {
         let target = self.target(name, primitive)?;
-        self.engine.backend.physical_name(&target).map_err(|error| self.about(error, name))
+        self.engine.backend.physical_name(&target).map_err(|error| self.add_context(error, name))
     }
 
-    fn about(&self, error: Error, name: &str) -> Error {
+    fn add_context(&self, error: Error, name: &str) -> Error {
         error.with_lock(name).with_backend(self.engine.kind)
     }
 
-    /// Checks that the backend can be reached and used. Without this call, the first lock connects.
+    /// Checks that the backend is reachable and usable. Without this call, the backend connects on first use.
     ///
     /// # Errors
     ///
@@ -271,7 +270,7 @@ impl Locks {
     pub async fn check(&self) -> Result<()> {
         self.engine.check_open()?;
         let backend = self.engine.backend.clone();
-        self.engine.ask(async move { backend.check().await }).await
+        self.engine.call_backend(async move { backend.check().await }).await
     }
 
     /// Returns the holders of a lock, as far as the backend knows them.
@@ -287,11 +286,11 @@ impl Locks {
         let (target, backend) = (self.target(name, primitive)?, self.engine.backend.clone());
         let mut inspection = self
             .engine
-            .ask(async move { backend.inspect(&target).await })
+            .call_backend(async move { backend.inspect(&target).await })
             .await
-            .map_err(|error| self.about(error, name))?;
+            .map_err(|error| self.add_context(error, name))?;
         if self.are_names_physical {
-            // Backends return the name that they were asked for.
+            // Backends echo the requested name, which here is not a logical name.
             inspection.name = None;
         }
         Ok(inspection)
@@ -308,11 +307,11 @@ impl Locks {
     /// It depends on the backend, which may have to read everything.
     pub async fn list(&self) -> Result<Vec<Inspection>> {
         let backend = self.engine.backend.clone();
-        self.engine.ask(async move { backend.list().await }).await
+        self.engine.call_backend(async move { backend.list().await }).await
     }
 
-    /// Breaks the lock: ends the holds of others, and returns them. Their guards report the loss as the backend's page
-    /// describes. Until then, the holders continue. Fencing tokens go on increasing.
+    /// Breaks the lock and returns its former holders. They keep running until their guards report the loss; each
+    /// backend's page says when that happens. Fencing tokens keep increasing.
     ///
     /// # Errors
     ///
@@ -327,8 +326,8 @@ impl Locks {
     /// One or two round trips.
     pub async fn force_release(&self, name: &str, primitive: Primitive) -> Result<Vec<Holder>> {
         let (target, backend) = (self.target(name, primitive)?, self.engine.backend.clone());
-        let broken = self.engine.ask(async move { backend.force_release(&target).await }).await;
-        broken.map_err(|error| self.about(error, name))
+        let broken = self.engine.call_backend(async move { backend.force_release(&target).await }).await;
+        broken.map_err(|error| self.add_context(error, name))
     }
 
     /// Breaks only the given holds, which come from [`Self::inspect`], and returns them. Later holders keep the lock.
@@ -343,8 +342,8 @@ impl Locks {
     pub async fn force_release_of(&self, name: &str, primitive: Primitive, holders: &[Holder]) -> Result<Vec<Holder>> {
         let (target, backend) = (self.target(name, primitive)?, self.engine.backend.clone());
         let holders = holders.to_vec();
-        let broken = self.engine.ask(async move { backend.force_release_of(&target, &holders).await }).await;
-        broken.map_err(|error| self.about(error, name))
+        let broken = self.engine.call_backend(async move { backend.force_release_of(&target, &holders).await }).await;
+        broken.map_err(|error| self.add_context(error, name))
     }
 
     /// Checks that the backend is configured safely, and returns the findings, most severe first. Changes nothing. A
@@ -360,13 +359,13 @@ impl Locks {
     pub async fn diagnose(&self) -> Result<Vec<Finding>> {
         self.engine.check_open()?;
         let backend = self.engine.backend.clone();
-        let mut findings = self.engine.ask(async move { backend.diagnose().await }).await?;
+        let mut findings = self.engine.call_backend(async move { backend.diagnose().await }).await?;
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         Ok(findings)
     }
 
     /// Closes the locks: refuses new acquires, ends waits with `Closed`, and waits for releases that are still running.
-    /// Guards stay valid and can be released. The last one closes the connections.
+    /// Existing guards stay valid. The connections close when the last guard is released.
     ///
     /// # Errors
     ///

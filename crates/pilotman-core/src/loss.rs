@@ -9,7 +9,7 @@ use std::fmt;
 pub enum LossReason {
     /// The lease ended before a renewal succeeded. When the guard reports this, nobody else can have held the lock yet.
     Expired,
-    /// The backend no longer knows the hold: somebody broke the lock, or the server forgot it.
+    /// The hold no longer exists at the backend: the lock was force-released, or the server lost its data.
     Gone,
     /// The connection or session that carried the hold ended.
     SessionEnded,
@@ -17,7 +17,7 @@ pub enum LossReason {
     Replaced,
     /// `hold_at_most` was reached.
     HoldLimit,
-    /// Another reason, which the backend gives.
+    /// A backend-specific reason.
     Other(Cow<'static, str>),
 }
 

@@ -45,13 +45,13 @@ impl Name {
         Ok(Self { text: name, is_physical: false })
     }
 
-    /// Checks a physical name, as [`Backend::physical_name`](crate::backend::Backend::physical_name) returns it. Only
+    /// Creates a physical name, as returned by [`Backend::physical_name`](crate::backend::Backend::physical_name). Only
     /// for backends with [`Capabilities::physical_names`](crate::Capabilities::physical_names).
     pub fn physical(name: impl Into<Arc<str>>) -> Result<Self> {
         Ok(Self { is_physical: true, ..Self::new(name)? })
     }
 
-    /// Whether the backend must take the name as it is, without a prefix or a rule.
+    /// Returns whether the backend must use the name verbatim, without a prefix or mapping.
     pub fn is_physical(&self) -> bool {
         self.is_physical
     }
@@ -82,8 +82,8 @@ impl fmt::Debug for Name {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum NameRule {
-    /// As in the .NET library DistributedLock, so that both libraries lock the same thing. Two names collide where they
-    /// do there.
+    /// Maps names like the .NET DistributedLock library, so that both libraries can share locks. Names that collide
+    /// there also collide here.
     #[default]
     DotNet,
     /// Different names never become the same physical name.

@@ -39,7 +39,7 @@ static IS_AVAILABLE: AtomicBool = AtomicBool::new(false);
 
 impl Random for SystemRandom {
     fn next(&self) -> u64 {
-        getrandom::u64().unwrap_or_else(|_| distinct())
+        getrandom::u64().unwrap_or_else(|_| fallback_number())
     }
 
     fn check(&self) -> Result<()> {
@@ -57,7 +57,7 @@ impl Random for SystemRandom {
 }
 
 /// Returns a fallback number derived from the time, the process id and a counter.
-fn distinct() -> u64 {
+fn fallback_number() -> u64 {
     static CALLS: AtomicU64 = AtomicU64::new(0);
     let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64;
     let call = CALLS.fetch_add(1, Ordering::Relaxed);
@@ -101,7 +101,7 @@ mod tests {
 
     impl Random for FailingRandom {
         fn next(&self) -> u64 {
-            distinct()
+            fallback_number()
         }
 
         fn check(&self) -> Result<()> {
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn fallback_numbers_are_distinct() {
         SystemRandom::new().check().unwrap();
-        let numbers: std::collections::HashSet<_> = (0..1000).map(|_| distinct()).collect();
+        let numbers: std::collections::HashSet<_> = (0..1000).map(|_| fallback_number()).collect();
         assert_eq!(numbers.len(), 1000);
     }
 }

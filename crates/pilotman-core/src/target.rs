@@ -1,4 +1,4 @@
-//! The request of an acquire: a name, a primitive, and options.
+//! Describes what to acquire: a name, a primitive, and options.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -11,18 +11,18 @@ use crate::Name;
 pub enum Primitive {
     /// A mutex: one holder.
     Mutex,
-    /// A read of a reader-writer lock: any number of readers, and no writer.
+    /// Shared access to a reader-writer lock. Excludes writers.
     Read,
-    /// A read that can become a write. It runs beside readers, and there is one at a time.
+    /// A read that can become a write. It can coexist with readers, but not with another upgradeable read.
     UpgradeableRead,
-    /// A write of a reader-writer lock: one writer, and no reader.
+    /// Exclusive access to a reader-writer lock.
     Write,
     /// One permit of a semaphore with this many permits.
     Permit(NonZeroU32),
 }
 
 impl Primitive {
-    /// Returns the stable lower-case name, as in logs and metrics.
+    /// Returns the stable lower-case name used in logs and metrics.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Mutex => "mutex",
@@ -33,7 +33,7 @@ impl Primitive {
         }
     }
 
-    /// Returns how many holds of this kind a lock can have at once. `None`: any number.
+    /// Returns how many holds of this kind a lock can have at once, or `None` if there is no limit.
     pub const fn limit(self) -> Option<u32> {
         match self {
             Self::Mutex | Self::Write | Self::UpgradeableRead => Some(1),
@@ -58,7 +58,7 @@ pub struct Target {
     pub primitive: Primitive,
 }
 
-/// The options of a lock. Waiters share a place in the queue of the backend only if their options are equal.
+/// The options of a lock. Local waiters share one entry in the backend's queue only if their options are equal.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub struct LockOptions {
@@ -73,8 +73,8 @@ pub struct LockOptions {
     pub token: bool,
     /// Whether holds get no fencing token, even on backends that give one by default. [`Self::token`] overrides this.
     pub without_token: bool,
-    /// Whether an acquire waits for an unreachable backend too, until its timeout. `false`: it fails. In any case, a
-    /// wait that has begun survives an outage of some seconds.
+    /// Whether an acquire retries an unreachable backend until it times out, instead of failing. Either way, an acquire
+    /// that is already waiting for a holder tolerates an outage of a few seconds.
     pub retry_unreachable: bool,
 }
 

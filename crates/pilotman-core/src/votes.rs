@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::Error;
 
-/// The votes of the nodes of a quorum. Backends with a single server have none.
+/// How each node of a quorum voted. Single-server backends have no votes.
 ///
 /// [`Guard::votes`](crate::Guard::votes) returns them, and so does [`Error::votes`] after an acquire that failed.
 #[derive(Debug, Clone)]
@@ -34,11 +34,11 @@ pub enum Vote {
     Granted,
     /// Others hold the lock on this node.
     Conflicted,
-    /// The node granted the lock, but its grants don't count now, because it may have forgotten others.
+    /// The node granted the lock, but is quarantined because it may have lost earlier locks. Its vote doesn't count.
     SetAside,
     /// The node could not be reached, or refused the request.
     Failed(Error),
-    /// The node had not answered when the result was clear.
+    /// The node had not answered by the time the outcome was decided.
     Open,
 }
 
@@ -84,10 +84,12 @@ impl Votes {
         let (granted, conflicted) = (self.granted(), self.conflicted());
         let open = self.count(|vote| matches!(vote, Vote::Open));
         // The conflicts alone rule out a quorum, however the pending nodes vote.
-        let barred = conflicted + self.needed > self.nodes.len();
+        let is_quorum_impossible = conflicted + self.needed > self.nodes.len();
         match granted + conflicted {
             _ if granted >= self.needed => Verdict::Acquired,
-            answered if answered >= self.needed || barred && answered + open >= self.needed => Verdict::Conflicted,
+            answered if answered >= self.needed || is_quorum_impossible && answered + open >= self.needed => {
+                Verdict::Conflicted
+            }
             _ => Verdict::NoQuorum,
         }
     }
@@ -137,28 +139,31 @@ mod tests {
     #[test]
     fn verdict_follows_redlock() {
         let failed = || Vote::Failed(Error::unavailable("down"));
-        let of = |nodes: &[Vote]| votes(nodes).verdict();
-        assert_eq!(of(&[Vote::Granted, Vote::Granted, failed()]), Verdict::Acquired);
-        assert_eq!(of(&[Vote::Granted, Vote::Conflicted, failed()]), Verdict::Conflicted);
-        assert_eq!(of(&[Vote::Granted, failed(), failed()]), Verdict::NoQuorum);
-        assert_eq!(of(&[Vote::Granted, Vote::SetAside, failed()]), Verdict::NoQuorum);
-        assert_eq!(of(&[Vote::Granted, Vote::Granted, Vote::Conflicted, Vote::Conflicted]), Verdict::Conflicted);
-        assert_eq!(of(&[Vote::Conflicted, failed()]), Verdict::NoQuorum);
+        let verdict_for = |nodes: &[Vote]| votes(nodes).verdict();
+        assert_eq!(verdict_for(&[Vote::Granted, Vote::Granted, failed()]), Verdict::Acquired);
+        assert_eq!(verdict_for(&[Vote::Granted, Vote::Conflicted, failed()]), Verdict::Conflicted);
+        assert_eq!(verdict_for(&[Vote::Granted, failed(), failed()]), Verdict::NoQuorum);
+        assert_eq!(verdict_for(&[Vote::Granted, Vote::SetAside, failed()]), Verdict::NoQuorum);
+        assert_eq!(
+            verdict_for(&[Vote::Granted, Vote::Granted, Vote::Conflicted, Vote::Conflicted]),
+            Verdict::Conflicted
+        );
+        assert_eq!(verdict_for(&[Vote::Conflicted, failed()]), Verdict::NoQuorum);
     }
 
     #[test]
     fn pending_votes_matter_only_if_they_can_change_the_verdict() {
-        let of = |nodes: &[Vote]| votes(nodes).verdict();
+        let verdict_for = |nodes: &[Vote]| votes(nodes).verdict();
         assert_eq!(
-            of(&[Vote::Conflicted, Vote::Open]),
+            verdict_for(&[Vote::Conflicted, Vote::Open]),
             Verdict::Conflicted,
             "the pending vote can't change the result"
         );
-        assert_eq!(of(&[Vote::Conflicted, Vote::Open, Vote::Open]), Verdict::NoQuorum);
-        assert_eq!(of(&[Vote::Conflicted, Vote::Conflicted, Vote::Open, Vote::Open]), Verdict::Conflicted);
+        assert_eq!(verdict_for(&[Vote::Conflicted, Vote::Open, Vote::Open]), Verdict::NoQuorum);
+        assert_eq!(verdict_for(&[Vote::Conflicted, Vote::Conflicted, Vote::Open, Vote::Open]), Verdict::Conflicted);
         let failed = Vote::Failed(Error::unavailable("down"));
-        assert_eq!(of(&[Vote::Conflicted, Vote::Conflicted, Vote::Open, failed]), Verdict::Conflicted);
-        assert_eq!(of(&[Vote::Granted, Vote::Open]), Verdict::NoQuorum);
+        assert_eq!(verdict_for(&[Vote::Conflicted, Vote::Conflicted, Vote::Open, failed]), Verdict::Conflicted);
+        assert_eq!(verdict_for(&[Vote::Granted, Vote::Open]), Verdict::NoQuorum);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
-use common::{Flag, LONG};
+use common::{Flag, TIMEOUT};
 use pilotman_core::backend::{Attempt, Backend, BoxFuture, DirectBackend, Grant, Holding, Outcome, Prepared, Released};
 use pilotman_core::clock::{Clock, SystemClock};
 use pilotman_core::{Capabilities, ErrorKind, LockOptions, Locks, Result, Target};
@@ -137,7 +137,7 @@ fn a_child_does_not_set_the_timer_of_its_parent() {
     assert_eq!(child.join(), Some(0));
     let start = Instant::now();
     while !flag.is_set() {
-        assert!(start.elapsed() < LONG, "the child must not delay the parent's alarm");
+        assert!(start.elapsed() < TIMEOUT, "the child must not delay the parent's alarm");
         std::thread::sleep(Duration::from_millis(5));
     }
     clock.disarm(far);
@@ -169,7 +169,7 @@ impl Child {
     /// Returns the child's wait status, or `None` if it hangs.
     fn join(mut self) -> Option<i32> {
         let start = Instant::now();
-        while start.elapsed() < LONG {
+        while start.elapsed() < TIMEOUT {
             let mut status = 0;
             // SAFETY: `status` outlives the call, and nothing else waits for this child.
             if unsafe { libc::waitpid(self.pid, &raw mut status, libc::WNOHANG) } == self.pid {

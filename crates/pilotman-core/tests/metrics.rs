@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use common::{LONG, Scripted, poll_once, within_long};
+use common::{Scripted, TIMEOUT, poll_once, with_timeout};
 use metrics::{
     Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
 };
@@ -35,7 +35,7 @@ impl Sums {
         self.0.lock().unwrap()
     }
 
-    fn of(&self, metric: &str) -> f64 {
+    fn sum(&self, metric: &str) -> f64 {
         self.all().get(metric).copied().unwrap_or_default()
     }
 
@@ -152,13 +152,13 @@ async fn every_metric_is_recorded_and_described() {
 }
 
 /// Checks the exact counts after each step. No other test may use the same `kind` and `primitive`.
-async fn adds_up(kind: &str, locks: Locks, primitive: Primitive) {
+async fn assert_exact_counts(kind: &str, locks: Locks, primitive: Primitive) {
     let sums = Sums::get();
     let metric = |name: &str, more: &str| {
         let mut labels = vec![format!("backend={kind}"), format!("primitive={primitive}")];
         labels.extend((!more.is_empty()).then(|| more.to_owned()));
         labels.sort();
-        sums.of(&format!("{name}{{{}}}", labels.join(",")))
+        sums.sum(&format!("{name}{{{}}}", labels.join(",")))
     };
     let attempts = |outcome: &str| metric("pilotman_attempts_total", &format!("outcome={outcome}"));
     let lock = locks.lock("a", primitive);
@@ -176,15 +176,15 @@ async fn adds_up(kind: &str, locks: Locks, primitive: Primitive) {
     }
     assert_eq!((attempts("cancelled"), metric("pilotman_wait_seconds", "")), (1.0, waits + 1.0));
     // A hand-off.
-    let mut next = Box::pin(lock.acquire_timeout(LONG));
+    let mut next = Box::pin(lock.acquire_timeout(TIMEOUT));
     assert!(poll_once(next.as_mut()).is_pending());
     drop(guard);
-    drop(within_long(next).await.unwrap());
+    drop(with_timeout(next).await.unwrap());
     assert_eq!((attempts("acquired"), metric("pilotman_hand_off_seconds", "")), (2.0, 1.0));
     assert_eq!(metric("pilotman_wait_seconds", ""), waits + 2.0);
     assert_eq!((metric("pilotman_hold_seconds", ""), metric("pilotman_holds", "")), (2.0, 0.0));
     // A loss counts once, however often the guard is checked.
-    let guard = lock.acquire_timeout(LONG).await.unwrap();
+    let guard = lock.acquire_timeout(TIMEOUT).await.unwrap();
     locks.force_release("a", primitive).await.unwrap();
     guard.ensure_held().unwrap_err();
     guard.ensure_held().unwrap_err();
@@ -196,10 +196,10 @@ async fn adds_up(kind: &str, locks: Locks, primitive: Primitive) {
 
 #[tokio::test]
 async fn metrics_add_up_on_a_local_backend() {
-    adds_up("memory", Locks::memory(), Primitive::Write).await;
+    assert_exact_counts("memory", Locks::memory(), Primitive::Write).await;
 }
 
 #[tokio::test]
 async fn metrics_add_up_on_a_remote_backend() {
-    adds_up("scripted", Locks::new(Scripted::remote().0), Primitive::Write).await;
+    assert_exact_counts("scripted", Locks::new(Scripted::remote().0), Primitive::Write).await;
 }

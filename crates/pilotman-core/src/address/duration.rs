@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{Error, Result};
 
-/// The units, with their nanoseconds and other spellings.
+/// Each unit, its length in nanoseconds, and its alternative spellings.
 const UNITS: [(&str, f64, &[&str]); 7] = [
     ("ns", 1.0, &["nsec"]),
     ("us", 1e3, &["µs", "μs", "usec"]),
@@ -46,8 +46,8 @@ fn nanos(text: &str) -> Option<f64> {
     }
 }
 
-fn split(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
-    text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()))
+fn split(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(|c| !predicate(c)).unwrap_or(text.len()))
 }
 
 fn factor(unit: &str) -> Option<f64> {

@@ -1,4 +1,4 @@
-//! Addresses without a scheme.
+//! Parses comma-separated host lists that have no URL scheme.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -14,7 +14,7 @@ pub struct EndpointList<'a> {
 }
 
 impl<'a> EndpointList<'a> {
-    /// Splits an address at its commas. Returns `None` if it has another form.
+    /// Splits an address at its commas. Returns `None` if it is not an endpoint list.
     pub fn parse(text: &'a str) -> Option<Self> {
         let mut items = super::unquote(text).split(',').map(str::trim).peekable();
         let mut endpoints = Vec::new();

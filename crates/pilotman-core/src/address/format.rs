@@ -1,4 +1,4 @@
-//! The declaration of a backend's URLs and their options.
+//! Lets a backend declare its URL format and options.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use super::{Address, split_scheme};
 use crate::backend::Backend;
 use crate::{Error, LockOptions, Result};
 
-/// An option in the query of a URL. Declare it with [`url_options!`](crate::url_options).
+/// A URL query option. Declare it with [`url_options!`](crate::url_options).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UrlOption {
     /// Its names. A URL may use only one of them.
@@ -48,7 +48,7 @@ macro_rules! url_options {
     };
 }
 
-/// The URLs of one backend: their documentation, and the functions that read them.
+/// A backend's URL format: its documentation and its parsing functions.
 #[derive(Debug, Clone, Copy)]
 pub struct UrlFormat {
     /// The backend's stable lower-case name.
@@ -57,7 +57,7 @@ pub struct UrlFormat {
     pub schemes: &'static [&'static str],
     /// Each form of the address, and its meaning in Markdown.
     pub forms: &'static [(&'static str, &'static str)],
-    /// The lists of its options, without [`LOCK_OPTIONS`](super::LOCK_OPTIONS).
+    /// The backend's option lists, excluding [`LOCK_OPTIONS`](super::LOCK_OPTIONS).
     pub options: &'static [&'static [UrlOption]],
     /// Parses an address. Most backends use [`Address::parse`] or [`Address::parse_with_hosts`].
     pub parse: fn(&str) -> Result<Address>,
@@ -66,7 +66,7 @@ pub struct UrlFormat {
 }
 
 impl UrlFormat {
-    /// Returns the backend of a URL, and the lock options that the URL sets.
+    /// Creates a backend from a URL. Also returns the lock options that the URL sets.
     ///
     /// # Errors
     ///
@@ -79,7 +79,7 @@ impl UrlFormat {
         Ok((backend, options))
     }
 
-    /// Returns the typed options that `read` takes from a URL. Backends implement `from_url` with it.
+    /// Parses a URL into typed options using `read`. Backends use this to implement `from_url`.
     ///
     /// # Errors
     ///

@@ -1,7 +1,7 @@
-//! Backend addresses: the tools with which a backend reads its URLs.
+//! URL parsing shared by all backends.
 //!
 //! A backend declares its options with [`url_options!`](crate::url_options), and describes its URLs in a [`UrlFormat`].
-//! No error and no `Debug` output quotes an address, because it may contain a password.
+//! Errors and `Debug` output never quote an address, because it may contain a password.
 
 mod duration;
 mod endpoints;
@@ -29,14 +29,14 @@ use crate::{Error, Result};
 pub struct Address {
     /// The URL, with the first host only.
     pub url: Url,
-    /// The options that the backend has not taken yet.
+    /// The options that the backend has not consumed yet.
     pub query: Query,
-    /// Each is `host` or `host:port`.
+    /// The hosts after the first, each as `host` or `host:port`.
     other_hosts: Vec<String>,
 }
 
 impl Address {
-    /// Parses a URL with at most one host. Errors name its scheme.
+    /// Parses a URL with at most one host. Errors mention only the scheme.
     pub fn parse(text: &str) -> Result<Self> {
         let (scheme, rest) = require_scheme(text)?;
         // The parser's error names the problem without quoting the text.
@@ -54,7 +54,7 @@ impl Address {
         Ok(Self { query: Query::parse(&url), url, other_hosts: Vec::new() })
     }
 
-    /// Parses a URL that may have several hosts, separated by commas. Errors name its scheme.
+    /// Parses a URL that may have several comma-separated hosts. Errors mention only the scheme.
     pub fn parse_with_hosts(text: &str) -> Result<Self> {
         let (scheme, rest) = require_scheme(text)?;
         let (authority, after) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
@@ -77,12 +77,12 @@ impl Address {
         std::iter::once(&first).chain(&self.other_hosts).map(|host| self.decode(host)).collect()
     }
 
-    /// Returns the user name before the hosts, unless it is empty.
+    /// Returns the user name from the URL's `user:password@` part, unless it is empty.
     pub fn username(&self) -> Result<Option<String>> {
         Some(self.url.username()).filter(|name| !name.is_empty()).map(|name| self.decode(name)).transpose()
     }
 
-    /// Returns the password before the hosts, unless it is empty.
+    /// Returns the password from the URL's `user:password@` part, unless it is empty.
     pub fn password(&self) -> Result<Option<String>> {
         self.url.password().filter(|password| !password.is_empty()).map(|password| self.decode(password)).transpose()
     }

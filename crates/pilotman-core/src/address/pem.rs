@@ -12,8 +12,8 @@ pub(super) enum Content {
 }
 
 const ENCRYPTED: &str = "has an encrypted key; decrypt it with `openssl pkey -in KEY -out NEW`";
-const STORE: &str = "is a PKCS #12 store; convert it with `openssl pkcs12 -in STORE -nodes -out PEM`";
-const BUNDLE: &str = "is a PKCS #7 bundle; convert it with `openssl pkcs7 -print_certs`";
+const PKCS12_STORE: &str = "is a PKCS #12 store; convert it with `openssl pkcs12 -in STORE -nodes -out PEM`";
+const PKCS7_BUNDLE: &str = "is a PKCS #7 bundle; convert it with `openssl pkcs7 -print_certs`";
 const REQUEST: &str = "has a certificate request, not a certificate";
 const NO_CERTIFICATE: &str = "has no certificate in PEM or DER";
 const NO_KEY: &str = "has no private key in PEM or DER";
@@ -25,8 +25,8 @@ pub(super) fn read(bytes: &[u8], content: Content) -> Result<Vec<u8>, &'static s
             (Der::Certificate, Content::Certificates) => Ok(encode("CERTIFICATE", bytes)),
             (Der::Key(label), Content::Key) => Ok(encode(label, bytes)),
             (Der::EncryptedKey, Content::Key) => Err(ENCRYPTED),
-            (Der::Store, _) => Err(STORE),
-            (Der::Bundle, Content::Certificates) => Err(BUNDLE),
+            (Der::Store, _) => Err(PKCS12_STORE),
+            (Der::Bundle, Content::Certificates) => Err(PKCS7_BUNDLE),
             (_, content) => Err(missing(content)),
         };
     }
@@ -37,16 +37,16 @@ pub(super) fn read(bytes: &[u8], content: Content) -> Result<Vec<u8>, &'static s
     }
     // Text from a YAML file is indented.
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
-    let has = |part: &str| lines.iter().any(|line| line.starts_with("-----BEGIN ") && line.contains(part));
+    let has_label = |part: &str| lines.iter().any(|line| line.starts_with("-----BEGIN ") && line.contains(part));
     match content {
-        Content::Certificates if has(" CERTIFICATE-") => {}
-        Content::Certificates if has(" CERTIFICATE REQUEST-") => return Err(REQUEST),
-        Content::Certificates if has(" PKCS7-") => return Err(BUNDLE),
-        Content::Key if has(" ENCRYPTED PRIVATE KEY-") => return Err(ENCRYPTED),
+        Content::Certificates if has_label(" CERTIFICATE-") => {}
+        Content::Certificates if has_label(" CERTIFICATE REQUEST-") => return Err(REQUEST),
+        Content::Certificates if has_label(" PKCS7-") => return Err(PKCS7_BUNDLE),
+        Content::Key if has_label(" ENCRYPTED PRIVATE KEY-") => return Err(ENCRYPTED),
         Content::Key if lines.iter().any(|line| line.starts_with("Proc-Type:") && line.contains("ENCRYPTED")) => {
             return Err(ENCRYPTED);
         }
-        Content::Key if has(" PRIVATE KEY-") => {}
+        Content::Key if has_label(" PRIVATE KEY-") => {}
         content => return Err(missing(content)),
     }
     Ok((lines.join("\n") + "\n").into_bytes())
@@ -98,7 +98,7 @@ fn element(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&[tag, length], rest) = bytes.split_first_chunk::<2>()?;
     let (length, rest) = match length {
         0..=0x7f => (usize::from(length), rest),
-        // The long form counts the bytes of the length. Four are enough within the size limit.
+        // In the long form, this byte gives the size of the length field. Four bytes cover any accepted file.
         0x81..=0x84 => {
             let (digits, rest) = rest.split_at_checked(usize::from(length - 0x80))?;
             (digits.iter().fold(0, |sum, digit| sum << 8 | usize::from(*digit)), rest)
@@ -164,14 +164,14 @@ mod tests {
     fn error_names_the_unexpected_content() {
         let pem = |label: &str| format!("-----BEGIN {label}-----\nhunter2\n-----END {label}-----\n").into_bytes();
         let old = b"-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n\nx\n".to_vec();
-        for (bytes, content, says) in [
+        for (bytes, content, expected) in [
             (pem("ENCRYPTED PRIVATE KEY"), Content::Key, ENCRYPTED),
             (sequence(&[SEQUENCE, OCTETS]), Content::Key, ENCRYPTED),
             (old, Content::Key, ENCRYPTED),
-            (sequence(&[(2, &[3]), SEQUENCE]), Content::Key, STORE),
-            (sequence(&[(2, &[3]), SEQUENCE]), Content::Certificates, STORE),
-            (sequence(&[(6, &[1; 9])]), Content::Certificates, BUNDLE),
-            (pem("PKCS7"), Content::Certificates, BUNDLE),
+            (sequence(&[(2, &[3]), SEQUENCE]), Content::Key, PKCS12_STORE),
+            (sequence(&[(2, &[3]), SEQUENCE]), Content::Certificates, PKCS12_STORE),
+            (sequence(&[(6, &[1; 9])]), Content::Certificates, PKCS7_BUNDLE),
+            (pem("PKCS7"), Content::Certificates, PKCS7_BUNDLE),
             (pem("CERTIFICATE REQUEST"), Content::Certificates, REQUEST),
             (pem("PRIVATE KEY"), Content::Certificates, NO_CERTIFICATE),
             (pem("CERTIFICATE"), Content::Key, NO_KEY),
@@ -179,7 +179,7 @@ mod tests {
             (b"0\x82".to_vec(), Content::Key, NO_KEY),
             (Vec::new(), Content::Key, NO_KEY),
         ] {
-            assert_eq!(read(&bytes, content), Err(says), "{bytes:?}");
+            assert_eq!(read(&bytes, content), Err(expected), "{bytes:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The options in the query of a URL.
+//! Parses the options in a URL's query string.
 
 use std::fmt;
 use std::time::Duration;
@@ -21,7 +21,7 @@ crate::url_options! {
     TOKENS = "tokens", default "where they need no extra request";
 }
 
-/// The options of one URL. A backend takes those that it supports, and [`finish`](Self::finish) refuses the rest.
+/// The options of one URL. A backend consumes those it supports, and [`finish`](Self::finish) rejects any others.
 ///
 /// The `take` methods return `None` for an absent option, and `Misconfigured` for an invalid value.
 #[derive(Clone)]
@@ -29,7 +29,7 @@ pub struct Query {
     remaining: Vec<(String, String)>,
     /// The names that the backend has asked for.
     known: Vec<&'static str>,
-    /// The two names under which one option was given.
+    /// If an option was given twice, the name used each time.
     duplicate: Option<(&'static str, &'static str)>,
 }
 
@@ -40,7 +40,7 @@ impl Query {
     }
 
     pub(super) fn parse(url: &Url) -> Self {
-        // Unlike in a web form, a plus is not a space: access keys contain many.
+        // Unlike in a web form, `+` is not a space, because access keys often contain it.
         let query = url.query().unwrap_or_default().replace('+', "%2B");
         Self::new(url::form_urlencoded::parse(query.as_bytes()).into_owned().collect())
     }
@@ -77,7 +77,8 @@ impl Query {
         position.map(|at| self.remaining.remove(at)).is_some()
     }
 
-    /// Takes an option that can also appear elsewhere in the URL, where its value is `in_url`. Errors call it `what`.
+    /// Takes an option that can also be set elsewhere in the URL. `in_url` is the value found there, and `what` names
+    /// the option in errors.
     pub fn take_or(&mut self, option: UrlOption, in_url: Option<String>, what: &str) -> Result<Option<String>> {
         match (in_url, self.take(option)) {
             (Some(_), Some(_)) => {
@@ -117,7 +118,7 @@ impl Query {
         self.take_as(option, "a number", |text| text.trim().parse().ok())
     }
 
-    /// Takes a share in percent. The percent sign is optional.
+    /// Takes a percentage. The percent sign is optional.
     pub fn take_share(&mut self, option: UrlOption) -> Result<Option<u32>> {
         self.take_as(option, "a share like 20%", |text| text.trim().trim_end_matches('%').trim_end().parse().ok())
     }
@@ -204,7 +205,7 @@ impl fmt::Debug for Query {
     }
 }
 
-/// Returns a keyword in lower case with hyphens. Users write `VERIFY_CA`, `True` and `verify-ca `.
+/// Normalizes a keyword to lower case with hyphens, so that `VERIFY_CA` matches `verify-ca`.
 fn normalize(word: &str) -> String {
     word.trim().to_ascii_lowercase().replace('_', "-")
 }

@@ -1,4 +1,4 @@
-//! Options for logins and secrets. A secret is in the URL, in an environment variable, or in a file.
+//! URL options for credentials. A secret can come from the URL, an environment variable or a file.
 
 use std::env::{self, VarError};
 use std::fmt;
@@ -8,7 +8,7 @@ use std::io::Read;
 use super::{Query, UrlOption, text};
 use crate::{Error, Result};
 
-/// The size limit of a file with a secret, in bytes.
+/// The maximum size of a secret file, in bytes.
 const MAX_SECRET_SIZE: u64 = 64 << 10;
 
 crate::url_options! {
@@ -82,8 +82,8 @@ pub fn take(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Res
 
 /// Takes the source of a secret, so that the backend can read it again for each connection.
 ///
-/// The option's name that ends in `-env` names a variable, and the one that ends in `-file` names a file. `in_url` is
-/// the secret from before the hosts.
+/// An option name ending in `-env` refers to an environment variable, and one ending in `-file` to a file. `in_url` is
+/// the secret from the URL's `user:password@` part.
 ///
 /// # Errors
 ///
@@ -102,7 +102,7 @@ pub fn find(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Res
     }
 }
 
-/// Takes the user name. `in_url` is the name from before the hosts.
+/// Takes the user name. `in_url` is the name from the URL's `user:password@` part.
 pub fn take_username(query: &mut Query, in_url: Option<String>) -> Result<Option<String>> {
     query.take_or(USERNAME, in_url, "user name")
 }

@@ -1,6 +1,6 @@
 //! Removes what editors and shells add to text: byte-order marks, UTF-16 encoding and quotes.
 
-/// Plain quotes, which some readers of environment files keep, and the curly quotes of word processors.
+/// Straight quotes, which some env-file parsers keep, and curly quotes from word processors.
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
 /// Decodes a text file. `Err` describes the problem.
@@ -13,7 +13,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, &'static str> {
         [0xEF, 0xBB, 0xBF, text @ ..] => String::from_utf8(text.to_vec()).ok(),
         [0xFF, 0xFE, text @ ..] => utf16(text, u16::from_le_bytes),
         [0xFE, 0xFF, text @ ..] => utf16(text, u16::from_be_bytes),
-        // Without a mark, a zero byte reveals ASCII text in UTF-16.
+        // Without a byte-order mark, a zero byte indicates ASCII text encoded as UTF-16.
         [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
         [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes),
         _ => String::from_utf8(bytes.to_vec()).ok(),

@@ -1,4 +1,4 @@
-//! Options that name files with certificates and keys.
+//! URL options for TLS certificate and key files.
 
 use std::fmt;
 
@@ -39,7 +39,7 @@ impl fmt::Debug for Pem {
     }
 }
 
-/// The files with the client's certificate and its key.
+/// The client certificate and key files.
 #[derive(Debug, Clone)]
 pub struct Identity {
     certificate: Pem,

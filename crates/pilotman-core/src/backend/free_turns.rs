@@ -1,4 +1,4 @@
-//! Turns in which a contended lock is left free for programs that poll.
+//! Periodically leaves a contended lock free, so that polling programs can acquire it.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use crate::{Error, Result};
 
 /// The schedule on which a contended lock is left free, so that programs that poll for it don't starve.
 ///
-/// During a turn, waiters hold off and only single attempts can get the lock. A turn starts when a contended hold that
-/// spanned the end of a period is released. The free share is therefore independent of how often or how long clients
-/// wait, and clients need only a clock to agree on it.
+/// A *turn* is an interval in which waiters hold off, so only non-waiting attempts can get the lock. Time is divided
+/// into periods. If a contended hold spans the end of a period, its release starts a turn. The share of free time
+/// therefore doesn't depend on how often or how long clients wait, and clients need only a clock to agree on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreeTurns {
     period: Duration,

@@ -1,8 +1,8 @@
 //! The interface for backends. Implement [`Backend`] to add a coordination service.
 //!
-//! A backend acquires, renews and releases holds. The [engine](crate) does everything else, for all backends: the lock
-//! queue of the process, timeouts, cancelled futures, deadlines, renewals, background releases and metrics. These are
-//! the rules:
+//! A backend acquires, renews and releases holds. The [engine](crate) handles everything else: the in-process lock
+//! queue, timeouts, cancelled futures, deadlines, renewal scheduling, background releases and metrics. A backend must
+//! follow these rules:
 //!
 //! - **Each attempt has a unique, unguessable id.** Only this id can release its hold. Two calls of
 //!   [`Backend::try_acquire`] with the same id are one attempt.
@@ -89,18 +89,18 @@ pub struct Spec {
     pub target: Target,
     /// The options.
     pub options: LockOptions,
-    /// The lease: the requested one, or the default of the backend. `None`: the hold doesn't expire.
+    /// The requested lease, or the backend's default. `None` if the hold doesn't expire.
     pub lease: Option<Duration>,
     /// What [`Backend::prepare`] returned.
     pub prepared: Prepared,
 }
 
 impl Spec {
-    /// Returns the result of [`Backend::prepare`] as its own type.
+    /// Downcasts the result of [`Backend::prepare`] to `T`.
     ///
     /// # Panics
     ///
-    /// If it has another type, because another backend has prepared it.
+    /// If the value is not a `T`, which means that a different backend prepared it.
     pub fn prepared<T: Any + Send + Sync>(&self) -> &T {
         self.prepared.downcast_ref().expect("a spec stays with the backend that prepared it")
     }
@@ -138,17 +138,17 @@ pub enum Outcome {
 /// A successful acquire.
 #[derive(Default)]
 pub struct Grant {
-    /// The fencing token. It is required if the options ask for one. A backend that gives one with every hold may omit
-    /// it if the options [decline it](LockOptions::declines_token); the engine then never calls [`Backend::mint`] for
-    /// the hold.
+    /// The fencing token, required if the options ask for one. A backend that normally issues a token with every hold
+    /// may omit it if the options [decline it](LockOptions::declines_token). The engine then never calls
+    /// [`Backend::mint`] for the hold.
     pub token: Option<u64>,
     /// The start of the lease. `None` means the time of the engine's call, which is right for [`Backend::try_acquire`].
     /// If the server pushed the grant, use the send time of the last request that still found the lock taken.
     pub valid_from: Option<Time>,
-    /// The first lease, if it is shorter than the requested one. `None`: the requested one. A server should not hand a
-    /// lock to a waiter, who may have died, for a whole lease. The engine renews such a hold at once.
+    /// The initial lease, if it is shorter than the requested one. A waiter may have died, so a server should not grant
+    /// it a full lease on hand-off. The engine renews such a hold promptly.
     pub lease: Option<Duration>,
-    /// State that the backend gets back with the hold.
+    /// Backend-specific state, passed back in each later call about this hold.
     pub state: Option<Box<dyn Any + Send + Sync>>,
 }
 
@@ -171,7 +171,7 @@ pub struct Holding {
 }
 
 impl Holding {
-    /// Returns the state from the [`Grant`] as its own type. `None`: there is none of this type.
+    /// Downcasts the state from the [`Grant`]. Returns `None` if it is absent or not a `T`.
     pub fn state<T: Any + Send + Sync>(&self) -> Option<&T> {
         self.state.as_ref()?.downcast_ref()
     }
@@ -186,9 +186,9 @@ impl fmt::Debug for Holding {
 /// The result of a renewal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Renewal {
-    /// The lease starts again.
+    /// The lease was extended.
     Renewed {
-        /// The start of the lease. `None`: the time of the engine's call.
+        /// The start of the new lease. `None` means the time of the engine's call.
         valid_from: Option<Time>,
     },
     /// The hold is gone. The renewal did not re-create it.
@@ -200,8 +200,8 @@ pub enum Renewal {
 pub enum Released {
     /// The hold existed, and the lock is free now.
     Free {
-        /// Whether other processes were seen waiting, so that this process lets them go first. A backend without a
-        /// queue says `true`. One with a queue says `false`, because its queue does that.
+        /// Whether the engine should pause so that waiters in other processes go first. A backend without a queue
+        /// returns `true`. A backend with a queue returns `false`, because the queue already ensures fairness.
         others_wait: bool,
     },
     /// The hold was gone already.
@@ -210,8 +210,8 @@ pub enum Released {
 
 /// Reports when another attempt is worthwhile.
 pub trait Watch: Send + Sync {
-    /// Completes when something has changed since the last call, or since the watch began. It may complete without a
-    /// reason. Dropping the future loses no change.
+    /// Completes when something has changed since the last call, or since the watch began. Spurious wakeups are
+    /// allowed. Dropping the future must not lose a change.
     fn changed(&mut self) -> BoxFuture<'_, ()>;
 }
 
@@ -219,12 +219,12 @@ pub trait Watch: Send + Sync {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Holder {
-    /// Describes the holder for people: `pid 4711`, a host, the name of an application. It never contains the id that
-    /// allows a release.
+    /// A human-readable description, such as `pid 4711`, a host or an application name. Never contains the secret
+    /// attempt id.
     pub owner: String,
     /// The primitive, if the backend knows it.
     pub primitive: Option<&'static str>,
-    /// The time of the acquire.
+    /// When the lock was acquired.
     pub since: Option<SystemTime>,
     /// How long the hold lasts unless it is renewed.
     pub remaining: Option<Duration>,
@@ -239,15 +239,15 @@ impl Holder {
     }
 }
 
-/// The state of one name.
+/// A snapshot of a lock's holders and waiters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Inspection {
-    /// The name. `None`: only the physical name is known.
+    /// The logical name, or `None` if only the physical name is known.
     pub name: Option<String>,
     /// The physical name.
     pub physical: String,
-    /// The holders. Empty: the lock is free.
+    /// The current holders. Empty if the lock is free.
     pub holders: Vec<Holder>,
     /// The number of waiters, if the backend knows it.
     pub waiters: Option<usize>,
@@ -258,7 +258,7 @@ pub struct Inspection {
 /// The environment that the engine gives a backend.
 #[derive(Debug, Clone)]
 pub struct Environment {
-    /// The clock. A backend must use no other one.
+    /// The clock that the backend must use for all timing.
     pub clock: Arc<dyn Clock>,
     /// Randomness.
     pub random: Arc<dyn Random>,
@@ -307,11 +307,11 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// `InvalidName`, `Misconfigured` or `Unsupported`.
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared>;
 
-    /// Returns the physical name, for people and other libraries.
+    /// Returns the physical name, for display and for interoperating with other libraries.
     fn physical_name(&self, target: &Target) -> Result<String>;
 
-    /// Prepares an attempt, by connecting for example. `None`: nothing is needed. It has a timeout of its own, which
-    /// the timeout of the attempt does not shorten.
+    /// Does any setup needed before an attempt, such as connecting, or returns `None` if there is none. The future must
+    /// enforce its own timeout, because the attempt's timeout doesn't apply.
     fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
         None
     }
@@ -333,8 +333,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(Error::unsupported("this backend has no watches")) })
     }
 
-    /// Undoes attempts: releases what they were granted, or will be granted late, and leaves the queue. Returns one
-    /// result for each.
+    /// Undoes attempts: removes them from the queue and releases any grant, even one that arrives later. Returns one
+    /// result per attempt.
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>>;
 
     /// Renews leases. Returns one result for each hold.
@@ -347,7 +347,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Releases holds. Returns one result for each.
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>>;
 
-    /// Creates a fencing token for a hold that goes to another holder of this process.
+    /// Creates a new fencing token for a local hand-off.
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
         let _ = hold;
         Box::pin(async { Err(Error::unsupported("this backend gives no fencing tokens")) })
@@ -363,7 +363,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Checks that the backend can be reached and used.
     fn check(&self) -> BoxFuture<'_, Result<()>>;
 
-    /// Returns the holders of a lock, of every primitive that the backend can tell apart.
+    /// Returns the holders of a lock, across all primitives that the backend can distinguish.
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         let _ = target;
         Box::pin(async { Err(Error::unsupported("this backend can't tell who holds a lock")) })
@@ -403,8 +403,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
 
     // Optional features.
 
-    /// Explains why a primitive is unsupported, if there is more to say. The engine asks only if the capabilities
-    /// exclude it.
+    /// Optionally returns a more specific error for a primitive that the capabilities exclude.
     fn unsupported(&self, primitive: Primitive) -> Option<Error> {
         let _ = primitive;
         None
@@ -461,25 +460,25 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(Error::unsupported("this backend has no upgradeable reads")) })
     }
 
-    /// Returns the latest votes of a quorum about this hold.
+    /// Returns the latest quorum votes for this hold.
     fn votes(&self, hold: &Holding) -> Option<Votes> {
         let _ = hold;
         None
     }
 
-    /// Returns the votes of the last acquire of this lock that failed.
+    /// Returns the votes from the last failed acquire of this lock.
     fn refusal(&self, spec: &Spec) -> Option<Votes> {
         let _ = spec;
         None
     }
 
-    /// Returns the server's id of the lease, if other requests can depend on it.
+    /// Returns the server's lease id, if other requests can be made conditional on it.
     fn lease_id(&self, hold: &Holding) -> Option<String> {
         let _ = hold;
         None
     }
 
-    /// Returns the descriptor that passes the hold to a child process which inherits it.
+    /// Returns a file descriptor through which a child process can inherit the hold.
     #[cfg(unix)]
     fn descriptor(&self, hold: &Holding) -> Option<Arc<std::os::fd::OwnedFd>> {
         let _ = hold;
@@ -487,7 +486,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// A backend, or a part of one, that consists of local system calls. They must not block for long.
+/// Lock operations that need only local system calls. They must not block for long.
 pub trait LocalBackend {
     /// Tries once to acquire the lock, without waiting for holders.
     ///

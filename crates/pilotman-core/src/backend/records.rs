@@ -39,7 +39,7 @@ pub struct RecordKey {
 pub struct RecordVersion {
     /// The fencing token of the holder that wrote the record.
     pub token: u64,
-    /// Counts the records that this holder wrote before.
+    /// Increases with each write by the same holder.
     pub revision: u32,
 }
 
@@ -50,7 +50,7 @@ pub struct Record {
     pub version: RecordVersion,
     /// Its text.
     pub value: String,
-    /// The time since this holder wrote its first record, by the clock of the server.
+    /// The time since this holder wrote its first record, by the server's clock.
     pub age: Duration,
 }
 
@@ -61,12 +61,12 @@ pub struct NewRecord {
     pub version: RecordVersion,
     /// Its text: at most [`Self::MAX_BYTES`] bytes without NUL.
     pub value: String,
-    /// How long it must stay readable. `None`: until it is replaced.
+    /// How long the record must stay readable. `None` keeps it until it is replaced.
     pub keep: Option<Duration>,
 }
 
 impl NewRecord {
-    /// The longest text, in bytes of UTF-8.
+    /// The maximum length of a value, in UTF-8 bytes.
     pub const MAX_BYTES: usize = 2048;
 }
 
@@ -80,9 +80,10 @@ pub trait RecordStore: Sync {
     /// be idempotent.
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>>;
 
-    /// Completes when [`read`](Self::read) would return a later version than `seen`. `None`: there was no record.
+    /// Completes when [`read`](Self::read) would return a later version than `seen`, which is `None` if the caller saw
+    /// no record.
     ///
-    /// The engine drops the future after about a second, and reads in any case. By default it never completes.
+    /// The engine drops the future after about a second and polls instead. The default implementation never completes.
     fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
         let _ = (key, seen);
         Box::pin(std::future::pending())

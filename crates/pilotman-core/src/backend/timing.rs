@@ -1,18 +1,18 @@
-//! Rules about time that the engine and the backends share.
+//! Timeout, drift and backoff calculations shared by the engine and the backends.
 
 use std::time::Duration;
 
 /// The longest time that one operation may take.
 pub const OPERATION_LIMIT: Duration = Duration::from_secs(2);
 
-/// Returns how long one operation may take: a sixth of the lease, which leaves time for retries, and
-/// [`OPERATION_LIMIT`] at most.
+/// Returns the timeout for one operation: a sixth of the lease, to leave time for retries, capped at
+/// [`OPERATION_LIMIT`].
 pub fn operation_limit(lease: Option<Duration>) -> Duration {
     lease.map_or(OPERATION_LIMIT, |lease| OPERATION_LIMIT.min(lease / 6))
 }
 
-/// Returns how much earlier a lease ends for its holder than for others: 1 % for clocks that run at different speeds,
-/// and 2 ms for their resolution.
+/// Returns the safety margin that a holder subtracts from its lease: 1 % for clock drift, plus 2 ms for clock
+/// resolution.
 pub fn drift(lease: Duration) -> Duration {
     lease / 100 + Duration::from_millis(2)
 }

@@ -1,4 +1,4 @@
-//! Ends waits from another thread.
+//! Cancellation of blocking waits.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,8 +8,8 @@ use std::task::{Context, Poll};
 
 use crate::sync::{Wakers, lock, wake_all};
 
-/// Ends blocking waits from another thread. Clones are the same token; cancelling is final. It never affects a lock
-/// that is held.
+/// Cancels blocking waits from another thread. Clones share their state, and cancellation is permanent. Locks that are
+/// already held are unaffected.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -44,7 +44,7 @@ impl CancelToken {
         Self::default()
     }
 
-    /// Ends the waits that use this token, now and later.
+    /// Cancels all current and future waits that use this token.
     pub fn cancel(&self) {
         self.0.cancelled.store(true, Ordering::Release);
         let waiting = lock(&self.0.waiting).take();

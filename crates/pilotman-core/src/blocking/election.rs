@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use super::*;
 use crate::Leader;
 
-derefs!(Term, Leadership);
+impl_deref!(Term, Leadership);
 
 /// The blocking form of [`crate::Election`].
 ///
@@ -37,7 +37,7 @@ impl Election {
         Self { inner, cancel: None }
     }
 
-    waits!();
+    name_and_cancel_methods!();
     setters!(Election: lease(lease: Duration), pause(pause: Duration), health(check: impl Fn() -> bool + Send + Sync + 'static));
 
     /// See [`crate::Election::campaign`].
@@ -74,16 +74,18 @@ impl Election {
     /// Any error of [`crate::Election::run`], or `Cancelled` if the token is cancelled.
     pub fn run<T>(&self, value: impl Into<String> + Send, mut work: impl FnMut(Term) -> ControlFlow<T>) -> Result<T> {
         let value = value.into();
-        let mut pauses = 1;
+        let mut backoff_factor = 1;
         loop {
-            let leadership = wait(self.cancel.as_ref(), self.inner.campaign_again(&value))?;
+            let leadership = wait(self.cancel.as_ref(), self.inner.campaign_with_retries(&value))?;
             let began = leadership.clock().now();
             let done = work(Term(leadership.term(), self.clone()));
             block_on(leadership.resign_in_run());
             match done {
                 ControlFlow::Break(done) => return Ok(done),
                 ControlFlow::Continue(()) => {
-                    pauses = wait(self.cancel.as_ref(), async { Ok(self.inner.rest(began, pauses).await) })?;
+                    backoff_factor = wait(self.cancel.as_ref(), async {
+                        Ok(self.inner.pause_after_term(began, backoff_factor).await)
+                    })?;
                 }
             }
         }
@@ -124,7 +126,7 @@ impl Observer {
 pub struct Term(crate::Term, Election);
 
 impl Term {
-    /// Waits at most this long for a reason to stop the work, and returns whether there is one. Zero only checks.
+    /// Waits up to `limit`, and returns `true` as soon as the work must stop. A zero `limit` checks without waiting.
     ///
     /// The work must stop when the lock is lost or about to be, the [health check](Election::health) fails, or the
     /// token of [`Election::with_cancel`] is cancelled.

@@ -2,10 +2,10 @@
 
 use super::*;
 
-derefs!(Guard, FencedGuard, UpgradeableGuard, MultiGuard);
+impl_deref!(Guard, FencedGuard, UpgradeableGuard, MultiGuard);
 
 /// Generates the release and loss methods of a guard.
-macro_rules! ends {
+macro_rules! guard_methods {
     () => {
         /// Releases the lock, and returns whether it was held until now; see [`crate::Guard::release`].
         pub fn release(self) -> Result<Release> {
@@ -44,7 +44,7 @@ macro_rules! ends {
 pub struct Guard(pub(super) crate::Guard);
 
 impl Guard {
-    ends!();
+    guard_methods!();
 }
 
 /// The blocking form of [`crate::FencedGuard`], to which it dereferences.
@@ -53,7 +53,7 @@ impl Guard {
 pub struct FencedGuard(pub(super) crate::FencedGuard);
 
 impl FencedGuard {
-    ends!();
+    guard_methods!();
 }
 
 /// The blocking form of [`crate::UpgradeableGuard`], to which it dereferences.
@@ -77,7 +77,7 @@ impl UpgradeableGuard {
         block_on(self.0.try_upgrade_for(limit))
     }
 
-    ends!();
+    guard_methods!();
 }
 
 /// The blocking form of [`crate::MultiGuard`], to which it dereferences.

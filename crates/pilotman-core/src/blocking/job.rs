@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
 use super::*;
-use crate::primitives::{Begun, JobReturn};
+use crate::primitives::{BeginOutcome, JobReturn};
 use crate::{JobOutcome, LastRun, Lost};
 
 /// The blocking form of [`crate::Job`].
@@ -47,12 +47,12 @@ impl Job {
         R: JobReturn,
     {
         let (guard, run) = match wait(self.cancel.as_ref(), self.inner.begin())? {
-            Begun::Skipped(outcome) => return Ok(outcome),
-            Begun::Running(guard, run) => (guard, run),
+            BeginOutcome::Skipped(outcome) => return Ok(outcome),
+            BeginOutcome::Running(guard, run) => (guard, run),
         };
-        let stop = Stop::new(&guard.held(), self.inner.at_most);
+        let stop = JobWatchdog::new(&guard.held(), self.inner.at_most);
         let done = work(guard.held(), stop.token.clone()).into_result();
-        let overran = stop.is_over();
+        let overran = stop.has_timed_out();
         drop(stop);
         guard.ensure_held()?;
         let outcome = match done {
@@ -93,49 +93,49 @@ impl JobRun {
 }
 
 /// Cancels a token when a job times out or loses its lock.
-struct Stop {
+struct JobWatchdog {
     token: CancelToken,
     held: Held,
-    ends: Time,
+    deadline: Time,
     alarm: Option<crate::clock::Alarm>,
     /// Keeps the waker registered with the hold.
     _lost: Lost,
 }
 
-struct Cancel {
+struct CancelWaker {
     token: CancelToken,
     held: Held,
-    ends: Time,
+    deadline: Time,
 }
 
-impl Wake for Cancel {
+impl Wake for CancelWaker {
     fn wake(self: Arc<Self>) {
-        if self.held.clock().now() >= self.ends || self.held.ensure_held().is_err() {
+        if self.held.clock().now() >= self.deadline || self.held.ensure_held().is_err() {
             self.token.cancel();
         }
     }
 }
 
-impl Stop {
+impl JobWatchdog {
     fn new(held: &Held, at_most: Option<Duration>) -> Self {
         let clock = held.clock();
-        let ends = at_most.map_or(Time::NEVER, |limit| clock.now().after(limit));
+        let deadline = at_most.map_or(Time::NEVER, |limit| clock.now().after(limit));
         let token = CancelToken::new();
-        let waker = Waker::from(Arc::new(Cancel { token: token.clone(), held: held.clone(), ends }));
+        let waker = Waker::from(Arc::new(CancelWaker { token: token.clone(), held: held.clone(), deadline }));
         let mut lost = held.lost();
         if Pin::new(&mut lost).poll(&mut Context::from_waker(&waker)).is_ready() {
             token.cancel();
         }
-        let alarm = (ends != Time::NEVER).then(|| clock.arm(ends, waker));
-        Self { token, held: held.clone(), ends, alarm, _lost: lost }
+        let alarm = (deadline != Time::NEVER).then(|| clock.arm(deadline, waker));
+        Self { token, held: held.clone(), deadline, alarm, _lost: lost }
     }
 
-    fn is_over(&self) -> bool {
-        self.held.clock().now() >= self.ends
+    fn has_timed_out(&self) -> bool {
+        self.held.clock().now() >= self.deadline
     }
 }
 
-impl Drop for Stop {
+impl Drop for JobWatchdog {
     fn drop(&mut self) {
         if let Some(alarm) = self.alarm.take() {
             self.held.clock().disarm(alarm);

@@ -1,4 +1,4 @@
-//! An acquire, from the call to the hold. Its future can be dropped at any point and leaves nothing behind.
+//! The caller's side of an acquire. The future can be dropped at any point without leaking a hold.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -16,7 +16,7 @@ use super::queue::Queue;
 use super::request::Answer;
 use super::select::within;
 use super::time_limit::{GRACE, TimeLimit};
-use super::{LockQueue, Ownership, acquire_task, closed_meanwhile};
+use super::{LockQueue, Ownership, acquire_task, closed_during_wait};
 use crate::backend::{DirectBackend, LocalBackend, Outcome, operation_limit};
 use crate::clock::Time;
 use crate::metrics::Stopwatch;
@@ -63,7 +63,7 @@ impl LockQueue {
         // Check up front: an abandoned attempt can block our request and still be gone when the reply arrives.
         let has_strays = wait == Wait::No && self.open_attempts() > 0;
         let mut answer = self.acquire_uncounted(wait).await;
-        if wait == Wait::No && matches!(answer, Ok(None)) && self.is_in_its_own_way(has_strays) {
+        if wait == Wait::No && matches!(answer, Ok(None)) && self.may_be_blocked_by_stray(has_strays) {
             let again = async {
                 within(&self.engine.clock, operation_limit(self.spec.lease), self.attempts_settled()).await;
                 self.acquire_uncounted(wait).await
@@ -78,46 +78,46 @@ impl LockQueue {
         let engine = &*self.engine;
         engine.check_open()?;
         // Hold ids must be unguessable, because the id is enough to release a hold.
-        self.engine.random.check().map_err(|error| self.about(error))?;
+        self.engine.random.check().map_err(|error| self.add_context(error))?;
         let started = if matches!(wait, Wait::For(_)) { self.engine.clock.now() } else { Time::ZERO };
         // Box the optional paths to keep this future small: it is moved several times.
         let first = match engine.route() {
             Route::Local(local) => self.attempt_locally(local, wait)?,
             Route::Direct(direct) => Box::pin(self.attempt_directly(direct, wait, started)).await?,
             Route::IoThread => {
-                engine.check_system().map_err(|error| self.about(error))?;
+                engine.check_system().map_err(|error| self.add_context(error))?;
                 FirstAttempt::NotMade(None)
             }
         };
-        let (place, is_contended) = match first {
+        let (reserved_ticket, is_contended) = match first {
             FirstAttempt::Acquired(mut ownership) => {
                 ownership.received();
                 return Ok(Some(ownership));
             }
             FirstAttempt::Contended(_) if wait == Wait::No => return Ok(None),
-            FirstAttempt::Contended(place) => (place, true),
-            FirstAttempt::NotMade(place) => (place, false),
+            FirstAttempt::Contended(reserved_ticket) => (reserved_ticket, true),
+            FirstAttempt::NotMade(reserved_ticket) => (reserved_ticket, false),
             // Join the queue and let the acquire task decide how long to tolerate the outage. A local backend would
             // just repeat the same call, so it only queues if the options ask for retries.
             FirstAttempt::Failed(error, open)
-                if wait != Wait::No && (self.waits_out(&error) || error.is_outage() && !engine.is_local) =>
+                if wait != Wait::No && (self.should_retry(&error) || error.is_outage() && !engine.is_local) =>
             {
-                let place = open.and_then(|open| match error.has_no_effect() {
-                    true => open.settled(),
+                let reserved_ticket = open.and_then(|open| match error.has_no_effect() {
+                    true => open.disarm(),
                     // Dropping the guard abandons the attempt in the background.
-                    false => open.place(),
+                    false => open.reserved_ticket(),
                 });
                 self.note_failure(error);
-                (place, false)
+                (reserved_ticket, false)
             }
             FirstAttempt::Failed(error, open) => {
                 if let Some(open) = open {
-                    let rest = match wait {
+                    let time_left = match wait {
                         Wait::For(limit) => started.after(limit).since(engine.clock.now()),
                         Wait::No | Wait::Forever => Duration::MAX,
                     };
                     // If this times out, the cleanup continues in the background.
-                    Box::pin(within(&engine.clock, rest, open.abandon_from_caller(&error))).await;
+                    Box::pin(within(&engine.clock, time_left, open.abandon_from_caller(&error))).await;
                 }
                 return Err(error);
             }
@@ -131,7 +131,9 @@ impl LockQueue {
         let waited = async {
             let mut acquired = match wait {
                 Wait::No => self.attempt_on_io().await?,
-                Wait::For(_) | Wait::Forever => Queued::new(self, wait, started, place, is_contended)?.await?,
+                Wait::For(_) | Wait::Forever => {
+                    Queued::new(self, wait, started, reserved_ticket, is_contended)?.await?
+                }
             };
             acquired.iter_mut().for_each(Ownership::received);
             Ok(acquired)
@@ -149,7 +151,7 @@ impl LockQueue {
     fn attempt_locally(self: &Arc<Self>, local: &dyn LocalBackend, wait: Wait) -> Result<FirstAttempt> {
         let engine = &*self.engine;
         if self.spec.lease.is_some() || self.spec.options.hold_at_most.is_some() {
-            engine.check_system().map_err(|error| self.about(error))?;
+            engine.check_system().map_err(|error| self.add_context(error))?;
         }
         let yields = wait != Wait::No && self.yields_until(&*engine.clock).is_some();
         let mut reserved = if yields { None } else { self.queue().reserve() };
@@ -174,8 +176,8 @@ impl LockQueue {
                 Ok(FirstAttempt::Contended(reserved))
             }
             Err(error) => {
-                let open = AttemptGuard::of(self, attempt, reserved);
-                Ok(FirstAttempt::Failed(self.about(error), Some(open)))
+                let open = AttemptGuard::from_attempt(self, attempt, reserved);
+                Ok(FirstAttempt::Failed(self.add_context(error), Some(open)))
             }
         }
     }
@@ -188,13 +190,13 @@ impl LockQueue {
         started: Time,
     ) -> Result<FirstAttempt> {
         let engine = &*self.engine;
-        engine.check_system().map_err(|error| self.about(error))?;
+        engine.check_system().map_err(|error| self.add_context(error))?;
         loop {
             if wait != Wait::No && self.yields_until(&*engine.clock).is_some() {
                 return Ok(FirstAttempt::NotMade(None));
             }
             let Some(open) = AttemptGuard::reserve(self) else { return Ok(FirstAttempt::NotMade(None)) };
-            let (attempt, sent, place) = (open.get().clone(), open.sent(), open.place());
+            let (attempt, sent, reserved_ticket) = (open.get().clone(), open.sent(), open.reserved_ticket());
             let limit = match wait {
                 // A retry only gets the remaining time.
                 Wait::For(wait) => operation_limit(self.spec.lease).min(started.after(wait).since(sent) + GRACE),
@@ -209,20 +211,20 @@ impl LockQueue {
                 Answer::Received(open, Ok(Some(Outcome::Granted(grant)))) => {
                     match self.grant(open.granted()?, grant, sent) {
                         // The backend replied in time, so this process must have stalled for a whole lease.
-                        Err(error) if error.is_retryable() => Ok(FirstAttempt::NotMade(place)),
+                        Err(error) if error.is_retryable() => Ok(FirstAttempt::NotMade(reserved_ticket)),
                         taken => taken.map(FirstAttempt::Acquired),
                     }
                 }
                 Answer::Received(open, Ok(Some(Outcome::Contended { .. }))) => {
                     self.note_contended();
-                    Ok(FirstAttempt::Contended(open.settled()))
+                    Ok(FirstAttempt::Contended(open.disarm()))
                 }
-                Answer::Received(open, Ok(None)) => Ok(FirstAttempt::NotMade(open.settled())),
-                Answer::Received(open, Err(error)) => Ok(FirstAttempt::Failed(self.about(error), Some(open))),
-                Answer::None | Answer::Missed if engine.is_closed() => Err(self.about(closed_meanwhile())),
-                Answer::None if wait == Wait::No => Ok(FirstAttempt::Failed(self.about(no_answer(limit)), None)),
+                Answer::Received(open, Ok(None)) => Ok(FirstAttempt::NotMade(open.disarm())),
+                Answer::Received(open, Err(error)) => Ok(FirstAttempt::Failed(self.add_context(error), Some(open))),
+                Answer::None | Answer::Missed if engine.is_closed() => Err(self.add_context(closed_during_wait())),
+                Answer::None if wait == Wait::No => Ok(FirstAttempt::Failed(self.add_context(no_answer(limit)), None)),
                 // The acquire task may find a working connection.
-                Answer::None => Ok(FirstAttempt::NotMade(place)),
+                Answer::None => Ok(FirstAttempt::NotMade(reserved_ticket)),
                 // The future was polled too late, and its attempt has already been abandoned.
                 Answer::Missed if matches!(engine.route(), Route::Direct(_)) => continue,
                 Answer::Missed => Ok(FirstAttempt::NotMade(None)),
@@ -242,11 +244,11 @@ impl LockQueue {
             // Another task is acquiring right now. That doesn't prove contention: the backend may be down.
             let lock_queue = self.clone();
             self.engine.spawn(async move {
-                let answer = acquire_task::attempt_behind(&lock_queue).await;
+                let answer = acquire_task::attempt_behind_waiters(&lock_queue).await;
                 waiter.send(answer);
             })?;
         }
-        receiver.await.unwrap_or_else(|_| Err(self.about(runtime_ended())))
+        receiver.await.unwrap_or_else(|_| Err(self.add_context(runtime_ended())))
     }
 
     /// Fails if too few nodes voted to form a quorum.
@@ -254,7 +256,7 @@ impl LockQueue {
         let votes = self.engine.backend.refusal(&self.spec);
         match votes.filter(|votes| votes.verdict() == Verdict::NoQuorum) {
             None => Ok(()),
-            Some(votes) => Err(self.about(
+            Some(votes) => Err(self.add_context(
                 Error::new(ErrorKind::NoQuorum, "too few nodes voted before the timeout")
                     .with_advice("check the nodes that failed, or wait longer for quarantined nodes")
                     .with_votes(votes),
@@ -293,19 +295,19 @@ impl Queued {
         lock_queue: &Arc<LockQueue>,
         wait: Wait,
         started: Time,
-        place: Option<u64>,
+        reserved_ticket: Option<u64>,
         is_contended: bool,
     ) -> Result<Self> {
         let engine = &lock_queue.engine;
-        engine.check_system().map_err(|error| lock_queue.about(error))?;
+        engine.check_system().map_err(|error| lock_queue.add_context(error))?;
         let limit = TimeLimit::new(lock_queue, wait, started, is_contended);
         let since = Stopwatch::start(&*engine.clock);
         let (answer, receiver) = oneshot::channel();
         let waiter = Waiter { answer, since: engine.clock.now() };
         let (ticket, length, task) = {
             let mut queue = lock_queue.queue();
-            let (ticket, task) = match place {
-                Some(place) => (place, queue.put_back((place, waiter))),
+            let (ticket, task) = match reserved_ticket {
+                Some(reserved_ticket) => (reserved_ticket, queue.put_back((reserved_ticket, waiter))),
                 None => queue.push(waiter),
             };
             (ticket, queue.len(), task)
@@ -317,7 +319,7 @@ impl Queued {
         }
         // If `close` ran between the first check and the push, nothing else would wake this waiter.
         if let Err(closed) = engine.check_open() {
-            lock_queue.refuse(&closed);
+            lock_queue.fail_all_waiters(&closed);
         }
         lock_queue.apply(task);
         Ok(Self { lock_queue: lock_queue.clone(), ticket: Some(ticket), receiver, limit, since })
@@ -339,7 +341,7 @@ impl Future for Queued {
         let this = &mut *self;
         if let Poll::Ready(answer) = Pin::new(&mut this.receiver).poll(cx) {
             this.leave();
-            return Poll::Ready(answer.unwrap_or_else(|_| Err(this.lock_queue.about(runtime_ended()))));
+            return Poll::Ready(answer.unwrap_or_else(|_| Err(this.lock_queue.add_context(runtime_ended()))));
         }
         let contended = std::task::ready!(this.limit.poll(&this.lock_queue, cx));
         this.leave();

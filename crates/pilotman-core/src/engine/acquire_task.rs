@@ -28,19 +28,19 @@ pub(super) fn start(lock_queue: &Arc<LockQueue>) {
         AcquireTask { _pending: lock_queue.engine.releaser.begin(), lock_queue: lock_queue.clone(), ended: false };
     if let Err(error) = lock_queue.engine.spawn(task.run()) {
         lock_queue.queue().task_died();
-        lock_queue.refuse(&error);
+        lock_queue.fail_all_waiters(&error);
     }
 }
 
 /// Makes one attempt on the I/O thread for a caller that does not wait.
 pub(super) async fn attempt_once(mut open: AttemptGuard, waiter: Waiter) {
     let lock_queue = open.lock_queue().clone();
-    let answer = match open.ask().await {
+    let answer = match open.try_once().await {
         Ok((Outcome::Granted(grant), sent)) => {
             open.granted().and_then(|attempt| lock_queue.grant(attempt, grant, sent).map(Some))
         }
         Ok((Outcome::Contended { .. }, _)) => {
-            open.settled();
+            open.disarm();
             Ok(None)
         }
         Err(error) => {
@@ -51,14 +51,14 @@ pub(super) async fn attempt_once(mut open: AttemptGuard, waiter: Waiter) {
     waiter.send(answer);
 }
 
-/// Makes one extra attempt while other tasks are already waiting. A grant goes to the first waiter. The caller gets it
-/// if the queue is empty or the waiters are leaving the lock free.
-pub(super) async fn attempt_behind(lock_queue: &Arc<LockQueue>) -> Result<Option<Ownership>> {
+/// Makes one extra attempt while other tasks are already waiting. A grant normally goes to the first waiter. It is
+/// returned to the caller only if the queue is empty or the lock is in a free turn.
+pub(super) async fn attempt_behind_waiters(lock_queue: &Arc<LockQueue>) -> Result<Option<Ownership>> {
     let mut attempt = AttemptGuard::new(lock_queue, false);
-    let (grant, sent) = match attempt.ask().await {
+    let (grant, sent) = match attempt.try_once().await {
         Ok((Outcome::Granted(grant), sent)) => (grant, sent),
         Ok((Outcome::Contended { .. }, _)) => {
-            attempt.settled();
+            attempt.disarm();
             return Ok(None);
         }
         Err(error) => {
@@ -124,7 +124,7 @@ impl AcquireTask {
             match round {
                 Ok(Round::Granted(grant, sent)) => match attempt.granted() {
                     Ok(attempt) => self.deliver(attempt, grant, sent),
-                    Err(error) => self.lock_queue.refuse(&error),
+                    Err(error) => self.lock_queue.fail_all_waiters(&error),
                 },
                 Ok(Round::Unwanted) => {}
                 Err(error) => {
@@ -133,7 +133,7 @@ impl AcquireTask {
                     if now.since(round_began) >= ESTABLISHED_AFTER && self.lock_queue.is_contended_since(began) {
                         retry_until = now.after(SHORT_OUTAGE);
                     }
-                    let until = if self.lock_queue.waits_out(&error) { Time::NEVER } else { retry_until };
+                    let until = if self.lock_queue.should_retry(&error) { Time::NEVER } else { retry_until };
                     match error.is_outage() && now < until {
                         true => self.wait_out_outage(attempt, until, &mut pause).await,
                         false => self.fail(attempt, &error, round_began).await,
@@ -154,11 +154,11 @@ impl AcquireTask {
             if !self.wanted() {
                 return;
             }
-            match attempt_behind(lock_queue).await {
+            match attempt_behind_waiters(lock_queue).await {
                 // A hold is only returned if no waiter took it. Dropping it releases it.
                 Ok(unwanted) => return drop(unwanted),
                 Err(error) if error.is_outage() && clock.now() < until => lock_queue.note_failure(error),
-                Err(error) => return lock_queue.refuse(&error),
+                Err(error) => return lock_queue.fail_all_waiters(&error),
             }
         }
     }
@@ -217,7 +217,7 @@ impl AcquireTask {
         let mut is_logged = engine.is_local;
         let mut pause = MIN_POLL_INTERVAL;
         loop {
-            let retry_after = match attempt.ask().await? {
+            let retry_after = match attempt.try_once().await? {
                 (Outcome::Granted(grant), sent) => return Ok(Round::Granted(grant, sent)),
                 (Outcome::Contended { retry_after }, _) => retry_after,
             };
@@ -264,7 +264,7 @@ impl AcquireTask {
             return Ok(None);
         }
         let engine = &self.lock_queue.engine;
-        engine.bounded(&attempt.spec, engine.backend.watch(attempt)).await.map(Some)
+        engine.with_timeout(&attempt.spec, engine.backend.watch(attempt)).await.map(Some)
     }
 
     fn next_pause(&self, last: Duration) -> Duration {
@@ -281,7 +281,7 @@ impl Drop for AcquireTask {
             } else {
                 Error::new(ErrorKind::Closed, "the runtime that drives the backend has ended")
             };
-            self.lock_queue.refuse(&error);
+            self.lock_queue.fail_all_waiters(&error);
         }
     }
 }

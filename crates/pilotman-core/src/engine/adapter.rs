@@ -9,7 +9,7 @@ use crate::backend::{
 };
 use crate::{Error, ErrorKind, Result};
 
-/// Where the attempts and releases of callers run.
+/// Where a caller's attempts and releases run.
 pub(super) enum Route<'a> {
     /// As system calls on the caller's thread.
     Local(&'a dyn LocalBackend),
@@ -32,11 +32,11 @@ impl Engine {
     pub(super) async fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
         match self.backend.local() {
             Some(local) => catch_panic(|| local.try_acquire(attempt)),
-            None => self.bounded(&attempt.spec, self.backend.try_acquire(attempt)).await,
+            None => self.with_timeout(&attempt.spec, self.backend.try_acquire(attempt)).await,
         }
     }
 
-    /// Releases a hold on this thread. `None`: the release needs a request.
+    /// Releases a hold on this thread. Returns `None` if the backend isn't local.
     pub(super) fn release_now(&self, holding: &Holding) -> Option<Result<Released>> {
         self.backend.local().map(|local| catch_panic(|| local.release(holding)))
     }
@@ -52,11 +52,11 @@ impl Engine {
             return Ok(());
         }
         let (engine, holding) = (self.clone(), holding.clone());
-        self.spawn(async move { then(engine.bounded(&holding.attempt.spec, engine.backend.mint(&holding)).await) })
+        self.spawn(async move { then(engine.with_timeout(&holding.attempt.spec, engine.backend.mint(&holding)).await) })
     }
 
-    /// Runs an administrative call. A local backend runs it here, so it needs no I/O thread.
-    pub(crate) async fn ask<T: Send + 'static>(
+    /// Runs an administrative call: inline for a local backend, and on the I/O thread otherwise.
+    pub(crate) async fn call_backend<T: Send + 'static>(
         &self,
         call: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
@@ -65,18 +65,22 @@ impl Engine {
     }
 
     /// Runs a request with the operation timeout.
-    pub(super) async fn bounded<T>(&self, spec: &Spec, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
+    pub(super) async fn with_timeout<T>(
+        &self,
+        spec: &Spec,
+        request: impl Future<Output = Result<T>> + Send,
+    ) -> Result<T> {
         let limit = operation_limit(spec.lease);
         within(&self.clock, limit, request).await.unwrap_or_else(|| Err(no_answer(limit)))
     }
 }
 
-/// Returns whether the backend consists of system calls.
+/// Returns whether the backend needs only local system calls.
 pub(super) fn is_local(backend: &dyn Backend) -> bool {
     backend.local().is_some()
 }
 
-/// Turns a panic of the backend into an error, so that the lock queue stays consistent.
+/// Converts a backend panic into an error, so that the lock queue stays consistent.
 pub(super) fn catch_panic<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(call))
         .unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the backend panicked")))

@@ -21,27 +21,27 @@ pub(super) struct AttemptGuard {
     /// The queue ticket, if the attempt holds a reservation in the local queue.
     reserved: Option<u64>,
     /// Present while the attempt may block other attempts of this process.
-    in_the_way: Option<Pending>,
+    open_attempt: Option<Pending>,
     _pending: Pending,
 }
 
 impl AttemptGuard {
     pub(super) fn new(lock_queue: &Arc<LockQueue>, waits: bool) -> Self {
-        Self::of(lock_queue, lock_queue.engine.attempt(lock_queue, waits), None)
+        Self::from_attempt(lock_queue, lock_queue.engine.attempt(lock_queue, waits), None)
     }
 
     /// Starts an attempt with a reservation. Returns `None` if another task is ahead.
     pub(super) fn reserve(lock_queue: &Arc<LockQueue>) -> Option<Self> {
         let reserved = lock_queue.queue().reserve()?;
-        Some(Self::of(lock_queue, lock_queue.engine.attempt(lock_queue, false), Some(reserved)))
+        Some(Self::from_attempt(lock_queue, lock_queue.engine.attempt(lock_queue, false), Some(reserved)))
     }
 
-    pub(super) fn of(lock_queue: &Arc<LockQueue>, attempt: Attempt, reserved: Option<u64>) -> Self {
+    pub(super) fn from_attempt(lock_queue: &Arc<LockQueue>, attempt: Attempt, reserved: Option<u64>) -> Self {
         Self {
             attempt: Some(attempt),
             sent: lock_queue.engine.clock.now(),
             reserved,
-            in_the_way: Some(lock_queue.begin_attempt()),
+            open_attempt: Some(lock_queue.begin_attempt()),
             _pending: lock_queue.engine.releaser.begin(),
             lock_queue: lock_queue.clone(),
         }
@@ -63,7 +63,7 @@ impl AttemptGuard {
     }
 
     /// Returns the queue ticket, if any.
-    pub(super) fn place(&self) -> Option<u64> {
+    pub(super) fn reserved_ticket(&self) -> Option<u64> {
         self.reserved
     }
 
@@ -74,7 +74,7 @@ impl AttemptGuard {
     }
 
     /// Disarms the guard of an attempt that is known to have had no effect. Returns its queue ticket, if any.
-    pub(super) fn settled(mut self) -> Option<u64> {
+    pub(super) fn disarm(mut self) -> Option<u64> {
         self.attempt = None;
         self.reserved
     }
@@ -85,18 +85,18 @@ impl AttemptGuard {
     }
 
     /// Tries to acquire the lock within the operation timeout. Returns the outcome and when the request was sent.
-    pub(super) async fn ask(&mut self) -> Result<(Outcome, Time)> {
+    pub(super) async fn try_once(&mut self) -> Result<(Outcome, Time)> {
         let lock_queue = self.lock_queue.clone();
         let engine = &lock_queue.engine;
         if let Some(ready) = engine.backend.ready() {
-            ready.await.map_err(|error| lock_queue.about(error))?;
+            ready.await.map_err(|error| lock_queue.add_context(error))?;
         }
         self.sent = engine.clock.now();
         let outcome = engine.try_acquire(self.get()).await;
         if let Ok(Outcome::Contended { .. }) = outcome {
             lock_queue.note_contended();
         }
-        outcome.map(|outcome| (outcome, self.sent)).map_err(|error| lock_queue.about(error))
+        outcome.map(|outcome| (outcome, self.sent)).map_err(|error| lock_queue.add_context(error))
     }
 
     /// Releases anything that a failed attempt may have acquired. This runs before the caller sees the error, so a
@@ -108,10 +108,10 @@ impl AttemptGuard {
             return;
         }
         let engine = &self.lock_queue.engine;
-        let rest = operation_limit(self.lock_queue.spec.lease).saturating_sub(engine.clock.now().since(self.sent));
-        if rest > Duration::ZERO {
+        let time_left = operation_limit(self.lock_queue.spec.lease).saturating_sub(engine.clock.now().since(self.sent));
+        if time_left > Duration::ZERO {
             let attempts = std::slice::from_ref(self.get());
-            let abandoned = within(&engine.clock, rest, engine.backend.abandon(attempts)).await;
+            let abandoned = within(&engine.clock, time_left, engine.backend.abandon(attempts)).await;
             if abandoned.is_some_and(|answers| answers.first().is_some_and(Result::is_ok)) {
                 self.attempt = None;
             }
@@ -121,7 +121,7 @@ impl AttemptGuard {
     /// Runs [`Self::abandon`] on the I/O thread, so that any executor can await it.
     pub(super) async fn abandon_from_caller(self, error: &Error) {
         if error.has_no_effect() {
-            self.settled();
+            self.disarm();
             return;
         }
         let (engine, error) = (self.lock_queue.engine.clone(), error.clone());
@@ -139,14 +139,14 @@ impl Drop for AttemptGuard {
     fn drop(&mut self) {
         if self.lock_queue.engine.is_forked() {
             // The attempt and its resources belong to the parent process.
-            std::mem::forget((self.lock_queue.clone(), self.attempt.take(), self.in_the_way.take()));
+            std::mem::forget((self.lock_queue.clone(), self.attempt.take(), self.open_attempt.take()));
             return;
         }
-        if let (Some(attempt), Some(in_the_way)) = (self.attempt.take(), self.in_the_way.take()) {
+        if let (Some(attempt), Some(open_attempt)) = (self.attempt.take(), self.open_attempt.take()) {
             let releaser = &self.lock_queue.engine.releaser;
             releaser.abandon(Stray {
                 attempt,
-                _lock_queue: (self.lock_queue.clone(), in_the_way),
+                _lock_queue: (self.lock_queue.clone(), open_attempt),
                 _pending: releaser.begin(),
             });
         }

@@ -73,15 +73,15 @@ impl LockQueue {
         was_contended
     }
 
-    /// Whether holds of this process keep the lock from being acquired.
+    /// Returns whether this process's own holds block the lock.
     pub(super) fn is_held_here(&self) -> bool {
         let limit = self.spec.target.primitive.limit();
         limit.is_some_and(|limit| self.contention.live_holds.load(Ordering::Acquire) >= limit)
-            || self.engine.has_obstacle(&self.spec.target)
+            || self.engine.has_conflicting_hold(&self.spec.target)
     }
 
     /// Returns whether the options ask waiters to retry after this error until their timeout.
-    pub(crate) fn waits_out(&self, error: &Error) -> bool {
+    pub(crate) fn should_retry(&self, error: &Error) -> bool {
         self.spec.options.retry_unreachable && error.is_outage()
     }
 
@@ -96,7 +96,7 @@ impl LockQueue {
         let spawned = self.engine.spawn(async move {
             let lock_queue = &probe.0;
             let asked = lock_queue.engine.clock.now();
-            match acquire_task::attempt_behind(lock_queue).await {
+            match acquire_task::attempt_behind_waiters(lock_queue).await {
                 Ok(None) if lock_queue.was_contended_since(asked) => lock_queue.log_waiting(),
                 // A hold is only returned if no waiter took it. Dropping it releases it.
                 Ok(unwanted) => drop(unwanted),
@@ -104,7 +104,7 @@ impl LockQueue {
             }
         });
         if let Err(error) = spawned {
-            self.note_failure(self.about(error));
+            self.note_failure(self.add_context(error));
         }
     }
 
@@ -116,7 +116,7 @@ impl LockQueue {
     pub(super) fn no_answer(&self, since: Time, limit: Duration) -> Error {
         match &*lock(&self.contention.failure) {
             Some((at, error)) if *at >= since => error.clone(),
-            _ => self.about(
+            _ => self.add_context(
                 Error::unavailable(format!("the backend gave no answer within {limit:?}"))
                     .with_advice("check that it runs and can be reached, or wait longer"),
             ),
@@ -124,7 +124,7 @@ impl LockQueue {
     }
 }
 
-/// An attempt in the backend's queue, whose reports reach the lock queue.
+/// Links an attempt in the backend's queue to the lock queue that receives its contention reports.
 pub(super) struct Enqueued {
     lock_queue: Weak<LockQueue>,
     /// Whether the backend has already reported contention.
@@ -132,18 +132,22 @@ pub(super) struct Enqueued {
 }
 
 /// Forwards the backend's reports about an attempt to its lock queue until dropped.
-pub(super) struct Reports<'a>(&'a Engine, AttemptId);
+pub(super) struct ContentionSubscription<'a>(&'a Engine, AttemptId);
 
-impl Drop for Reports<'_> {
+impl Drop for ContentionSubscription<'_> {
     fn drop(&mut self) {
         lock(&self.0.enqueued).remove(&self.1);
     }
 }
 
 impl Engine {
-    pub(super) fn report_contention_to(&self, lock_queue: &Arc<LockQueue>, id: AttemptId) -> Reports<'_> {
+    pub(super) fn report_contention_to(
+        &self,
+        lock_queue: &Arc<LockQueue>,
+        id: AttemptId,
+    ) -> ContentionSubscription<'_> {
         lock(&self.enqueued).insert(id, Enqueued { lock_queue: Arc::downgrade(lock_queue), is_contended: false });
-        Reports(self, id)
+        ContentionSubscription(self, id)
     }
 
     /// Handles the backend's report that an enqueued attempt found the lock taken.
@@ -170,8 +174,8 @@ impl Drop for ProbeGuard {
 }
 
 impl Engine {
-    /// Whether live holds of this process, with whatever options, keep this target from being acquired.
-    fn has_obstacle(&self, target: &Target) -> bool {
+    /// Returns whether this process's live holds block `target`, regardless of their options.
+    fn has_conflicting_hold(&self, target: &Target) -> bool {
         let lock_queues =
             self.registry.in_use(|held| held.name == target.name && excludes(held.primitive, target.primitive));
         let holds: u32 =

@@ -1,4 +1,4 @@
-//! Turns a grant of the backend into a hold, and registers its deadline and its renewal.
+//! Turns a backend's grant into a hold, and schedules its expiry and renewal.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -20,18 +20,20 @@ impl LockQueue {
         let deadline = lease.map_or(Time::NEVER, |lease| start.after(lease).before(drift(lease)));
         let hold = Arc::new(Hold::new(self.clone(), Holding { attempt, state: grant.state }, deadline, needs_token));
         self.hold_began();
-        if engine.reports() {
-            engine.report_to(&hold);
+        if engine.always_sends_events() {
+            engine.subscribe(&hold);
         }
         // From here on, an early return releases the hold.
         let ownership = Ownership::first(hold, grant.token, Stopwatch::start(&*engine.clock));
         if grant.token.is_none() && needs_token {
-            return Err(self.about(Error::new(ErrorKind::Internal, "the backend granted a hold without its token")));
+            return Err(
+                self.add_context(Error::new(ErrorKind::Internal, "the backend granted a hold without its token"))
+            );
         }
         if let Some(lease) = lease {
             if engine.clock.now() >= deadline {
                 let error = Error::unavailable("the backend took longer to grant the lock than the lease lasts");
-                return Err(self.about(error.with_advice("ask for a longer lease")));
+                return Err(self.add_context(error.with_advice("ask for a longer lease")));
             }
             let hold = ownership.hold();
             let timed: Weak<Hold> = Arc::downgrade(hold);
@@ -42,14 +44,14 @@ impl LockQueue {
         Ok(ownership)
     }
 
-    /// Stops the deadline, the renewals and the backend's reports of a hold that has ended.
+    /// Cancels the deadline, renewals and event subscription of a hold that has ended.
     pub(super) fn unregister(&self, hold: &Hold) {
         if self.spec.lease.is_some() {
             self.engine.deadlines.forget(hold.id());
             self.engine.renewer.forget(hold);
         }
-        if self.engine.reports() || hold.observed.load(Ordering::Acquire) {
-            self.engine.forget_report(hold);
+        if self.engine.always_sends_events() || hold.observed.load(Ordering::Acquire) {
+            self.engine.unsubscribe(hold);
         }
     }
 }

@@ -28,7 +28,7 @@ pub(crate) struct Hold {
     /// Each local hand-off needs a new token from the backend.
     pub(super) needs_token: bool,
     /// Rules out a hand-off, because an upgrade was requested or creating a token failed.
-    pub(super) is_unfit: AtomicBool,
+    pub(super) is_hand_off_disabled: AtomicBool,
     /// The hand-off limit was reached, so other processes are due a turn.
     pub(super) exhausted: AtomicBool,
     /// Whether the hold is currently included in the `holds` gauge.
@@ -59,7 +59,7 @@ impl Hold {
             renewals: AtomicU64::new(0),
             observed: AtomicBool::new(false),
             needs_token,
-            is_unfit: AtomicBool::new(false),
+            is_hand_off_disabled: AtomicBool::new(false),
             exhausted: AtomicBool::new(false),
             counted: AtomicBool::new(false),
             status: Mutex::default(),
@@ -183,7 +183,7 @@ impl Hold {
             status.wakers.take()
         };
         self.lock_queue.hold_ended();
-        self.no_longer_counted();
+        self.remove_from_gauge();
         self.lock_queue.labels.lost(reason.as_str());
         tracing::warn!(
             lock.name = self.lock_queue.spec.target.name.as_str(),
@@ -206,10 +206,10 @@ impl Hold {
     ) -> Poll<LossReason> {
         let current = |hold: &Self| hold.epoch.load(Ordering::Acquire) == epoch;
         if current(self) && self.is_live() && !self.observed.swap(true, Ordering::AcqRel) {
-            self.lock_queue.engine.report_to(self);
+            self.lock_queue.engine.subscribe(self);
             self.lock_queue.engine.backend.observe(&self.holding);
             if !self.is_live() {
-                self.lock_queue.engine.forget_report(self);
+                self.lock_queue.engine.unsubscribe(self);
             }
         }
         self.expire_if_due();
@@ -233,11 +233,11 @@ impl Hold {
     }
 
     /// Excludes the hold from local hand-offs.
-    pub(crate) fn set_unfit(&self) {
-        self.is_unfit.store(true, Ordering::Release);
+    pub(crate) fn disable_hand_off(&self) {
+        self.is_hand_off_disabled.store(true, Ordering::Release);
     }
 
-    pub(super) fn no_longer_counted(&self) {
+    pub(super) fn remove_from_gauge(&self) {
         if self.counted.swap(false, Ordering::AcqRel) {
             self.lock_queue.labels.holds(-1.0);
         }

@@ -8,7 +8,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::contention::Contention;
 use super::queue::{Queue, TaskAction};
-use super::under_way::{Pending, UnderWay};
+use super::under_way::{Pending, WaitGroup};
 use super::{Engine, Ownership, acquire_task};
 use crate::backend::Spec;
 use crate::clock::{Clock, Time};
@@ -45,7 +45,7 @@ pub(crate) struct LockQueue {
     /// The [`Time`] until which this process yields to others, or zero if it isn't yielding.
     yield_until: AtomicU64,
     /// Counts attempts that are in flight or still being abandoned.
-    attempts: OnceLock<Arc<UnderWay>>,
+    attempts: OnceLock<Arc<WaitGroup>>,
     /// Tells the acquire task that the queue has changed.
     pub(super) changed: Notify,
     pub(super) engine: Arc<Engine>,
@@ -76,7 +76,7 @@ impl LockQueue {
         self.apply(action);
     }
 
-    /// Carries out what a change of the queue has asked for. The caller must not hold the queue's mutex.
+    /// Performs the action returned by a queue update. The caller must not hold the queue's mutex.
     pub(super) fn apply(self: &Arc<Self>, action: TaskAction) {
         if action == TaskAction::Start {
             acquire_task::start(self);
@@ -113,7 +113,7 @@ impl LockQueue {
 
     /// Returns whether the apparent holder may be one of this process's own abandoned attempts. `had_strays` says
     /// whether any attempts were open before the request.
-    pub(super) fn is_in_its_own_way(&self, had_strays: bool) -> bool {
+    pub(super) fn may_be_blocked_by_stray(&self, had_strays: bool) -> bool {
         (had_strays || self.open_attempts() > 0) && {
             let queue = self.queue();
             queue.len() == 0 && queue.out() == 0
@@ -139,12 +139,12 @@ impl LockQueue {
     }
 
     /// Adds the lock and the backend to an error.
-    pub(super) fn about(&self, error: Error) -> Error {
+    pub(super) fn add_context(&self, error: Error) -> Error {
         error.with_lock(self.spec.target.name.as_str()).with_backend(self.engine.kind)
     }
 
     /// Ends all waits with an error.
-    pub(super) fn refuse(&self, error: &Error) {
+    pub(super) fn fail_all_waiters(&self, error: &Error) {
         let waiters = self.queue().drain();
         self.changed.notify_one();
         self.answer(waiters, error);
@@ -153,7 +153,7 @@ impl LockQueue {
     /// Sends `error` to each of `waiters`.
     pub(super) fn answer(&self, waiters: Vec<Waiter>, error: &Error) {
         for waiter in waiters {
-            waiter.send(Err(self.about(error.clone())));
+            waiter.send(Err(self.add_context(error.clone())));
         }
     }
 }

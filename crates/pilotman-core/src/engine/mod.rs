@@ -5,7 +5,7 @@
 //!
 //! # An acquire
 //!
-//! 1. [`Engine::lock_queue`] finds the queue of the name in the [registry].
+//! 1. [`Engine::lock_queue`] looks up the lock's queue in the [registry].
 //! 2. [`LockQueue::acquire`] reserves the lock if no other task is ahead ([`queue::Queue::reserve`]).
 //! 3. The caller makes one attempt, on the route that the [adapter] chooses: a system call (`attempt_locally`), a
 //!    [request] in its own future (`attempt_directly`), or a task on the [I/O thread](io) (`attempt_on_io`).
@@ -82,7 +82,7 @@ pub(crate) use hold::Hold;
 pub(crate) use lock_queue::LockQueue;
 pub(crate) use ownership::Ownership;
 
-/// `close` waits this long for background releases, and as long again for the backend.
+/// The timeout for each phase of `close`: draining background releases, then closing the backend.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// The state shared by a `Locks` and all of its locks and guards.
@@ -95,10 +95,10 @@ pub(crate) struct Engine {
     runtime: Option<Handle>,
     /// The labels that identify this program as a holder.
     pub(crate) labels: Labels,
-    /// The backend consists of system calls, so it has no outages and needs no requests.
+    /// Whether the backend uses only local system calls, and so has no network outages.
     is_local: bool,
     registry: Arc<registry::Registry>,
-    /// Holds about which the backend may report, by id.
+    /// The holds that are subscribed to backend events, by id.
     reported: Mutex<HashMap<AttemptId, Weak<Hold>>>,
     /// Attempts that wait in the backend's queue.
     enqueued: Mutex<HashMap<AttemptId, contention::Enqueued>>,
@@ -111,7 +111,7 @@ pub(crate) struct Engine {
     closed: AtomicBool,
     backend_closed: AtomicBool,
     generation: u32,
-    /// The unguessable half of attempt ids, drawn with the first attempt.
+    /// The random half of all attempt ids, generated on first use.
     id_prefix: OnceLock<u64>,
     next_id: AtomicU64,
 }
@@ -164,14 +164,14 @@ impl Engine {
             return Ok(lock_queue);
         }
         let (target, options) = key;
-        let about = |error: Error| error.with_lock(target.name.as_str()).with_backend(self.kind);
+        let add_context = |error: Error| error.with_lock(target.name.as_str()).with_backend(self.kind);
         if !self.capabilities.supports(target.primitive)
             && let Some(error) = self.backend.unsupported(target.primitive)
         {
-            return Err(about(error));
+            return Err(add_context(error));
         }
-        self.capabilities.check(&target, &options).map_err(about)?;
-        let prepared = self.backend.prepare(&target, &options).map_err(about)?;
+        self.capabilities.check(&target, &options).map_err(add_context)?;
+        let prepared = self.backend.prepare(&target, &options).map_err(add_context)?;
         let lease = self.capabilities.lease.and_then(|bounds| options.lease.or(bounds.default));
         Ok(self.registry.insert(self, &Arc::new(Spec { target, options, lease, prepared })))
     }
@@ -240,16 +240,16 @@ impl Engine {
     }
 
     /// Returns whether the backend sends events for holds without a call to `observe`.
-    fn reports(&self) -> bool {
+    fn always_sends_events(&self) -> bool {
         !self.is_local || self.capabilities.lease.is_some()
     }
 
-    fn forget_report(&self, hold: &Hold) {
+    fn unsubscribe(&self, hold: &Hold) {
         lock(&self.reported).remove(&hold.id());
     }
 
     /// Subscribes the hold to the backend's events.
-    fn report_to(&self, hold: &Arc<Hold>) {
+    fn subscribe(&self, hold: &Arc<Hold>) {
         lock(&self.reported).insert(hold.id(), Arc::downgrade(hold));
     }
 
@@ -264,12 +264,12 @@ impl Engine {
         }
         if !self.closed.swap(true, Ordering::AcqRel) {
             for lock_queue in self.registry.in_use(|_| true) {
-                lock_queue.refuse(&closed_meanwhile());
+                lock_queue.fail_all_waiters(&closed_during_wait());
             }
             self.requests.end_all();
         }
         let engine = self.clone();
-        let drained = self.ask(async move {
+        let drained = self.call_backend(async move {
             engine.drain().await;
             Ok(())
         });
@@ -308,7 +308,7 @@ impl Engine {
     }
 }
 
-fn closed_meanwhile() -> Error {
+fn closed_during_wait() -> Error {
     Error::new(ErrorKind::Closed, "the locks were closed during the wait")
 }
 
@@ -336,7 +336,7 @@ impl crate::backend::Sink for Engine {
     }
 
     fn reconnected(&self) {
-        self.renewer.hasten(self.clock.now());
+        self.renewer.renew_all_now(self.clock.now());
     }
 }
 

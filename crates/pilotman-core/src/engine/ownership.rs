@@ -41,7 +41,7 @@ impl Ownership {
     }
 
     pub(crate) fn token(&self) -> Option<u64> {
-        // Some backends create one anyway. A program must not come to rely on that.
+        // Some backends issue a token even if it was declined. Hide it, so that programs don't rely on it.
         self.token.filter(|_| !self.hold().lock_queue().spec.options.declines_token())
     }
 
@@ -68,7 +68,7 @@ impl Ownership {
             hold.lock_queue().labels.holds(1.0);
         }
         if !hold.is_live() {
-            hold.no_longer_counted();
+            hold.remove_from_gauge();
         }
         if self.is_handed_off {
             hold.lock_queue().labels.handed_off(self.since, &*hold.lock_queue().engine.clock);
@@ -83,7 +83,7 @@ impl Ownership {
         );
     }
 
-    /// Ends the ownership: the next waiter of this process or the backend gets the hold.
+    /// Ends the ownership by handing the hold off to the next local waiter or releasing it.
     pub(crate) fn end(mut self) -> Ended {
         self.release()
     }
@@ -93,16 +93,16 @@ impl Ownership {
         let lock_queue = hold.lock_queue();
         let engine = &*lock_queue.engine;
         if engine.is_forked() {
-            // The hold is the parent's. Not even its memory may be freed: that could close what the parent shares.
+            // The hold belongs to the parent. Leak it, because dropping it could close shared resources.
             std::mem::forget(hold);
             return Ended::Now(Err(Error::new(ErrorKind::Closed, "the hold belongs to the parent process")));
         }
         if self.is_received {
             lock_queue.labels.held(self.since, &*engine.clock);
-            hold.no_longer_counted();
+            hold.remove_from_gauge();
         }
         hold.expire_if_due();
-        let mut healthy = !hold.at_risk.load(Ordering::Acquire) && !hold.is_unfit.load(Ordering::Acquire);
+        let mut healthy = !hold.at_risk.load(Ordering::Acquire) && !hold.is_hand_off_disabled.load(Ordering::Acquire);
         // The start of the hand-off. Set once the hold has been verified for a waiter.
         let mut hand_off_start = None;
         let (mut status, mut queue) = loop {
@@ -215,8 +215,8 @@ fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
 
 /// Gives a waiter the grant of an attempt that was sent at `sent`.
 ///
-/// The attempt may have been made for an earlier waiter. Other holders of a shared lock may then have received newer tokens
-/// before this waiter came, so it needs a new one.
+/// The attempt may predate this waiter. On a shared lock, other holders may have received newer tokens in the meantime,
+/// so the waiter needs a fresh token.
 pub(super) fn send_grant(next: Ticketed<Waiter>, granted: Result<Ownership>, sent: Time) {
     let is_shared = |ownership: &Ownership| ownership.hold().lock_queue().spec.target.primitive.limit() != Some(1);
     match granted {
@@ -235,10 +235,10 @@ fn deliver(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>)
     };
     let hold = ownership.hold().clone();
     let lock_queue = hold.lock_queue();
-    tracing::debug!(error = %lock_queue.about(error.clone()), "a hand-off failed for lack of a token");
+    tracing::debug!(error = %lock_queue.add_context(error.clone()), "a hand-off failed for lack of a token");
     match error.loss() {
         Some(reason) => hold.lose(reason.clone(), None),
-        None => hold.set_unfit(),
+        None => hold.disable_hand_off(),
     }
     // Requeue before releasing, so that the waiter keeps its turn.
     if !next.1.answer.is_closed() {

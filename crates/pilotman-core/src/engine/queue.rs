@@ -20,7 +20,7 @@ pub(crate) struct Queue<W> {
     limit: u32,
     /// Whether an acquire task asks the backend on behalf of the first waiter.
     has_task: bool,
-    /// Local hand-offs since the backend last granted.
+    /// The number of local hand-offs since the last grant from the backend.
     hand_offs: u32,
     /// The hand-off limit for the current turn.
     turn: u32,
@@ -79,7 +79,7 @@ impl<W> Queue<W> {
         Some(self.next_ticket)
     }
 
-    /// Reserves ahead of the waiters, for a single attempt while they are leaving the lock free.
+    /// Reserves ahead of the waiters, for a non-waiting attempt during a free turn.
     pub(crate) fn reserve_past(&mut self) -> Option<u64> {
         if self.out >= self.limit {
             return None;

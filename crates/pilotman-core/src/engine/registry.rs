@@ -1,4 +1,4 @@
-//! Finds the lock queue of a name.
+//! Maps lock names to their lock queues.
 //!
 //! When the last handle of a lock is dropped, the registry keeps what the backend prepared for it, such as an open
 //! file. A program that asks for the lock by name each time then pays little more than one that keeps a handle.
@@ -20,8 +20,8 @@ use crate::sync::lock;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_IDLE: usize = 256;
 
-/// No method drops a lock queue or a spec while it holds the mutex. A lock queue would take the mutex again, and a spec
-/// runs code of the backend.
+/// The lock queues of one engine. Never drop a lock queue or a spec while holding the mutex: the former would lock it
+/// again, and the latter runs backend code.
 pub(super) struct Registry {
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
@@ -71,7 +71,7 @@ impl Registry {
             return queue;
         }
         let queue = Arc::new(LockQueue::new(spec.clone(), engine));
-        // The entry of a queue that is being dropped has another spec as its key.
+        // Replace the key too: an entry left by a queue that is being dropped still holds the old spec.
         let replaced = state.entries.remove_entry(&key);
         state.entries.insert(key, Entry::InUse(Arc::downgrade(&queue)));
         drop((state, replaced));
@@ -110,7 +110,7 @@ impl Registry {
     }
 }
 
-/// Drops all idle locks. A busy name is then prepared once more, which costs less than a timestamp at each release.
+/// Drops all idle locks, even recently used ones. Preparing those again is cheaper than timestamping every release.
 struct Sweep(Weak<Registry>);
 
 impl Wake for Sweep {

@@ -15,7 +15,7 @@ use crate::primitives::Release;
 use crate::{Error, ErrorKind, LossReason, Result, Waiting};
 
 impl LockQueue {
-    /// Releases a hold at the backend. `is_counted`: the queue already counts it as released.
+    /// Releases a hold at the backend. Set `is_counted` if the queue has already counted the release.
     pub(super) fn release(self: &Arc<Self>, hold: &Arc<Hold>, is_counted: bool) -> Ended {
         self.unregister(hold);
         match self.engine.release_now(hold.holding()) {
@@ -33,7 +33,7 @@ impl LockQueue {
     ) -> Result<Release> {
         let result = match reply {
             Ok(Released::Free { others_wait }) => {
-                // Waiters that poll may need half a second, so this process pauses only when their turn is due.
+                // Yielding to polling waiters can take half a second, so only do it at the hand-off limit.
                 let polls = self.engine.capabilities.waiting == Waiting::Poll;
                 if others_wait && (!polls || hold.exhausted.load(Ordering::Relaxed)) {
                     self.let_others_go_first(&*self.engine.clock);
@@ -42,7 +42,7 @@ impl LockQueue {
             }
             Ok(Released::Gone(reason)) => Ok(Release::AlreadyLost(reason)),
             Err(error) => {
-                let error = self.about(error);
+                let error = self.add_context(error);
                 self.labels.background_error("release");
                 tracing::warn!(%error, "a release failed; the backend frees the lock itself");
                 Err(error)
@@ -66,7 +66,7 @@ impl LockQueue {
         if *reason != LossReason::Expired
             && let Some(Err(error)) = self.engine.release_now(hold.holding())
         {
-            tracing::debug!(error = %self.about(error), "a lost hold could not be cleaned up");
+            tracing::debug!(error = %self.add_context(error), "a lost hold could not be cleaned up");
         }
         self.update(Queue::returned);
         self.engine.hold_ended();
@@ -119,13 +119,13 @@ impl Unreleased {
                 match engine.request(hold.id(), until, self, direct.release(hold.holding())).await {
                     // Return the error now, and retry in the background.
                     Answer::Received(_, Err(error)) if error.is_retryable() => {
-                        return Err(hold.lock_queue().about(error));
+                        return Err(hold.lock_queue().add_context(error));
                     }
                     Answer::Received(mut unreleased, released) => {
                         unreleased.hold = None;
                         return hold.lock_queue().after_release(&hold, released, false);
                     }
-                    Answer::None if !engine.is_closed() => return Err(hold.lock_queue().about(no_answer(limit))),
+                    Answer::None if !engine.is_closed() => return Err(hold.lock_queue().add_context(no_answer(limit))),
                     // The releaser repeats the request.
                     Answer::None | Answer::Missed => is_repeated = true,
                 }

@@ -11,7 +11,7 @@ use tracing::Instrument;
 
 use super::adapter::no_answer;
 use super::select::within;
-use super::under_way::{Pending, UnderWay};
+use super::under_way::{Pending, WaitGroup};
 use super::{Engine, Hold, LockQueue};
 use crate::backend::{Attempt, Holding, Released, operation_limit};
 use crate::clock::{Sleep, Time};
@@ -33,7 +33,7 @@ type Reply = Option<oneshot::Sender<Result<Release>>>;
 pub(super) struct Releaser {
     engine: Weak<Engine>,
     queued: Mutex<Jobs>,
-    under_way: Arc<UnderWay>,
+    under_way: Arc<WaitGroup>,
 }
 
 #[derive(Default)]
@@ -66,7 +66,7 @@ struct PendingRelease {
 }
 
 impl PendingRelease {
-    fn settle(&mut self, released: Result<Released>) {
+    fn complete(&mut self, released: Result<Released>) {
         let Some(hold) = self.hold.take() else { return };
         let answer = hold.lock_queue().after_release(&hold, released, false);
         if let Some(reply) = self.reply.take() {
@@ -82,7 +82,7 @@ impl PendingRelease {
 
 impl Drop for PendingRelease {
     fn drop(&mut self) {
-        self.settle(Err(
+        self.complete(Err(
             Error::new(ErrorKind::Closed, "the runtime that should have released the lock has ended").no_effect(false)
         ));
     }
@@ -209,11 +209,11 @@ async fn release_all(engine: Arc<Engine>, lease: Option<Duration>, mut jobs: Vec
                 Err(error) if error.is_retryable() && !budget.is_over(&engine) => {
                     // Answer the caller now, and retry in the background.
                     if let (Some(reply), Some(hold)) = (job.reply.take(), &job.hold) {
-                        let _ = reply.send(Err(hold.lock_queue().about(error)));
+                        let _ = reply.send(Err(hold.lock_queue().add_context(error)));
                     }
                     again.push(job);
                 }
-                answer => job.settle(answer),
+                answer => job.complete(answer),
             }
         }
         if again.is_empty() {

@@ -81,7 +81,7 @@ impl Renewer {
     }
 
     /// Makes all renewals due now, earliest deadline first.
-    pub(super) fn hasten(&self, now: Time) {
+    pub(super) fn renew_all_now(&self, now: Time) {
         let mut due = lock(&self.due);
         let mut holds: Vec<_> = std::mem::take(&mut due.holds).into_iter().collect();
         let deadline = |hold: &Weak<Hold>| hold.upgrade().map_or(Time::NEVER, |hold| hold.deadline());
@@ -200,7 +200,7 @@ fn apply(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: Time, an
         }
         Err(error) => {
             labels.renewal("failed", None);
-            tracing::warn!(error = %hold.lock_queue().about(error), "a renewal failed and will be repeated");
+            tracing::warn!(error = %hold.lock_queue().add_context(error), "a renewal failed and will be repeated");
             hold.set_at_risk(true);
             // Add up to 50% jitter to spread out the retries.
             let pause = (lease / 12).min(LONGEST_RETRY);

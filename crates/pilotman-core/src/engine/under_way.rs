@@ -8,23 +8,23 @@ use tokio::sync::Notify;
 
 /// Counts in-flight operations and wakes waiters when the count reaches zero.
 #[derive(Debug, Default)]
-pub(super) struct UnderWay {
+pub(super) struct WaitGroup {
     count: AtomicUsize,
-    none: Notify,
+    became_idle: Notify,
 }
 
 /// Counts as one in-flight operation until dropped.
-pub(super) struct Pending(Arc<UnderWay>);
+pub(super) struct Pending(Arc<WaitGroup>);
 
 impl Drop for Pending {
     fn drop(&mut self) {
         if self.0.count.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.0.none.notify_waiters();
+            self.0.became_idle.notify_waiters();
         }
     }
 }
 
-impl UnderWay {
+impl WaitGroup {
     pub(super) fn begin(self: &Arc<Self>) -> Pending {
         self.count.fetch_add(1, Ordering::AcqRel);
         Pending(self.clone())
@@ -37,12 +37,12 @@ impl UnderWay {
     /// Waits until the count is zero.
     pub(super) async fn idle(&self) {
         loop {
-            let mut none = pin!(self.none.notified());
-            none.as_mut().enable();
+            let mut became_idle = pin!(self.became_idle.notified());
+            became_idle.as_mut().enable();
             if self.pending() == 0 {
                 return;
             }
-            none.await;
+            became_idle.await;
         }
     }
 }

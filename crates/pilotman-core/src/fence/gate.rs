@@ -46,30 +46,30 @@ use crate::sync::lock;
 /// gate at startup.
 #[derive(Debug, Default)]
 pub struct FenceGate {
-    /// The newest fence of each source, by the name of the lock.
+    /// The newest fence from each source, keyed by lock name.
     newest: Mutex<HashMap<Arc<str>, Vec<Fence>>>,
 }
 
 impl FenceGate {
-    /// Makes a gate that has seen no fence.
+    /// Creates an empty gate.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Lets a write pass if no newer fence of its lock and source was admitted before, and remembers its fence.
+    /// Accepts and records `fence`, unless a newer one with the same lock and source has been admitted.
     ///
     /// # Errors
     ///
     /// [`ErrorKind::Stale`](crate::ErrorKind::Stale) if a newer fence has been admitted. The caller must not write.
     pub fn admit(&self, fence: &Fence) -> Result<()> {
         let newest = &mut *lock(&self.newest);
-        let of_lock = newest.entry(fence.lock.shared()).or_default();
-        match of_lock.iter_mut().find(|known| known.source == fence.source) {
+        let lock_fences = newest.entry(fence.lock.shared()).or_default();
+        match lock_fences.iter_mut().find(|known| known.source == fence.source) {
             Some(known) => {
                 fence.ensure_current(known.epoch, known.token)?;
                 *known = fence.clone();
             }
-            None => of_lock.push(fence.clone()),
+            None => lock_fences.push(fence.clone()),
         }
         Ok(())
     }
@@ -79,13 +79,13 @@ impl FenceGate {
         lock(&self.newest).values().flatten().cloned().collect()
     }
 
-    /// Forgets a lock that is no longer used. A late write of one of its holders would pass after that.
+    /// Forgets a lock that is no longer used. Late writes from its former holders are then no longer rejected.
     pub fn forget(&self, name: &str) {
         lock(&self.newest).remove(name);
     }
 }
 
-/// Makes a gate that has seen these fences, in whatever order.
+/// Restores a gate from fences in any order.
 impl FromIterator<Fence> for FenceGate {
     fn from_iter<I: IntoIterator<Item = Fence>>(fences: I) -> Self {
         let gate = Self::new();

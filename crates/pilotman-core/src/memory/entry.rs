@@ -117,7 +117,7 @@ impl Entry<'_> {
     }
 
     /// Removes expired holds, then grants the lock to as many waiters as possible.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn expire_and_grant(&mut self) {
         let now = self.context.now;
         self.state.holders.retain(|holder| holder.expires > now);
         if let Some(id) = self.state.upgrading() {
@@ -217,7 +217,7 @@ impl Entry<'_> {
         Some(token)
     }
 
-    /// Asks for an upgrade. `None`: there is no such holder.
+    /// Requests an upgrade. Returns `None` if there is no such holder.
     pub(super) fn upgrade(&mut self, id: AttemptId) -> Option<oneshot::Receiver<()>> {
         self.state.holder(id)?;
         let (upgraded, receiver) = oneshot::channel();

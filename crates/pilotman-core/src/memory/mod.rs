@@ -29,8 +29,8 @@ use space::{Key, Space};
 ///
 /// Holds don't expire, unless a lock sets a [lease](crate::Lock::lease) or the backend has a [default
 /// one](Self::default_lease). With leases, the backend behaves like a server, which is useful in tests. Each hold has a
-/// fencing token. Tokens increase over all names while the process lives. Waiters get the lock in the order in which
-/// they came, and a waiting writer keeps new readers out. A name that nobody uses takes no memory.
+/// fencing token, drawn from one counter for all names. Waiters get the lock in arrival order, and a waiting writer
+/// keeps new readers out. Unused names take no memory.
 pub struct MemoryBackend {
     space: Arc<Space>,
     default_lease: Option<Duration>,
@@ -72,7 +72,7 @@ impl MemoryBackend {
         Self::in_space(self.space.clone())
     }
 
-    /// Sets the lease of locks whose options set none.
+    /// Sets the lease used when a lock's options don't set one.
     #[must_use]
     pub fn default_lease(mut self, lease: Duration) -> Self {
         self.default_lease = Some(lease);
@@ -90,7 +90,8 @@ impl MemoryBackend {
 
     fn release_one(&self, hold: &Holding) -> Released {
         let now = self.environment().clock.now();
-        let gone = self.space.with(&Key::of(&hold.attempt.spec.target), now, |entry| !entry.release(hold.attempt.id));
+        let gone =
+            self.space.with(&Key::for_target(&hold.attempt.spec.target), now, |entry| !entry.release(hold.attempt.id));
         match gone {
             true => Released::Gone(LossReason::Gone),
             false => Released::Free { others_wait: false },
@@ -167,7 +168,7 @@ impl Backend for MemoryBackend {
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
         Box::pin(async move {
             let Environment { clock, events, .. } = self.environment();
-            let key = Key::of(&attempt.spec.target);
+            let key = Key::for_target(&attempt.spec.target);
             let mut pushed = match self.space.with(&key, clock.now(), |entry| entry.enqueue(attempt, events)) {
                 Ok(grant) => return Ok(grant),
                 Err(pushed) => pushed,
@@ -190,7 +191,7 @@ impl Backend for MemoryBackend {
         Box::pin(async move {
             let now = self.environment().clock.now();
             let abandon = |attempt: &Attempt| {
-                self.space.with(&Key::of(&attempt.spec.target), now, |entry| entry.abandon(attempt.id));
+                self.space.with(&Key::for_target(&attempt.spec.target), now, |entry| entry.abandon(attempt.id));
                 Ok(())
             };
             attempts.iter().map(abandon).collect()
@@ -202,7 +203,7 @@ impl Backend for MemoryBackend {
             let now = self.environment().clock.now();
             let renew = |hold: &Arc<Holding>| {
                 let attempt = &hold.attempt;
-                let key = Key::of(&attempt.spec.target);
+                let key = Key::for_target(&attempt.spec.target);
                 Ok(match self.space.with(&key, now, |entry| entry.renew(attempt, now)) {
                     true => Renewal::Renewed { valid_from: None },
                     false => Renewal::Gone(LossReason::Gone),
@@ -223,7 +224,7 @@ impl Backend for MemoryBackend {
     fn upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let Environment { clock, .. } = self.environment();
-            let key = Key::of(&hold.attempt.spec.target);
+            let key = Key::for_target(&hold.attempt.spec.target);
             let id = hold.attempt.id;
             let _withdraw = UpgradeGuard { backend: self, key: key.clone(), id };
             let mut pushed = match self.space.with(&key, clock.now(), |entry| entry.upgrade(id)) {
@@ -245,7 +246,7 @@ impl Backend for MemoryBackend {
     fn try_upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
             let now = self.environment().clock.now();
-            let key = Key::of(&hold.attempt.spec.target);
+            let key = Key::for_target(&hold.attempt.spec.target);
             self.space
                 .with(&key, now, |entry| entry.try_upgrade(hold.attempt.id))
                 .ok_or_else(|| Error::lost(LossReason::Gone))
@@ -258,7 +259,7 @@ impl Backend for MemoryBackend {
 
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
         let now = self.environment().clock.now();
-        let key = Key::of(&hold.attempt.spec.target);
+        let key = Key::for_target(&hold.attempt.spec.target);
         let held = self.space.with(&key, now, |entry| entry.holds(hold.attempt.id));
         (!held).then_some(LossReason::Gone)
     }
@@ -273,7 +274,7 @@ impl Backend for MemoryBackend {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
             let now = self.environment().clock.now();
-            let key = Key::of(target);
+            let key = Key::for_target(target);
             Ok(self.space.with(&key, now, |entry| entry.inspect(target.name.as_str(), now)))
         })
     }
@@ -285,7 +286,7 @@ impl Backend for MemoryBackend {
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let now = self.environment().clock.now();
-            let key = Key::of(target);
+            let key = Key::for_target(target);
             let (holders, to_notify) = self.space.with(&key, now, |entry| entry.break_all(now));
             for (events, id) in to_notify {
                 events.lost(id, LossReason::Gone);
@@ -304,7 +305,7 @@ impl LocalBackend for MemoryBackend {
         }
         let Environment { clock, events, .. } = self.environment();
         let now = clock.now();
-        Ok(self.space.with(&Key::of(&attempt.spec.target), now, |entry| entry.try_acquire(attempt, events)))
+        Ok(self.space.with(&Key::for_target(&attempt.spec.target), now, |entry| entry.try_acquire(attempt, events)))
     }
 
     fn release(&self, hold: &Holding) -> Result<Released> {
@@ -313,7 +314,8 @@ impl LocalBackend for MemoryBackend {
 
     fn mint(&self, hold: &Holding) -> Result<u64> {
         let now = self.environment().clock.now();
-        let minted = self.space.with(&Key::of(&hold.attempt.spec.target), now, |entry| entry.mint(hold.attempt.id));
+        let minted =
+            self.space.with(&Key::for_target(&hold.attempt.spec.target), now, |entry| entry.mint(hold.attempt.id));
         minted.ok_or_else(|| Error::lost(LossReason::Gone))
     }
 }

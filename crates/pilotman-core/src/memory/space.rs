@@ -34,7 +34,7 @@ enum Kind {
 }
 
 impl Key {
-    pub(super) fn of(target: &Target) -> Self {
+    pub(super) fn for_target(target: &Target) -> Self {
         let kind = match target.primitive {
             Primitive::Mutex => Kind::Mutex,
             Primitive::Read | Primitive::UpgradeableRead | Primitive::Write => Kind::RwLock,
@@ -52,9 +52,9 @@ impl Space {
         let context = Context { tokens: &self.tokens, now };
         if let Some(state) = entries.get_mut(key) {
             let mut entry = Entry { state, context };
-            entry.settle();
+            entry.expire_and_grant();
             let result = work(&mut entry);
-            entry.settle();
+            entry.expire_and_grant();
             if state.is_idle() {
                 entries.remove(key);
             }
@@ -72,7 +72,7 @@ impl Space {
         let mut entries = self.entries.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let context = Context { tokens: &self.tokens, now };
         entries.retain(|_, state| {
-            Entry { state, context }.settle();
+            Entry { state, context }.expire_and_grant();
             !state.is_idle()
         });
         let inspect = |(key, state): (&Key, &mut State)| Entry { state, context }.inspect(&key.name, now);

@@ -22,7 +22,7 @@ const GRACE: Duration = Duration::from_millis(20);
 /// The initial and the maximum backoff between rounds.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
-/// A run of this many hexadecimal digits may be the number of a lock.
+/// A run of this many hexadecimal digits may be a numeric lock key.
 const HEX_DIGITS: usize = 16;
 /// A run of this many letters and digits may be a hash.
 const HASH_CHARS: usize = 32;
@@ -50,7 +50,7 @@ where
     acquired.map(|_| None)
 }
 
-/// One call, and what it has acquired so far.
+/// The state of one `acquire_all` call.
 struct Call {
     engine: Arc<Engine>,
     wait: Wait,
@@ -82,11 +82,11 @@ impl Call {
     }
 
     /// Returns the remaining time, or `None` if there is no limit.
-    fn rest(&self) -> Option<Duration> {
-        self.rest_with(Duration::ZERO)
+    fn remaining(&self) -> Option<Duration> {
+        self.remaining_with_grace(Duration::ZERO)
     }
 
-    fn rest_with(&self, grace: Duration) -> Option<Duration> {
+    fn remaining_with_grace(&self, grace: Duration) -> Option<Duration> {
         match self.wait {
             Wait::For(limit) => {
                 Some(limit.saturating_add(grace).saturating_sub(self.engine.clock.now().since(self.since)))
@@ -98,16 +98,16 @@ impl Call {
     /// Acquires one of the mutexes. Returns `false` if it is taken.
     async fn acquire(&mut self, at: usize, wait: Wait) -> Result<bool> {
         let mutex = &self.mutexes[at];
-        let acquired = match (self.rest(), wait) {
+        let acquired = match (self.remaining(), wait) {
             // Try once even after the timeout, to learn whether the lock is taken. A local backend answers immediately.
             (Some(Duration::ZERO), _) | (Some(_), Wait::No) => {
-                let rest = self.rest_with(GRACE).unwrap_or_default();
-                match within(&self.engine.clock, rest, mutex.ownership(Wait::No)).await {
+                let remaining = self.remaining_with_grace(GRACE).unwrap_or_default();
+                match within(&self.engine.clock, remaining, mutex.ownership(Wait::No)).await {
                     Some(acquired) => acquired,
-                    None => return self.time_is_over(),
+                    None => return self.timeout_result(),
                 }
             }
-            (Some(rest), _) => mutex.ownership(Wait::For(rest)).await,
+            (Some(remaining), _) => mutex.ownership(Wait::For(remaining)).await,
             (None, wait) => mutex.ownership(wait).await,
         };
         self.is_contended |= matches!(acquired, Ok(None)) || mutex.was_contended_since(self.since);
@@ -118,14 +118,14 @@ impl Call {
             }
             Ok(None) => Ok(false),
             // There was no time left for a reply. If contention used up the time, don't report an outage.
-            Err(error) if error.kind() == ErrorKind::Unavailable && self.rest() == Some(Duration::ZERO) => {
+            Err(error) if error.kind() == ErrorKind::Unavailable && self.remaining() == Some(Duration::ZERO) => {
                 if self.is_contended { Ok(false) } else { Err(error) }
             }
             Err(error) => Err(error),
         }
     }
 
-    fn time_is_over(&self) -> Result<bool> {
+    fn timeout_result(&self) -> Result<bool> {
         if self.is_contended {
             return Ok(false);
         }
@@ -153,7 +153,7 @@ impl Call {
                 if self.acquire(at, Wait::No).await? {
                     continue;
                 }
-                if self.wait == Wait::No || self.rest() == Some(Duration::ZERO) {
+                if self.wait == Wait::No || self.remaining() == Some(Duration::ZERO) {
                     return Ok(false);
                 }
                 self.release().await;
@@ -173,7 +173,7 @@ impl Call {
     /// case the server hangs.
     async fn release(&mut self) {
         let limit = operation_limit(None);
-        let limit = self.rest().map_or(limit, |rest| limit.min(rest.max(GRACE)));
+        let limit = self.remaining().map_or(limit, |remaining| limit.min(remaining.max(GRACE)));
         let held = std::mem::replace(&mut self.held, MultiGuard::new());
         if let Some(Err(error)) = within(&self.engine.clock, limit, held.release()).await {
             tracing::debug!(%error, "locks that were acquired in vain are released in the background");

@@ -1,4 +1,4 @@
-//! Several mutexes at once.
+//! The guard for several mutexes acquired together.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -37,7 +37,7 @@ impl MultiGuard {
         self.guards.push(guard);
     }
 
-    /// Sorts the guards by name. They may have come in another order.
+    /// Sorts the guards by name, since they may have been acquired out of order.
     pub(super) fn sort(&mut self) {
         self.guards.sort_by(|one, other| one.name().cmp(other.name()));
     }
@@ -63,7 +63,7 @@ impl MultiGuard {
         self.guards.iter().map(Guard::state).max_by_key(rank).unwrap_or(HoldState::Held)
     }
 
-    /// Returns how long all of them stay held; see [`Guard::remaining`].
+    /// Returns the shortest remaining time of any of the locks; see [`Guard::remaining`].
     pub fn remaining(&self) -> Option<Duration> {
         self.guards.iter().filter_map(Guard::remaining).min()
     }
@@ -77,7 +77,7 @@ impl MultiGuard {
         self.guards.iter().try_for_each(Guard::ensure_held)
     }
 
-    /// Completes when the first of the locks is lost, with its name and the reason. It never completes after a release.
+    /// Completes when any of the locks is lost, with its name and the reason. Never completes after a release.
     ///
     /// # Cost
     ///
@@ -99,7 +99,7 @@ impl MultiGuard {
     ///
     /// # Errors
     ///
-    /// `Lost`, and those of [`release`](Self::release).
+    /// `Lost`, or any error from [`release`](Self::release).
     pub async fn finish(mut self) -> Result<()> {
         let mut answer = Ok(());
         while let Some(guard) = self.guards.pop() {

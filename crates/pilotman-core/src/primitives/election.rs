@@ -1,4 +1,4 @@
-//! Elections: one leader among the processes that campaign.
+//! Leader election.
 
 use std::fmt;
 use std::future::Future;
@@ -21,7 +21,7 @@ use crate::{Error, ErrorKind, Fence, LossReason, Primitive, Result};
 const PAUSE: Duration = Duration::from_secs(1);
 /// The maximum factor by which consecutive short terms lengthen the pause.
 const MAX_PAUSE_FACTOR: u32 = 32;
-/// The pause after a campaign that failed. It does not grow, because nobody leads meanwhile.
+/// The pause after a failed campaign. There is no backoff, because that would prolong the time without a leader.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the record of a resignation is kept.
 const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -35,8 +35,8 @@ type Health = Arc<dyn Fn() -> bool + Send + Sync>;
 /// The leader holds the [`Mutex`] of the same name, and proclaims a value that others can read, such as its address.
 /// `pilotman status` therefore shows the leader, and holding the plain mutex blocks all candidates.
 ///
-/// **Two processes may believe that they lead** for a moment: one that was paused or cut off may not know yet that its
-/// term is over. Only effects that compare the [token](Term::token) of the term are safe from that.
+/// **Two processes may briefly both believe that they lead**: a paused or partitioned leader may not know yet that its
+/// term is over. Only writes fenced with the term's [token](Term::token) are safe from this.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -73,11 +73,10 @@ impl Election {
         self.mutex.name()
     }
 
-    /// The lease of a term; see [`Mutex::lease`]. The shorter it is, the sooner another process leads after the leader
-    /// has died.
+    /// Sets the leader's lease; see [`Mutex::lease`]. A shorter lease means faster failover when the leader dies.
     ///
-    /// Files and databases have no leases, and refuse a campaign that sets one. A program for every backend leaves the
-    /// lease to the URL: `redis://127.0.0.1?lease=10s`.
+    /// The file and database backends have no leases, and reject a campaign that sets one. To stay portable across
+    /// backends, set the lease in the URL instead: `redis://127.0.0.1?lease=10s`.
     #[must_use]
     pub fn lease(self, lease: Duration) -> Self {
         Self { mutex: self.mutex.lease(lease), ..self }
@@ -110,7 +109,7 @@ impl Election {
         self.mutex.engine().random.next()
     }
 
-    /// Waits until this process leads. `value` is what others read about the leader: not empty, and 2 KiB at most.
+    /// Waits until this process is the leader, and publishes `value`, which must be non-empty and at most 2 KiB.
     ///
     /// # Errors
     ///
@@ -132,7 +131,7 @@ impl Election {
         limit: Duration,
     ) -> Result<Option<Leadership>> {
         let (value, records) = (value.into(), self.records()?);
-        check(&value).map_err(|error| records.about(error))?;
+        check(&value).map_err(|error| records.add_context(error))?;
         let (fenced, ends) = (self.mutex.fenced()?, self.clock().now().after(limit));
         let guard = loop {
             if !self.is_healthy() {
@@ -173,7 +172,7 @@ impl Election {
     /// A durable write.
     pub async fn lead(&self, guard: &FencedGuard, value: impl Into<String> + Send) -> Result<Term> {
         let (value, records) = (value.into(), self.records()?);
-        check(&value).map_err(|error| records.about(error))?;
+        check(&value).map_err(|error| records.add_context(error))?;
         self.mutex.check_guard(guard)?;
         self.begin(guard, records, value).await
     }
@@ -215,22 +214,22 @@ impl Election {
         T: Send,
     {
         let value = value.into();
-        let mut pauses = 1;
+        let mut backoff_factor = 1;
         loop {
-            let leadership = self.campaign_again(&value).await?;
+            let leadership = self.campaign_with_retries(&value).await?;
             let (began, term) = (self.clock().now(), leadership.term());
-            // The term is checked first, so that the work of a paused process takes no further step.
+            // Poll the term first, so that a process resuming from a pause does no more work after losing the lock.
             let ended = either(pin!(self.term_over(&term)), pin!(work(term.clone()))).await;
             leadership.resign_in_run().await;
             if let Either::Second(ControlFlow::Break(done)) = ended {
                 return Ok(done);
             }
-            pauses = self.rest(began, pauses).await;
+            backoff_factor = self.pause_after_term(began, backoff_factor).await;
         }
     }
 
     /// Campaigns, retrying after transient errors.
-    pub(crate) async fn campaign_again(&self, value: &str) -> Result<Leadership> {
+    pub(crate) async fn campaign_with_retries(&self, value: &str) -> Result<Leadership> {
         if self.pause.is_zero() {
             return Err(Error::misconfigured("the pause between two terms is zero")
                 .with_advice("set a pause in which others can lead, such as a second")
@@ -248,11 +247,11 @@ impl Election {
     }
 
     /// Pauses after a term that started at `began`. Returns the backoff factor for the next pause.
-    pub(crate) async fn rest(&self, began: crate::clock::Time, pauses: u32) -> u32 {
+    pub(crate) async fn pause_after_term(&self, began: crate::clock::Time, backoff_factor: u32) -> u32 {
         let was_short = self.clock().now().since(began) < self.pause;
-        let pauses = if was_short { pauses } else { 1 };
-        self.sleep(self.pause.saturating_mul(pauses)).await;
-        (pauses * 2).min(MAX_PAUSE_FACTOR)
+        let backoff_factor = if was_short { backoff_factor } else { 1 };
+        self.sleep(self.pause.saturating_mul(backoff_factor)).await;
+        (backoff_factor * 2).min(MAX_PAUSE_FACTOR)
     }
 
     /// Sleeps for `least` plus up to 25% jitter, so that candidates don't retry in lockstep.
@@ -280,7 +279,7 @@ impl Election {
         }
     }
 
-    /// Returns the leader. `None`: nobody leads.
+    /// Returns the current leader, if any.
     ///
     /// The SQL backends don't know a holder's token. They may return the previous leader until a new one has proclaimed
     /// its value, or a dead leader while the plain mutex is held.
@@ -296,29 +295,29 @@ impl Election {
         Ok(self.read().await?.0)
     }
 
-    /// Returns the leader and the version of the record, which stays when nobody leads.
+    /// Returns the leader and the record's version. The record can exist even if there is no leader.
     pub(super) async fn read(&self) -> Result<(Option<Leader>, Option<RecordVersion>)> {
         let records = self.records()?;
-        let asked = self.clock().now();
+        let read_at = self.clock().now();
         let record = records.read().await?;
         let version = record.as_ref().map(|record| record.version);
         let Some(record) = record.filter(|record| !record.value.is_empty()) else { return Ok((None, version)) };
-        // The record of a dead leader stays.
+        // A dead leader leaves its record behind, so check that it still holds the mutex.
         let (engine, target) = (self.mutex.engine().clone(), self.mutex.target()?.clone());
-        let look = self.mutex.engine().ask(async move { engine.backend.inspect(&target).await });
-        let holders = match look.await {
+        let inspect_request = self.mutex.engine().call_backend(async move { engine.backend.inspect(&target).await });
+        let holders = match inspect_request.await {
             Ok(inspection) => inspection.holders,
-            Err(error) => return Err(records.about(error)),
+            Err(error) => return Err(records.add_context(error)),
         };
         let leads = holders.iter().any(|holder| {
             holder.primitive.is_none_or(|primitive| primitive == Primitive::Mutex.as_str())
                 && holder.token.is_none_or(|token| token == record.version.token)
         });
-        let leader = || Leader { value: record.value, version: record.version, asked, clock: self.clock().clone() };
+        let leader = || Leader { value: record.value, version: record.version, read_at, clock: self.clock().clone() };
         Ok((leads.then(leader), version))
     }
 
-    /// Observes who leads.
+    /// Returns an observer that reports leader changes.
     pub fn observe(&self) -> Observer {
         Observer::new(self.clone())
     }
@@ -357,7 +356,7 @@ fn check(value: &str) -> Result<()> {
 
 /// A cloneable handle to a leader's term. Keeping it does not extend the term.
 ///
-/// Its other methods are those of [`Held`].
+/// Dereferences to [`Held`].
 #[derive(Clone)]
 pub struct Term(Arc<Inner>);
 
@@ -402,11 +401,11 @@ impl Term {
     /// A round trip and a durable write.
     pub async fn proclaim(&self, value: impl Into<String> + Send) -> Result<()> {
         let value = value.into();
-        check(&value).map_err(|error| self.0.records.about(error))?;
+        check(&value).map_err(|error| self.0.records.add_context(error))?;
         self.ensure_held()?;
         match self.write(value).await? {
             true => Ok(()),
-            false => Err(self.0.records.about(Error::lost(LossReason::Gone))),
+            false => Err(self.0.records.add_context(Error::lost(LossReason::Gone))),
         }
     }
 
@@ -460,9 +459,9 @@ impl fmt::Debug for Term {
     }
 }
 
-/// The proof that this process leads. Dropping it resigns in the background.
+/// A guard held by the current leader. Dropping it resigns in the background.
 ///
-/// Its other methods are those of its [`Term`].
+/// Dereferences to its [`Term`].
 ///
 /// ```
 /// # use pilotman_core as pilotman;

@@ -91,7 +91,7 @@ pub struct FencedGuard(Guard);
 impl FencedGuard {
     /// The fencing token.
     pub fn token(&self) -> u64 {
-        // The engine makes no hold without a token if one was requested. Every comparison refuses zero.
+        // The engine guarantees a token if one was requested. The fallback, zero, is older than any real token.
         self.0.token().unwrap_or_default()
     }
 

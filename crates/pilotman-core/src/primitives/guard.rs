@@ -1,4 +1,4 @@
-//! Guards: held locks.
+//! Guards and handles for held locks.
 
 use std::fmt;
 use std::future::Future;
@@ -91,14 +91,14 @@ impl Guard {
         self.held().fence()
     }
 
-    /// Returns whether the lock is still held. It checks the clock and, on some backends, the local system. It sends
-    /// nothing.
+    /// Returns the state of the hold. Checks the clock and, on some backends, local system state, but does no network
+    /// I/O.
     pub fn state(&self) -> HoldState {
         self.hold().state(self.0.epoch()).0
     }
 
-    /// Returns how long the lock stays held if no renewal succeeds any more. Zero once the lock is lost. `None`: the
-    /// hold doesn't expire.
+    /// Returns how long the lock stays held without further renewals: zero once it is lost, and `None` if the hold
+    /// doesn't expire.
     pub fn remaining(&self) -> Option<Duration> {
         self.held().remaining()
     }
@@ -108,7 +108,7 @@ impl Guard {
         self.hold().renewals()
     }
 
-    /// Returns the latest votes of the nodes of a quorum. `None` on other backends.
+    /// Returns the latest quorum votes, or `None` if the backend is not a quorum.
     pub fn votes(&self) -> Option<Votes> {
         self.held().votes()
     }
@@ -128,7 +128,7 @@ impl Guard {
     ///
     /// # Cost
     ///
-    /// Nothing is sent. On files, the engine watches the lock from the first poll on.
+    /// No network I/O. The file backend starts watching the lock when the future is first polled.
     pub fn lost(&self) -> Lost {
         self.held().lost()
     }
@@ -138,33 +138,31 @@ impl Guard {
         Held { hold: self.hold().clone(), epoch: self.0.epoch(), token: self.0.token() }
     }
 
-    /// Returns an id of this hold, for logs. It gives no access.
+    /// Returns an id for this hold that is safe to log. It can't be used to release the lock.
     pub fn owner_id(&self) -> String {
         self.hold().id().public()
     }
 
-    /// Returns the server's id of the lease, for other requests that depend on it. On Azure, these are writes to the
-    /// blob of the lock. Whoever knows the id can end the hold. It stays the same when the hold is handed off within
-    /// this process. `None` on other backends.
+    /// Returns the server's lease id, which Azure requires for writes to the lock's blob. Anyone who knows the id can
+    /// end the hold. A local hand-off doesn't change it. Returns `None` on other backends.
     pub fn lease_id(&self) -> Option<String> {
         let hold = self.hold();
         hold.engine().backend.lease_id(hold.holding())
     }
 
-    /// Returns the descriptor that carries the hold, on files. A child process that inherits it holds the lock too,
-    /// until it ends. The descriptor is close-on-exec, so a child gets it only if you clear that flag.
+    /// Returns the lock's file descriptor, on the file backend. A child process that inherits it shares the lock until
+    /// the child exits. The descriptor is close-on-exec, so clear that flag to pass it on.
     #[cfg(unix)]
     pub fn descriptor(&self) -> Option<Arc<std::os::fd::OwnedFd>> {
         let hold = self.hold();
         hold.engine().backend.descriptor(hold.holding())
     }
 
-    /// Releases the lock. Fails if the lock had been lost before, because others may have worked under it at the same
-    /// time.
+    /// Releases the lock. Fails if it had already been lost, because another holder may then have run concurrently.
     ///
     /// # Errors
     ///
-    /// `Lost`, and those of [`release`](Self::release).
+    /// `Lost`, or any error from [`release`](Self::release).
     pub async fn finish(self) -> Result<()> {
         let (held, backend) = (self.held(), self.backend_kind());
         self.release().await?.finished(held.name(), backend)
@@ -175,8 +173,8 @@ impl Guard {
     /// # Errors
     ///
     /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if the backend did not answer in time. The release
-    /// goes on in the background. At the latest, the lock ends with its lease or session. A lock that was lost before
-    /// is not an error, but [`Release::AlreadyLost`]; [`finish`](Self::finish) makes it one.
+    /// continues in the background, and at worst the lock ends with its lease or session. Releasing a lost lock returns
+    /// [`Release::AlreadyLost`]; use [`finish`](Self::finish) to treat that as an error.
     ///
     /// # Cancel safety
     ///
@@ -206,7 +204,7 @@ impl fmt::Debug for Guard {
     }
 }
 
-/// A handle of a held lock. It reports what a [`Guard`] reports, and can be cloned. Dropping it releases nothing.
+/// A cloneable handle for checking the state of a held lock. Unlike a [`Guard`], it doesn't release the lock on drop.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -250,7 +248,7 @@ impl Held {
 
     pub(super) fn fence_of(&self, token: u64) -> Fence {
         let target = &self.hold.lock_queue().spec.target;
-        Fence::of_hold(&target.name, self.hold.engine().kind, target.primitive, token)
+        Fence::for_hold(&target.name, self.hold.engine().kind, target.primitive, token)
     }
 
     /// See [`Guard::state`].

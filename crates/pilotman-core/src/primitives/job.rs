@@ -13,7 +13,7 @@ use crate::clock::Sleep;
 use crate::engine::select::{Either, either};
 use crate::{Error, Primitive, Result};
 
-/// An error of a job.
+/// An error returned by a job.
 type JobError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A scheduled job that runs under a mutex. It can be skipped if it is already running or ran recently, and can have a
@@ -102,9 +102,9 @@ impl<T> fmt::Display for JobOutcome<T> {
 pub struct LastRun {
     /// The process that ran the job, such as `pid 4711 on web-1`.
     pub owner: String,
-    /// The time since the job got the lock, by the clock of the server.
+    /// The time since the job acquired the lock, by the server's clock.
     pub ago: Duration,
-    /// Whether the job succeeded. `None`: it was killed, or could not record its end.
+    /// Whether the job succeeded, or `None` if it was killed or could not record its outcome.
     pub succeeded: Option<bool>,
 }
 
@@ -166,7 +166,7 @@ pub struct JobRun {
 }
 
 /// The result of `Job::begin`.
-pub(crate) enum Begun<T> {
+pub(crate) enum BeginOutcome<T> {
     Skipped(JobOutcome<T>),
     Running(Guard, JobRun),
 }
@@ -183,7 +183,7 @@ impl Job {
         }
     }
 
-    /// Skips the job while others run it. Default: wait until they are done.
+    /// Skips the job if it is already running. The default is to wait for that run to finish.
     #[must_use]
     pub fn skip_if_held(self) -> Self {
         Self { skip_if_held: true, ..self }
@@ -215,8 +215,8 @@ impl Job {
         Self { retry_failed: true, ..self }
     }
 
-    /// Sets the process that [`LastRun::owner`] names. Default: this one. Use it if this process holds the lock on
-    /// behalf of another one on the same host.
+    /// Sets the pid shown in [`LastRun::owner`], which defaults to the current process. Use this when holding the lock
+    /// on behalf of another process on the same host.
     #[must_use]
     pub fn owner_pid(self, pid: u32) -> Self {
         Self { owner_pid: Some(pid), ..self }
@@ -240,23 +240,23 @@ impl Job {
     }
 
     /// Acquires the lock and records the start, or returns the reason for skipping the job.
-    pub(crate) async fn begin<T>(&self) -> Result<Begun<T>> {
+    pub(crate) async fn begin<T>(&self) -> Result<BeginOutcome<T>> {
         self.check()?;
         if self.at_least.is_none() {
             return Ok(match self.acquire(&self.mutex).await? {
-                Some(guard) => Begun::Running(guard, JobRun { record: None, token: 0, pid: 0 }),
-                None => Begun::Skipped(self.held().await),
+                Some(guard) => BeginOutcome::Running(guard, JobRun { record: None, token: 0, pid: 0 }),
+                None => BeginOutcome::Skipped(self.held().await),
             });
         }
         Records::new(&self.mutex, RecordKind::Job)?;
         let Some(guard) = self.acquire(&self.mutex.fenced()?.0).await? else {
-            return Ok(Begun::Skipped(self.held().await));
+            return Ok(BeginOutcome::Skipped(self.held().await));
         };
         Ok(match self.start_with(&guard).await? {
-            JobStart::Started(run) => Begun::Running(guard, run),
+            JobStart::Started(run) => BeginOutcome::Running(guard, run),
             JobStart::Recent(last) => {
                 release(guard).await;
-                Begun::Skipped(JobOutcome::SkippedRecent(last))
+                BeginOutcome::Skipped(JobOutcome::SkippedRecent(last))
             }
         })
     }
@@ -316,7 +316,7 @@ impl Job {
     async fn held<T>(&self) -> JobOutcome<T> {
         let Ok(target) = self.mutex.target().cloned() else { return JobOutcome::SkippedHeld(None) };
         let engine = self.mutex.engine().clone();
-        let asked = self.mutex.engine().ask(async move { engine.backend.inspect(&target).await }).await;
+        let asked = self.mutex.engine().call_backend(async move { engine.backend.inspect(&target).await }).await;
         let is_mutex = |holder: &Holder| holder.primitive.is_none_or(|kind| kind == Primitive::Mutex.as_str());
         JobOutcome::SkippedHeld(asked.ok().and_then(|inspection| inspection.holders.into_iter().find(is_mutex)))
     }
@@ -344,8 +344,8 @@ impl Job {
         Fut::Output: JobReturn<Value: Send> + Send,
     {
         let (guard, run) = match self.begin().await? {
-            Begun::Skipped(outcome) => return Ok(outcome),
-            Begun::Running(guard, run) => (guard, run),
+            BeginOutcome::Skipped(outcome) => return Ok(outcome),
+            BeginOutcome::Running(guard, run) => (guard, run),
         };
         let limit = self.at_most.unwrap_or(Duration::MAX);
         let ended = {
@@ -414,7 +414,7 @@ async fn release(guard: Guard) {
     }
 }
 
-/// How far a run got, in the order in which it is recorded.
+/// The recorded state of a run. The discriminant serves as the record's revision.
 #[derive(Clone, Copy)]
 enum State {
     Running,

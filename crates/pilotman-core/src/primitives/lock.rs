@@ -15,10 +15,10 @@ use crate::clock::Time;
 use crate::engine::{Engine, LockQueue, Ownership, Wait};
 use crate::{Error, ErrorKind, Fencing, LockOptions, Name, Primitive, Result, Target};
 
-/// A lock with a name, of any primitive. Clones are cheap and are the same lock.
+/// A named lock of any primitive. Clones are cheap and refer to the same lock.
 ///
 /// Locks are **not re-entrant**: a task that acquires a mutex twice waits for itself. Waiters of one process that use
-/// equal options get the lock in the order in which they came.
+/// equal options get the lock in arrival order.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -72,15 +72,15 @@ impl Lock {
         Self { engine: self.engine.clone(), target: self.target.clone(), options, lock_queue: OnceLock::new() }
     }
 
-    /// Sets how long a hold lasts unless it is renewed. The guard renews it for as long as it lives. With a shorter
-    /// lease, the locks of dead processes become free sooner, but a shorter outage loses the lock. The default is that
-    /// of the backend, mostly 30 s. Backends without leases refuse the acquire.
+    /// Sets how long a hold lasts unless it is renewed. Renewal is automatic while the guard lives. A shorter lease
+    /// frees a dead process's locks sooner, but tolerates only shorter outages. The default depends on the backend, and
+    /// is usually 30 s. Backends without leases reject the acquire.
     #[must_use]
     pub fn lease(self, lease: Duration) -> Self {
         self.with_options(|options| options.lease = Some(lease))
     }
 
-    /// Sets the longest pause between two attempts, on backends that poll. The default is that of the backend.
+    /// Sets the longest pause between attempts on backends that poll. The default depends on the backend.
     #[must_use]
     pub fn retry(self, pause: Duration) -> Self {
         self.with_options(|options| options.retry = Some(pause))
@@ -99,8 +99,8 @@ impl Lock {
         self.with_options(|options| options.hold_at_most = Some(limit))
     }
 
-    /// Waits for an unreachable backend too, within the timeout of the wait. By default, the acquire fails as
-    /// `Unavailable`. Use this in programs that start together with their server.
+    /// Retries an unreachable backend until the acquire times out, instead of failing with `Unavailable`. Use this in
+    /// programs that may start before their server does.
     #[must_use]
     pub fn retry_unreachable(self) -> Self {
         self.with_options(|options| options.retry_unreachable = true)
@@ -121,7 +121,7 @@ impl Lock {
         self.target.as_ref().map_err(Error::clone)
     }
 
-    /// Fails for the guard of another lock.
+    /// Fails if `guard` belongs to a different lock.
     pub(super) fn check_guard(&self, guard: &Guard) -> Result<()> {
         let lock_queue = guard.0.hold().lock_queue();
         match Arc::ptr_eq(guard.0.hold().engine(), &self.engine) && lock_queue.spec.target == *self.target()? {
@@ -159,7 +159,7 @@ impl Lock {
         self.lock_queue().is_ok_and(|lock_queue| lock_queue.was_contended_since(since))
     }
 
-    /// Acquires the lock. Every kind of acquire ends here. `None`: others hold it.
+    /// Implements all acquire methods. Returns `None` if the lock is taken.
     pub(crate) async fn ownership(&self, wait: Wait) -> Result<Option<Ownership>> {
         self.lock_queue()?.acquire(wait).await
     }
@@ -176,7 +176,7 @@ impl Lock {
         }
     }
 
-    /// Tries once to acquire the lock. `None`: others hold it.
+    /// Tries once to acquire the lock. Returns `None` if it is taken.
     ///
     /// # Errors
     ///
@@ -185,8 +185,7 @@ impl Lock {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future leaves nothing behind. The engine releases in the background whatever the backend has
-    /// granted.
+    /// Dropping the future leaves nothing behind. Any grant is released in the background.
     ///
     /// # Cost
     ///
@@ -207,8 +206,7 @@ impl Lock {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future gives up the place in the queue. The engine releases in the background whatever the backend
-    /// has granted.
+    /// Dropping the future removes the waiter from the queue. Any grant is released in the background.
     ///
     /// # Cost
     ///
@@ -222,7 +220,7 @@ impl Lock {
     /// # Errors
     ///
     /// Any error of [`Self::try_acquire_for`]. If the server can't be reached, the call fails, unless
-    /// [`Self::retry_unreachable`] is set. A wait that has begun survives an outage of 5 s.
+    /// [`Self::retry_unreachable`] is set. Once waiting for a holder, the call tolerates outages of up to 5 s.
     ///
     /// # Cost
     ///
@@ -257,8 +255,8 @@ impl Lock {
 
     /// Acquires the lock, runs `work`, and releases the lock. If the lock is lost, the future of the work is dropped.
     ///
-    /// The work gets a [`Held`]. Its [`stopping`](Held::stopping) completes a sixth of the lease before the end, so
-    /// that the work can stop cleanly.
+    /// The work gets a [`Held`]. Its [`stopping`](Held::stopping) future completes when only a sixth of the lease
+    /// remains, so that the work can stop cleanly.
     ///
     /// # Errors
     ///
@@ -293,7 +291,7 @@ impl fmt::Debug for Lock {
     }
 }
 
-/// A mutex. It has one holder at a time. Its methods are those of [`Lock`].
+/// A lock with one holder at a time. Dereferences to [`Lock`].
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -313,7 +311,7 @@ impl fmt::Debug for Lock {
 #[derive(Debug, Clone)]
 pub struct Mutex(Lock);
 
-/// A semaphore. It has as many holders as permits, and each guard is one permit. Its methods are those of [`Lock`].
+/// A lock with a fixed number of permits. Each guard holds one permit. Dereferences to [`Lock`].
 ///
 /// All users of a name must give the same number of permits. The page of each backend says what happens otherwise.
 ///
@@ -378,7 +376,7 @@ impl Mutex {
         Self(self.0.without_token())
     }
 
-    /// Returns a [`Job`] that runs under this mutex: in one place at a time, once in an interval, for a limited time.
+    /// Returns a [`Job`] that runs under this mutex, with an optional minimum interval and time limit.
     pub fn job(&self) -> Job {
         Job::new(self)
     }

@@ -17,7 +17,7 @@ pub use all::MultiGuard;
 pub use election::{Election, Leadership, Term};
 pub use fenced::{Fenced, FencedGuard};
 pub use guard::{Guard, Held, HoldState, Lost, Release};
-pub(crate) use job::Begun;
+pub(crate) use job::BeginOutcome;
 pub use job::{Job, JobOutcome, JobReturn, JobRun, JobStart, LastRun};
 pub use lock::{Lock, Mutex, Semaphore};
 pub use observer::{Leader, Observer};

@@ -1,4 +1,4 @@
-//! Watches an election for changes of the leader.
+//! Watches an election for leader changes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub struct Leader {
     pub(super) value: String,
     pub(super) version: RecordVersion,
-    pub(super) asked: Time,
+    pub(super) read_at: Time,
     pub(super) clock: Arc<dyn Clock>,
 }
 
@@ -34,7 +34,7 @@ impl Leader {
 
     /// Returns the age of this snapshot. The leader may have changed since.
     pub fn age(&self) -> Duration {
-        self.clock.now().since(self.asked)
+        self.clock.now().since(self.read_at)
     }
 }
 
@@ -44,7 +44,7 @@ impl fmt::Debug for Leader {
     }
 }
 
-/// Reports each change of the leader of an [`Election`]; see [`Election::observe`].
+/// Reports leader changes in an [`Election`]; see [`Election::observe`].
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -70,19 +70,19 @@ pub struct Observer {
     newest: Option<RecordVersion>,
     /// The version of the record that was read last.
     seen: Option<RecordVersion>,
-    is_cut_off: bool,
+    last_read_failed: bool,
 }
 
 impl Observer {
     pub(super) fn new(election: Election) -> Self {
-        Self { election, due: Time::ZERO, reported: None, newest: None, seen: None, is_cut_off: false }
+        Self { election, due: Time::ZERO, reported: None, newest: None, seen: None, last_read_failed: false }
     }
 
     /// Waits for a change and returns the new leader, or `None` if there is none. The first call returns the current
     /// leader.
     ///
-    /// Redis, a quorum, ZooKeeper and memory report a new leader or value at once. Every backend is also asked about once a
-    /// second. An older term never follows a newer one; short terms may be missed.
+    /// The Redis, Redlock, ZooKeeper and memory backends push a new leader or value immediately. All backends are also
+    /// polled about once a second. Terms are reported in order, but short ones may be missed.
     ///
     /// # Errors
     ///
@@ -99,7 +99,7 @@ impl Observer {
     pub async fn next(&mut self) -> Result<Option<Leader>> {
         let clock = self.election.clock().clone();
         loop {
-            match self.is_cut_off {
+            match self.last_read_failed {
                 true => Sleep::until(clock.clone(), self.due).await,
                 false => self.election.records()?.changed(self.seen, self.due).await,
             }
@@ -108,14 +108,14 @@ impl Observer {
             self.due = clock.now().after(INTERVAL * 3 / 4 + Duration::from_nanos(jitter));
             let (leader, seen) = match found {
                 Ok(found) => found,
-                Err(error) if self.is_cut_off && error.is_retryable() => continue,
+                Err(error) if self.last_read_failed && error.is_retryable() => continue,
                 Err(error) => {
-                    self.is_cut_off = true;
+                    self.last_read_failed = true;
                     self.reported = None;
                     return Err(error);
                 }
             };
-            self.is_cut_off = false;
+            self.last_read_failed = false;
             self.seen = seen;
             let version = leader.as_ref().map(|leader| leader.version);
             if version.is_some() && version < self.newest || self.reported == Some(version) {

@@ -21,19 +21,19 @@ impl Records {
     pub(super) fn new(mutex: &Lock, kind: RecordKind) -> Result<Self> {
         let (engine, name) = (mutex.engine().clone(), mutex.target()?.name.clone());
         let records = Self { engine, key: Arc::new(RecordKey { name, kind }) };
-        store(&records.engine).map_err(|error| records.about(error))?;
+        store(&records.engine).map_err(|error| records.add_context(error))?;
         Ok(records)
     }
 
     pub(super) async fn read(&self) -> Result<Option<Record>> {
         let (engine, key) = (self.engine.clone(), self.key.clone());
-        self.ask(async move { store(&engine)?.read(&key).await }).await
+        self.call_backend(async move { store(&engine)?.read(&key).await }).await
     }
 
     /// Writes the record. Returns `false` if a later holder has already written it.
     pub(super) async fn write(&self, record: NewRecord) -> Result<bool> {
         let (engine, key) = (self.engine.clone(), self.key.clone());
-        self.ask(async move { store(&engine)?.write(&key, &record).await }).await
+        self.call_backend(async move { store(&engine)?.write(&key, &record).await }).await
     }
 
     /// Waits until the backend reports a later record than `seen`, or until `due`.
@@ -44,13 +44,16 @@ impl Records {
             return;
         }
         let change = async move { within(&engine.clock, limit, store(&engine)?.changed(&key, seen)).await.transpose() };
-        if let Err(error) = self.engine.ask(change).await {
+        if let Err(error) = self.engine.call_backend(change).await {
             tracing::debug!(%error, "a record can't be watched; polling instead");
             Sleep::until(self.engine.clock.clone(), due).await;
         }
     }
 
-    async fn ask<T: Send + 'static>(&self, request: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+    async fn call_backend<T: Send + 'static>(
+        &self,
+        request: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
         let engine = self.engine.clone();
         let limited = async move {
             if let Some(ready) = engine.backend.ready() {
@@ -61,10 +64,10 @@ impl Records {
                 .await
                 .unwrap_or_else(|| Err(Error::unavailable(format!("the backend gave no answer within {limit:?}"))))
         };
-        self.engine.ask(limited).await.map_err(|error| self.about(error))
+        self.engine.call_backend(limited).await.map_err(|error| self.add_context(error))
     }
 
-    pub(super) fn about(&self, error: Error) -> Error {
+    pub(super) fn add_context(&self, error: Error) -> Error {
         error.with_lock(self.key.name.as_str()).with_backend(self.engine.kind)
     }
 }

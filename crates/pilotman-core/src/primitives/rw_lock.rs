@@ -106,42 +106,42 @@ impl RwLock {
         &self.write
     }
 
-    /// Waits for a read, without a limit.
+    /// Acquires a read lock, waiting as long as it takes.
     pub async fn read(&self) -> Result<Guard> {
         self.read.acquire().await
     }
 
-    /// Tries once to acquire a read. `None`: a writer holds the lock or waits for it.
+    /// Tries once to acquire a read lock. Returns `None` if a writer holds the lock or is waiting for it.
     pub async fn try_read(&self) -> Result<Option<Guard>> {
         self.read.try_acquire().await
     }
 
-    /// Waits up to `limit` for a read. Returns `None` on timeout.
+    /// Waits up to `limit` for a read lock. Returns `None` on timeout.
     pub async fn try_read_for(&self, limit: Duration) -> Result<Option<Guard>> {
         self.read.try_acquire_for(limit).await
     }
 
-    /// Waits up to `limit` for a read. Fails on timeout.
+    /// Waits up to `limit` for a read lock. Fails on timeout.
     pub async fn read_timeout(&self, limit: Duration) -> Result<Guard> {
         self.read.acquire_timeout(limit).await
     }
 
-    /// Waits for a write, without a limit.
+    /// Acquires the write lock, waiting as long as it takes.
     pub async fn write(&self) -> Result<Guard> {
         self.write.acquire().await
     }
 
-    /// Tries once to acquire a write. `None`: others hold the lock.
+    /// Tries once to acquire the write lock. Returns `None` if the lock is taken.
     pub async fn try_write(&self) -> Result<Option<Guard>> {
         self.write.try_acquire().await
     }
 
-    /// Waits up to `limit` for a write. Returns `None` on timeout.
+    /// Waits up to `limit` for the write lock. Returns `None` on timeout.
     pub async fn try_write_for(&self, limit: Duration) -> Result<Option<Guard>> {
         self.write.try_acquire_for(limit).await
     }
 
-    /// Waits up to `limit` for a write. Fails on timeout.
+    /// Waits up to `limit` for the write lock. Fails on timeout.
     pub async fn write_timeout(&self, limit: Duration) -> Result<Guard> {
         self.write.acquire_timeout(limit).await
     }
@@ -243,7 +243,7 @@ impl UpgradeableGuard {
     ///
     /// # Cost
     ///
-    /// One round trip; another one and the wait if there are readers.
+    /// One round trip. If there are readers, a second round trip plus the wait.
     pub async fn try_upgrade_for(&mut self, limit: Duration) -> Result<bool> {
         self.upgrade_within(limit.into()).await
     }
@@ -254,7 +254,7 @@ impl UpgradeableGuard {
             return Err(hold_error(&hold, Error::misconfigured("this hold has already been upgraded to a write")));
         }
         self.guard.ensure_held()?;
-        hold.set_unfit();
+        hold.disable_hand_off();
         let engine = hold.engine().clone();
         let (backend, holding, since) = (engine.backend.clone(), hold.holding().clone(), engine.clock.now());
         if let Wait::For(limit) = wait {
@@ -319,8 +319,8 @@ impl UpgradeableGuard {
 async fn attempt_upgrade(hold: &Hold, limit: Option<Duration>) -> Result<bool> {
     let engine = hold.engine();
     let (clock, backend, holding) = (engine.clock.clone(), engine.backend.clone(), hold.holding().clone());
-    let most = operation_limit(hold.lock_queue().spec.lease);
-    let limit = limit.map_or(most, |limit| limit.min(most));
+    let max_limit = operation_limit(hold.lock_queue().spec.lease);
+    let limit = limit.map_or(max_limit, |limit| limit.min(max_limit));
     let attempt = async move {
         within(&clock, limit, backend.try_upgrade(&holding))
             .await

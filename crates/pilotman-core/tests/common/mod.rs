@@ -17,7 +17,7 @@ use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{Capabilities, Error, LockOptions, Result, Target};
 
 /// A generous timeout for steps that are instant on an idle machine.
-pub(crate) const LONG: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The planned failures and the call log of a [`Scripted`] backend.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(crate) struct Script {
     refuse: Mutex<Option<&'static str>>,
     refuse_token: AtomicBool,
     hang: AtomicBool,
-    release_takes: Mutex<Duration>,
+    delay_releases: Mutex<Duration>,
     log: Mutex<Vec<&'static str>>,
 }
 
@@ -68,8 +68,8 @@ impl Script {
     }
 
     /// Delays all further background releases by `time`.
-    pub(crate) fn release_takes(&self, time: Duration) {
-        *self.release_takes.lock().unwrap() = time;
+    pub(crate) fn delay_releases(&self, time: Duration) {
+        *self.delay_releases.lock().unwrap() = time;
     }
 
     /// Returns the calls of `release`, `abandon`, `observe` and `close` so far.
@@ -186,7 +186,7 @@ impl Backend for Scripted {
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
         Box::pin(async move {
             self.script.enter("release");
-            let time = *self.script.release_takes.lock().unwrap();
+            let time = *self.script.delay_releases.lock().unwrap();
             if !time.is_zero() {
                 tokio::time::sleep(time).await;
             }
@@ -246,15 +246,15 @@ pub(crate) fn poll_once<T>(work: Pin<&mut (impl Future<Output = T> + ?Sized)>) -
 }
 
 /// Awaits `work`, and panics if it hangs.
-pub(crate) async fn within_long<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(LONG, work).await.expect("timed out")
+pub(crate) async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, work).await.expect("timed out")
 }
 
 /// Waits for a condition.
 pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < LONG, "{what}");
+        assert!(start.elapsed() < TIMEOUT, "{what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -263,7 +263,7 @@ pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> b
 pub(crate) fn on_a_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(work()));
-    receiver.recv_timeout(LONG).expect("the thread hung or panicked")
+    receiver.recv_timeout(TIMEOUT).expect("the thread hung or panicked")
 }
 
 /// A waker that records whether it was woken.

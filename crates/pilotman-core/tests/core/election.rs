@@ -14,12 +14,12 @@ use pilotman_core::memory::MemoryBackend;
 use pilotman_core::testing::TestLocks;
 use pilotman_core::{Error, ErrorKind, Locks, Name, blocking};
 
-use crate::common::{Scripted, poll_once, within_long};
+use crate::common::{Scripted, poll_once, with_timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Advances the clock, and asserts that `run` stays pending.
-fn pass<T>(test: &TestLocks, seconds: u32, mut run: Pin<&mut impl Future<Output = T>>) {
+fn advance_while_pending<T>(test: &TestLocks, seconds: u32, mut run: Pin<&mut impl Future<Output = T>>) {
     for _ in 0..seconds * 4 {
         assert!(poll_once(run.as_mut()).is_pending());
         test.advance(SECOND / 4);
@@ -32,14 +32,14 @@ async fn candidate_leads_soon_after_a_long_outage() {
     test.fail("a", Error::unavailable("the server is down").no_effect(true));
     let election = test.locks().election("a");
     let mut run = pin!(election.run("me", async |_| ControlFlow::Break(())));
-    pass(&test, 45, run.as_mut());
+    advance_while_pending(&test, 45, run.as_mut());
     test.restore("a");
     test.advance(SECOND * 5 / 4);
-    within_long(run).await.unwrap();
+    with_timeout(run).await.unwrap();
 }
 
 #[test]
-fn work_takes_no_step_after_its_term() {
+fn work_is_not_polled_after_term_ends() {
     let (test, steps) = (TestLocks::new(), AtomicU32::new(0));
     let election = test.locks().election("a");
     let mut run = pin!(election.run("me", |_| poll_fn(|_| {
@@ -60,7 +60,7 @@ async fn only_a_healthy_candidate_leads() {
     let mut run = pin!(election.run("me", |_| pending::<ControlFlow<()>>()));
     for is_healthy in [false, true, false, true] {
         health.store(is_healthy, Ordering::SeqCst);
-        pass(&test, 3, run.as_mut());
+        advance_while_pending(&test, 3, run.as_mut());
         assert_eq!(election.leader().await.unwrap().is_some(), is_healthy);
     }
 }
@@ -86,19 +86,19 @@ async fn pause_of_zero_is_refused() {
 fn longest_pause_does_not_overflow() {
     let test = TestLocks::new();
     let election = test.locks().election("a").pause(Duration::MAX);
-    pass(&test, 1, pin!(election.run("me", async |_| ControlFlow::<()>::Continue(()))));
+    advance_while_pending(&test, 1, pin!(election.run("me", async |_| ControlFlow::<()>::Continue(()))));
 }
 
 #[tokio::test]
 async fn observer_repeats_a_permanent_error() {
     let mut observer = Locks::new(Scripted::local().0).election("a").observe();
     for _ in 0..2 {
-        assert_eq!(within_long(observer.next()).await.unwrap_err().kind(), ErrorKind::Unsupported);
+        assert_eq!(with_timeout(observer.next()).await.unwrap_err().kind(), ErrorKind::Unsupported);
     }
 }
 
 #[tokio::test]
-async fn refused_value_is_not_the_value_of_the_term() {
+async fn rejected_proclaim_keeps_previous_value() {
     let space = || MemoryBackend::shared("refused value");
     let leadership = Locks::new(space()).election("a").campaign("first").await.unwrap();
     let key = RecordKey { name: Name::new("a").unwrap(), kind: RecordKind::Election };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::{LONG, eventually};
+use crate::common::{TIMEOUT, eventually};
 use pilotman_core::clock::ManualClock;
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{ErrorKind, HoldState, Locks, LossReason, Primitive, Release};
@@ -109,7 +109,7 @@ fn leases_are_renewed_while_the_callers_runtime_is_blocked() {
             clock.advance(lease / 3);
             let start = Instant::now();
             while guard.renewals() < renewals {
-                assert!(start.elapsed() < LONG, "renewal {renewals} is missing");
+                assert!(start.elapsed() < TIMEOUT, "renewal {renewals} is missing");
                 std::thread::sleep(Duration::from_millis(1));
             }
         }

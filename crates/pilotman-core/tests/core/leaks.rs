@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use crate::common::{Flag, LONG, Scripted, eventually, poll_once};
+use crate::common::{Flag, Scripted, TIMEOUT, eventually, poll_once};
 use pilotman_core::clock::{Alarm, Clock, ManualClock, Time};
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{HoldState, Locks, blocking};
@@ -110,7 +110,7 @@ async fn cancel_token_drops_the_waker_of_a_finished_wait() {
     let guard = locks.mutex("a").acquire().unwrap();
     let waiter = std::thread::spawn({
         let mutex = locks.mutex("a").with_cancel(&token);
-        move || mutex.acquire_timeout(LONG).map(drop)
+        move || mutex.acquire_timeout(TIMEOUT).map(drop)
     });
     let keeps_a_waker = || format!("{token:?}").contains("Waker {");
     eventually("the waiter can be cancelled", async || keeps_a_waker()).await;
@@ -128,9 +128,9 @@ async fn panicking_attempt_does_not_block_the_lock() {
         script.panic_in(operation);
         match operation {
             "try_acquire" => drop(mutex.try_acquire().await.unwrap_err()),
-            _ => drop(mutex.acquire_timeout(LONG).await.unwrap_err()),
+            _ => drop(mutex.acquire_timeout(TIMEOUT).await.unwrap_err()),
         }
-        drop(mutex.acquire_timeout(LONG).await.expect(operation));
+        drop(mutex.acquire_timeout(TIMEOUT).await.expect(operation));
     }
 }
 
@@ -142,7 +142,7 @@ async fn lock_is_free_after_its_lease_if_the_release_panics() {
     let guard = mutex.acquire().await.unwrap();
     script.panic_in("release");
     guard.release().await.unwrap_err();
-    drop(mutex.acquire_timeout(LONG).await.unwrap());
+    drop(mutex.acquire_timeout(TIMEOUT).await.unwrap());
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn panic_in_prepare_does_not_affect_other_locks() {
     script.panic_in("prepare");
     let bad = locks.mutex("bad");
     assert!(std::thread::spawn(move || pollster::block_on(bad.acquire()).map(drop)).join().is_err());
-    drop(pollster::block_on(locks.mutex("good").acquire_timeout(LONG)).unwrap());
+    drop(pollster::block_on(locks.mutex("good").acquire_timeout(TIMEOUT)).unwrap());
 }
 
 #[tokio::test]
@@ -162,7 +162,7 @@ async fn attempt_with_unknown_outcome_is_abandoned() {
     script.lose_answer();
     locks.mutex("a").try_acquire().await.unwrap_err();
     eventually("the attempt is abandoned", async || script.log() == ["abandon"]).await;
-    drop(locks.mutex("a").acquire_timeout(LONG).await.unwrap());
+    drop(locks.mutex("a").acquire_timeout(TIMEOUT).await.unwrap());
 }
 
 #[test]
@@ -173,10 +173,10 @@ fn a_short_lease_does_not_cut_short_the_release_of_a_long_one() {
     let lock = |name, lease| locks.mutex(name).lease(lease);
     runtime.block_on(async {
         // The lease outlasts the test, so only a release can free the lock.
-        let long = lock("long", 3 * LONG).acquire().await.unwrap();
+        let long = lock("long", 3 * TIMEOUT).acquire().await.unwrap();
         let short = lock("short", Duration::from_secs(3)).acquire().await.unwrap();
         // This exceeds the operation timeout of the short lease, but not that of the long one.
-        script.release_takes(Duration::from_millis(700));
+        script.delay_releases(Duration::from_millis(700));
         drop((long, short));
         let outside = Locks::new(MemoryBackend::shared("short and long")).mutex("long");
         eventually("the long one is released", async || outside.try_acquire().await.unwrap().is_some()).await;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use crate::common::{Flag, LONG, eventually, on_a_thread, poll_once, within_long};
+use crate::common::{Flag, TIMEOUT, eventually, on_a_thread, poll_once, with_timeout};
 use pilotman_core::clock::{Clock, ManualClock, SystemClock};
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{ErrorKind, Held, HoldState, Locks, LossReason, Primitive};
@@ -47,7 +47,7 @@ async fn waiters_do_not_inherit_a_lost_hold() {
     locks.force_release("a", Primitive::Mutex).await.unwrap();
     drop(guard);
     for wait in waiting {
-        let next = within_long(wait).await.unwrap();
+        let next = with_timeout(wait).await.unwrap();
         assert_eq!(next.state(), HoldState::Held);
     }
 }
@@ -61,10 +61,10 @@ async fn upgraded_hold_is_not_handed_off_as_a_read() {
     let mut waiting = Box::pin(lock.upgradeable_read());
     assert!(poll_once(waiting.as_mut()).is_pending());
     drop(guard);
-    let next = within_long(waiting).await.unwrap();
+    let next = with_timeout(waiting).await.unwrap();
     assert!(!next.is_upgraded());
     // If the backend still had the write, it would block this reader.
-    assert!(lock.try_read_for(LONG).await.unwrap().is_some(), "readers should be admitted");
+    assert!(lock.try_read_for(TIMEOUT).await.unwrap().is_some(), "readers should be admitted");
 }
 
 #[tokio::test]
@@ -76,7 +76,7 @@ async fn several_locks_are_held_together_or_not_at_all() {
     // The first of them is lost during the wait for the second.
     assert_eq!(locks.force_release("a", Primitive::Mutex).await.unwrap().len(), 1);
     drop(last);
-    assert_eq!(within_long(all).await.unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(with_timeout(all).await.unwrap_err().kind(), ErrorKind::Lost);
     assert!(locks.list().await.unwrap().is_empty(), "the other lock should be released");
 }
 
@@ -151,7 +151,7 @@ async fn panicking_alarm_does_not_suppress_other_alarms() {
     let clock = SystemClock::new();
     let ((reached, is_reached), (open, is_open)) = (channel(), channel());
     clock.arm(clock.now(), Waker::from(Arc::new(Gate { reached, open: Mutex::new(is_open) })));
-    is_reached.recv_timeout(LONG).unwrap();
+    is_reached.recv_timeout(TIMEOUT).unwrap();
     let (same, later) = (Arc::new(Flag::default()), Arc::new(Flag::default()));
     let now = clock.now();
     clock.arm(now, Waker::from(Arc::new(PanickingWaker)));

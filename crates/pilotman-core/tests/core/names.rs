@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{LONG, on_a_thread, within_long};
+use crate::common::{TIMEOUT, on_a_thread, with_timeout};
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, Environment, Grant, Holding, LocalBackend, Outcome, Prepared, Released, Spec,
 };
@@ -95,7 +95,7 @@ const LOWER: &str = "abcdef0123456789";
 async fn two_names_of_one_lock_are_acquired_once() {
     let locks = locks();
     for names in [[UPPER, LOWER, "m"], [LOWER, "m", UPPER]] {
-        let all = within_long(locks.acquire_all(names)).await.unwrap();
+        let all = with_timeout(locks.acquire_all(names)).await.unwrap();
         assert_eq!(all.names().collect::<Vec<_>>(), [UPPER, "m"], "sorted by the bytes of the names");
         assert!(locks.mutex(LOWER).try_acquire().await.unwrap().is_none());
         drop(all);
@@ -134,7 +134,7 @@ async fn call_with_an_alias_times_out_and_leaves_nothing() {
         drop(guard);
         for name in [LOWER, "m"] {
             // Wait, because the old queue entry is removed in the background.
-            drop(locks.mutex(name).acquire_timeout(LONG).await.unwrap());
+            drop(locks.mutex(name).acquire_timeout(TIMEOUT).await.unwrap());
         }
     }
 }

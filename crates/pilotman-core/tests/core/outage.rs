@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::{LONG, Scripted, eventually, poll_once, within_long};
+use crate::common::{Scripted, TIMEOUT, eventually, poll_once, with_timeout};
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{ErrorKind, Locks, Primitive, blocking};
 
@@ -36,7 +36,7 @@ async fn concurrent_attempts_on_a_silent_server_are_all_unavailable() {
     let attempts = [mutex.clone(), mutex.clone(), mutex]
         .map(|mutex| tokio::spawn(async move { mutex.try_acquire().await.map(drop) }));
     for attempt in attempts {
-        assert_eq!(within_long(attempt).await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
+        assert_eq!(with_timeout(attempt).await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
     }
 }
 
@@ -73,7 +73,7 @@ async fn late_waiter_also_sees_contention() {
         assert!(mutex.try_acquire().await.unwrap().is_none());
     }
     drop(theirs);
-    drop(within_long(first).await.unwrap());
+    drop(with_timeout(first).await.unwrap());
 }
 
 #[tokio::test]
@@ -85,7 +85,7 @@ async fn hold_of_this_process_is_contended_whatever_the_server_does() {
     script.hang();
     assert!(locks.mutex("a").try_acquire().await.unwrap().is_none());
     // Different options use a different lock queue.
-    for mutex in [locks.mutex("a"), locks.mutex("a").hold_at_most(LONG)] {
+    for mutex in [locks.mutex("a"), locks.mutex("a").hold_at_most(TIMEOUT)] {
         assert!(mutex.try_acquire_for(LIMIT).await.unwrap().is_none());
     }
     assert!(locks.rw_lock("b").try_write_for(LIMIT).await.unwrap().is_none());

@@ -4,7 +4,7 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::common::{LONG, Scripted};
+use crate::common::{Scripted, TIMEOUT};
 use pilotman_core::{ErrorKind, Locks};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -24,7 +24,7 @@ fn in_child(test: &str, refused: &str) {
             assert!(status.success(), "without {refused}: {status}");
             return;
         }
-        if start.elapsed() > LONG {
+        if start.elapsed() > TIMEOUT {
             child.kill().unwrap();
             panic!("the child hung without {refused}");
         }
@@ -71,7 +71,7 @@ fn refused_descriptors_and_threads_are_unavailable() {
         .expect("an uncontended local acquire needs no threads or descriptors");
     let attempts = [
         pollster::block_on(local.mutex("a").try_acquire_for(Duration::from_millis(20))).map(drop),
-        pollster::block_on(local.mutex("b").lease(LONG).acquire()).map(drop),
+        pollster::block_on(local.mutex("b").lease(TIMEOUT).acquire()).map(drop),
         pollster::block_on(remote.mutex("a").try_acquire()).map(drop),
         pollster::block_on(remote.mutex("a").acquire()).map(drop),
     ];

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{LONG, Scripted, poll_once, within_long};
+use crate::common::{Scripted, TIMEOUT, poll_once, with_timeout};
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{ErrorKind, Locks};
 
@@ -19,7 +19,7 @@ async fn assert_free(outside: &Locks, name: &str) {
 async fn failed_acquire_all_releases_its_locks_before_returning() {
     let (locks, script, outside) = locks("one of several");
     script.refuse("c");
-    script.release_takes(Duration::from_millis(50));
+    script.delay_releases(Duration::from_millis(50));
     for _ in 0..10 {
         assert_eq!(locks.acquire_all(["a", "b", "c"]).await.unwrap_err().kind(), ErrorKind::Misconfigured);
         assert_free(&outside, "a").await;
@@ -55,12 +55,12 @@ async fn failed_hand_off_falls_back_to_a_new_attempt() {
     let (locks, script, outside) = locks("hand-off without a token");
     let mutex = locks.mutex("a");
     let guard = mutex.acquire().await.unwrap();
-    let mut next = Box::pin(mutex.acquire_timeout(LONG));
+    let mut next = Box::pin(mutex.acquire_timeout(TIMEOUT));
     assert!(poll_once(next.as_mut()).is_pending());
-    script.release_takes(Duration::from_millis(50));
+    script.delay_releases(Duration::from_millis(50));
     script.refuse_token();
     drop(guard);
-    let next = within_long(next).await.unwrap();
+    let next = with_timeout(next).await.unwrap();
     assert!(next.token().is_some());
     next.release().await.unwrap();
     assert_free(&outside, "a").await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{LONG, Scripted, eventually, on_a_thread, poll_once, within_long};
+use crate::common::{Scripted, TIMEOUT, eventually, on_a_thread, poll_once, with_timeout};
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{ErrorKind, HoldState, Locks, Primitive};
 use tokio::runtime::Runtime;
@@ -50,9 +50,9 @@ async fn close_abandons_waits_before_closing_the_backend() {
             async move { mutex.acquire().await.map(drop) }
         });
         wait_for_waiter(&outside).await;
-        within_long(locks.close()).await;
+        with_timeout(locks.close()).await;
         assert_eq!(script.log(), ["abandon", "close"]);
-        assert_eq!(within_long(waiting).await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
+        assert_eq!(with_timeout(waiting).await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     }
 }
 
@@ -63,13 +63,13 @@ async fn the_backend_is_closed_with_the_last_hold() {
     let guard = locks.mutex("a").acquire().await.unwrap();
     // Use different options, so that the task waits at the backend instead of in the local queue.
     let waiting = tokio::spawn({
-        let mutex = locks.mutex("a").hold_at_most(LONG);
+        let mutex = locks.mutex("a").hold_at_most(TIMEOUT);
         async move { mutex.acquire().await.map(drop) }
     });
     wait_for_waiter(&locks).await;
-    within_long(locks.close()).await;
+    with_timeout(locks.close()).await;
     assert_eq!(script.log(), ["abandon"]);
-    assert_eq!(within_long(waiting).await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(with_timeout(waiting).await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     assert_eq!(guard.state(), HoldState::Held);
     drop(guard);
     eventually("the backend is closed", async || script.log() == ["abandon", "release", "close"]).await;
@@ -82,14 +82,14 @@ async fn close_continues_after_its_future_is_dropped() {
         let locks = Locks::new(backend);
         let guard = locks.mutex("a").acquire().await.unwrap();
         // Give the first `close` something to wait for.
-        script.release_takes(Duration::from_millis(300));
+        script.delay_releases(Duration::from_millis(300));
         drop(guard);
         let mut close = Box::pin(locks.close());
         // The poll may or may not complete. Only the order of the calls matters.
         let _ = poll_once(close.as_mut());
         drop(close);
         if again {
-            within_long(locks.close()).await;
+            with_timeout(locks.close()).await;
         }
         eventually("the backend should close after the release", async || script.log() == ["release", "close"]).await;
     }
@@ -110,7 +110,7 @@ async fn dropped_close_still_ends_waits_and_closes_the_backend() {
     drop(close);
     // There is no hold whose release could close the backend, so `close` must have done it.
     eventually("the backend is closed", async || script.log() == ["abandon", "close"]).await;
-    assert_eq!(within_long(waiting).await.unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(with_timeout(waiting).await.unwrap_err().kind(), ErrorKind::Closed);
 }
 
 /// Waits until the mutex has a waiter at the backend.
