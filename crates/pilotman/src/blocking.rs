@@ -10,7 +10,7 @@ pub use pilotman_core::blocking::{
 
 use crate::Builder;
 
-/// The blocking form of [`crate::Locks`]. Its methods are those of [`pilotman_core::blocking::Locks`].
+/// The blocking form of [`crate::Locks`]. Dereferences to [`pilotman_core::blocking::Locks`].
 ///
 /// ```
 /// # fn main() -> pilotman::Result<()> {
@@ -24,12 +24,12 @@ use crate::Builder;
 pub struct Locks(pilotman_core::blocking::Locks);
 
 impl Locks {
-    /// Returns the locks of the backend of a URL; see [`crate::Locks::connect`].
+    /// Opens the backend at `url`; see [`crate::Locks::connect`].
     pub fn connect(url: &str) -> Result<Self> {
         crate::Locks::open(url).map(Self::from)
     }
 
-    /// Returns the locks of the backend whose URL is in the environment; see [`crate::Locks::from_env`].
+    /// Opens the backend configured in the environment; see [`crate::Locks::from_env`].
     pub fn from_env() -> Result<Self> {
         crate::Locks::from_env().map(Self::from)
     }
@@ -39,7 +39,7 @@ impl Locks {
         Builder::new()
     }
 
-    /// Returns locks between the threads of this process. Only clones of the returned value share them.
+    /// Creates in-process locks, shared only by clones of the returned value.
     pub fn memory() -> Self {
         crate::Locks::memory().into()
     }

@@ -1,4 +1,4 @@
-//! Setup with typed options.
+//! A builder for configuring a backend with typed options.
 
 use std::env::VarError;
 use std::sync::Arc;
@@ -44,13 +44,13 @@ impl Builder {
         self.use_result(Ok(backend))
     }
 
-    /// Keeps an error for [`Self::build`] to return.
+    /// Stores a backend, or defers its error until [`Self::build`].
     fn use_result(mut self, backend: Result<impl Backend>) -> Self {
         self.backends.push(backend.map(|backend| Arc::new(backend) as _));
         self
     }
 
-    /// Uses the backend of a URL. Options that are set on this builder override those of the URL.
+    /// Uses the backend at `url`. Options set on this builder override the URL's.
     pub fn use_url(mut self, url: &str) -> Self {
         let opened = registry::find(url).and_then(|format| format.open(url));
         let backend = opened.map(|(backend, options)| {
@@ -85,13 +85,13 @@ impl Builder {
         self.use_backend(pilotman_core::memory::MemoryBackend::new())
     }
 
-    /// Uses locks on files.
+    /// Uses file locks.
     #[cfg(feature = "file")]
     pub fn use_file(self, options: pilotman_file::FileOptions) -> Self {
         self.use_result(pilotman_file::FileBackend::new(options))
     }
 
-    /// Uses locks on blobs of Azure Storage.
+    /// Uses Azure Storage blob leases.
     #[cfg(feature = "azure")]
     pub fn use_azure(self, azure: pilotman_azure::AzureBlob) -> Self {
         self.use_result(pilotman_azure::AzureBackend::new(azure))
@@ -115,7 +115,7 @@ impl Builder {
         self.use_result(pilotman_oracle::OracleBackend::new(oracle))
     }
 
-    /// Uses locks of this machine's operating system.
+    /// Uses the operating system's locking primitives.
     #[cfg(feature = "os")]
     pub fn use_os(self, options: pilotman_os::OsOptions) -> Self {
         self.use_result(pilotman_os::OsBackend::new(options))
@@ -146,7 +146,7 @@ impl Builder {
         self.use_result(pilotman_zookeeper::ZooKeeperBackend::new(zookeeper))
     }
 
-    /// Sets the lease of locks whose options set none. Default: the backend's.
+    /// Sets the default lease. A lock can override it. Default: the backend's.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.options.lease = Some(lease);
         self

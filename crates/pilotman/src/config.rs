@@ -28,7 +28,7 @@ pub struct Config {
     /// The backend URL; see [`Locks::connect`]. `None` means the environment variable `PILOTMAN_BACKEND`.
     #[serde(default)]
     pub url: Option<String>,
-    /// The lease of locks whose options set none, like `"30s"`.
+    /// The default lease, like `"30s"`.
     #[serde(default, deserialize_with = "duration")]
     pub lease: Option<Duration>,
     /// The longest pause between attempts when a waiter polls, like `"500ms"`.

@@ -1,4 +1,4 @@
-//! Writes that a resource refuses once a newer holder of the lock has written: one module for each kind of resource.
+//! Fenced writes: a resource rejects a write once a newer lock holder has written. Each kind of resource has a module.
 //!
 //! A paused holder can resume after it has lost its lock. The lock can't stop its writes, but the resource can: send
 //! the guard's [`Fence`](crate::Fence), and **admit** it before you write. These modules do that for databases, Redis,

@@ -1,4 +1,4 @@
-//! Locks of a backend that is chosen at run time.
+//! The `Locks` entry point, which selects a backend at run time.
 
 use std::fmt;
 use std::ops::Deref;
@@ -28,11 +28,11 @@ pub const BACKEND_VARIABLE: &str = "PILOTMAN_BACKEND";
 pub struct Locks(pilotman_core::Locks);
 
 impl Locks {
-    /// Returns the locks of a backend URL, such as `file:///var/lib/myjob/locks` or
+    /// Opens the backend at a URL, such as `file:///var/lib/myjob/locks` or
     /// `redis://:password@10.0.0.5/2?lease=10s`. The [crate's page](crate) lists all schemes and options.
     ///
-    /// For Redis, it also accepts the addresses of .NET programs: a bare `127.0.0.1:6379`, or a connection string of
-    /// StackExchange.Redis, such as `contoso.redis.cache.windows.net:6380,password=…,ssl=True,abortConnect=False`.
+    /// For Redis, .NET-style addresses also work: a bare `127.0.0.1:6379`, or a StackExchange.Redis connection string
+    /// such as `contoso.redis.cache.windows.net:6380,password=…,ssl=True,abortConnect=False`.
     ///
     /// The backend connects on first use. Call [`check`](pilotman_core::Locks::check) to connect now.
     ///
@@ -48,12 +48,12 @@ impl Locks {
         Self::open(url)
     }
 
-    /// Returns the locks of a backend URL. This is [`Self::connect`] for code that is not `async`.
+    /// Opens the backend at `url`. This is [`Self::connect`] for code that is not `async`.
     pub fn open(url: &str) -> Result<Self> {
         Self::builder().use_url(url).build()
     }
 
-    /// Returns the locks of the backend whose URL is in the environment variable `PILOTMAN_BACKEND`.
+    /// Opens the backend whose URL is in the `PILOTMAN_BACKEND` environment variable.
     ///
     /// # Errors
     ///
@@ -67,7 +67,7 @@ impl Locks {
         Builder::new()
     }
 
-    /// Returns locks between the threads and tasks of this process.
+    /// Creates in-process locks, shared only by clones of the returned value.
     pub fn memory() -> Self {
         pilotman_core::Locks::memory().into()
     }

@@ -1,4 +1,4 @@
-//! The registry of backends, which selects one by the scheme of a URL.
+//! Maps URL schemes to backends.
 
 use pilotman_core::address::{EndpointList, UrlFormat, split_scheme, unquote};
 use pilotman_core::{Capabilities, Error, Result};
@@ -17,13 +17,13 @@ pub struct BackendInfo {
     pub feature: &'static str,
     /// Whether this build has it.
     pub built: bool,
-    /// Its capabilities with the options of the example; `None` if this build doesn't have it.
+    /// Its capabilities when opened with `example_url`; `None` if this build doesn't include it.
     pub capabilities: Option<Capabilities>,
     /// The forms and options of its URLs; `None` if this build doesn't have it.
     pub url_format: Option<&'static UrlFormat>,
 }
 
-/// Makes a row of the registry. It repeats the schemes, so that a build without the backend can name its feature.
+/// Builds a registry entry. The schemes are duplicated here so that an error can name a missing backend's feature.
 macro_rules! backend {
     ($kind:literal, $feature:literal, $format:path, $schemes:expr, $example:literal) => {
         BackendInfo {
@@ -128,7 +128,7 @@ pub(crate) fn find(address: &str) -> Result<&'static UrlFormat> {
     };
     backend.url_format.ok_or_else(|| {
         let scheme = scheme.to_ascii_lowercase();
-        // The command recognizes this error by its backend, and replaces the advice.
+        // The CLI recognizes this error by its `backend` field, and substitutes its own advice.
         Error::misconfigured(format!("this build has no backend for {scheme}:// URLs; it has {}", built_schemes()))
             .with_backend(backend.kind)
             .with_advice(format!("`cargo add pilotman --features {}` adds it", backend.feature))

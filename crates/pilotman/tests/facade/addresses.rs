@@ -114,7 +114,7 @@ fn bad_addresses_are_clear_errors_without_secrets() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn bad_addresses_of_redis_are_clear_errors_without_secrets() {
+fn bad_redis_addresses_are_clear_errors_without_secrets() {
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str, content: &[u8]| {
         let path = directory.path().join(name);
@@ -123,7 +123,7 @@ fn bad_addresses_of_redis_are_clear_errors_without_secrets() {
     };
     let (empty, binary) = (file("empty", b"\n"), file("binary", b"s3cret\xFF"));
     let long = file("long", &[b'x'; 100_000]);
-    let (absent, there) = (directory.path().join("s3cret").display().to_string(), file("there", b"s3cret\r\n"));
+    let (absent, existing) = (directory.path().join("s3cret").display().to_string(), file("there", b"s3cret\r\n"));
     let in_file = |name: &str, path: &str| format!("rediss://h?{name}={path}");
     let bad = [
         ("redis://".to_owned(), "names no host"),
@@ -151,10 +151,10 @@ fn bad_addresses_of_redis_are_clear_errors_without_secrets() {
         (in_file("password-file", &empty), "'password-file' names a file that is empty"),
         (in_file("password-file", &binary), "is not UTF-8"),
         (in_file("password-file", &long), "is too long"),
-        (in_file("password=s3cret&password-file", &there), "the password is given 2 times"),
+        (in_file("password=s3cret&password-file", &existing), "the password is given 2 times"),
         (in_file("ca-file", &absent), "'ca-file' names a file that can't be read"),
-        (in_file("cert-file", &there), "belong together"),
-        (in_file("key-file", &there), "belong together"),
+        (in_file("cert-file", &existing), "belong together"),
+        (in_file("key-file", &existing), "belong together"),
         ("redis://h?server-name=s3cret".into(), "turn it on with rediss://"),
         ("redis://h/s3cret".into(), "the database is not a number"),
         ("redis://h/1/s3cret".into(), "too many path segments"),
@@ -201,7 +201,7 @@ fn bad_addresses_of_redis_are_clear_errors_without_secrets() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn bad_addresses_of_quorums_are_clear_errors_without_secrets() {
+fn bad_quorum_addresses_are_clear_errors_without_secrets() {
     let bad = [
         ("redlock://", "names no host and no node"),
         ("redlock://?lease=1s", "names no host and no node"),

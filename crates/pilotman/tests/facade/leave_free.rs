@@ -1,4 +1,4 @@
-//! `leave-free`: a program that polls gets its share of a lock for which six waiters keep competing.
+//! Tests that `leave-free` lets a polling program acquire a lock that six waiters keep busy.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,9 +8,9 @@ use pilotman::{Locks, Primitive};
 use pilotman_testkit::plain_lock::PlainLock;
 use pilotman_testkit::servers::redis::Node;
 
-const OURS: usize = 6;
-const HOLD: Duration = Duration::from_millis(20);
-const TIME: Duration = Duration::from_secs(24);
+const CONTENDERS: usize = 6;
+const HOLD_TIME: Duration = Duration::from_millis(20);
+const TEST_DURATION: Duration = Duration::from_secs(24);
 
 /// Whether the lock is held. Each holder records its acquire and its release here.
 #[derive(Clone, Default)]
@@ -26,14 +26,14 @@ impl Held {
 /// lock.
 async fn contend(url: &str, time: Duration, held: &Held) -> usize {
     let mut ours = Vec::new();
-    for _ in 0..OURS {
+    for _ in 0..CONTENDERS {
         let (locks, held) = (Locks::connect(url).await.unwrap(), held.clone());
         ours.push(tokio::spawn(async move {
             let (start, mut holds) = (Instant::now(), 0);
             while start.elapsed() < time {
                 let guard = locks.mutex("m").acquire().await.unwrap();
                 held.change(true);
-                tokio::time::sleep(HOLD).await;
+                tokio::time::sleep(HOLD_TIME).await;
                 held.change(false);
                 guard.release().await.unwrap();
                 holds += 1;
@@ -52,17 +52,17 @@ async fn contend(url: &str, time: Duration, held: &Held) -> usize {
 async fn assert_shared(url: &str, mut lock: PlainLock) {
     let held = Held::default();
     // The nodes of a new quorum take a moment to agree.
-    contend(url, TIME / 24, &held).await;
-    let without = contend(url, TIME / 4, &held).await * 4;
+    contend(url, TEST_DURATION / 24, &held).await;
+    let without = contend(url, TEST_DURATION / 4, &held).await * 4;
     let polled = held.clone();
     let polling = tokio::task::spawn_blocking(move || {
-        let mut has_it = false;
-        lock.poll(TIME, || {
-            has_it = !has_it;
-            polled.change(has_it);
+        let mut is_held = false;
+        lock.poll(TEST_DURATION, || {
+            is_held = !is_held;
+            polled.change(is_held);
         })
     });
-    let with = contend(&format!("{url}&leave-free=20%"), TIME, &held).await;
+    let with = contend(&format!("{url}&leave-free=20%"), TEST_DURATION, &held).await;
     let theirs = polling.await.unwrap().unwrap();
     println!("{url}: the poller acquired the lock {theirs} times, ours {with} times instead of {without}");
     assert!(theirs >= 5, "the poller acquired the lock {theirs} times");

@@ -1,4 +1,4 @@
-//! What the tests of an application use: locks in memory, a manual clock and seeded randomness.
+//! Tests the helpers for application tests: in-memory locks, a manual clock and seeded randomness.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ fn only_clones_share_blocking_memory_locks() {
 }
 
 #[tokio::test]
-async fn clock_of_builder_ends_holds() {
+async fn injected_clock_expires_holds() {
     let (clock, hour) = (ManualClock::new(), Duration::from_secs(3600));
     let locks = Locks::builder().use_memory().clock(clock.clone()).hold_at_most(hour).build().unwrap();
     let guard = locks.mutex("m").acquire().await.unwrap();
@@ -27,7 +27,7 @@ async fn clock_of_builder_ends_holds() {
 }
 
 #[tokio::test]
-async fn random_of_builder_decides_owner_ids() {
+async fn injected_random_source_determines_owner_ids() {
     let owner = async |seed| {
         let locks = Locks::builder().use_memory().random(Arc::new(SeededRandom::new(seed))).build().unwrap();
         locks.mutex("m").acquire().await.unwrap().owner_id()

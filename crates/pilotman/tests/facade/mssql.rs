@@ -1,4 +1,4 @@
-//! SQL Server by its URL, against the stand-in.
+//! Tests SQL Server URLs and typed options against the stand-in server.
 
 use pilotman::mssql::{MsSql, TlsMode};
 use pilotman::{ErrorKind, Locks};
@@ -24,7 +24,7 @@ async fn urls_reach_the_server() {
         upgradeable.release().await.unwrap();
         locks.close().await;
     }
-    // The system doesn't trust the authority of its certificate.
+    // The stand-in's CA is not in the system trust store.
     let locks = Locks::connect(&localhost).await.unwrap();
     let error = locks.check().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");

@@ -1,4 +1,4 @@
-//! Backends that can push report changes of the leader without a poll.
+//! Tests that backends with push notifications report leader changes without waiting for a poll.
 
 use std::time::{Duration, Instant};
 

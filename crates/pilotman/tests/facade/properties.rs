@@ -1,4 +1,4 @@
-//! No address or duration causes a panic, and no error reveals a secret.
+//! Property tests: parsing addresses and durations never panics, and errors never reveal secrets.
 
 use std::time::Duration;
 
@@ -94,7 +94,7 @@ proptest! {
     fn durations_round_trip(nanos in 0..1_000_000_000_000_000_u64) {
         let duration = Duration::from_nanos(nanos);
         let read = parse_duration(&show_duration(duration)).unwrap();
-        // A number with a fraction goes through a floating-point number.
+        // Parsing uses floating point, so allow for rounding.
         let off = read.abs_diff(duration);
         prop_assert!(off <= Duration::from_nanos(nanos / 1_000_000_000_000), "{duration:?} became {read:?}");
     }

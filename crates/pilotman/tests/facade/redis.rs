@@ -1,4 +1,4 @@
-//! Locks on a real Redis, chosen by its address.
+//! Tests `Locks::connect` with Redis URLs against real servers.
 
 use std::time::Duration;
 
@@ -107,7 +107,8 @@ async fn redlock_url_opens_a_quorum() {
     nodes[2].cli(&["ACL", "SETUSER", "job", "on", ">p+w/d @%", "~*", "&*", "+@all"]).unwrap();
     let ports: Vec<u16> = nodes.iter().map(Node::port).collect();
     let hosts = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
-    let alike = format!("redlock://{hosts}?lease=5s&key-format=jobs:{{}}&longest-lease=20s&quorum-name=facade");
+    let shared_options_url =
+        format!("redlock://{hosts}?lease=5s&key-format=jobs:{{}}&longest-lease=20s&quorum-name=facade");
     let by_node = [
         format!("redis://127.0.0.1:{}?key-format=jobs:{{}}", ports[0]),
         format!("redis://127.0.0.1:{}?prefix=jobs:", ports[1]),
@@ -115,7 +116,7 @@ async fn redlock_url_opens_a_quorum() {
     ];
     let by_node = by_node.map(|url| format!("node={}", encoded(&url))).join("&");
     let by_node = format!("redlock://?{by_node}&longest-lease=20s&quorum-name=facade");
-    let locks = Locks::connect(&alike).await.unwrap();
+    let locks = Locks::connect(&shared_options_url).await.unwrap();
     locks.check().await.unwrap();
     let other = Locks::connect(&by_node).await.unwrap();
     other.check().await.unwrap();

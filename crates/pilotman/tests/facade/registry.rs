@@ -1,4 +1,4 @@
-//! The registry and the documented options agree with the backends.
+//! Tests that the registry and the documented options match the backends.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ fn registry_has_the_schemes_of_each_backend() {
 fn each_backend_reads_exactly_its_documented_options() {
     for backend in backends().into_iter().filter(|backend| backend.capabilities.is_some()) {
         let format = backend.url_format.unwrap();
-        // Only a Sentinel URL has all options of Redis.
+        // Only Sentinel URLs accept every Redis option.
         let url = if backend.kind == "redis" { "redis-sentinel://127.0.0.1/main" } else { backend.example_url };
         let mut address = format.address(url).unwrap();
         (format.create)(&mut address).unwrap();

@@ -1,4 +1,4 @@
-//! Quotes, spaces and capital letters don't change the meaning of an address.
+//! Tests that quotes, whitespace and capitalization don't change the meaning of an address.
 
 use pilotman::{ErrorKind, Locks};
 

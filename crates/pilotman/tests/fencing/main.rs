@@ -22,7 +22,7 @@ macro_rules! resources {
                 if !$resource::is_available() {
                     return;
                 }
-                crate::stopped_holder::after_its_lease::<$resource>(module_path!(), "late_write_of_stopped_holder_is_refused");
+                crate::stopped_holder::after_lease_expiry::<$resource>(module_path!(), "late_write_of_stopped_holder_is_refused");
             }
 
             #[test]
@@ -55,5 +55,5 @@ resources! {
 #[cfg(feature = "postgres")]
 #[test]
 fn late_write_after_the_end_of_a_session_is_refused() {
-    stopped_holder::after_its_session::<resource::Postgres>("late_write_after_the_end_of_a_session_is_refused");
+    stopped_holder::after_session_kill::<resource::Postgres>("late_write_after_the_end_of_a_session_is_refused");
 }

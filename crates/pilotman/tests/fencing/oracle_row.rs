@@ -1,5 +1,5 @@
-//! Oracle's SQL for rows that hold the token. It is standard SQL, and runs on PostgreSQL here because the stand-ins for
-//! Oracle Database have no tables.
+//! Tests the Oracle backend's SQL for storing a fence in the protected row. The SQL is standard, so it runs on
+//! PostgreSQL here: the Oracle stand-ins have no tables.
 
 use pilotman::{Error, ErrorKind, Fence, Result};
 use pilotman_oracle::fence::{ROW_IS_NOT_NEWER, SET_ROW};
@@ -10,10 +10,11 @@ struct Row(Postgres);
 
 impl Resource for Row {
     async fn make() -> Self {
-        let made = Postgres::make().await;
-        let sql = format!("alter table {} add fence_epoch int8 default 0, add fence_token int8 default 0", made.table);
-        made.client.batch_execute(&sql).await.unwrap();
-        Self(made)
+        let fixture = Postgres::make().await;
+        let sql =
+            format!("alter table {} add fence_epoch int8 default 0, add fence_token int8 default 0", fixture.table);
+        fixture.client.batch_execute(&sql).await.unwrap();
+        Self(fixture)
     }
 
     async fn open(place: &str) -> Self {
@@ -41,7 +42,7 @@ impl Resource for Row {
 
 #[test]
 fn late_write_of_stopped_holder_is_refused() {
-    crate::stopped_holder::after_its_session::<Row>("oracle_row::late_write_of_stopped_holder_is_refused");
+    crate::stopped_holder::after_session_kill::<Row>("oracle_row::late_write_of_stopped_holder_is_refused");
 }
 
 #[test]

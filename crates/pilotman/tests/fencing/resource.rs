@@ -1,4 +1,4 @@
-//! One stored value on each kind of resource.
+//! Test fixtures that store a single value in each kind of fenced resource.
 
 use std::future::Future;
 
@@ -76,11 +76,11 @@ pub(crate) struct Postgres {
 #[cfg(feature = "postgres")]
 impl Resource for Postgres {
     async fn make() -> Self {
-        let made = Self::open(&format!("{}/value_{}", shared("postgres").unwrap().ports()[0], unique())).await;
-        fence::postgres::create_table(&made.client).await.unwrap();
-        let sql = format!("create table {0} (value text not null); insert into {0} values ('')", made.table);
-        made.client.batch_execute(&sql).await.unwrap();
-        made
+        let fixture = Self::open(&format!("{}/value_{}", shared("postgres").unwrap().ports()[0], unique())).await;
+        fence::postgres::create_table(&fixture.client).await.unwrap();
+        let sql = format!("create table {0} (value text not null); insert into {0} values ('')", fixture.table);
+        fixture.client.batch_execute(&sql).await.unwrap();
+        fixture
     }
 
     async fn open(place: &str) -> Self {
@@ -124,9 +124,9 @@ pub(crate) struct Redis {
 #[cfg(feature = "redis")]
 impl Resource for Redis {
     async fn make() -> Self {
-        let mut made = Self::open(&format!("{} {}", shared("redis").unwrap().url(), unique())).await;
-        made.write(None, "").await.unwrap();
-        made
+        let mut fixture = Self::open(&format!("{} {}", shared("redis").unwrap().url(), unique())).await;
+        fixture.write(None, "").await.unwrap();
+        fixture
     }
 
     async fn open(place: &str) -> Self {
@@ -170,11 +170,11 @@ use pilotman::mysql::mysql_async::prelude::Queryable;
 #[cfg(feature = "mysql")]
 impl Resource for MySql {
     async fn make() -> Self {
-        let mut made = Self::open(&format!("{}/value_{}", shared("mariadb").unwrap().ports()[0], unique())).await;
-        fence::mysql::create_table(&mut made.connection).await.unwrap();
-        made.connection.query_drop(format!("CREATE TABLE {} (value TEXT NOT NULL)", made.table)).await.unwrap();
-        made.connection.query_drop(format!("INSERT INTO {} VALUES ('')", made.table)).await.unwrap();
-        made
+        let mut fixture = Self::open(&format!("{}/value_{}", shared("mariadb").unwrap().ports()[0], unique())).await;
+        fence::mysql::create_table(&mut fixture.connection).await.unwrap();
+        fixture.connection.query_drop(format!("CREATE TABLE {} (value TEXT NOT NULL)", fixture.table)).await.unwrap();
+        fixture.connection.query_drop(format!("INSERT INTO {} VALUES ('')", fixture.table)).await.unwrap();
+        fixture
     }
 
     async fn open(place: &str) -> Self {
@@ -264,11 +264,12 @@ impl Resource for MsSql {
 
     async fn make() -> Self {
         let url = std::env::var("PILOTMAN_TEST_MSSQL_URL").unwrap();
-        let mut made = Self::open(&format!("{url} value_{}", unique())).await;
-        fence::mssql::create_table(&mut made.client).await.unwrap();
-        let sql = format!("CREATE TABLE {0} (value nvarchar(100) NOT NULL); INSERT INTO {0} VALUES (N'')", made.table);
-        made.client.execute(sql, &[]).await.unwrap();
-        made
+        let mut fixture = Self::open(&format!("{url} value_{}", unique())).await;
+        fence::mssql::create_table(&mut fixture.client).await.unwrap();
+        let sql =
+            format!("CREATE TABLE {0} (value nvarchar(100) NOT NULL); INSERT INTO {0} VALUES (N'')", fixture.table);
+        fixture.client.execute(sql, &[]).await.unwrap();
+        fixture
     }
 
     async fn open(place: &str) -> Self {

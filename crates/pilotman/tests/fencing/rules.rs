@@ -1,4 +1,4 @@
-//! Which fences a resource accepts.
+//! Tests which fences a resource accepts.
 
 use pilotman::{ErrorKind, Fence};
 use pilotman_testkit::unique;
@@ -39,8 +39,8 @@ pub(crate) fn order<R: Resource>() {
 pub(crate) fn first_use<R: Resource>() {
     const WRITERS: u64 = 6;
     for _ in 0..5 {
-        let made = block_on(R::make());
-        let place = made.place();
+        let fixture = block_on(R::make());
+        let place = fixture.place();
         let name = unique();
         std::thread::scope(|scope| {
             for token in 1..=WRITERS {
