@@ -1,5 +1,5 @@
-//! Lets a case run on the async and the blocking API. Its calls block the thread of the case. With the async API, each
-//! call is a task on a multi-threaded runtime. Otherwise it is a call of [`pilotman_core::blocking`].
+//! A synchronous wrapper that lets one test case exercise both APIs. Each call either runs as a task on a
+//! multi-threaded runtime, or goes through [`pilotman_core::blocking`].
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,8 +17,8 @@ mod hold;
 pub(crate) use hold::Hold;
 use hold::Inner;
 
-/// How late a timeout may be on a busy machine. It is less than the limit of an operation (2 s). Tests with simulated
-/// time check the exact limit.
+/// How late a timeout may fire on a busy machine. Must be below the 2 s operation timeout. Tests with simulated time
+/// check the exact bound.
 pub(crate) const MAX_DELAY: Duration = Duration::from_millis(1500);
 
 /// The API that a case uses.
@@ -28,7 +28,7 @@ pub(crate) enum Api {
     Blocking,
 }
 
-/// The API of a case, as part of its name.
+/// Identifies the API in a case's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Form {
     Async,
@@ -65,7 +65,7 @@ pub(crate) enum Kind {
     Writer,
     Upgradeable,
     Permit(u32),
-    /// The mutex of the lock's name, and these others.
+    /// Several mutexes: the lock's own name plus these.
     All(Vec<String>),
 }
 
@@ -107,8 +107,8 @@ macro_rules! options {
     }};
 }
 
-/// Calls one of the four acquire methods, under these names.
-macro_rules! four {
+/// Calls whichever of the four given acquire methods matches `$wait`.
+macro_rules! call_acquire {
     ($wait:expr, $lock:expr, [$($await:tt)*], $try:ident, $within:ident, $ever:ident, $timeout:ident) => {
         match $wait {
             Wait::Try => $lock.$try()$($await)*?,
@@ -137,10 +137,10 @@ macro_rules! form {
                     let lock = $lock;
                     if $plan.fenced {
                         let lock = lock.fenced()?;
-                        four!($wait, lock, [$($await)*], try_acquire, try_acquire_for, acquire, acquire_timeout)
+                        call_acquire!($wait, lock, [$($await)*], try_acquire, try_acquire_for, acquire, acquire_timeout)
                             .map(Hold::Fenced)
                     } else {
-                        four!($wait, lock, [$($await)*], try_acquire, try_acquire_for, acquire, acquire_timeout)
+                        call_acquire!($wait, lock, [$($await)*], try_acquire, try_acquire_for, acquire, acquire_timeout)
                             .map(Hold::Plain)
                     }
                 }};
@@ -156,7 +156,7 @@ macro_rules! form {
                         let lock = $cancellable!(plan, options!(plan, locks.rw_lock(&plan.name)));
                         match plan.fenced {
                             true => take!(plan, wait, lock.reader()),
-                            false => four!(wait, lock, [$($await)*], try_read, try_read_for, read, read_timeout)
+                            false => call_acquire!(wait, lock, [$($await)*], try_read, try_read_for, read, read_timeout)
                                 .map(Hold::Plain),
                         }
                     }
@@ -164,13 +164,13 @@ macro_rules! form {
                         let lock = $cancellable!(plan, options!(plan, locks.rw_lock(&plan.name)));
                         match plan.fenced {
                             true => take!(plan, wait, lock.writer()),
-                            false => four!(wait, lock, [$($await)*], try_write, try_write_for, write, write_timeout)
+                            false => call_acquire!(wait, lock, [$($await)*], try_write, try_write_for, write, write_timeout)
                                 .map(Hold::Plain),
                         }
                     }
                     Kind::Upgradeable => {
                         let lock = $cancellable!(plan, options!(plan, locks.rw_lock(&plan.name)));
-                        four!(
+                        call_acquire!(
                             wait, lock, [$($await)*],
                             try_upgradeable_read, try_upgradeable_read_for, upgradeable_read, upgradeable_read_timeout
                         )
@@ -271,7 +271,7 @@ macro_rules! without_cancel {
 form!(asynchronous, [pilotman_core], [async], [.await], without_cancel);
 form!(blocking, [pilotman_core::blocking], [], [], with_cancel);
 
-/// A separate [`Locks`], as another process would have, used with one API.
+/// An independent [`Locks`] that simulates another process, and the API used to call it.
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
     pub(crate) locks: Locks,
@@ -397,7 +397,7 @@ impl Lock {
         match api {
             Api::Async(handle) => {
                 let task = handle.spawn(async move { asynchronous::acquire(&locks, &plan, wait).await });
-                // Pass a panic of the task on to the case.
+                // Propagate a task panic to the case.
                 let hold = handle.block_on(task).unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
                 Ok(hold?.map(|hold| Hold(Inner::Async(hold, handle))))
             }
@@ -423,7 +423,7 @@ impl Lock {
 
     /// Makes a single attempt, which must fail because others have the lock.
     #[track_caller]
-    pub(crate) fn must_be_taken(&self) {
+    pub(crate) fn assert_contended(&self) {
         assert!(
             self.try_now().is_none(),
             "{:?} of {:?} was free, but others should hold it",
@@ -435,7 +435,7 @@ impl Lock {
     /// Checks that waits time out while others have the lock. A server on a busy machine may need longer than `limit`
     /// to respond, so the limit is raised if necessary.
     #[track_caller]
-    pub(crate) fn times_out(&self, limit: Duration) {
+    pub(crate) fn assert_times_out(&self, limit: Duration) {
         for wait in [Wait::For as fn(Duration) -> Wait, Wait::Timeout] {
             let mut limit = limit;
             loop {
@@ -458,7 +458,7 @@ impl Lock {
 
     /// Waits until another client's pending acquire has taken the lock.
     #[track_caller]
-    pub(crate) fn becomes_taken(&self) {
+    pub(crate) fn wait_until_contended(&self) {
         let start = Instant::now();
         while let Some(hold) = self.try_now() {
             hold.release();
@@ -492,7 +492,7 @@ impl Lock {
                     let result = asynchronous::acquire(&locks, &plan, wait).await;
                     let result = result.map(|hold| hold.map(|hold| Hold(Inner::Async(hold, for_task))));
                     // If nobody receives the hold, it is dropped here.
-                    let _ = sender.send(Arrival { at: Instant::now(), result });
+                    let _ = sender.send(AcquireResult { at: Instant::now(), result });
                 });
                 Pending { arrived, cancel: Cancel::Abort(task.abort_handle()) }
             }
@@ -506,7 +506,7 @@ impl Lock {
                         on_start();
                         let result = blocking::acquire(&locks.into(), &plan, wait);
                         let result = result.map(|hold| hold.map(|hold| Hold(Inner::Blocking(hold))));
-                        let _ = sender.send(Arrival { at: Instant::now(), result });
+                        let _ = sender.send(AcquireResult { at: Instant::now(), result });
                     })
                     .expect("a thread for a waiter");
                 Pending { arrived, cancel: Cancel::Token(token) }
@@ -540,7 +540,7 @@ pub(crate) fn shown(name: &str) -> String {
 
 /// A running acquire.
 pub(crate) struct Pending {
-    arrived: mpsc::Receiver<Arrival>,
+    arrived: mpsc::Receiver<AcquireResult>,
     cancel: Cancel,
 }
 
@@ -550,14 +550,14 @@ enum Cancel {
 }
 
 /// The result of an acquire.
-pub(crate) struct Arrival {
+pub(crate) struct AcquireResult {
     pub(crate) at: Instant,
     pub(crate) result: Result<Option<Hold>>,
 }
 
 impl Pending {
-    /// Returns the result if it arrives within the time.
-    pub(crate) fn within(&self, limit: Duration) -> Option<Arrival> {
+    /// Waits up to `limit` for the result.
+    pub(crate) fn within(&self, limit: Duration) -> Option<AcquireResult> {
         self.arrived.recv_timeout(limit).ok()
     }
 
@@ -568,7 +568,7 @@ impl Pending {
     /// Returns the hold, and panics if it doesn't arrive within this time.
     #[track_caller]
     pub(crate) fn hold_within(&self, limit: Duration) -> (Hold, Instant) {
-        let Some(Arrival { at, result }) = self.within(limit) else {
+        let Some(AcquireResult { at, result }) = self.within(limit) else {
             panic!("the waiter got nothing within {limit:?}")
         };
         match result {
@@ -579,7 +579,7 @@ impl Pending {
     }
 
     /// Ends the wait: drops the future, or cancels the token. Returns the result of a blocking call.
-    pub(crate) fn cancel(self) -> Option<Arrival> {
+    pub(crate) fn cancel(self) -> Option<AcquireResult> {
         match &self.cancel {
             Cancel::Abort(task) => task.abort(),
             Cancel::Token(token) => token.cancel(),

@@ -1,4 +1,4 @@
-//! Cases, their variants, and the selection for a backend.
+//! Defines test cases and their variants, and selects those that apply to a backend.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ pub(crate) enum Forms {
     Blocking,
 }
 
-/// A case for every backend with the necessary claims.
+/// A test case, which runs on every backend that claims the required capabilities.
 #[derive(Clone, Copy)]
 pub(crate) struct Case {
     pub(crate) group: &'static str,
@@ -29,9 +29,9 @@ pub(crate) struct Case {
 
 #[derive(Clone, Copy)]
 pub(crate) enum Run {
-    /// Once.
+    /// Runs once.
     Plain(fn(&Ctx)),
-    /// Once for each primitive that can serve as a mutex.
+    /// Runs once for each primitive that can serve as a mutex.
     Exclusive(fn(&Ctx, Exclusive)),
 }
 
@@ -87,12 +87,12 @@ impl Exclusive {
     /// Returns a new name that is ready for use.
     pub(crate) fn name(self, ctx: &Ctx) -> String {
         let name = ctx.name();
-        self.adopt(ctx, &name);
+        self.prepare_name(ctx, &name);
         name
     }
 
-    /// Prepares a name for use: takes the permits that another client must hold.
-    pub(crate) fn adopt(self, ctx: &Ctx, name: &str) {
+    /// Registers a name for the leak check. For `Semaphore5`, also takes four of the five permits.
+    pub(crate) fn prepare_name(self, ctx: &Ctx, name: &str) {
         ctx.watch(self.kind(name), name);
         if self == Self::Semaphore5 {
             let other = ctx.client().semaphore(name, 5);
@@ -108,7 +108,7 @@ impl Exclusive {
 /// A case with one API and one primitive.
 pub(crate) struct Variant {
     pub(crate) name: String,
-    /// The number of its case, which all variants share.
+    /// The index of the case that this variant belongs to.
     number: usize,
     pub(crate) form: Form,
     exclusive: Option<Exclusive>,
@@ -154,7 +154,7 @@ impl Case {
                 form,
                 exclusive,
                 needs,
-                // The locks of a dead process are free when its leases end.
+                // A dead process's locks are only freed when its leases expire.
                 waits_for_leases: self.group == "lease" || ["exit_without_release", "kill"].contains(&self.name),
                 case: self.run,
             }
@@ -164,11 +164,11 @@ impl Case {
 }
 
 /// Returns all variants of all cases.
-pub(crate) fn every() -> Vec<Variant> {
+pub(crate) fn all_variants() -> Vec<Variant> {
     crate::cases::all().iter().enumerate().flat_map(|(number, case)| case.variants(number)).collect()
 }
 
-/// Returns whether a need is met: a claim, or one of these conditions.
+/// Returns whether the backend meets a requirement, which is a capability name or one of the conditions below.
 fn is_met(need: &str, under_test: &UnderTest, capabilities: &Capabilities) -> bool {
     match need {
         "lose" => Ctx::can_lose(under_test, capabilities),
@@ -179,7 +179,7 @@ fn is_met(need: &str, under_test: &UnderTest, capabilities: &Capabilities) -> bo
 }
 
 /// The claims that the suite knows. A backend with another claim fails until there are cases for it.
-pub(crate) const KNOWN: [&str; 15] = [
+pub(crate) const KNOWN_CLAIMS: [&str; 15] = [
     "mutex",
     "rw_lock",
     "upgradeable",
@@ -211,12 +211,12 @@ pub(crate) fn chosen(under_test: &UnderTest, capabilities: &Capabilities) -> Vec
     };
     let met =
         |variant: &Variant| wanted(variant) && variant.needs.iter().all(|need| is_met(need, under_test, capabilities));
-    every().into_iter().filter(met).collect()
+    all_variants().into_iter().filter(met).collect()
 }
 
 /// Selects the quick tier: one variant of each case. APIs and primitives alternate between cases. The `seed` changes
 /// where they start, so that backends with different seeds cover different variants.
-pub(crate) fn once_each(chosen: &[Variant], seed: usize) -> BTreeSet<String> {
+pub(crate) fn quick_tier(chosen: &[Variant], seed: usize) -> BTreeSet<String> {
     let mut by_case = BTreeMap::<usize, Vec<&Variant>>::new();
     for variant in chosen {
         by_case.entry(variant.number).or_default().push(variant);
@@ -239,7 +239,7 @@ mod tests {
     fn quick_tier_has_each_case_once() {
         let all = memory();
         let cases: BTreeSet<usize> = all.iter().map(|variant| variant.number).collect();
-        let quick = once_each(&all, 3);
+        let quick = quick_tier(&all, 3);
         assert_eq!(quick.len(), cases.len());
         let numbers: BTreeSet<usize> =
             all.iter().filter(|variant| quick.contains(&variant.name)).map(|variant| variant.number).collect();
@@ -249,7 +249,7 @@ mod tests {
     #[test]
     fn quick_tier_covers_every_form_and_primitive() {
         let all = memory();
-        let quick = once_each(&all, 0);
+        let quick = quick_tier(&all, 0);
         for word in ["async::", "blocking::", "writer", "upgradeable", "semaphore_1", "semaphore_5", "all"] {
             assert!(quick.iter().any(|name| name.contains(word)), "no case has {word}");
         }
@@ -258,6 +258,6 @@ mod tests {
     #[test]
     fn other_seeds_choose_other_forms() {
         let all = memory();
-        assert_ne!(once_each(&all, 0), once_each(&all, 1));
+        assert_ne!(quick_tier(&all, 0), quick_tier(&all, 1));
     }
 }

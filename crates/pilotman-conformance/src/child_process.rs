@@ -1,4 +1,4 @@
-//! Other processes of the suite: the same program, started again to acquire a lock.
+//! Re-runs the test binary as a child process that acquires a lock.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, Command, ExitCode, Stdio};
@@ -44,8 +44,8 @@ impl ChildProcess {
             Kind::All(others) => others.clone(),
             _ => Vec::new(),
         };
-        // A counting process always releases, so nobody waits for its lease. A short lease would also limit each
-        // request too tightly for a server on a busy machine.
+        // A `Count` child always releases, so it needs no short lease. A short lease would also make request timeouts
+        // too tight for a busy machine.
         let ends_with_its_lease = matches!(task, Task::Hold) && ctx.capabilities.lease.is_some();
         let lease = ends_with_its_lease.then(|| ctx.lease().as_millis() as u64);
         let mut command = json!({

@@ -1,4 +1,4 @@
-//! The context of a case.
+//! The per-case test fixture.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -63,13 +63,13 @@ impl Ctx {
         }
     }
 
-    /// Returns locks on a new backend at the same place, as another process would have.
+    /// Returns an independent client in the same namespace, simulating another process.
     pub(crate) fn client(&self) -> Client {
         self.client_with(LockOptions::default())
     }
 
     /// Returns a client with the short lease, if the backend has leases, so that renewals detect a loss quickly.
-    pub(crate) fn brief_client(&self) -> Client {
+    pub(crate) fn short_lease_client(&self) -> Client {
         let mut options = LockOptions::default();
         options.lease = self.capabilities.lease.map(|_| self.lease());
         self.client_with(options)
@@ -85,7 +85,7 @@ impl Ctx {
         Client { locks, api: self.api() }
     }
 
-    /// Returns locks on a new backend behind a [`Faulty`].
+    /// Returns a client whose backend is wrapped in [`Faulty`], and the handle that injects faults.
     pub(crate) fn faulty(&self) -> (Client, Faults) {
         let backend = Faulty::over(self.under_test.backend(&self.place));
         let faults = backend.faults();
@@ -138,7 +138,7 @@ impl Ctx {
         capabilities.loss && (under_test.has_lose() || capabilities.force_release)
     }
 
-    /// Loses a hold from outside. Returns `false` if that is impossible for this kind of lock.
+    /// Forces a hold to be lost. Returns `false` if that is impossible for this kind of lock.
     pub(crate) fn lose(&self, lock: &Lock, hold: &Hold) -> bool {
         let kind = match lock.kind() {
             Kind::All(_) => &Kind::Mutex,
@@ -168,13 +168,13 @@ impl Ctx {
         true
     }
 
-    /// Returns the lease for cases about leases.
+    /// Returns the short lease used by cases that wait for renewal or expiry.
     pub(crate) fn lease(&self) -> Duration {
         let min = self.capabilities.lease.map_or(Duration::ZERO, |bounds| bounds.min);
         self.under_test.short_lease.max(min)
     }
 
-    /// Drops the kept holds, and checks that the case left nothing.
+    /// Drops the kept holds, and checks that the case leaked no locks.
     pub(crate) fn finish(self) {
         for hold in self.kept.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner()) {
             // Drop, because a lost hold can't be released.

@@ -1,4 +1,4 @@
-//! Checks the map from the tests of the .NET DistributedLock library to the cases of this suite.
+//! Checks that each .NET DistributedLock test maps to conformance cases, or has a reason for being omitted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ fn names() -> BTreeSet<(String, String)> {
 
 fn problems(names: &BTreeSet<(String, String)>, map: &str) -> Vec<String> {
     let map: BTreeMap<String, BTreeMap<String, toml::Table>> = toml::from_str(map).expect("the map is TOML");
-    let cases: BTreeSet<_> = crate::case::every().into_iter().map(|variant| variant.name).collect();
+    let cases: BTreeSet<_> = crate::case::all_variants().into_iter().map(|variant| variant.name).collect();
     let mut problems = Vec::new();
     for (section, name) in names {
         if !map.get(section).is_some_and(|rows| rows.contains_key(name)) {

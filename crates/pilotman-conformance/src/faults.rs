@@ -88,7 +88,7 @@ impl Operation {
     ];
 }
 
-/// The fault of a call.
+/// A fault to inject into a call.
 #[derive(Debug, Clone)]
 enum Fault {
     /// The call hangs, and is only forwarded once the fault is healed.
@@ -120,7 +120,7 @@ pub struct Faults(Arc<Shared>);
 struct Shared {
     faults: Mutex<HashMap<Operation, Fault>>,
     log: Mutex<Vec<Call>>,
-    /// Changes with each change of a fault.
+    /// Incremented whenever a fault is set or healed.
     version: watch::Sender<u64>,
     /// The error that ends the running calls.
     interruption: watch::Sender<Option<Error>>,
@@ -218,7 +218,7 @@ impl Faults {
         self.0.environment.get().map(|environment| &environment.events)
     }
 
-    /// Reports the loss of a hold, like a message of a server.
+    /// Simulates the server reporting a lost hold.
     pub fn report_lost(&self, id: AttemptId, reason: LossReason) {
         if let Some(events) = self.events() {
             events.lost(id, reason);
@@ -246,13 +246,13 @@ impl Faults {
         }
     }
 
-    fn note(&self, operation: Operation, ids: Vec<AttemptId>) {
+    fn log_call(&self, operation: Operation, ids: Vec<AttemptId>) {
         let at = self.clock().now();
         lock(&self.0.log).push(Call { at, operation, ids });
     }
 
-    /// Applies the fault of a call before it is forwarded. Returns the delay of its result. `None`: never.
-    async fn pass(&self, operation: Operation) -> Result<Option<Duration>> {
+    /// Applies any fault before a call is forwarded. Returns how long to delay the reply, or `None` to drop it.
+    async fn apply_fault(&self, operation: Operation) -> Result<Option<Duration>> {
         let mut version = self.0.version.subscribe();
         loop {
             // A change after this line wakes the wait below.
@@ -299,8 +299,8 @@ impl Faults {
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let mut interruption = self.0.interruption.subscribe();
-        self.note(operation, ids);
-        let delay = self.pass(operation).await?;
+        self.log_call(operation, ids);
+        let delay = self.apply_fault(operation).await?;
         let interrupted = async {
             loop {
                 // The sender lives as long as these faults do.
@@ -323,8 +323,8 @@ impl Faults {
         work: impl Future<Output = Vec<Result<T>>>,
     ) -> Vec<Result<T>> {
         let count = ids.len();
-        self.note(operation, ids);
-        match self.pass(operation).await {
+        self.log_call(operation, ids);
+        match self.apply_fault(operation).await {
             Err(error) => (0..count).map(|_| Err(error.clone())).collect(),
             Ok(delay) => {
                 let done = work.await;
@@ -368,8 +368,8 @@ impl Faulty {
         Self { inner, faults, waiting: None, is_direct: false }
     }
 
-    /// Claims another way of waiting than that of the inner backend. With [`Waiting::Watch`] and an inner backend
-    /// without watches, a watch reports releases through any [`Faulty`] of this process.
+    /// Overrides the inner backend's waiting strategy. If [`Waiting::Watch`] is chosen and the inner backend has no
+    /// watches, they are emulated: a watch fires on every release through any [`Faulty`] in this process.
     #[must_use]
     pub fn waiting(mut self, waiting: Waiting) -> Self {
         self.waiting = Some(waiting);

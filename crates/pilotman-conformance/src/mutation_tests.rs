@@ -1,4 +1,4 @@
-//! Checks that the suite finds defects: runs backends with one defect each, on which certain cases must fail.
+//! Checks that the suite catches bugs, by running cases against deliberately broken backends.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use crate::under_test::UnderTest;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Defect {
-    /// None, for comparison.
+    /// No defect: the control.
     None,
     /// Every attempt gets the lock.
     NoExclusion,
@@ -33,7 +33,7 @@ enum Defect {
     SameToken,
     /// Renewals succeed but do nothing.
     NoRenewal,
-    /// The names A and a are equal.
+    /// Names are case-insensitive.
     FoldsCase,
     /// Long names are truncated.
     CutsNames,
@@ -45,13 +45,13 @@ enum Defect {
 struct Broken {
     inner: MemoryBackend,
     defect: Defect,
-    /// The number of attempts of all backends in one case.
+    /// Counts attempts across all backends in one case.
     count: Arc<AtomicU64>,
 }
 
 impl Broken {
     /// Returns the attempt for the inner backend.
-    fn changed(&self, attempt: &Attempt) -> Attempt {
+    fn map_attempt(&self, attempt: &Attempt) -> Attempt {
         let name = attempt.spec.target.name.as_str();
         let name = match self.defect {
             Defect::FoldsCase => name.to_lowercase(),
@@ -63,8 +63,8 @@ impl Broken {
         Attempt { spec: Arc::new(Spec { target, ..(*attempt.spec).clone() }), ..attempt.clone() }
     }
 
-    fn changed_holds(&self, holds: &[Arc<Holding>]) -> Vec<Arc<Holding>> {
-        let change = |hold: &Arc<Holding>| Arc::new(Holding { attempt: self.changed(&hold.attempt), state: None });
+    fn map_holds(&self, holds: &[Arc<Holding>]) -> Vec<Arc<Holding>> {
+        let change = |hold: &Arc<Holding>| Arc::new(Holding { attempt: self.map_attempt(&hold.attempt), state: None });
         holds.iter().map(change).collect()
     }
 
@@ -122,7 +122,7 @@ impl Backend for Broken {
             if let Some(grant) = self.false_grant() {
                 return Ok(Outcome::Granted(grant));
             }
-            Ok(match Backend::try_acquire(&self.inner, &self.changed(attempt)).await? {
+            Ok(match Backend::try_acquire(&self.inner, &self.map_attempt(attempt)).await? {
                 Outcome::Granted(grant) => Outcome::Granted(self.with_token(grant)),
                 contended => contended,
             })
@@ -134,7 +134,7 @@ impl Backend for Broken {
             if let Some(grant) = self.false_grant() {
                 return Ok(grant);
             }
-            let attempt = self.changed(attempt);
+            let attempt = self.map_attempt(attempt);
             self.inner.enqueue(&attempt).await.map(|grant| self.with_token(grant))
         })
     }
@@ -144,7 +144,7 @@ impl Backend for Broken {
             if self.defect == Defect::NoAbandon {
                 return attempts.iter().map(|_| Ok(())).collect();
             }
-            let attempts: Vec<_> = attempts.iter().map(|attempt| self.changed(attempt)).collect();
+            let attempts: Vec<_> = attempts.iter().map(|attempt| self.map_attempt(attempt)).collect();
             self.inner.abandon(&attempts).await
         })
     }
@@ -153,7 +153,7 @@ impl Backend for Broken {
         Box::pin(async move {
             match self.defect {
                 Defect::NoRenewal => holds.iter().map(|_| Ok(Renewal::Renewed { valid_from: None })).collect(),
-                _ => self.inner.renew(&self.changed_holds(holds)).await,
+                _ => self.inner.renew(&self.map_holds(holds)).await,
             }
         })
     }
@@ -168,7 +168,7 @@ impl Backend for Broken {
                     }
                     holds.iter().map(|_| Ok(Released::Free { others_wait: false })).collect()
                 }
-                _ => Backend::release(&self.inner, &self.changed_holds(holds)).await,
+                _ => Backend::release(&self.inner, &self.map_holds(holds)).await,
             }
         })
     }
@@ -209,12 +209,12 @@ impl Backend for Broken {
     }
 }
 
-/// A case that takes longer than this with a defect counts as failed. It would report the failure much later.
+/// With a defect, a case that runs this long counts as failed. Waiting for its own timeout would be slow.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs one case against a defect. Returns whether it failed.
 fn fails(defect: Defect, name: &str) -> bool {
-    let variant = case::every().into_iter().find(|variant| variant.name == name);
+    let variant = case::all_variants().into_iter().find(|variant| variant.name == name);
     let variant = variant.unwrap_or_else(|| panic!("there is no case {name}"));
     let count = Arc::new(AtomicU64::new(0));
     let connect = move |place: &str| Broken { inner: MemoryBackend::shared(place), defect, count: count.clone() };

@@ -20,7 +20,7 @@ const CASE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The number of names that the quick tier holds at once.
 const QUICK_NAMES: usize = 1000;
 
-/// The place of a backend that only returns its capabilities.
+/// A placeholder namespace, used when a backend is created only to read its capabilities.
 const LISTING: &str = "listing";
 
 /// Runs the suite. Call this from the `main` of a test target with `harness = false`. It supports the arguments of
@@ -32,8 +32,7 @@ pub fn main(under_test: UnderTest) -> ExitCode {
     run(vec![under_test], Tiers::One)
 }
 
-/// Runs the suite on several backends in one program, in two tiers. The names of the cases start with that of the
-/// backend.
+/// Runs the suite on several backends, in a quick tier or a full tier. Case names are prefixed with the backend's name.
 ///
 /// By default, each case runs once for each backend, and the APIs (async, blocking) and primitives alternate. The full
 /// tier, `cargo test -- --include-ignored`, runs every case with both APIs and all primitives. It includes the backends
@@ -71,10 +70,10 @@ fn run(backends: Vec<UnderTest>, tiers: Tiers) -> ExitCode {
         if let Some(settle) = under_test.settle {
             crate::api::set_settle(settle);
         }
-        let (place, kept) = Place::of(&under_test, arguments.list);
+        let (place, kept) = Place::for_backend(&under_test, arguments.list);
         let under_test = Arc::new(under_test);
         let (all, quick) = trials_of(&under_test, &place, tiers);
-        // Omit ignored cases, because a thousand lines would hide those that ran. A list shows all.
+        // Omit ignored cases, which would drown out the results. `--list` still shows them.
         trials.extend(all.into_iter().filter(|trial| is_full || arguments.list || quick.contains(trial.name())));
         // Kept until the end, because dropping it stops the server.
         shared.push((under_test, place, kept));
@@ -91,7 +90,7 @@ fn run(backends: Vec<UnderTest>, tiers: Tiers) -> ExitCode {
     conclusion.exit_code()
 }
 
-/// The places of the cases of one backend.
+/// How a backend's cases are assigned a place (a lock namespace).
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Place {
     /// All cases share one place.
@@ -102,7 +101,7 @@ enum Place {
 
 impl Place {
     /// Returns the place, and a value to keep until the cases end.
-    fn of(under_test: &UnderTest, only_list: bool) -> (Self, Option<Box<dyn Any>>) {
+    fn for_backend(under_test: &UnderTest, only_list: bool) -> (Self, Option<Box<dyn Any>>) {
         match (under_test.take_set_up(), under_test.fixed_place()) {
             (Some(_), _) if only_list => (Self::Shared(LISTING.to_owned()), None),
             (Some(set_up), _) => {
@@ -141,7 +140,7 @@ fn trials_of(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (Vec<T
     let quick = match tiers {
         _ if under_test.in_full_only => BTreeSet::new(),
         Tiers::One => chosen.iter().map(|variant| variant.name.clone()).collect(),
-        Tiers::Two => case::once_each(&chosen, under_test.name.bytes().map(usize::from).sum()),
+        Tiers::Two => case::quick_tier(&chosen, under_test.name.bytes().map(usize::from).sum()),
     };
     let mut names: BTreeSet<String> = quick.iter().map(|name| format!("{prefix}{name}")).collect();
     let mut trials = Vec::new();
@@ -225,8 +224,12 @@ fn claims(under_test: &Arc<UnderTest>, prefix: &str, capabilities: &Capabilities
         capabilities.claims().into_iter().filter_map(|(name, claimed)| claimed.then_some(name)).collect();
     let untested: Vec<_> =
         claimed.iter().filter(|claim| !chosen.iter().any(|variant| variant.needs.contains(claim))).copied().collect();
-    let unknown: Vec<_> =
-        capabilities.claims().into_iter().map(|(name, _)| name).filter(|name| !case::KNOWN.contains(name)).collect();
+    let unknown: Vec<_> = capabilities
+        .claims()
+        .into_iter()
+        .map(|(name, _)| name)
+        .filter(|name| !case::KNOWN_CLAIMS.contains(name))
+        .collect();
     let cant_lose = capabilities.loss && !Ctx::can_lose(under_test, capabilities);
     let nothing = claimed.is_empty();
     vec![
@@ -266,7 +269,7 @@ mod tests {
     #[test]
     fn set_up_runs_once_and_its_value_is_kept() {
         let calls = Arc::default();
-        let (place, kept) = Place::of(&counted(&calls), false);
+        let (place, kept) = Place::for_backend(&counted(&calls), false);
         assert_eq!(place, Place::Shared("p40001-3fa2".to_owned()));
         assert_eq!(kept.and_then(|kept| kept.downcast::<&str>().ok()).as_deref(), Some(&"a server"));
         assert_eq!(calls.load(Ordering::SeqCst), 1);
@@ -275,7 +278,7 @@ mod tests {
     #[test]
     fn list_runs_no_set_up() {
         let calls = Arc::default();
-        let (place, kept) = Place::of(&counted(&calls), true);
+        let (place, kept) = Place::for_backend(&counted(&calls), true);
         assert_eq!((place, kept.is_none()), (Place::Shared(LISTING.to_owned()), true));
         assert_eq!(calls.load(Ordering::SeqCst), 0);
     }
@@ -283,9 +286,9 @@ mod tests {
     #[test]
     fn place_is_fixed_or_new_without_set_up() {
         let fixed = UnderTest::new("fixed", MemoryBackend::shared).place("fixed");
-        assert_eq!(Place::of(&fixed, false).0, Place::Shared("fixed".to_owned()));
+        assert_eq!(Place::for_backend(&fixed, false).0, Place::Shared("fixed".to_owned()));
         let new = UnderTest::new("new", MemoryBackend::shared);
-        assert_eq!(Place::of(&new, false).0, Place::Each);
+        assert_eq!(Place::for_backend(&new, false).0, Place::Each);
         assert_ne!(new_place(&new).0, new_place(&new).0);
     }
 
@@ -300,7 +303,7 @@ mod tests {
             .clean_up(move |place| cleaned.lock().unwrap().push(format!("cleaned {place}")));
         let (under_test, basic) = (Arc::new(under_test), "async::mutex::basic");
         for _ in 0..2 {
-            let variant = case::every().into_iter().find(|variant| variant.name == basic).unwrap();
+            let variant = case::all_variants().into_iter().find(|variant| variant.name == basic).unwrap();
             assert_eq!(run_case(&under_test, Place::Each, &variant), None);
         }
         assert_eq!(*seen.lock().unwrap(), ["checked place-0", "cleaned place-0", "checked place-1", "cleaned place-1"]);

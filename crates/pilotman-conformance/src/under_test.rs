@@ -1,4 +1,4 @@
-//! The backend and the options of the suite.
+//! Describes the backend under test, and configures the suite for it.
 
 use std::any::Any;
 use std::fmt;
@@ -14,11 +14,11 @@ type AtPlace = dyn Fn(&str) + Send + Sync;
 type SetUp = dyn FnOnce() -> (String, Box<dyn Any>) + Send;
 type EachCase = dyn Fn() -> (String, Box<dyn Any>) + Send + Sync;
 
-/// A hold that the suite wants to lose; see [`UnderTest::lose`].
+/// A hold whose loss the suite wants to trigger; see [`UnderTest::lose`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct LoseHold<'a> {
-    /// The place of the backend.
+    /// The backend's namespace.
     pub place: &'a str,
     /// The logical name of the lock.
     pub name: &'a str,
@@ -30,7 +30,7 @@ pub struct LoseHold<'a> {
     pub guard: &'a Guard,
 }
 
-/// The APIs for cases that wait for the renewal or end of a lease; see [`UnderTest::lease_cases`].
+/// Which APIs to test in cases that wait for lease renewal or expiry; see [`UnderTest::lease_cases`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum LeaseCases {
@@ -43,7 +43,7 @@ pub enum LeaseCases {
     None,
 }
 
-/// A backend, and the options of the suite for it. Only [`new`](Self::new) is required. The capabilities come from the
+/// The backend under test and its suite options. Only [`new`](Self::new) is required. Capabilities are read from the
 /// backend itself.
 #[must_use]
 pub struct UnderTest {
@@ -65,9 +65,8 @@ pub struct UnderTest {
 }
 
 impl UnderTest {
-    /// Creates the options for the backend `name`. `connect` creates a new backend at a place. Two backends at the same
-    /// place must see each other's holds, like two processes. The same applies to a backend in a child process of the
-    /// suite.
+    /// Describes a backend called `name`. `connect` creates an instance in a given *place*, or namespace. Instances in
+    /// the same place must see each other's holds, including instances in the suite's child processes.
     ///
     /// A place is a short string of letters, digits and dashes, and new for each case. It can be the name of a
     /// directory, a key prefix or the name of a shared space. With [`set_up`](Self::set_up), it can also contain the
@@ -124,10 +123,9 @@ impl UnderTest {
         self
     }
 
-    /// Sets a function that loses a hold from outside, such as by deleting a key, removing a file or killing a session.
-    /// It returns `false` if that is impossible for this primitive. If the backend claims `loss`, it must be possible
-    /// for a mutex. Without this function, or if it returns `false`, the suite uses `force_release` if the backend
-    /// supports it.
+    /// Sets a hook that forces a hold to be lost, for example by deleting a key, removing a file or killing a session.
+    /// The hook returns `false` if it doesn't support the primitive, but must support mutexes if the backend claims
+    /// `loss`. If there is no hook or it returns `false`, the suite falls back to `force_release` where available.
     pub fn lose(mut self, lose: impl Fn(&LoseHold<'_>) -> bool + Send + Sync + 'static) -> Self {
         self.lose = Some(Box::new(lose));
         self
@@ -180,9 +178,8 @@ impl UnderTest {
         self
     }
 
-    /// Sets the APIs for cases that wait for the renewal or end of a lease. Use this if the shortest lease of a backend
-    /// is so long that they take minutes. Default: both. The main configuration of a backend should run them with at
-    /// least one API.
+    /// Sets which APIs to test in cases that wait for lease renewal or expiry. Default: both. Use this if the backend's
+    /// minimum lease makes those cases take minutes. A backend's main configuration should test at least one API.
     pub fn lease_cases(mut self, cases: LeaseCases) -> Self {
         self.lease_cases = cases;
         self

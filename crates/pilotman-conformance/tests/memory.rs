@@ -1,5 +1,5 @@
-//! Runs the suite on the memory backend, in the ways in which the engine drives backends: as a local one; as servers
-//! with a queue, with notifications, and with neither; and as one whose callers run attempts and releases themselves.
+//! Runs the suite on the memory backend, once for each engine path: local, remote with a queue, remote with watches,
+//! remote with polling, and direct.
 
 use pilotman_conformance::UnderTest;
 use pilotman_conformance::faults::Faulty;

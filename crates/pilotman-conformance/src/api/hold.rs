@@ -56,7 +56,7 @@ impl Hold {
         }
     }
 
-    /// Returns the loss if it is reported within the time.
+    /// Waits up to `limit` for a loss to be reported.
     pub(crate) fn lost_within(&self, limit: Duration) -> Option<LossReason> {
         match &self.0 {
             Inner::Async(asynchronous::Hold::Multi(hold), handle) => {
@@ -97,7 +97,7 @@ impl Hold {
     }
 }
 
-/// [`pilotman_core::blocking::UpgradeableGuard`] has no method that waits for a loss, so a thread waits.
+/// Waits up to `limit` for a loss, using a helper thread.
 fn lost_within(guard: &pilotman_core::Guard, limit: Duration) -> Option<LossReason> {
     let (sender, reported) = mpsc::channel();
     let lost = guard.lost();

@@ -1,22 +1,22 @@
-//! Several mutexes at once.
+//! Tests acquiring several mutexes at once.
 
 use std::time::Duration;
 
 use pilotman_core::{ErrorKind, HoldState, Release};
 
-use super::{only, plain};
+use super::{only, test_case};
 use crate::case::{Case, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
 pub(super) const CASES: &[Case] = &[
-    plain("all", "sorted_and_without_duplicates", &["mutex"], sorted_and_without_duplicates),
-    plain("all", "all_or_nothing", &["mutex"], all_or_nothing),
-    plain("all", "one_deadline_for_all", &["mutex"], one_deadline_for_all),
-    plain("all", "opposite_orders_do_not_deadlock", &["mutex"], opposite_orders_do_not_deadlock),
-    plain("all", "loss_of_one_is_told", &["mutex", "loss", "lose"], loss_of_one_is_told),
+    test_case("all", "sorted_and_without_duplicates", &["mutex"], sorted_and_without_duplicates),
+    test_case("all", "all_or_nothing", &["mutex"], all_or_nothing),
+    test_case("all", "one_deadline_for_all", &["mutex"], one_deadline_for_all),
+    test_case("all", "opposite_orders_do_not_deadlock", &["mutex"], opposite_orders_do_not_deadlock),
+    test_case("all", "loss_of_one_is_told", &["mutex", "loss", "lose"], loss_of_one_is_told),
     only(
         Forms::Async,
-        plain("all", "a_dropped_wait_gives_back_what_it_had", &["mutex"], a_dropped_wait_gives_back_what_it_had),
+        test_case("all", "a_dropped_wait_gives_back_what_it_had", &["mutex"], a_dropped_wait_gives_back_what_it_had),
     ),
 ];
 
@@ -29,7 +29,7 @@ fn sorted_and_without_duplicates(ctx: &Ctx) {
     let all = ctx.handle().block_on(client.locks.acquire_all(&given)).unwrap();
     assert_eq!(all.names().collect::<Vec<_>>(), sorted, "names should be sorted bytewise");
     assert_eq!(all.state(), HoldState::Held);
-    sorted.iter().for_each(|name| client.mutex(name).must_be_taken());
+    sorted.iter().for_each(|name| client.mutex(name).assert_contended());
     assert_eq!(ctx.handle().block_on(all.release()).unwrap(), Release::Released);
     let given: Vec<_> = given.iter().map(String::as_str).collect();
     let lock = client.all(&given);
@@ -44,7 +44,7 @@ fn all_or_nothing(ctx: &Ctx) {
     let (a, b, c) = (ctx.mutex_name(), ctx.mutex_name(), ctx.mutex_name());
     let taken = other.mutex(&c).take();
     let all = one.all(&[&a, &b, &c]);
-    for attempt in [&|| all.must_be_taken(), &|| all.times_out(Duration::from_millis(50))] as [&dyn Fn(); 2] {
+    for attempt in [&|| all.assert_contended(), &|| all.assert_times_out(Duration::from_millis(50))] as [&dyn Fn(); 2] {
         attempt();
         other.mutex(&a).take().release();
         other.mutex(&b).take().release();
@@ -59,7 +59,7 @@ fn one_deadline_for_all(ctx: &Ctx) {
     let (first, second) = (other.mutex(&a).take(), other.mutex(&b).take());
     std::thread::scope(|scope| {
         // The second lock is held. Tests with simulated time check the exact limit.
-        scope.spawn(|| one.all(&[&a, &b]).times_out(Duration::from_millis(400)));
+        scope.spawn(|| one.all(&[&a, &b]).assert_times_out(Duration::from_millis(400)));
         std::thread::sleep(Duration::from_millis(250));
         first.release();
     });
@@ -83,7 +83,7 @@ fn opposite_orders_do_not_deadlock(ctx: &Ctx) {
 }
 
 fn loss_of_one_is_told(ctx: &Ctx) {
-    let client = ctx.brief_client();
+    let client = ctx.short_lease_client();
     let (a, b) = (ctx.mutex_name(), ctx.mutex_name());
     let lock = client.all(&[&a, &b]);
     let hold = lock.take();
@@ -104,7 +104,7 @@ fn a_dropped_wait_gives_back_what_it_had(ctx: &Ctx) {
     let (a, b) = (ctx.mutex_name(), ctx.mutex_name());
     let taken = other.mutex(&b).take();
     let waiter = one.all(&[&a, &b]).start_waiting();
-    other.mutex(&a).becomes_taken();
+    other.mutex(&a).wait_until_contended();
     waiter.cancel();
     other.mutex(&a).take().release();
     taken.release();

@@ -1,21 +1,21 @@
-//! Acquires are dropped at every possible point.
+//! Tests cancel safety by dropping acquires at every await point.
 
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use super::{exclusive, only, plain};
+use super::{exclusive, only, test_case};
 use crate::api::{Client, Kind, Wait, settle};
 use crate::case::{Case, Exclusive, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
 pub(super) const CASES: &[Case] = &[
     only(Forms::Async, exclusive("cancel", "storm", &[], storm)),
-    only(Forms::Async, plain("cancel", "storm_of_readers", &["rw_lock"], storm_of_readers)),
-    only(Forms::Async, plain("cancel", "storm_of_upgrades", &["upgradeable"], storm_of_upgrades)),
-    only(Forms::Async, plain("cancel", "storm_of_releases", &["mutex"], storm_of_releases)),
-    plain("cancel", "storm_of_waiters", &["mutex"], storm_of_waiters),
+    only(Forms::Async, test_case("cancel", "storm_of_readers", &["rw_lock"], storm_of_readers)),
+    only(Forms::Async, test_case("cancel", "storm_of_upgrades", &["upgradeable"], storm_of_upgrades)),
+    only(Forms::Async, test_case("cancel", "storm_of_releases", &["mutex"], storm_of_releases)),
+    test_case("cancel", "storm_of_waiters", &["mutex"], storm_of_waiters),
 ];
 
 type Boxed<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
@@ -72,10 +72,10 @@ fn poll_and_drop(mut future: Boxed<'_>, polls: usize) -> bool {
     false
 }
 
-/// The maximum number of polls. An acquire that is not done by then waits for a holder.
+/// An acquire that is still pending after this many polls must be waiting for a holder.
 const MAX_POLLS: usize = 12;
 
-fn storm_of(ctx: &Ctx, kind: &Kind, name: &str, holder: &dyn Fn(&Client) -> crate::api::Hold) {
+fn run_cancel_storm(ctx: &Ctx, kind: &Kind, name: &str, holder: &dyn Fn(&Client) -> crate::api::Hold) {
     let (one, other) = (ctx.client(), ctx.client());
     let _inside = ctx.handle().enter();
     for wait in [Wait::Forever, Wait::Try, Wait::For(STEP_TIMEOUT)] {
@@ -111,13 +111,13 @@ fn storm_of(ctx: &Ctx, kind: &Kind, name: &str, holder: &dyn Fn(&Client) -> crat
 
 fn storm(ctx: &Ctx, x: Exclusive) {
     let name = x.name(ctx);
-    storm_of(ctx, &x.kind(&name), &name, &|client| x.lock(client, &name).take());
+    run_cancel_storm(ctx, &x.kind(&name), &name, &|client| x.lock(client, &name).take());
 }
 
 fn storm_of_readers(ctx: &Ctx) {
     let name = ctx.name_of(Kind::Writer);
-    storm_of(ctx, &Kind::Reader, &name, &|client| client.writer(&name).take());
-    storm_of(ctx, &Kind::Writer, &name, &|client| client.reader(&name).take());
+    run_cancel_storm(ctx, &Kind::Reader, &name, &|client| client.writer(&name).take());
+    run_cancel_storm(ctx, &Kind::Writer, &name, &|client| client.reader(&name).take());
 }
 
 fn storm_of_upgrades(ctx: &Ctx) {
@@ -153,7 +153,7 @@ fn storm_of_waiters(ctx: &Ctx) {
     let mut waiters: Vec<_> =
         (0..60).map(|i| if i % 3 == 0 { &other } else { &one }.mutex(&name).start(Wait::Forever)).collect();
     std::thread::sleep(settle());
-    // Some waiters leave the moving queue, at its start, middle and end.
+    // Cancel waiters at the front, middle and back while the queue advances.
     let mut hold = Some(hold);
     for round in 0..30 {
         let at = [0, waiters.len() / 2, waiters.len() - 1][round % 3];
@@ -165,7 +165,7 @@ fn storm_of_waiters(ctx: &Ctx) {
         }
     }
     for waiter in waiters {
-        // All remaining waiters get the lock, in any order.
+        // Dropping the receiver makes each remaining waiter release the lock as soon as it gets it.
         drop(waiter);
     }
     other.mutex(&name).take().release();

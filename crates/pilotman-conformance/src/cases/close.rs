@@ -1,10 +1,10 @@
-//! The close of a [`Locks`](pilotman_core::Locks).
+//! Tests closing a [`Locks`](pilotman_core::Locks).
 
 use std::time::Instant;
 
 use pilotman_core::{ErrorKind, HoldState};
 
-use super::{exclusive, plain};
+use super::{exclusive, test_case};
 use crate::api::{Kind, Wait};
 use crate::case::{Case, Exclusive};
 use crate::context::{Ctx, STEP_TIMEOUT};
@@ -12,8 +12,8 @@ use crate::context::{Ctx, STEP_TIMEOUT};
 pub(super) const CASES: &[Case] = &[
     exclusive("close", "refuses_new_acquires", &[], refuses_new_acquires),
     exclusive("close", "ends_waits", &[], ends_waits),
-    plain("close", "drains_what_was_dropped", &["mutex"], drains_what_was_dropped),
-    plain("close", "of_an_unused_backend", &["mutex"], of_an_unused_backend),
+    test_case("close", "drains_what_was_dropped", &["mutex"], drains_what_was_dropped),
+    test_case("close", "of_an_unused_backend", &["mutex"], of_an_unused_backend),
 ];
 
 fn refuses_new_acquires(ctx: &Ctx, x: Exclusive) {
@@ -27,7 +27,7 @@ fn refuses_new_acquires(ctx: &Ctx, x: Exclusive) {
     }
     // Existing guards remain valid.
     assert_eq!(guard.state(), HoldState::Held);
-    x.lock(&ctx.client(), &held).must_be_taken();
+    x.lock(&ctx.client(), &held).assert_contended();
     guard.release();
     x.lock(&ctx.client(), &held).take().release();
     client.close();

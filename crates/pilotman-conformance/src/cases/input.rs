@@ -1,27 +1,27 @@
-//! Invalid input causes a clear error before anything is locked.
+//! Tests that invalid input causes a clear error before anything is locked.
 
 use std::time::Duration;
 
 use pilotman_core::{Error, ErrorKind};
 
-use super::plain;
+use super::test_case;
 use crate::api::{Kind, Lock, Wait};
 use crate::case::Case;
 use crate::context::{Ctx, STEP_TIMEOUT};
 
 pub(super) const CASES: &[Case] = &[
-    plain("input", "bad_names", &["mutex"], bad_names),
-    plain("input", "no_permits", &["semaphore"], no_permits),
-    plain("input", "lease_out_of_bounds", &["mutex", "lease"], lease_out_of_bounds),
-    plain("input", "lease_where_there_are_none", &["mutex", "no lease"], lease_where_there_are_none),
-    plain("input", "hold_at_most_zero", &["mutex"], hold_at_most_zero),
-    plain("input", "no_names_at_once", &["mutex"], no_names_at_once),
-    plain("input", "what_is_not_claimed_is_refused", &[], what_is_not_claimed_is_refused),
+    test_case("input", "bad_names", &["mutex"], bad_names),
+    test_case("input", "no_permits", &["semaphore"], no_permits),
+    test_case("input", "lease_out_of_bounds", &["mutex", "lease"], lease_out_of_bounds),
+    test_case("input", "lease_where_there_are_none", &["mutex", "no lease"], lease_where_there_are_none),
+    test_case("input", "hold_at_most_zero", &["mutex"], hold_at_most_zero),
+    test_case("input", "no_names_at_once", &["mutex"], no_names_at_once),
+    test_case("input", "what_is_not_claimed_is_refused", &[], what_is_not_claimed_is_refused),
 ];
 
 /// Checks that all four methods fail in the same way and have no effect.
 #[track_caller]
-fn refused(lock: &Lock, kind: ErrorKind) -> Error {
+fn assert_rejected(lock: &Lock, kind: ErrorKind) -> Error {
     let mut last = None;
     for wait in [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Timeout(STEP_TIMEOUT), Wait::Forever] {
         let error = lock.get(wait).expect_err("invalid input must be rejected");
@@ -54,14 +54,14 @@ fn bad_names(ctx: &Ctx) {
     let huge = "x".repeat(1 << 20);
     for name in ["", "\0", "a\0b", &format!("{}\0", ctx.name()), &huge] {
         for kind in kinds(ctx) {
-            refused(&client.lock(kind, name), ErrorKind::InvalidName);
+            assert_rejected(&client.lock(kind, name), ErrorKind::InvalidName);
         }
     }
     client.check().expect("the backend still works");
 }
 
 fn no_permits(ctx: &Ctx) {
-    refused(&ctx.client().semaphore(&ctx.name(), 0), ErrorKind::Misconfigured);
+    assert_rejected(&ctx.client().semaphore(&ctx.name(), 0), ErrorKind::Misconfigured);
 }
 
 fn lease_out_of_bounds(ctx: &Ctx) {
@@ -69,23 +69,23 @@ fn lease_out_of_bounds(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
     let short = bounds.min.saturating_sub(Duration::from_nanos(1));
     if short < bounds.min {
-        refused(&client.mutex(&name).lease(short), ErrorKind::Misconfigured);
-        refused(&client.mutex(&name).lease(Duration::ZERO), ErrorKind::Misconfigured);
+        assert_rejected(&client.mutex(&name).lease(short), ErrorKind::Misconfigured);
+        assert_rejected(&client.mutex(&name).lease(Duration::ZERO), ErrorKind::Misconfigured);
     }
     if bounds.max < Duration::MAX {
-        refused(&client.mutex(&name).lease(Duration::MAX), ErrorKind::Misconfigured);
+        assert_rejected(&client.mutex(&name).lease(Duration::MAX), ErrorKind::Misconfigured);
     }
     client.mutex(&name).lease(bounds.min.max(ctx.lease())).try_now().expect("within the bounds").release();
 }
 
 fn lease_where_there_are_none(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
-    refused(&client.mutex(&name).lease(Duration::from_secs(30)), ErrorKind::Unsupported);
+    assert_rejected(&client.mutex(&name).lease(Duration::from_secs(30)), ErrorKind::Unsupported);
 }
 
 fn hold_at_most_zero(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
-    refused(&client.mutex(&name).hold_at_most(Duration::ZERO), ErrorKind::Misconfigured);
+    assert_rejected(&client.mutex(&name).hold_at_most(Duration::ZERO), ErrorKind::Misconfigured);
     client.mutex(&name).try_now().expect("nothing was locked").release();
 }
 
@@ -105,11 +105,11 @@ fn what_is_not_claimed_is_refused(ctx: &Ctx) {
     let (client, capabilities) = (ctx.client(), &ctx.capabilities);
     for kind in [Kind::Mutex, Kind::Reader, Kind::Writer, Kind::Upgradeable, Kind::Permit(2)] {
         if !capabilities.supports(kind.primitive()) {
-            refused(&client.lock(kind, &ctx.name()), ErrorKind::Unsupported);
+            assert_rejected(&client.lock(kind, &ctx.name()), ErrorKind::Unsupported);
         }
     }
     if capabilities.fencing == pilotman_core::Fencing::None {
-        refused(&client.mutex(&ctx.name()).fenced(), ErrorKind::Unsupported);
+        assert_rejected(&client.mutex(&ctx.name()).fenced(), ErrorKind::Unsupported);
     }
     let name = ctx.name();
     if !capabilities.inspect {

@@ -1,28 +1,28 @@
-//! Inspecting and breaking locks.
+//! Tests inspecting and force-releasing locks.
 
 use std::time::Duration;
 
 use pilotman_core::{HoldState, Release};
 
-use super::{exclusive, plain};
+use super::{exclusive, test_case};
 use crate::api::{Client, Kind};
 use crate::case::{Case, Exclusive};
 use crate::context::{Ctx, STEP_TIMEOUT, eventually};
 
 pub(super) const CASES: &[Case] = &[
     exclusive("inspect", "shows_the_holder", &["inspect"], shows_the_holder),
-    plain("inspect", "shows_readers", &["rw_lock", "inspect"], shows_readers),
-    plain("inspect", "a_free_name_has_no_holder", &["mutex", "inspect"], a_free_name_has_no_holder),
-    plain("inspect", "list_has_what_is_held", &["mutex", "list"], list_has_what_is_held),
+    test_case("inspect", "shows_readers", &["rw_lock", "inspect"], shows_readers),
+    test_case("inspect", "a_free_name_has_no_holder", &["mutex", "inspect"], a_free_name_has_no_holder),
+    test_case("inspect", "list_has_what_is_held", &["mutex", "list"], list_has_what_is_held),
     exclusive("inspect", "force_release_breaks_a_hold", &["force_release"], force_release_breaks_a_hold),
-    plain(
+    test_case(
         "inspect",
         "force_release_tells_the_holder",
         &["mutex", "force_release", "loss"],
         force_release_tells_the_holder,
     ),
-    plain("inspect", "force_release_lets_a_waiter_in", &["mutex", "force_release"], force_release_lets_a_waiter_in),
-    plain("inspect", "force_release_of_a_free_name", &["mutex", "force_release"], force_release_of_a_free_name),
+    test_case("inspect", "force_release_lets_a_waiter_in", &["mutex", "force_release"], force_release_lets_a_waiter_in),
+    test_case("inspect", "force_release_of_a_free_name", &["mutex", "force_release"], force_release_of_a_free_name),
 ];
 
 /// Returns the number of holders that the backend reports.
@@ -119,10 +119,10 @@ fn force_release_breaks_a_hold(ctx: &Ctx, x: Exclusive) {
         other.mutex(&name).take().release();
     } else {
         let next = x.lock(&other, &name).take();
-        // The release of the broken holder doesn't affect the next one.
+        // A late release by the evicted holder must not affect the next holder.
         drop(hold);
         std::thread::sleep(Duration::from_millis(50));
-        x.lock(&ctx.client(), &name).must_be_taken();
+        x.lock(&ctx.client(), &name).assert_contended();
         next.release();
     }
 }

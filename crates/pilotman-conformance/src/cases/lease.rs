@@ -1,10 +1,10 @@
-//! Leases: they are renewed during a hold, lost in time, and never re-created.
+//! Tests that leases are renewed while held, that expiry is reported in time, and that renewals never revive a hold.
 
 use std::time::{Duration, Instant};
 
 use pilotman_core::{Error, HoldState, LossReason, Release};
 
-use super::{exclusive, only, plain};
+use super::{exclusive, only, test_case};
 use crate::api::Lock;
 use crate::case::{Case, Exclusive, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT, eventually};
@@ -12,19 +12,19 @@ use crate::faults::Operation;
 
 pub(super) const CASES: &[Case] = &[
     exclusive("lease", "is_renewed_while_held", &["lease"], is_renewed_while_held),
-    plain("lease", "loss_is_told_before_others_hold", &["mutex", "lease", "loss"], loss_is_told_before_others_hold),
-    plain("lease", "a_transient_failure_loses_nothing", &["mutex", "lease"], a_transient_failure_loses_nothing),
-    plain(
+    test_case("lease", "loss_is_told_before_others_hold", &["mutex", "lease", "loss"], loss_is_told_before_others_hold),
+    test_case("lease", "a_transient_failure_loses_nothing", &["mutex", "lease"], a_transient_failure_loses_nothing),
+    test_case(
         "lease",
         "a_renewal_never_recreates_a_hold",
         &["mutex", "lease", "loss", "lose"],
         a_renewal_never_recreates_a_hold,
     ),
-    plain("lease", "a_late_renewal_does_not_resurrect", &["mutex", "lease"], a_late_renewal_does_not_resurrect),
-    plain("lease", "remaining_is_within_the_lease", &["mutex", "lease"], remaining_is_within_the_lease),
+    test_case("lease", "a_late_renewal_does_not_resurrect", &["mutex", "lease"], a_late_renewal_does_not_resurrect),
+    test_case("lease", "remaining_is_within_the_lease", &["mutex", "lease"], remaining_is_within_the_lease),
     only(
         Forms::Async,
-        plain(
+        test_case(
             "lease",
             "is_renewed_while_the_callers_runtime_is_blocked",
             &["mutex", "lease"],
@@ -33,7 +33,7 @@ pub(super) const CASES: &[Case] = &[
     ),
 ];
 
-/// Sets the lease of the case. A list of mutexes has no options.
+/// Applies the short test lease, except to multi-mutex locks, which take no options.
 fn leased(ctx: &Ctx, lock: Lock) -> Lock {
     match lock.kind() {
         crate::api::Kind::All(_) => lock,
@@ -50,7 +50,7 @@ fn is_renewed_while_held(ctx: &Ctx, x: Exclusive) {
     let start = Instant::now();
     while start.elapsed() < ctx.lease() * 3 / 2 {
         assert_ne!(hold.state(), HoldState::Lost, "lost after {:?}", start.elapsed());
-        x.lock(&other, &name).must_be_taken();
+        x.lock(&other, &name).assert_contended();
         std::thread::sleep(ctx.lease() / 20);
     }
     hold.release();
@@ -78,7 +78,7 @@ fn loss_is_told_before_others_hold(ctx: &Ctx) {
     assert_eq!(hold.try_release().unwrap(), Release::AlreadyLost(LossReason::Expired));
     std::thread::sleep(Duration::from_millis(100));
     assert_eq!(next.state(), HoldState::Held, "the late release doesn't affect the next holder");
-    ctx.client().mutex(&name).must_be_taken();
+    ctx.client().mutex(&name).assert_contended();
     next.release();
 }
 
@@ -98,7 +98,7 @@ fn a_transient_failure_loses_nothing(ctx: &Ctx) {
     });
     // Wait beyond the end of the original lease.
     assert_eq!(hold.lost_within(ctx.lease().saturating_sub(start.elapsed())), None);
-    other.mutex(&name).must_be_taken();
+    other.mutex(&name).assert_contended();
     hold.release();
 }
 
@@ -106,7 +106,7 @@ fn a_renewal_never_recreates_a_hold(ctx: &Ctx) {
     let ((client, faults), other, name) = (ctx.faulty(), ctx.client(), ctx.mutex_name());
     let lock = client.mutex(&name).lease(ctx.lease());
     let hold = lock.take();
-    // The report of the loss may get lost, too. Then the renewal finds it.
+    // The loss notification may never arrive, in which case the next renewal detects the loss.
     assert!(ctx.lose(&lock, &hold));
     let next = other.mutex(&name).take();
     hold.lost_within(ctx.lease() + STEP_TIMEOUT).expect("the loss is reported, or a renewal finds it");

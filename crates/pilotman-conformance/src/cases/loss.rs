@@ -1,10 +1,10 @@
-//! Loss: it is reported once and in time, and affects no other holder.
+//! Tests that a lost lock is reported promptly, and that the loss affects no other holder.
 
 use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, HoldState, LossReason, Release};
 
-use super::{exclusive, only, plain};
+use super::{exclusive, only, test_case};
 use crate::case::{Case, Exclusive, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
@@ -12,21 +12,24 @@ pub(super) const CASES: &[Case] = &[
     exclusive("loss", "is_told", &["loss", "lose"], is_told),
     exclusive("loss", "before_anybody_listened_is_told", &["loss", "lose"], before_anybody_listened_is_told),
     exclusive("loss", "is_not_told_after_a_release", &[], is_not_told_after_a_release),
-    plain("loss", "release_while_watched", &["mutex"], release_while_watched),
-    plain(
+    test_case("loss", "release_while_watched", &["mutex"], release_while_watched),
+    test_case(
         "loss",
         "a_late_release_spares_the_next_holder",
         &["mutex", "loss", "lose"],
         a_late_release_spares_the_next_holder,
     ),
-    only(Forms::Async, plain("loss", "ends_the_work", &["mutex", "loss", "lose"], ends_the_work)),
-    only(Forms::Blocking, plain("loss", "is_told_after_the_work", &["mutex", "loss", "lose"], is_told_after_the_work)),
-    plain("loss", "work_without_loss_returns", &["mutex"], work_without_loss_returns),
-    plain("loss", "hold_at_most", &["mutex"], hold_at_most),
+    only(Forms::Async, test_case("loss", "ends_the_work", &["mutex", "loss", "lose"], ends_the_work)),
+    only(
+        Forms::Blocking,
+        test_case("loss", "is_told_after_the_work", &["mutex", "loss", "lose"], is_told_after_the_work),
+    ),
+    test_case("loss", "work_without_loss_returns", &["mutex"], work_without_loss_returns),
+    test_case("loss", "hold_at_most", &["mutex"], hold_at_most),
 ];
 
 fn is_told(ctx: &Ctx, x: Exclusive) {
-    let (client, other, name) = (ctx.brief_client(), ctx.client(), x.name(ctx));
+    let (client, other, name) = (ctx.short_lease_client(), ctx.client(), x.name(ctx));
     let lock = x.lock(&client, &name);
     let hold = lock.take();
     assert_eq!(hold.lost_within(Duration::from_millis(50)), None, "nothing was lost yet");
@@ -50,7 +53,7 @@ fn is_told(ctx: &Ctx, x: Exclusive) {
 }
 
 fn before_anybody_listened_is_told(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.brief_client(), x.name(ctx));
+    let (client, name) = (ctx.short_lease_client(), x.name(ctx));
     let lock = x.lock(&client, &name);
     let hold = lock.take();
     if !ctx.lose(&lock, &hold) {
@@ -88,7 +91,7 @@ fn release_while_watched(ctx: &Ctx) {
 }
 
 fn a_late_release_spares_the_next_holder(ctx: &Ctx) {
-    let (client, other, name) = (ctx.brief_client(), ctx.client(), ctx.mutex_name());
+    let (client, other, name) = (ctx.short_lease_client(), ctx.client(), ctx.mutex_name());
     for dropped in [true, false] {
         let lock = client.mutex(&name);
         let late = lock.take();
@@ -103,7 +106,7 @@ fn a_late_release_spares_the_next_holder(ctx: &Ctx) {
         // Whatever the late release does in the background, the holder keeps the lock.
         std::thread::sleep(Duration::from_millis(100));
         assert_eq!(next.state(), HoldState::Held);
-        ctx.client().mutex(&name).must_be_taken();
+        ctx.client().mutex(&name).assert_contended();
         next.release();
     }
 }
@@ -123,7 +126,7 @@ fn ends_the_work(ctx: &Ctx) {
             .await
     });
     held.recv_timeout(STEP_TIMEOUT).expect("the work begins");
-    // The work owns the guard, so lose the hold without it: with the hook `lose` or `force_release`.
+    // The `lose` hook needs the guard, which `run` owns, so use `force_release` instead.
     let broken = ctx.client();
     if ctx.capabilities.force_release {
         assert_eq!(broken.force_release(lock.kind(), &name).unwrap().len(), 1);
@@ -181,9 +184,9 @@ fn hold_at_most(ctx: &Ctx) {
     let (next, _) = waiter.hold_within(STEP_TIMEOUT);
     assert_eq!(hold.try_release().unwrap(), Release::AlreadyLost(LossReason::HoldLimit));
     assert_eq!(next.state(), HoldState::Held, "the next holder keeps the lock");
-    other.mutex(&name).must_be_taken();
+    other.mutex(&name).assert_contended();
     next.release();
-    // A release before the limit cancels it.
+    // Releasing early cancels the `hold_at_most` timer.
     client.mutex(&name).hold_at_most(limit).take().release();
     let hold = client.mutex(&name).take();
     assert_eq!(hold.lost_within(limit * 2), None);

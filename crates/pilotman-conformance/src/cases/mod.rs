@@ -47,7 +47,7 @@ pub(crate) fn all() -> Vec<Case> {
     .concat()
 }
 
-const fn plain(group: &'static str, name: &'static str, needs: &'static [&'static str], run: fn(&Ctx)) -> Case {
+const fn test_case(group: &'static str, name: &'static str, needs: &'static [&'static str], run: fn(&Ctx)) -> Case {
     Case { group, name, needs, forms: Forms::Both, run: Run::Plain(run) }
 }
 

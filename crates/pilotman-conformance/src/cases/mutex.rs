@@ -33,8 +33,8 @@ fn basic(ctx: &Ctx, x: Exclusive) {
     let hold = lock.take();
     assert_eq!(hold.state(), HoldState::Held);
     hold.guard().ensure_held().expect("held");
-    lock.must_be_taken();
-    x.lock(&client, &name).must_be_taken();
+    lock.assert_contended();
+    x.lock(&client, &name).assert_contended();
     x.lock(&client, &other).try_now().expect("another name is another lock").release();
     hold.release();
     lock.try_now().expect("free after the release").release();
@@ -46,7 +46,7 @@ fn four_ways_to_acquire(ctx: &Ctx, x: Exclusive) {
         [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Timeout(STEP_TIMEOUT), Wait::Forever, Wait::For(Duration::MAX)]
     {
         let hold = x.lock(&client, &name).get(wait).unwrap().unwrap_or_else(|| panic!("{wait:?} on a free lock"));
-        x.lock(&client, &name).must_be_taken();
+        x.lock(&client, &name).assert_contended();
         hold.release();
     }
 }
@@ -54,10 +54,10 @@ fn four_ways_to_acquire(ctx: &Ctx, x: Exclusive) {
 fn excludes_other_clients(ctx: &Ctx, x: Exclusive) {
     let (one, other, name) = (ctx.client(), ctx.client(), x.name(ctx));
     let hold = x.lock(&one, &name).take();
-    x.lock(&other, &name).must_be_taken();
+    x.lock(&other, &name).assert_contended();
     hold.release();
     let hold = x.lock(&other, &name).take();
-    x.lock(&one, &name).must_be_taken();
+    x.lock(&one, &name).assert_contended();
     hold.release();
 }
 
@@ -94,7 +94,7 @@ fn an_old_witness_is_harmless(ctx: &Ctx, x: Exclusive) {
     assert_eq!(old.ensure_held().unwrap_err().kind(), ErrorKind::Lost);
     drop((old.clone(), old, lost));
     assert_eq!(newer.state(), HoldState::Held);
-    lock.must_be_taken();
+    lock.assert_contended();
     newer.release();
 }
 
@@ -102,7 +102,7 @@ fn timeouts(ctx: &Ctx, x: Exclusive) {
     let (one, other, name) = (ctx.client(), ctx.client(), x.name(ctx));
     let hold = x.lock(&one, &name).take();
     for client in [&one, &other] {
-        x.lock(client, &name).times_out(Duration::from_millis(200));
+        x.lock(client, &name).assert_times_out(Duration::from_millis(200));
     }
     assert_eq!(hold.state(), HoldState::Held);
     hold.release();
@@ -113,7 +113,7 @@ fn milliseconds_count(ctx: &Ctx, x: Exclusive) {
     let (client, name) = (ctx.client(), x.name(ctx));
     let hold = x.lock(&client, &name).take();
     for millis in [1, 30, 70] {
-        x.lock(&client, &name).times_out(Duration::from_millis(millis));
+        x.lock(&client, &name).assert_times_out(Duration::from_millis(millis));
     }
     hold.release();
 }
@@ -162,8 +162,8 @@ fn dropped_before_the_first_poll(ctx: &Ctx, x: Exclusive) {
 }
 
 fn parallelism(ctx: &Ctx, x: Exclusive) {
-    // Use many clients, so that the backend decides and not the queue of one process. Each polling client loads the
-    // server.
+    // Use many clients, so that the backend arbitrates instead of the local queue. Use fewer if they poll, to limit
+    // server load.
     let count = if ctx.capabilities.waiting == Waiting::Poll { 5 } else { 20 };
     let clients: Vec<Client> = (0..count).map(|_| ctx.client()).collect();
     let name = x.name(ctx);

@@ -1,8 +1,8 @@
-//! Names.
+//! Tests how lock names map to locks, including long and unusual names.
 
 use pilotman_core::ErrorKind;
 
-use super::{exclusive, plain};
+use super::{exclusive, test_case};
 use crate::api::{Hold, Kind, shown};
 use crate::case::{Case, Exclusive};
 use crate::context::Ctx;
@@ -11,22 +11,22 @@ pub(super) const CASES: &[Case] = &[
     exclusive("names", "case_matters", &[], case_matters),
     exclusive("names", "ten_thousand_characters", &[], ten_thousand_characters),
     exclusive("names", "odd_names_are_different_locks", &[], odd_names_are_different_locks),
-    plain("names", "a_prefix_is_another_name", &["mutex"], a_prefix_is_another_name),
-    plain("names", "kinds_under_one_name", &["mutex"], kinds_under_one_name),
-    plain("names", "physical_names_are_stable", &["mutex"], physical_names_are_stable),
-    plain("names", "physical_name_is_same_lock", &["mutex", "physical_names"], physical_name_is_same_lock),
+    test_case("names", "a_prefix_is_another_name", &["mutex"], a_prefix_is_another_name),
+    test_case("names", "kinds_under_one_name", &["mutex"], kinds_under_one_name),
+    test_case("names", "physical_names_are_stable", &["mutex"], physical_names_are_stable),
+    test_case("names", "physical_name_is_same_lock", &["mutex", "physical_names"], physical_name_is_same_lock),
 ];
 
 /// Checks that all these names can be held at once, and that each one excludes others.
-fn are_locks_of_their_own(ctx: &Ctx, x: Exclusive, names: &[String]) {
+fn assert_distinct_locks(ctx: &Ctx, x: Exclusive, names: &[String]) {
     let (one, other) = (ctx.client(), ctx.client());
     let hold = |name: &String| {
-        x.adopt(ctx, name);
+        x.prepare_name(ctx, name);
         x.lock(&one, name).try_now().unwrap_or_else(|| panic!("{:?} is another lock", shown(name)))
     };
     let holds: Vec<Hold> = names.iter().map(hold).collect();
     for name in names {
-        x.lock(&other, name).must_be_taken();
+        x.lock(&other, name).assert_contended();
     }
     holds.into_iter().for_each(Hold::release);
 }
@@ -38,7 +38,7 @@ fn case_matters(ctx: &Ctx, x: Exclusive) {
         [("a".to_owned(), "A".to_owned()), (format!("{long}a"), format!("{long}A")), ("é".into(), "É".into())]
     {
         let names = [format!("{base}{lower}"), format!("{base}{upper}")];
-        are_locks_of_their_own(ctx, x, &names);
+        assert_distinct_locks(ctx, x, &names);
     }
 }
 
@@ -51,7 +51,7 @@ fn ten_thousand_characters(ctx: &Ctx, x: Exclusive) {
         format!("{base}{}", "\\".repeat(1_000)),
         format!("{base}{}", "🚂".repeat(5_000)),
     ];
-    are_locks_of_their_own(ctx, x, &names);
+    assert_distinct_locks(ctx, x, &names);
 }
 
 fn odd_names_are_different_locks(ctx: &Ctx, x: Exclusive) {
@@ -135,7 +135,7 @@ fn odd_names_are_different_locks(ctx: &Ctx, x: Exclusive) {
     let holds: Vec<_> = names
         .iter()
         .map(|name| {
-            x.adopt(ctx, name);
+            x.prepare_name(ctx, name);
             let hold = x.lock(&one, name).get(crate::api::Wait::Try);
             hold.unwrap_or_else(|error| panic!("{name:?}: {error}")).unwrap_or_else(|| panic!("{name:?} collides"))
         })
@@ -186,7 +186,7 @@ fn kinds_under_one_name(ctx: &Ctx) {
             Err(error) => assert!(!held.is_empty() && error.has_no_effect(), "{kind:?}: {error}"),
         }
     }
-    other.mutex(&name).must_be_taken();
+    other.mutex(&name).assert_contended();
     held.into_iter().for_each(Hold::release);
 }
 
@@ -213,15 +213,15 @@ fn physical_name_is_same_lock(ctx: &Ctx) {
         let known_as = one.locks.physical_name(&name, kind.primitive()).unwrap();
         match physical.locks.physical_name(&known_as, kind.primitive()) {
             Ok(again) => assert_eq!(again, known_as),
-            // Some semaphores consist of more than their physical name.
+            // On some backends, a physical name alone doesn't identify a semaphore.
             Err(error) if error.kind() == ErrorKind::Unsupported && kind != Kind::Mutex => continue,
             Err(error) => panic!("{kind:?} {known_as}: {error}"),
         }
         let hold = one.lock(kind.clone(), &name).take();
-        physical.lock(kind.clone(), &known_as).must_be_taken();
+        physical.lock(kind.clone(), &known_as).assert_contended();
         hold.release();
         let hold = physical.lock(kind.clone(), &known_as).take();
-        one.lock(kind, &name).must_be_taken();
+        one.lock(kind, &name).assert_contended();
         hold.release();
     }
 }

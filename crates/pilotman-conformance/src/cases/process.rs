@@ -1,8 +1,8 @@
-//! Other processes: they exclude each other, exit, and are killed.
+//! Tests exclusion across processes, and recovery after a holder exits or is killed.
 
 use std::time::{Duration, Instant};
 
-use super::{exclusive, plain};
+use super::{exclusive, test_case};
 use crate::api::{Kind, Lock, Pending, Wait};
 use crate::case::{Case, Exclusive};
 use crate::child_process::{ChildProcess, Task};
@@ -13,10 +13,10 @@ pub(super) const CASES: &[Case] = &[
     exclusive("process", "waits_for_us", &["cross_process"], waits_for_us),
     exclusive("process", "exit_without_release", &["cross_process"], exit_without_release),
     exclusive("process", "kill", &["cross_process"], kill),
-    plain("process", "no_update_is_lost", &["mutex", "cross_process"], no_update_is_lost),
+    test_case("process", "no_update_is_lost", &["mutex", "cross_process"], no_update_is_lost),
 ];
 
-/// Returns the time in which the holds of a dead process must be free.
+/// Returns how soon a dead process's locks must be freed.
 fn freed_within(ctx: &Ctx) -> Duration {
     let lease = ctx.capabilities.lease.map_or(Duration::ZERO, |_| ctx.lease());
     lease + ctx.capabilities.frees_dead_holder_within + STEP_TIMEOUT
@@ -27,7 +27,7 @@ fn excludes(ctx: &Ctx, x: Exclusive) {
     let lock = x.lock(&client, &name);
     let child = ChildProcess::start(ctx, lock.kind(), &name, &Task::Hold);
     child.acquired();
-    lock.must_be_taken();
+    lock.assert_contended();
     let waiter = lock.start_waiting();
     assert!(waiter.is_waiting());
     child.release();
@@ -41,7 +41,7 @@ fn waits_for_us(ctx: &Ctx, x: Exclusive) {
     assert!(child.is_silent_for(Duration::from_millis(300)), "the lock is held here");
     hold.release();
     child.acquired();
-    x.lock(&client, &name).must_be_taken();
+    x.lock(&client, &name).assert_contended();
     child.release();
 }
 
@@ -83,7 +83,7 @@ fn no_update_is_lost(ctx: &Ctx) {
     let children: Vec<_> = (0..PROCESSES)
         .map(|_| ChildProcess::start(ctx, &Kind::Mutex, &name, &Task::Count { rounds: ROUNDS, file: &file }))
         .collect();
-    // This process counts, too.
+    // This process increments the counter too.
     let client = ctx.client();
     for _ in 0..ROUNDS {
         let hold = client.mutex(&name).get(Wait::For(STEP_TIMEOUT * 3)).unwrap().expect("a turn");

@@ -1,22 +1,22 @@
-//! The order of waiters.
+//! Tests waiter ordering and fairness, and behaviour with many waiters or names.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use super::{exclusive, plain};
+use super::{exclusive, test_case};
 use crate::api::{Hold, Kind, Wait, settle};
 use crate::case::{Case, Exclusive};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
 pub(super) const CASES: &[Case] = &[
     exclusive("queue", "first_in_first_out_in_a_process", &[], first_in_first_out_in_a_process),
-    plain("queue", "first_in_first_out_between_clients", &["mutex", "fifo"], first_in_first_out_between_clients),
-    plain("queue", "nobody_overtakes_a_waiter", &["mutex"], nobody_overtakes_a_waiter),
-    plain("queue", "others_get_a_turn", &["mutex"], others_get_a_turn),
-    plain("queue", "many_waiters_on_one_name", &["mutex"], many_waiters_on_one_name),
-    plain("queue", "many_names_at_once", &["mutex"], many_names_at_once),
-    plain("queue", "options_do_not_mix", &["mutex"], options_do_not_mix),
+    test_case("queue", "first_in_first_out_between_clients", &["mutex", "fifo"], first_in_first_out_between_clients),
+    test_case("queue", "nobody_overtakes_a_waiter", &["mutex"], nobody_overtakes_a_waiter),
+    test_case("queue", "others_get_a_turn", &["mutex"], others_get_a_turn),
+    test_case("queue", "many_waiters_on_one_name", &["mutex"], many_waiters_on_one_name),
+    test_case("queue", "many_names_at_once", &["mutex"], many_names_at_once),
+    test_case("queue", "options_do_not_mix", &["mutex"], options_do_not_mix),
 ];
 
 /// Returns the order in which waiters get the lock. Each releases it at once.
@@ -35,10 +35,10 @@ fn serve(waiters: Vec<crate::api::Pending>) -> Vec<usize> {
     served.into_inner().unwrap()
 }
 
-/// Waiters start one after the other, but a busy machine may delay one on its way into the queue. So the order must be
-/// right in one of three tries. A queue without an order is very unlikely to pass.
+/// Asserts that waiters are served in order in at least one of three rounds. A busy machine may delay a waiter on its
+/// way into the queue, but an unordered queue is very unlikely to pass.
 #[track_caller]
-fn in_order(count: usize, round: impl Fn() -> Vec<usize>) {
+fn assert_served_in_order(count: usize, round: impl Fn() -> Vec<usize>) {
     let expected: Vec<_> = (0..count).collect();
     let mut rounds = Vec::new();
     for _ in 0..3 {
@@ -53,7 +53,7 @@ fn in_order(count: usize, round: impl Fn() -> Vec<usize>) {
 
 fn first_in_first_out_in_a_process(ctx: &Ctx, x: Exclusive) {
     let (client, name) = (ctx.client(), x.name(ctx));
-    in_order(6, || {
+    assert_served_in_order(6, || {
         let hold = x.lock(&client, &name).take();
         let start = || {
             let waiter = x.lock(&client, &name).start(Wait::Forever);
@@ -69,9 +69,9 @@ fn first_in_first_out_in_a_process(ctx: &Ctx, x: Exclusive) {
 
 fn first_in_first_out_between_clients(ctx: &Ctx) {
     let (clients, name) = ([ctx.client(), ctx.client(), ctx.client(), ctx.client()], ctx.mutex_name());
-    in_order(4, || {
+    assert_served_in_order(4, || {
         let hold = clients[0].mutex(&name).take();
-        // The waiter of the first client is the first in the queue, so it may get the lock by a local hand-off.
+        // The holder's own client queues first, so a local hand-off doesn't break the order.
         let waiters: Vec<_> = clients.iter().map(|client| client.mutex(&name).start_waiting()).collect();
         hold.release();
         serve(waiters)
@@ -84,7 +84,7 @@ fn nobody_overtakes_a_waiter(ctx: &Ctx) {
     let waiter = client.mutex(&name).start_waiting();
     hold.release();
     let (hold, _) = waiter.hold_within(STEP_TIMEOUT);
-    client.mutex(&name).must_be_taken();
+    client.mutex(&name).assert_contended();
     hold.release();
 }
 
@@ -126,7 +126,7 @@ fn others_get_a_turn(ctx: &Ctx) {
         passed_over.sort_unstable();
         println!("the other client waited {passed_over:?} hand-offs");
         // After 16 local hand-offs, the lock is offered to all clients. Without a queue at the backend, the other
-        // client may miss a few offers. A busy machine may also delay it on its way into the queue, but not most times.
+        // client may miss a few offers. Check the median, because a busy machine causes outliers.
         let (usual, bound) = (passed_over[2], if ctx.capabilities.fifo { 40 } else { 600 });
         assert!(
             usual <= bound,
@@ -190,7 +190,7 @@ fn many_names_at_once(ctx: &Ctx) {
     println!("{count} names taken in {:?}", start.elapsed());
     let other = ctx.client();
     for name in names.iter().step_by((count / 50).max(1)) {
-        other.mutex(name).must_be_taken();
+        other.mutex(name).assert_contended();
         ctx.watch(Kind::Mutex, name);
     }
     assert!(holds.iter().all(|hold| hold.guard().ensure_held().is_ok()));
@@ -203,8 +203,7 @@ fn many_names_at_once(ctx: &Ctx) {
     }
 }
 
-/// Raises the limit of open files for this number of locks, in case each lock is a file. Returns the reason if that is
-/// impossible.
+/// Raises the open-file limit, in case each lock needs a file. Returns the reason on failure.
 fn raise_file_limit(locks: usize) -> Option<String> {
     #[cfg(unix)]
     {

@@ -5,31 +5,31 @@ use std::time::Duration;
 
 use pilotman_core::{Election, ErrorKind, JobOutcome, Locks, Primitive, Release};
 
-use super::{only, plain};
+use super::{only, test_case};
 use crate::case::{Case, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
 const NEEDS: &[&str] = &["mutex", "fencing", "records", "inspect"];
 
 pub(super) const CASES: &[Case] = &[
-    only(Forms::Async, plain("election", "has_one_leader", NEEDS, has_one_leader)),
-    only(Forms::Async, plain("election", "takes_over_after_break", BREAKS, takes_over_after_break)),
-    only(Forms::Async, plain("election", "observer_sees_terms_in_order", NEEDS, observer_sees_terms_in_order)),
-    only(Forms::Async, plain("election", "run_leads_until_break", NEEDS, run_leads_until_break)),
-    only(Forms::Async, plain("election", "value_may_be_any_text", NEEDS, value_may_be_any_text)),
-    only(Forms::Blocking, plain("election", "blocking_form_leads", NEEDS, blocking_form_leads)),
-    only(Forms::Async, plain("job", "is_skipped_while_held", NEEDS, is_skipped_while_held)),
-    only(Forms::Async, plain("job", "runs_once_in_its_interval", NEEDS, runs_once_in_its_interval)),
-    only(Forms::Async, plain("job", "runs_again_after_its_interval", NEEDS, runs_again_after_its_interval)),
-    only(Forms::Async, plain("job", "failed_run_counts_unless_retried", NEEDS, failed_run_counts_unless_retried)),
-    only(Forms::Async, plain("job", "is_dropped_after_its_limit", NEEDS, is_dropped_after_its_limit)),
+    only(Forms::Async, test_case("election", "has_one_leader", NEEDS, has_one_leader)),
+    only(Forms::Async, test_case("election", "takes_over_after_break", NEEDS_FORCE_RELEASE, takes_over_after_break)),
+    only(Forms::Async, test_case("election", "observer_sees_terms_in_order", NEEDS, observer_sees_terms_in_order)),
+    only(Forms::Async, test_case("election", "run_leads_until_break", NEEDS, run_leads_until_break)),
+    only(Forms::Async, test_case("election", "value_may_be_any_text", NEEDS, value_may_be_any_text)),
+    only(Forms::Blocking, test_case("election", "blocking_form_leads", NEEDS, blocking_form_leads)),
+    only(Forms::Async, test_case("job", "is_skipped_while_held", NEEDS, is_skipped_while_held)),
+    only(Forms::Async, test_case("job", "runs_once_in_its_interval", NEEDS, runs_once_in_its_interval)),
+    only(Forms::Async, test_case("job", "runs_again_after_its_interval", NEEDS, runs_again_after_its_interval)),
+    only(Forms::Async, test_case("job", "failed_run_counts_unless_retried", NEEDS, failed_run_counts_unless_retried)),
+    only(Forms::Async, test_case("job", "is_dropped_after_its_limit", NEEDS, is_dropped_after_its_limit)),
     only(
         Forms::Blocking,
-        plain("job", "blocking_form_keeps_lock_until_it_returns", NEEDS, keeps_lock_until_it_returns),
+        test_case("job", "blocking_form_keeps_lock_until_it_returns", NEEDS, keeps_lock_until_it_returns),
     ),
 ];
 
-const BREAKS: &[&str] = &["mutex", "fencing", "records", "inspect", "force_release"];
+const NEEDS_FORCE_RELEASE: &[&str] = &["mutex", "fencing", "records", "inspect", "force_release"];
 
 const HOUR: Duration = Duration::from_secs(3600);
 

@@ -1,11 +1,11 @@
-//! Runtimes: none, several, blocked, and shutting down.
+//! Tests locks with no async runtime, with several, and with one that is blocked or shutting down.
 
 use std::time::Duration;
 
 use pilotman_core::HoldState;
 use tokio::runtime::Builder;
 
-use super::{exclusive, only, plain};
+use super::{exclusive, only, test_case};
 use crate::api::settle;
 use crate::case::{Case, Exclusive, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT};
@@ -14,20 +14,23 @@ pub(super) const CASES: &[Case] = &[
     exclusive("runtime", "drop_in_a_plain_thread", &[], drop_in_a_plain_thread),
     only(
         Forms::Async,
-        plain("runtime", "drop_while_the_runtime_shuts_down", &["mutex"], drop_while_the_runtime_shuts_down),
+        test_case("runtime", "drop_while_the_runtime_shuts_down", &["mutex"], drop_while_the_runtime_shuts_down),
     ),
-    only(Forms::Async, plain("runtime", "two_runtimes_share_locks", &["mutex"], two_runtimes_share_locks)),
-    only(Forms::Async, plain("runtime", "a_runtime_without_timers_or_io", &["mutex"], a_runtime_without_timers_or_io)),
+    only(Forms::Async, test_case("runtime", "two_runtimes_share_locks", &["mutex"], two_runtimes_share_locks)),
     only(
         Forms::Async,
-        plain("runtime", "a_blocked_runtime_is_no_obstacle", &["mutex"], a_blocked_runtime_is_no_obstacle),
+        test_case("runtime", "a_runtime_without_timers_or_io", &["mutex"], a_runtime_without_timers_or_io),
     ),
     only(
         Forms::Async,
-        plain("runtime", "blocking_calls_inside_a_runtime", &["mutex"], blocking_calls_inside_a_runtime),
+        test_case("runtime", "a_blocked_runtime_is_no_obstacle", &["mutex"], a_blocked_runtime_is_no_obstacle),
     ),
-    plain("runtime", "locks_outlive_their_handles", &["mutex"], locks_outlive_their_handles),
-    plain("runtime", "drop_while_panicking", &["mutex"], drop_while_panicking),
+    only(
+        Forms::Async,
+        test_case("runtime", "blocking_calls_inside_a_runtime", &["mutex"], blocking_calls_inside_a_runtime),
+    ),
+    test_case("runtime", "locks_outlive_their_handles", &["mutex"], locks_outlive_their_handles),
+    test_case("runtime", "drop_while_panicking", &["mutex"], drop_while_panicking),
 ];
 
 fn drop_in_a_plain_thread(ctx: &Ctx, x: Exclusive) {
@@ -60,7 +63,7 @@ fn drop_while_the_runtime_shuts_down(ctx: &Ctx) {
             true => runtime.shutdown_background(),
             false => drop(runtime),
         }
-        // The hold and the wait of the dropped tasks end.
+        // Dropping the tasks must release the hold and cancel the wait.
         other.mutex(&held).take().release();
         outside.release();
         other.mutex(&awaited).take().release();
@@ -85,7 +88,7 @@ fn two_runtimes_share_locks(ctx: &Ctx) {
         let done = ctx.handle().block_on(async { tokio::time::timeout(STEP_TIMEOUT * 2, task).await });
         assert_eq!(done.expect("a turn for each").expect("no panic"), pilotman_core::Release::Released);
     }
-    // A guard moves to the other runtime, and outlives its own.
+    // A guard can outlive the runtime that acquired it, and be released on another.
     let [one, other] = runtimes;
     let guard = one.block_on(client.locks.mutex(&name).acquire()).unwrap();
     one.shutdown_background();
@@ -147,7 +150,7 @@ fn locks_outlive_their_handles(ctx: &Ctx) {
         client.mutex(&name).take()
     };
     assert_eq!(hold.state(), HoldState::Held);
-    other.mutex(&name).must_be_taken();
+    other.mutex(&name).assert_contended();
     let waiter = {
         let client = ctx.client();
         client.mutex(&name).start_waiting()

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use super::plain;
+use super::test_case;
 use crate::api::{Kind, Wait};
 use crate::case::Case;
 use crate::context::{Ctx, STEP_TIMEOUT};
 
 pub(super) const CASES: &[Case] = &[
-    plain("rw", "multiple_readers_single_writer", &["rw_lock"], multiple_readers_single_writer),
-    plain("rw", "a_blocked_writer_waits_for_all_readers", &["rw_lock"], a_blocked_writer_waits_for_all_readers),
-    plain("rw", "blocked_readers_come_in_together", &["rw_lock"], blocked_readers_come_in_together),
-    plain("rw", "a_waiting_writer_goes_first", &["rw_lock", "writer_preference"], a_waiting_writer_goes_first),
-    plain("rw", "a_writer_that_gave_up_keeps_nobody_out", &["rw_lock"], a_writer_that_gave_up_keeps_nobody_out),
-    plain("rw", "many_readers", &["rw_lock"], many_readers),
-    plain("rw", "four_ways_to_read", &["rw_lock"], four_ways_to_read),
+    test_case("rw", "multiple_readers_single_writer", &["rw_lock"], multiple_readers_single_writer),
+    test_case("rw", "a_blocked_writer_waits_for_all_readers", &["rw_lock"], a_blocked_writer_waits_for_all_readers),
+    test_case("rw", "blocked_readers_come_in_together", &["rw_lock"], blocked_readers_come_in_together),
+    test_case("rw", "a_waiting_writer_goes_first", &["rw_lock", "writer_preference"], a_waiting_writer_goes_first),
+    test_case("rw", "a_writer_that_gave_up_keeps_nobody_out", &["rw_lock"], a_writer_that_gave_up_keeps_nobody_out),
+    test_case("rw", "many_readers", &["rw_lock"], many_readers),
+    test_case("rw", "four_ways_to_read", &["rw_lock"], four_ways_to_read),
 ];
 
 fn multiple_readers_single_writer(ctx: &Ctx) {
@@ -22,16 +22,16 @@ fn multiple_readers_single_writer(ctx: &Ctx) {
     let first = one.reader(&name).take();
     let second = one.reader(&name).try_now().expect("two readers of one client");
     let third = other.reader(&name).try_now().expect("readers of two clients");
-    one.writer(&name).must_be_taken();
-    other.writer(&name).must_be_taken();
+    one.writer(&name).assert_contended();
+    other.writer(&name).assert_contended();
     first.release();
     second.release();
-    one.writer(&name).must_be_taken();
+    one.writer(&name).assert_contended();
     third.release();
     let writer = one.writer(&name).take();
     for client in [&one, &other] {
-        client.reader(&name).must_be_taken();
-        client.writer(&name).must_be_taken();
+        client.reader(&name).assert_contended();
+        client.writer(&name).assert_contended();
     }
     writer.release();
     other.reader(&name).take().release();
@@ -70,8 +70,8 @@ fn a_waiting_writer_goes_first(ctx: &Ctx) {
         let writer = client.writer(&name).start_waiting();
         for reading in [&one, &other] {
             // Retry until the writer is in the queue.
-            reading.reader(&name).becomes_taken();
-            reading.reader(&name).times_out(Duration::from_millis(50));
+            reading.reader(&name).wait_until_contended();
+            reading.reader(&name).assert_times_out(Duration::from_millis(50));
         }
         assert!(writer.is_waiting());
         reader.release();
@@ -85,9 +85,9 @@ fn a_writer_that_gave_up_keeps_nobody_out(ctx: &Ctx) {
     let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Writer));
     let reader = one.reader(&name).take();
     for client in [&one, &other] {
-        client.writer(&name).times_out(Duration::from_millis(50));
+        client.writer(&name).assert_times_out(Duration::from_millis(50));
         client.writer(&name).start_waiting().cancel();
-        // The traces of a writer are removed in the background.
+        // The cancelled writer is cleaned up in the background.
         one.reader(&name).take().release();
         other.reader(&name).take().release();
     }
@@ -97,7 +97,7 @@ fn a_writer_that_gave_up_keeps_nobody_out(ctx: &Ctx) {
 fn many_readers(ctx: &Ctx) {
     let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Writer));
     let readers: Vec<_> = (0..100).map(|i| if i % 2 == 0 { &one } else { &other }.reader(&name).take()).collect();
-    one.writer(&name).must_be_taken();
+    one.writer(&name).assert_contended();
     let writer = other.writer(&name).start_waiting();
     readers.into_iter().for_each(drop);
     writer.hold_within(STEP_TIMEOUT).0.release();
@@ -107,7 +107,7 @@ fn four_ways_to_read(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.name_of(Kind::Writer));
     for wait in [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Timeout(STEP_TIMEOUT), Wait::Forever] {
         let reader = client.reader(&name).get(wait).unwrap().unwrap_or_else(|| panic!("{wait:?} on a free lock"));
-        client.writer(&name).must_be_taken();
+        client.writer(&name).assert_contended();
         reader.release();
     }
 }

@@ -3,18 +3,18 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use super::plain;
+use super::test_case;
 use crate::api::{Kind, Wait};
 use crate::case::Case;
 use crate::context::{Ctx, STEP_TIMEOUT};
 
 pub(super) const CASES: &[Case] = &[
-    plain("semaphore", "tells_its_permits", &["semaphore"], tells_its_permits),
-    plain("semaphore", "concurrency", &["semaphore"], concurrency),
-    plain("semaphore", "drain", &["semaphore"], drain),
-    plain("semaphore", "many_permits_and_a_long_name", &["semaphore"], many_permits_and_a_long_name),
-    plain("semaphore", "parallelism", &["semaphore"], parallelism),
-    plain("semaphore", "each_release_lets_one_in", &["semaphore"], each_release_lets_one_in),
+    test_case("semaphore", "tells_its_permits", &["semaphore"], tells_its_permits),
+    test_case("semaphore", "concurrency", &["semaphore"], concurrency),
+    test_case("semaphore", "drain", &["semaphore"], drain),
+    test_case("semaphore", "many_permits_and_a_long_name", &["semaphore"], many_permits_and_a_long_name),
+    test_case("semaphore", "parallelism", &["semaphore"], parallelism),
+    test_case("semaphore", "each_release_lets_one_in", &["semaphore"], each_release_lets_one_in),
 ];
 
 fn tells_its_permits(ctx: &Ctx) {
@@ -49,13 +49,13 @@ fn concurrency(ctx: &Ctx) {
 fn drain(ctx: &Ctx) {
     let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Permit(4)));
     let mut permits: Vec<_> = [&one, &other, &one, &other].map(|client| client.semaphore(&name, 4).take()).into();
-    one.semaphore(&name, 4).must_be_taken();
-    other.semaphore(&name, 4).must_be_taken();
+    one.semaphore(&name, 4).assert_contended();
+    other.semaphore(&name, 4).assert_contended();
     for client in [&one, &other] {
         permits.pop().unwrap().release();
         let again = client.semaphore(&name, 4).take();
-        one.semaphore(&name, 4).must_be_taken();
-        other.semaphore(&name, 4).must_be_taken();
+        one.semaphore(&name, 4).assert_contended();
+        other.semaphore(&name, 4).assert_contended();
         permits.insert(0, again);
     }
 }

@@ -4,23 +4,28 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{Error, ErrorKind, Release, Waiting};
 
-use super::plain;
+use super::test_case;
 use crate::api::{MAX_DELAY, Wait};
 use crate::case::Case;
 use crate::context::{Ctx, STEP_TIMEOUT, eventually};
 use crate::faults::{Faults, Operation};
 
 pub(super) const CASES: &[Case] = &[
-    plain("timeouts", "zero_is_one_attempt", &["mutex"], zero_is_one_attempt),
-    plain("timeouts", "a_hung_server_does_not_hang_an_acquire", &["mutex"], a_hung_server_does_not_hang_an_acquire),
-    plain("timeouts", "a_hung_server_does_not_hang_one_attempt", &["mutex"], a_hung_server_does_not_hang_one_attempt),
-    plain("timeouts", "a_hung_server_does_not_hang_a_release", &["mutex"], a_hung_server_does_not_hang_a_release),
-    plain("timeouts", "a_hung_server_does_not_hang_a_close", &["mutex"], a_hung_server_does_not_hang_a_close),
-    plain("timeouts", "outage_is_no_contention", &["mutex"], outage_is_no_contention),
-    plain("timeouts", "contention_is_no_outage", &["mutex"], contention_is_no_outage),
-    plain("timeouts", "a_refusal_is_an_error", &["mutex"], a_refusal_is_an_error),
-    plain("timeouts", "a_lost_answer_leaves_nothing", &["mutex"], a_lost_answer_leaves_nothing),
-    plain("timeouts", "a_failed_release_is_repeated", &["mutex"], a_failed_release_is_repeated),
+    test_case("timeouts", "zero_is_one_attempt", &["mutex"], zero_is_one_attempt),
+    test_case("timeouts", "a_hung_server_does_not_hang_an_acquire", &["mutex"], a_hung_server_does_not_hang_an_acquire),
+    test_case(
+        "timeouts",
+        "a_hung_server_does_not_hang_one_attempt",
+        &["mutex"],
+        a_hung_server_does_not_hang_one_attempt,
+    ),
+    test_case("timeouts", "a_hung_server_does_not_hang_a_release", &["mutex"], a_hung_server_does_not_hang_a_release),
+    test_case("timeouts", "a_hung_server_does_not_hang_a_close", &["mutex"], a_hung_server_does_not_hang_a_close),
+    test_case("timeouts", "outage_is_no_contention", &["mutex"], outage_is_no_contention),
+    test_case("timeouts", "contention_is_no_outage", &["mutex"], contention_is_no_outage),
+    test_case("timeouts", "a_refusal_is_an_error", &["mutex"], a_refusal_is_an_error),
+    test_case("timeouts", "a_lost_answer_leaves_nothing", &["mutex"], a_lost_answer_leaves_nothing),
+    test_case("timeouts", "a_failed_release_is_repeated", &["mutex"], a_failed_release_is_repeated),
 ];
 
 /// Returns the number of attempts at the backend.
@@ -106,14 +111,14 @@ fn contention_is_no_outage(ctx: &Ctx) {
     let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
     let hold = other.mutex(&name).take();
     let limit = Duration::from_millis(200);
-    client.mutex(&name).times_out(limit);
+    client.mutex(&name).assert_times_out(limit);
     std::thread::scope(|scope| {
         // Later callers wait behind one whose request is running.
         for pause in [0, 20, 100] {
             let (client, name) = (&client, &name);
             scope.spawn(move || {
                 std::thread::sleep(Duration::from_millis(pause));
-                client.mutex(name).times_out(limit);
+                client.mutex(name).assert_times_out(limit);
             });
         }
     });

@@ -1,8 +1,8 @@
-//! Fencing tokens: each holder has a greater one than all before it.
+//! Tests that each holder's fencing token is greater than all earlier ones.
 
 use std::sync::Mutex;
 
-use super::{exclusive, plain};
+use super::{exclusive, test_case};
 use crate::api::{Kind, Wait};
 use crate::case::{Case, Exclusive};
 use crate::child_process::{ChildProcess, Task};
@@ -10,22 +10,27 @@ use crate::context::Ctx;
 
 pub(super) const CASES: &[Case] = &[
     exclusive("tokens", "increase_over_clean_releases", &["fencing"], increase_over_clean_releases),
-    plain("tokens", "increase_over_a_thousand_hand_offs", &["mutex", "fencing"], increase_over_a_thousand_hand_offs),
-    plain("tokens", "increase_over_processes", &["mutex", "fencing", "cross_process"], increase_over_processes),
-    plain("tokens", "increase_over_a_loss", &["mutex", "fencing", "loss", "lose"], increase_over_a_loss),
-    plain("tokens", "increase_over_a_break", &["mutex", "fencing", "force_release"], increase_over_a_break),
-    plain("tokens", "of_a_semaphore_are_unique", &["semaphore", "fencing"], of_a_semaphore_are_unique),
-    plain("tokens", "stay_with_a_hold", &["mutex", "fencing"], stay_with_a_hold),
+    test_case(
+        "tokens",
+        "increase_over_a_thousand_hand_offs",
+        &["mutex", "fencing"],
+        increase_over_a_thousand_hand_offs,
+    ),
+    test_case("tokens", "increase_over_processes", &["mutex", "fencing", "cross_process"], increase_over_processes),
+    test_case("tokens", "increase_over_a_loss", &["mutex", "fencing", "loss", "lose"], increase_over_a_loss),
+    test_case("tokens", "increase_over_a_break", &["mutex", "fencing", "force_release"], increase_over_a_break),
+    test_case("tokens", "of_a_semaphore_are_unique", &["semaphore", "fencing"], of_a_semaphore_are_unique),
+    test_case("tokens", "stay_with_a_hold", &["mutex", "fencing"], stay_with_a_hold),
 ];
 
 #[track_caller]
-fn check_increase(tokens: &[u64]) {
+fn assert_increasing(tokens: &[u64]) {
     assert!(tokens.windows(2).all(|pair| pair[0] < pair[1]), "tokens must increase strictly: {tokens:?}");
 }
 
 fn increase_over_clean_releases(ctx: &Ctx, x: Exclusive) {
     if matches!(x, Exclusive::Upgradeable | Exclusive::All) {
-        // These primitives have no `fenced`. Their guards have tokens if all holds of the backend do.
+        // These primitives have no `fenced` method, so they only get tokens if the backend always issues them.
         if ctx.capabilities.fencing != pilotman_core::Fencing::Free {
             return ctx.skip("this primitive has no tokens on request");
         }
@@ -44,7 +49,7 @@ fn increase_over_clean_releases(ctx: &Ctx, x: Exclusive) {
             _ => drop(hold),
         }
     }
-    check_increase(&tokens);
+    assert_increasing(&tokens);
 }
 
 fn increase_over_a_thousand_hand_offs(ctx: &Ctx) {
@@ -67,7 +72,7 @@ fn increase_over_a_thousand_hand_offs(ctx: &Ctx) {
     });
     let tokens = tokens.into_inner().unwrap();
     assert_eq!(tokens.len(), 1000);
-    check_increase(&tokens);
+    assert_increasing(&tokens);
 }
 
 fn increase_over_processes(ctx: &Ctx) {
@@ -86,7 +91,7 @@ fn increase_over_processes(ctx: &Ctx) {
         child.release();
     }
     tokens.push(mine());
-    check_increase(&tokens);
+    assert_increasing(&tokens);
 }
 
 fn increase_over_a_loss(ctx: &Ctx) {
@@ -96,10 +101,10 @@ fn increase_over_a_loss(ctx: &Ctx) {
     let first = hold.fenced_token();
     assert!(ctx.lose(&lock, &hold));
     let second = other.mutex(&name).fenced().take();
-    check_increase(&[first, second.fenced_token()]);
+    assert_increasing(&[first, second.fenced_token()]);
     drop(hold);
     second.release();
-    check_increase(&[first, lock.take().fenced_token()]);
+    assert_increasing(&[first, lock.take().fenced_token()]);
 }
 
 fn increase_over_a_break(ctx: &Ctx) {
@@ -114,7 +119,7 @@ fn increase_over_a_break(ctx: &Ctx) {
         drop(hold);
         next.release();
     }
-    check_increase(&tokens);
+    assert_increasing(&tokens);
 }
 
 fn of_a_semaphore_are_unique(ctx: &Ctx) {
@@ -123,7 +128,7 @@ fn of_a_semaphore_are_unique(ctx: &Ctx) {
     for round in 0..10 {
         let holds: Vec<_> = (0..3).map(|i| clients[(round + i) % 2].semaphore(&name, 3).fenced().take()).collect();
         let tokens: Vec<_> = holds.iter().map(|hold| hold.fenced_token()).collect();
-        check_increase(&tokens);
+        assert_increasing(&tokens);
         assert!(tokens[0] > last, "{tokens:?} come after {last}");
         last = tokens[2];
     }

@@ -1,28 +1,28 @@
-//! Reads that can become writes.
+//! Tests upgradeable read locks.
 
 use std::time::Duration;
 
 use pilotman_core::{ErrorKind, HoldState, Release};
 
-use super::plain;
+use super::test_case;
 use crate::api::{Kind, Wait};
 use crate::case::Case;
 use crate::context::{Ctx, STEP_TIMEOUT};
 
 pub(super) const CASES: &[Case] = &[
-    plain("upgradeable", "readers_beside_one_upgradeable", &["upgradeable"], readers_beside_one_upgradeable),
-    plain("upgradeable", "upgrade_waits_for_readers", &["upgradeable"], upgrade_waits_for_readers),
-    plain("upgradeable", "an_upgrade_keeps_new_readers_out", &["upgradeable"], an_upgrade_keeps_new_readers_out),
-    plain("upgradeable", "a_second_upgrade_is_refused", &["upgradeable"], a_second_upgrade_is_refused),
-    plain(
+    test_case("upgradeable", "readers_beside_one_upgradeable", &["upgradeable"], readers_beside_one_upgradeable),
+    test_case("upgradeable", "upgrade_waits_for_readers", &["upgradeable"], upgrade_waits_for_readers),
+    test_case("upgradeable", "an_upgrade_keeps_new_readers_out", &["upgradeable"], an_upgrade_keeps_new_readers_out),
+    test_case("upgradeable", "a_second_upgrade_is_refused", &["upgradeable"], a_second_upgrade_is_refused),
+    test_case(
         "upgradeable",
         "an_upgrade_that_timed_out_leaves_a_read",
         &["upgradeable"],
         an_upgrade_that_timed_out_leaves_a_read,
     ),
-    plain("upgradeable", "drop_releases_the_write", &["upgradeable"], drop_releases_the_write),
-    plain("upgradeable", "upgrade_while_watched", &["upgradeable"], upgrade_while_watched),
-    plain("upgradeable", "loss_after_an_upgrade", &["upgradeable", "loss", "lose"], loss_after_an_upgrade),
+    test_case("upgradeable", "drop_releases_the_write", &["upgradeable"], drop_releases_the_write),
+    test_case("upgradeable", "upgrade_while_watched", &["upgradeable"], upgrade_while_watched),
+    test_case("upgradeable", "loss_after_an_upgrade", &["upgradeable", "loss", "lose"], loss_after_an_upgrade),
 ];
 
 fn readers_beside_one_upgradeable(ctx: &Ctx) {
@@ -31,12 +31,12 @@ fn readers_beside_one_upgradeable(ctx: &Ctx) {
     let upgradeable = one.upgradeable(&name).try_now().expect("beside a reader");
     let late = other.reader(&name).try_now().expect("a reader beside an upgradeable read");
     for client in [&one, &other] {
-        client.upgradeable(&name).must_be_taken();
-        client.writer(&name).must_be_taken();
+        client.upgradeable(&name).assert_contended();
+        client.writer(&name).assert_contended();
     }
     upgradeable.release();
     let again = other.upgradeable(&name).take();
-    one.upgradeable(&name).must_be_taken();
+    one.upgradeable(&name).assert_contended();
     again.release();
     reader.release();
     late.release();
@@ -54,9 +54,9 @@ fn upgrade_waits_for_readers(ctx: &Ctx) {
     reader.release();
     assert!(upgradeable.upgrade(Wait::Try), "nobody else is there");
     for client in [&one, &other] {
-        client.reader(&name).must_be_taken();
-        client.upgradeable(&name).must_be_taken();
-        client.writer(&name).must_be_taken();
+        client.reader(&name).assert_contended();
+        client.upgradeable(&name).assert_contended();
+        client.writer(&name).assert_contended();
     }
     upgradeable.release();
     other.writer(&name).take().release();
@@ -73,12 +73,12 @@ fn an_upgrade_keeps_new_readers_out(ctx: &Ctx) {
         });
         std::thread::sleep(crate::api::settle());
         if ctx.capabilities.writer_preference {
-            other.reader(&name).must_be_taken();
+            other.reader(&name).assert_contended();
         }
         assert!(!upgrade.is_finished(), "a reader is there");
         reader.release();
         let upgraded = upgrade.join().unwrap();
-        other.reader(&name).must_be_taken();
+        other.reader(&name).assert_contended();
         upgraded.release();
     });
 }
@@ -91,7 +91,7 @@ fn a_second_upgrade_is_refused(ctx: &Ctx) {
         let error = upgradeable.try_upgrade(wait).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     }
-    client.reader(&name).must_be_taken();
+    client.reader(&name).assert_contended();
     upgradeable.release();
 }
 
@@ -102,7 +102,7 @@ fn an_upgrade_that_timed_out_leaves_a_read(ctx: &Ctx) {
     assert!(!upgradeable.upgrade(Wait::For(UPGRADE_TIMEOUT)));
     assert_eq!(upgradeable.state(), HoldState::Held);
     other.reader(&name).take().release();
-    other.upgradeable(&name).must_be_taken();
+    other.upgradeable(&name).assert_contended();
     reader.release();
     assert!(upgradeable.upgrade(Wait::Forever), "the upgrade can be repeated");
     upgradeable.release();

@@ -1,5 +1,5 @@
-//! Attempts and releases in the task of the caller. A caller that is dropped, or no longer polled, doesn't block
-//! others.
+//! Tests attempts and releases that run in the caller's task. A future that is dropped or no longer polled must not
+//! block others.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -56,7 +56,7 @@ fn a_silent_backend_is_unavailable_and_keeps_no_lock() {
     }
 }
 
-/// Like a future in a `select!` loop whose other branch never ends.
+/// Simulates a future in a `select!` loop whose other branch never ends.
 #[test]
 fn a_caller_that_stops_polling_does_not_block_others() {
     let world = direct_world();
@@ -140,7 +140,7 @@ fn the_timeout_holds_while_an_attempt_is_withdrawn() {
     world.assert_nothing_left();
 }
 
-/// Like a server that restarts. How long a wait survives an outage is up to the backend, not to the first attempt.
+/// Simulates a server restart. A failed first attempt must fall back to the queue instead of ending the wait.
 #[test]
 fn a_wait_survives_an_outage_during_its_first_attempt() {
     let world = direct_world();
@@ -220,11 +220,11 @@ fn close_waits_for_a_release_that_starts_later() {
     assert_eq!(world.run(released).unwrap().unwrap(), Release::Released);
 }
 
-/// Like a suspended process or machine: time has passed, but no alarm went off.
+/// A clock that simulates a suspend: time jumps ahead without firing alarms.
 #[derive(Debug)]
-struct Suspended(Arc<ManualClock>, AtomicU64);
+struct SuspendableClock(Arc<ManualClock>, AtomicU64);
 
-impl Clock for Suspended {
+impl Clock for SuspendableClock {
     fn now(&self) -> Time {
         Time::from_nanos(self.0.now().as_nanos() + self.1.load(Ordering::SeqCst))
     }
@@ -241,7 +241,7 @@ impl Clock for Suspended {
 #[test]
 fn acquire_survives_a_suspended_process() {
     let backend = Faulty::new(MemoryBackend::new()).waiting(Waiting::Queue).made_by_callers();
-    let (faults, clock) = (backend.faults(), Arc::new(Suspended(ManualClock::new(), AtomicU64::new(0))));
+    let (faults, clock) = (backend.faults(), Arc::new(SuspendableClock(ManualClock::new(), AtomicU64::new(0))));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let locks = Locks::builder(backend).clock(clock.clone()).runtime(runtime.handle().clone()).build();
     faults.delay_replies(Operation::TryAcquire, MILLI);

@@ -1,4 +1,4 @@
-//! Leases and releases.
+//! Tests lease renewal, expiry and background releases under simulated time.
 
 use std::time::Duration;
 

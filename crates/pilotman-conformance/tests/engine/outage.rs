@@ -1,13 +1,13 @@
-//! Waits during an outage.
+//! Tests how waiters behave during a backend outage.
 
 use pilotman_conformance::faults::Operation;
 use pilotman_core::{ErrorKind, Waiting};
 
 use crate::world::*;
 
-/// The operations of a wait.
-const WAITS: [Operation; 3] = [Operation::TryAcquire, Operation::Enqueue, Operation::Watch];
-const EACH: [Waiting; 3] = [Waiting::Queue, Waiting::Watch, Waiting::Poll];
+/// The backend operations that a waiter uses.
+const WAIT_OPERATIONS: [Operation; 3] = [Operation::TryAcquire, Operation::Enqueue, Operation::Watch];
+const WAITING_MODES: [Waiting; 3] = [Waiting::Queue, Waiting::Watch, Waiting::Poll];
 
 /// Starts a waiter without a timeout. Its options differ from those of the holder, so it waits at the backend.
 fn waiter(world: &World) -> tokio::task::JoinHandle<pilotman_core::Result<()>> {
@@ -17,8 +17,8 @@ fn waiter(world: &World) -> tokio::task::JoinHandle<pilotman_core::Result<()>> {
 
 #[test]
 fn a_wait_continues_after_the_server_ends_it() {
-    for waiting in EACH {
-        let world = world_of(waiting);
+    for waiting in WAITING_MODES {
+        let world = world_with_waiting(waiting);
         let guard = world.run(world.locks.mutex("a").acquire()).unwrap();
         let waiter = waiter(&world);
         world.advance(SECOND);
@@ -37,22 +37,23 @@ fn a_wait_continues_after_the_server_ends_it() {
 }
 
 #[test]
-fn a_wait_survives_a_restart_of_the_server_but_not_its_end() {
-    for (waiting, outlasts) in EACH.into_iter().flat_map(|waiting| [(waiting, true), (waiting, false)]) {
-        let world = world_of(waiting);
+fn wait_survives_server_restart_but_not_permanent_outage() {
+    for (waiting, server_recovers) in WAITING_MODES.into_iter().flat_map(|waiting| [(waiting, true), (waiting, false)])
+    {
+        let world = world_with_waiting(waiting);
         let _guard = world.run(world.locks.mutex("a").acquire()).unwrap();
         let waiter = waiter(&world);
         world.advance(SECOND);
-        WAITS.into_iter().for_each(|operation| world.faults.fail(operation, outage()));
+        WAIT_OPERATIONS.into_iter().for_each(|operation| world.faults.fail(operation, outage()));
         world.faults.interrupt(outage());
         world.advance(4 * SECOND);
         assert!(!waiter.is_finished(), "{waiting:?}");
-        if outlasts {
+        if server_recovers {
             world.faults.heal();
         }
         world.advance(4 * SECOND);
-        assert_eq!(waiter.is_finished(), !outlasts, "{waiting:?}");
-        if !outlasts {
+        assert_eq!(waiter.is_finished(), !server_recovers, "{waiting:?}");
+        if !server_recovers {
             assert_eq!(world.run(waiter).unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
         }
     }
@@ -60,21 +61,21 @@ fn a_wait_survives_a_restart_of_the_server_but_not_its_end() {
 
 #[test]
 fn with_retry_unreachable_a_wait_lasts_until_its_timeout() {
-    for waiting in EACH {
-        let world = world_of(waiting);
-        WAITS.into_iter().for_each(|operation| world.faults.fail(operation, outage()));
+    for waiting in WAITING_MODES {
+        let world = world_with_waiting(waiting);
+        WAIT_OPERATIONS.into_iter().for_each(|operation| world.faults.fail(operation, outage()));
         let start = |mutex: pilotman_core::Mutex| {
             world.spawn(async move { mutex.try_acquire_for(20 * SECOND).await.map(|guard| guard.is_some()) })
         };
         let mutex = world.locks.mutex("a");
         let without_option = start(mutex.clone());
         assert_eq!(world.run(without_option).unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
-        let (first, patient) = (start(mutex.clone().retry_unreachable()), mutex.retry_unreachable());
-        assert_eq!(world.run(patient.try_acquire()).unwrap_err().kind(), ErrorKind::Unavailable);
+        let (first, retrying) = (start(mutex.clone().retry_unreachable()), mutex.retry_unreachable());
+        assert_eq!(world.run(retrying.try_acquire()).unwrap_err().kind(), ErrorKind::Unavailable);
         world.advance(21 * SECOND);
         let error = world.run(first).unwrap().unwrap_err();
         assert!(error.to_string().contains("refused for a test"), "the cause is missing: {error}");
-        let second = start(patient);
+        let second = start(retrying);
         world.advance(10 * SECOND);
         assert!(!second.is_finished(), "{waiting:?}");
         world.faults.heal();

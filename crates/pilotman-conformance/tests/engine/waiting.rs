@@ -1,4 +1,4 @@
-//! Waits, hand-offs and abandoned attempts.
+//! Tests waiting, hand-offs and abandoned attempts under simulated time.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -94,7 +94,7 @@ fn a_timeout_does_not_wait_for_a_hung_server() {
 #[test]
 fn a_timeout_of_a_waiter_is_exact() {
     for waiting in [Waiting::Queue, Waiting::Watch, Waiting::Poll] {
-        let world = world_of(waiting);
+        let world = world_with_waiting(waiting);
         let guard = world.run(world.locks.mutex("a").acquire()).unwrap();
         let mutex = world.locks.mutex("a");
         let acquire = world.spawn(async move { mutex.try_acquire_for(200 * MILLI).await.map(|guard| guard.is_some()) });
@@ -190,8 +190,8 @@ fn sixteen_hand_offs_then_the_server_decides() {
     drop(guard);
     world.advance(SECOND);
     assert_eq!(served.load(Ordering::SeqCst), 40);
-    // The first holder had no waiters, so it allows one hand-off. Then a grant with 16 hand-offs, twice, and a grant
-    // for the rest.
+    // The first grant had no waiters, so it allows only one hand-off. The next two grants allow 16 each, and a final
+    // grant serves the remaining waiters.
     assert_eq!(world.calls(Operation::Enqueue), 3);
     assert_eq!(world.calls(Operation::Release), 4);
     assert_eq!(world.calls(Operation::Mint), 37, "each hand-off needs a new token");
@@ -223,7 +223,7 @@ fn a_hand_off_without_a_token_becomes_an_attempt() {
 
 #[test]
 fn a_late_waiter_does_not_get_the_error_of_an_earlier_attempt() {
-    let world = world_of(Waiting::Poll);
+    let world = world_with_waiting(Waiting::Poll);
     world.faults.hang(Operation::TryAcquire);
     let waiter = || {
         let mutex = world.locks.mutex("a").lease(LEASE);
@@ -261,7 +261,7 @@ fn a_hold_at_risk_is_not_handed_over() {
 #[test]
 fn polling_backs_off_up_to_the_maximum_delay() {
     for (retry, least, most) in [(None, 20, 400), (Some(50 * MILLI), 190, 1000)] {
-        let world = world_of(Waiting::Poll);
+        let world = world_with_waiting(Waiting::Poll);
         let guard = world.run(world.locks.mutex("a").acquire()).unwrap();
         let mutex = world.locks.mutex("a");
         // The options differ, so it polls the backend although this process has the lock.
@@ -282,7 +282,7 @@ fn polling_backs_off_up_to_the_maximum_delay() {
 
 #[test]
 fn a_watch_wakes_a_waiter_without_polling() {
-    let world = world_of(Waiting::Watch);
+    let world = world_with_waiting(Waiting::Watch);
     let guard = world.run(world.locks.mutex("a").acquire()).unwrap();
     let mutex = world.locks.mutex("a").retry(SECOND);
     world.faults.clear_log();

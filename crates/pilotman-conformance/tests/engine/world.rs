@@ -25,19 +25,19 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MILLI: Duration = Duration::from_millis(1);
 
 pub(crate) fn world() -> World {
-    world_of(Waiting::Queue)
+    world_with_waiting(Waiting::Queue)
 }
 
-pub(crate) fn world_of(waiting: Waiting) -> World {
-    world_behind(Faulty::new(MemoryBackend::new()).waiting(waiting))
+pub(crate) fn world_with_waiting(waiting: Waiting) -> World {
+    world_with_backend(Faulty::new(MemoryBackend::new()).waiting(waiting))
 }
 
 /// Returns a world in which callers run their attempts and releases themselves.
 pub(crate) fn direct_world() -> World {
-    world_behind(Faulty::new(MemoryBackend::new()).waiting(Waiting::Queue).made_by_callers())
+    world_with_backend(Faulty::new(MemoryBackend::new()).waiting(Waiting::Queue).made_by_callers())
 }
 
-fn world_behind(backend: Faulty) -> World {
+fn world_with_backend(backend: Faulty) -> World {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let clock = ManualClock::new();
     let faults = backend.faults();
