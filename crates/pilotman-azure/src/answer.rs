@@ -1,5 +1,5 @@
-//! Distinguishes the service's responses from those of a proxy, gateway or login page, which can have any status. Such
-//! a response says nothing about a lock, and counts as a temporary failure.
+//! Distinguishes the service's responses from those of a proxy, gateway or login page. The latter can have any status
+//! and say nothing about a lock, so they count as transient failures.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ const LEASE_ID: HeaderName = HeaderName::from_static("x-ms-lease-id");
 
 pub(crate) type Answer<T> = azure_core::Result<T>;
 
-/// A response that is not from the service, or not to this request.
+/// A response that didn't come from the service, or that belongs to another request.
 #[derive(Debug)]
 pub(crate) struct NotFromService(StatusCode);
 
@@ -28,7 +28,7 @@ impl std::error::Error for NotFromService {}
 
 /// Returns the error for a response with this status that is not from the service.
 pub(crate) fn not_from_service(status: StatusCode) -> SdkError {
-    // The kind of a failed connection, since the request may have reached the service.
+    // Use the same error kind as for a broken connection, since the request may have reached the service.
     SdkError::with_error(SdkKind::Io, NotFromService(status), "the response is not from the service")
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn require_lease<T, F>(id: &str, answer: Answer<Response<T, F>>) -> A
     }
 }
 
-/// Replaces an error response that is not from the service.
+/// Converts an error response that didn't come from the service to [`NotFromService`].
 pub(crate) fn check_error(error: SdkError) -> SdkError {
     match error.kind() {
         SdkKind::HttpResponse { status, raw_response: Some(raw), .. } if !is_from_service(raw.headers()) => {
@@ -93,7 +93,7 @@ mod tests {
         assert!(require_service(success(&[("x-ms-request-id", "1")])).is_ok());
         for given in [&[][..], &[("content-type", "text/html")], &[("x-ms-request-id", "")]] {
             let error = require_service(success(given)).unwrap_err();
-            assert!(failure::is_transient(&error) && failure::may_be_done(&error), "{given:?}: {error}");
+            assert!(failure::is_transient(&error) && failure::may_have_taken_effect(&error), "{given:?}: {error}");
             let error = failure::error("can't renew the lease", &error);
             assert!(error.is_retryable() && !error.has_no_effect(), "{error}");
             assert!(error.to_string().contains("in its place (200)"), "{error}");

@@ -1,4 +1,4 @@
-//! Implements the interface of the engine.
+//! Implements the engine's `Backend` trait for Azure Blob Storage.
 
 use std::fmt;
 use std::future::ready;
@@ -29,7 +29,7 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for listing locks and checking the container.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Locks with blob leases. See the [crate](crate).
+/// A backend that implements locks as blob leases. See the [crate documentation](crate).
 pub struct AzureBackend {
     pub(crate) store: Arc<Store>,
     in_flight: InFlight,
@@ -38,9 +38,9 @@ pub struct AzureBackend {
 impl AzureBackend {
     /// The shortest lease that Azure supports.
     pub const SHORTEST_LEASE: Duration = Duration::from_secs(15);
-    /// The longest lease that Azure supports, except for one that never ends.
+    /// The longest finite lease that Azure supports.
     pub const LONGEST_LEASE: Duration = Duration::from_secs(60);
-    /// The lease of locks whose options set none.
+    /// The default lease duration.
     pub const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
     /// Creates a backend for this container. Sends no request yet.
@@ -66,7 +66,7 @@ impl AzureBackend {
     }
 
     async fn renew_one(&self, hold: &Holding) -> Result<Renewal> {
-        // A request that waits for a connection is sent later than the engine's call.
+        // Read the clock here, because the request may have queued for a connection since the engine's call.
         let sent = self.store.environment().map(|environment| environment.clock.now());
         let blob = &lock_of(&hold.attempt).blob;
         Ok(match hold::renew(&self.store, blob, &lease_id(hold.attempt.id)).await? {

@@ -1,6 +1,6 @@
-//! Caches tokens of Entra ID, and refreshes them in the background before they expire. A credential that is slow or
-//! fails for a while costs nothing while the last token is valid. The SDK refreshes from five minutes before the end,
-//! and would make each request wait for it.
+//! Caches Entra ID tokens and refreshes them in the background before they expire. While the cached token is valid, a
+//! slow or failing credential delays no request. The SDK alone would make requests wait for a refresh during a token's
+//! last five minutes.
 
 use std::fmt;
 use std::future::Future;
@@ -20,11 +20,11 @@ use crate::failure;
 
 /// How long before its expiry a token is refreshed.
 const REFRESH_BEFORE: Duration = Duration::from_secs(5 * 60);
-/// How long before its expiry a token is no longer sent.
+/// The minimum remaining lifetime for a token to be sent.
 const MIN_VALIDITY: Duration = Duration::from_secs(5);
 /// The time limit for a refresh while the last token is valid.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time limit if there is no valid token. The command line tools of developers take some seconds.
+/// The time limit if there is no valid token. Developer tools such as the Azure CLI take several seconds.
 const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause between refreshes while the last token is valid.
 const REFRESH_PAUSE: Duration = Duration::from_secs(10);
@@ -50,7 +50,7 @@ struct State {
     is_rejected: bool,
     request: Option<SharedRequest>,
     /// When the credential last responded, and its error if it failed.
-    answered: Option<OffsetDateTime>,
+    answered_at: Option<OffsetDateTime>,
     failed: Option<Arc<SdkError>>,
 }
 
@@ -67,7 +67,7 @@ impl State {
     /// Returns whether it is too early for another request. Ignores the last response if the clock was set back.
     fn is_paused(&self, now: OffsetDateTime) -> bool {
         let pause = if self.valid_token(now).is_some() { REFRESH_PAUSE } else { FIRST_TOKEN_PAUSE };
-        self.answered.is_some_and(|at| at <= now && now < at + pause)
+        self.answered_at.is_some_and(|at| at <= now && now < at + pause)
     }
 }
 
@@ -91,7 +91,7 @@ impl Bearer {
     /// Marks the token as rejected by the service, so that the next request gets another one.
     pub(crate) fn reject_token(&self) {
         let mut state = lock(&self.state);
-        // A token that the credential has just issued would not be replaced by a better one.
+        // Keep a freshly issued token: asking again would not produce a better one.
         if !state.is_paused(OffsetDateTime::now_utc()) {
             state.is_rejected = true;
         }
@@ -110,7 +110,7 @@ impl Bearer {
             && !(state.is_paused(now) && (valid_token.is_some() || state.failed.is_some()))
         {
             let limit = if valid_token.is_some() { REFRESH_TIMEOUT } else { FIRST_TOKEN_TIMEOUT };
-            let (request, new_task) = self.ask(state.scopes.clone(), limit);
+            let (request, new_task) = self.new_request(state.scopes.clone(), limit);
             state.request = Some(request);
             task = Some(new_task);
         }
@@ -129,7 +129,11 @@ impl Bearer {
     }
 
     /// Returns a request to the credential, and the task that sends it. The task continues if the caller gives up.
-    fn ask(&self, scopes: Vec<String>, limit: Duration) -> (SharedRequest, impl Future<Output = ()> + Send + use<>) {
+    fn new_request(
+        &self,
+        scopes: Vec<String>,
+        limit: Duration,
+    ) -> (SharedRequest, impl Future<Output = ()> + Send + use<>) {
         let (credential, state) = (self.credential.clone(), self.state.clone());
         let guard = RequestGuard { state, scopes: scopes.clone() };
         let (sender, receiver) = oneshot::channel();
@@ -150,7 +154,7 @@ impl Bearer {
     }
 }
 
-/// Clears the running request when it is dropped, however it ends, so that another one can start.
+/// Clears the pending request on drop, so that a new one can start no matter how this one ended.
 struct RequestGuard {
     state: Arc<Mutex<State>>,
     scopes: Vec<String>,
@@ -162,14 +166,14 @@ impl RequestGuard {
         if state.scopes != self.scopes {
             return;
         }
-        state.answered = Some(OffsetDateTime::now_utc());
+        state.answered_at = Some(OffsetDateTime::now_utc());
         match answer {
             Ok(token) => {
                 state.token = Some(token.clone());
                 (state.is_rejected, state.failed) = (false, None);
             }
             Err(error) => {
-                let error_text = failure::shown(&error.to_string());
+                let error_text = failure::printable(&error.to_string());
                 tracing::warn!(error = %error_text, lock.backend = "azure", "can't refresh the token of Entra ID yet");
                 state.failed = Some(error.clone());
             }
@@ -201,8 +205,8 @@ fn timed_out(limit: Duration) -> SdkError {
     SdkError::with_error(SdkKind::Credential, inner, text)
 }
 
-/// Copies an error for another caller. The copy never counts as a response of the storage service, whatever the kind of
-/// the original.
+/// Copies a credential error for another caller. The copy always has the kind `Credential`, so it can't be mistaken for
+/// a storage service response.
 fn copy_error(error: &SdkError) -> SdkError {
     let kind = if failure::is_temporary(error) { SdkKind::Io } else { SdkKind::Credential };
     let text = error.to_string();
@@ -241,7 +245,7 @@ mod tests {
     #[derive(Debug, Clone, Copy)]
     enum Reply {
         /// With a token that is valid for this number of seconds.
-        For(i64),
+        ValidFor(i64),
         Hang,
         Refuse,
         /// As if its token endpoint were unreachable.
@@ -252,8 +256,8 @@ mod tests {
     struct Script(Mutex<(usize, VecDeque<Reply>)>);
 
     impl Script {
-        fn of(says: &[Reply]) -> (Arc<Self>, Arc<Bearer>) {
-            let script = Arc::new(Self(Mutex::new((0, says.iter().copied().collect()))));
+        fn with_replies(replies: &[Reply]) -> (Arc<Self>, Arc<Bearer>) {
+            let script = Arc::new(Self(Mutex::new((0, replies.iter().copied().collect()))));
             (script.clone(), Bearer::new(script))
         }
 
@@ -270,13 +274,13 @@ mod tests {
             _: Option<TokenRequestOptions<'_>>,
         ) -> azure_core::Result<AccessToken> {
             assert_eq!(scopes, SCOPES);
-            let (count, say) = {
+            let (count, reply) = {
                 let mut script = self.0.lock().unwrap();
                 script.0 += 1;
                 (script.0, script.1.pop_front().expect("an unexpected request"))
             };
-            match say {
-                Reply::For(seconds) => {
+            match reply {
+                Reply::ValidFor(seconds) => {
                     let end = OffsetDateTime::now_utc() + azure_core::time::Duration::seconds(seconds);
                     Ok(AccessToken::new(format!("token-{count}"), end))
                 }
@@ -311,14 +315,14 @@ mod tests {
     }
 
     /// Moves the last response into the past.
-    fn shift_last_response(bearer: &Bearer, long: Duration) {
+    fn shift_last_response(bearer: &Bearer, offset: Duration) {
         let mut state = lock(&bearer.state);
-        state.answered = state.answered.map(|at| at - long);
+        state.answered_at = state.answered_at.map(|at| at - offset);
     }
 
     #[tokio::test]
     async fn token_is_requested_once_and_cached() {
-        let (script, bearer) = Script::of(&[Reply::For(3600)]);
+        let (script, bearer) = Script::with_replies(&[Reply::ValidFor(3600)]);
         assert!(!bearer.has_token());
         let (one, other) = tokio::join!(token(&bearer), token(&bearer));
         assert_eq!((one.unwrap(), other.unwrap()), ("token-1".to_owned(), "token-1".to_owned()));
@@ -328,7 +332,7 @@ mod tests {
 
     #[tokio::test]
     async fn old_token_is_used_during_refresh() {
-        let (script, bearer) = Script::of(&[Reply::For(60), Reply::Hang]);
+        let (script, bearer) = Script::with_replies(&[Reply::ValidFor(60), Reply::Hang]);
         assert_eq!(token(&bearer).await.unwrap(), "token-1");
         shift_last_response(&bearer, REFRESH_PAUSE);
         for _ in 0..3 {
@@ -341,7 +345,7 @@ mod tests {
 
     #[tokio::test]
     async fn new_token_replaces_old_one() {
-        let (script, bearer) = Script::of(&[Reply::For(60), Reply::Refuse, Reply::For(3600)]);
+        let (script, bearer) = Script::with_replies(&[Reply::ValidFor(60), Reply::Refuse, Reply::ValidFor(3600)]);
         assert_eq!(token(&bearer).await.unwrap(), "token-1");
         for times in [2, 3] {
             shift_last_response(&bearer, REFRESH_PAUSE);
@@ -354,7 +358,7 @@ mod tests {
 
     #[tokio::test]
     async fn token_of_abandoned_request_is_cached() {
-        let (script, bearer) = Script::of(&[Reply::For(3600)]);
+        let (script, bearer) = Script::with_replies(&[Reply::ValidFor(3600)]);
         let mut first = Box::pin(bearer.get_token(&SCOPES, None));
         assert!(futures_util::poll!(first.as_mut()).is_pending());
         drop(first);
@@ -364,7 +368,7 @@ mod tests {
 
     #[tokio::test]
     async fn error_without_token_tells_whether_it_is_temporary() {
-        let (script, bearer) = Script::of(&[Reply::Refuse, Reply::Unreachable]);
+        let (script, bearer) = Script::with_replies(&[Reply::Refuse, Reply::Unreachable]);
         for (times, is_temporary) in [(1, false), (1, false), (2, true)] {
             if times == 2 {
                 shift_last_response(&bearer, FIRST_TOKEN_PAUSE);
@@ -379,7 +383,7 @@ mod tests {
 
     #[tokio::test]
     async fn rejected_token_is_not_sent_again() {
-        let (script, bearer) = Script::of(&[Reply::For(3600), Reply::For(3600)]);
+        let (script, bearer) = Script::with_replies(&[Reply::ValidFor(3600), Reply::ValidFor(3600)]);
         assert_eq!(token(&bearer).await.unwrap(), "token-1");
         bearer.reject_token();
         assert_eq!(token(&bearer).await.unwrap(), "token-1", "a new token is not replaced");

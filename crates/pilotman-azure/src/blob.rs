@@ -1,4 +1,4 @@
-//! The blob of a lock, and its requests.
+//! Wraps the SDK requests that operate on a lock's blob.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,14 +18,13 @@ use azure_storage_blob::models::{
 pub(crate) use crate::answer::Answer;
 use crate::answer::{self, require_lease, require_service};
 
-/// The metadata with which the .NET library marks blobs that it created for a lock. Names of metadata are
-/// case-insensitive.
+/// The metadata key that marks a blob as created for a lock, as in the .NET library. Keys are case-insensitive.
 pub(crate) const MARK: &str = "__DistributedLock";
 /// The process that last wrote the blob, as shown to users.
 pub(crate) const OWNER: &str = "pilotman_owner";
 /// The last fencing token.
 pub(crate) const TOKEN: &str = "pilotman_token";
-/// The prefix of the metadata of this crate.
+/// The prefix of this crate's metadata keys.
 const PREFIX: &str = "pilotman_";
 
 pub(crate) type Metadata = HashMap<String, String>;
@@ -44,7 +43,7 @@ pub(crate) struct Properties {
 }
 
 impl Properties {
-    /// Returns a value of the metadata. The name is case-insensitive.
+    /// Looks up a metadata value by its case-insensitive key.
     pub(crate) fn value(&self, name: &str) -> Option<&str> {
         self.metadata.iter().find(|(given, _)| given.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
@@ -55,7 +54,7 @@ impl Properties {
         self.value(MARK).is_some() && self.value(TOKEN).is_none() && self.size == 0 && !self.etag.is_empty()
     }
 
-    /// Returns whether the metadata show that it is a lock.
+    /// Returns whether the metadata identifies the blob as a lock.
     pub(crate) fn is_lock(&self) -> bool {
         is_lock(&self.metadata)
     }
@@ -65,7 +64,7 @@ impl Properties {
     }
 }
 
-/// Returns whether these are the metadata of a lock.
+/// Returns whether `metadata` belongs to a lock blob.
 pub(crate) fn is_lock(metadata: &Metadata) -> bool {
     metadata.keys().any(|name| name.eq_ignore_ascii_case(MARK) || name.to_ascii_lowercase().starts_with(PREFIX))
 }
@@ -81,12 +80,12 @@ fn etag_of(headers: &Headers) -> String {
 }
 
 /// Returns the time in a header, in seconds since 1970. Returns 0 if there is none.
-fn time_in(headers: &Headers, name: &'static str) -> u64 {
+fn header_time(headers: &Headers, name: &'static str) -> u64 {
     let time = headers.get_optional_str(&HeaderName::from_static(name)).and_then(|time| parse_rfc7231(time).ok());
     time.and_then(|time| time.unix_timestamp().try_into().ok()).unwrap_or(0)
 }
 
-fn matching(etag: &str) -> Option<Etag> {
+fn etag_condition(etag: &str) -> Option<Etag> {
     Some(etag).filter(|etag| !etag.is_empty()).map(Etag::from)
 }
 
@@ -109,10 +108,10 @@ impl Blob {
             metadata: Some(metadata.clone()),
             ..Default::default()
         };
-        let made = self.client.upload(RequestContent::from(Bytes::new().to_vec()), Some(options)).await;
+        let created = self.client.upload(RequestContent::from(Bytes::new().to_vec()), Some(options)).await;
         // The client doesn't return all headers of this response, but a created blob has an ETag.
         let etag =
-            made.map_err(answer::check_error)?.etag.ok_or_else(|| answer::not_from_service(StatusCode::Created))?;
+            created.map_err(answer::check_error)?.etag.ok_or_else(|| answer::not_from_service(StatusCode::Created))?;
         let etag = String::from(etag);
         Ok(Properties { etag, metadata, ..Properties::default() })
     }
@@ -126,8 +125,8 @@ impl Blob {
             size: found.content_length()?.unwrap_or(0),
             lease: found.lease_state()?,
             is_infinite: found.duration()? == Some(LeaseDuration::Infinite),
-            modified: time_in(found.headers(), "last-modified"),
-            now: time_in(found.headers(), "date"),
+            modified: header_time(found.headers(), "last-modified"),
+            now: header_time(found.headers(), "date"),
         })
     }
 
@@ -139,7 +138,7 @@ impl Blob {
         require_service(self.client.release_lease(id.to_owned(), None).await).map(drop)
     }
 
-    /// Deletes the blob and its lease if the blob has not changed. Without an id: only if it is not leased.
+    /// Deletes the blob and its lease if `etag` still matches. Without a lease id, fails if the blob is leased.
     pub(crate) async fn delete(&self, id: Option<&str>, etag: &str) -> Answer<()> {
         // No blob has an empty ETag, so that never matches.
         let options = BlobClientDeleteOptions {
@@ -150,11 +149,12 @@ impl Blob {
         require_service(self.client.delete(Some(options)).await).map(drop)
     }
 
-    /// Replaces the metadata if the blob has not changed, and returns its new ETag. With an id: only under this lease.
+    /// Replaces the metadata if `etag` still matches, and returns the new ETag. `id`, if given, must be the current
+    /// lease id.
     pub(crate) async fn write(&self, id: Option<&str>, etag: &str, metadata: &Metadata) -> Answer<String> {
         let options = BlobClientSetMetadataOptions {
             lease_id: id.map(str::to_owned),
-            if_match: matching(etag),
+            if_match: etag_condition(etag),
             ..Default::default()
         };
         let answer = require_service(self.client.set_metadata(metadata, Some(options)).await)?;
@@ -164,7 +164,7 @@ impl Blob {
     /// Breaks the current lease at once, if the blob has not changed.
     pub(crate) async fn break_lease(&self, etag: &str) -> Answer<()> {
         let options =
-            BlobClientBreakLeaseOptions { break_period: Some(0), if_match: matching(etag), ..Default::default() };
+            BlobClientBreakLeaseOptions { break_period: Some(0), if_match: etag_condition(etag), ..Default::default() };
         require_service(self.client.break_lease(Some(options)).await).map(drop)
     }
 }

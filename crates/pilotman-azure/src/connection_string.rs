@@ -1,8 +1,8 @@
-//! Connection strings of storage accounts.
+//! Parses storage account connection strings.
 
 use pilotman_core::{Error, Result};
 
-/// The environment variable that the tools of Azure read.
+/// The environment variable that Azure's own tools read.
 pub(crate) const VARIABLE: &str = "AZURE_STORAGE_CONNECTION_STRING";
 
 /// The parts of a connection string that concern blobs.
@@ -21,27 +21,27 @@ pub(crate) struct ConnectionString {
 impl ConnectionString {
     /// Parses `Name=value;Name=value`. Errors contain no part of the text, except for known names.
     pub(crate) fn parse(text: &str) -> Result<Self> {
-        let mut read = Self::default();
+        let mut parsed = Self::default();
         let mut seen = Vec::new();
         for part in text.split(';').map(str::trim).filter(|part| !part.is_empty()) {
             let Some((name, value)) = part.split_once('=') else {
-                return Err(bad("has a part that is not Name=value"));
+                return Err(invalid("has a part that is not Name=value"));
             };
             let (name, value) = (name.trim().to_ascii_lowercase(), value.trim());
             if seen.contains(&name) {
-                return Err(bad("has the same name twice"));
+                return Err(invalid("has the same name twice"));
             }
             let given = || Some(value.to_owned()).filter(|value| !value.is_empty());
             match name.as_str() {
-                "accountname" => read.account = given(),
-                "accountkey" => read.key = given(),
-                "sharedaccesssignature" => read.sas = given(),
-                "blobendpoint" => read.blob_endpoint = given(),
-                "defaultendpointsprotocol" => read.protocol = given(),
-                "endpointsuffix" => read.suffix = given(),
-                "usedevelopmentstorage" => read.emulator = value.eq_ignore_ascii_case("true"),
+                "accountname" => parsed.account = given(),
+                "accountkey" => parsed.key = given(),
+                "sharedaccesssignature" => parsed.sas = given(),
+                "blobendpoint" => parsed.blob_endpoint = given(),
+                "defaultendpointsprotocol" => parsed.protocol = given(),
+                "endpointsuffix" => parsed.suffix = given(),
+                "usedevelopmentstorage" => parsed.emulator = value.eq_ignore_ascii_case("true"),
                 "developmentstorageproxyuri" if !value.is_empty() => {
-                    return Err(bad("has a proxy for the emulator, which is not supported")
+                    return Err(invalid("has a proxy for the emulator, which is not supported")
                         .with_advice("set the address of the emulator with BlobEndpoint"));
                 }
                 // Ignore other services of the account and secondary endpoints.
@@ -49,22 +49,22 @@ impl ConnectionString {
             }
             seen.push(name);
         }
-        let has_location = read.account.is_some() || read.blob_endpoint.is_some();
-        match read.emulator || has_location {
-            true => Ok(read),
-            false => Err(bad("has no account")
+        let has_location = parsed.account.is_some() || parsed.blob_endpoint.is_some();
+        match parsed.emulator || has_location {
+            true => Ok(parsed),
+            false => Err(invalid("has no account")
                 .with_advice("give AccountName and AccountKey, or BlobEndpoint and SharedAccessSignature")),
         }
     }
 
-    /// Returns the endpoint of the account's blobs.
+    /// Returns the account's blob endpoint.
     pub(crate) fn endpoint(&self) -> Result<String> {
         if let Some(endpoint) = &self.blob_endpoint {
             return Ok(endpoint.clone());
         }
         let protocol = self.protocol.as_deref().unwrap_or("https").to_ascii_lowercase();
         if !matches!(protocol.as_str(), "http" | "https") {
-            return Err(bad("has a DefaultEndpointsProtocol other than http or https"));
+            return Err(invalid("has a DefaultEndpointsProtocol other than http or https"));
         }
         let suffix = self.suffix.as_deref().unwrap_or("core.windows.net");
         let account = self.account.as_deref().unwrap_or_default();
@@ -72,7 +72,7 @@ impl ConnectionString {
     }
 }
 
-fn bad(what: &str) -> Error {
+fn invalid(what: &str) -> Error {
     Error::misconfigured(format!("the connection string {what}"))
 }
 
@@ -83,7 +83,7 @@ mod tests {
     use crate::AzureBlob;
     use crate::options::{Access, BlobLocation};
 
-    fn at(text: &str) -> (String, String, &'static str) {
+    fn parse_parts(text: &str) -> (String, String, &'static str) {
         let azure = AzureBlob::connection_string(text, "locks").unwrap();
         let access = match azure.access {
             Access::None => "none",
@@ -98,18 +98,18 @@ mod tests {
     }
 
     #[test]
-    fn strings_of_the_portal_are_parsed() {
+    fn portal_strings_are_parsed() {
         let usual =
             "DefaultEndpointsProtocol=https;AccountName=contoso;AccountKey=c2VjcmV0;EndpointSuffix=core.windows.net";
-        assert_eq!(at(usual), ("https://contoso.blob.core.windows.net/".into(), "contoso".into(), "key"));
+        assert_eq!(parse_parts(usual), ("https://contoso.blob.core.windows.net/".into(), "contoso".into(), "key"));
         let sas = "BlobEndpoint=https://contoso.blob.core.windows.net/;QueueEndpoint=https://q/;SharedAccessSignature=sv=1&sp=rwd&sig=x";
-        assert_eq!(at(sas), ("https://contoso.blob.core.windows.net/".into(), "contoso".into(), "sas"));
+        assert_eq!(parse_parts(sas), ("https://contoso.blob.core.windows.net/".into(), "contoso".into(), "sas"));
         let own = "accountname=contoso;accountkey=c2VjcmV0;blobendpoint=https://blobs.example";
-        assert_eq!(at(own), ("https://blobs.example/".into(), "contoso".into(), "key"));
+        assert_eq!(parse_parts(own), ("https://blobs.example/".into(), "contoso".into(), "key"));
         let emulator = ("http://127.0.0.1:10000/devstoreaccount1".into(), "devstoreaccount1".into(), "key");
-        assert_eq!(at("UseDevelopmentStorage=true"), emulator);
+        assert_eq!(parse_parts("UseDevelopmentStorage=true"), emulator);
         assert_eq!(
-            at("AccountName=contoso;EndpointSuffix=core.chinacloudapi.cn;").0,
+            parse_parts("AccountName=contoso;EndpointSuffix=core.chinacloudapi.cn;").0,
             "https://contoso.blob.core.chinacloudapi.cn/"
         );
     }

@@ -23,14 +23,14 @@ use crate::store::{Store, with_limit};
 const NO_ETAG: &str = "\"0x0\"";
 const HAS_POLICY: HeaderName = HeaderName::from_static("x-ms-has-immutability-policy");
 const HAS_LEGAL_HOLD: HeaderName = HeaderName::from_static("x-ms-has-legal-hold");
-const HAS_POLICIES_OF_VERSIONS: HeaderName = HeaderName::from_static("x-ms-immutable-storage-with-versioning-enabled");
+const HAS_VERSION_POLICIES: HeaderName = HeaderName::from_static("x-ms-immutable-storage-with-versioning-enabled");
 /// When the service responded, by its own clock.
 const DATE: HeaderName = HeaderName::from_static("date");
 /// The limit for the first request. If that fails, no others are sent.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Azure rejects signatures that are older than this, in seconds.
 const MAX_SIGNATURE_AGE: i64 = 15 * 60;
-/// From this difference on, in seconds, a clock counts as wrong.
+/// The clock skew, in seconds, that triggers a warning.
 const MAX_CLOCK_DIFFERENCE: i64 = 60;
 /// Warn if a SAS expires within this time, in seconds.
 const SAS_EXPIRY_WARNING: i64 = 7 * 24 * 60 * 60;
@@ -40,12 +40,12 @@ pub(crate) async fn diagnose(store: &Store) -> Result<Vec<Finding>> {
     with_limit(store, FIRST_REQUEST_TIMEOUT, inspect::check(store)).await?;
     let mut findings = vec![Finding::fine("use", "the container is reachable and usable")];
     findings.push(transport(store));
-    findings.extend(signature(store));
+    findings.extend(check_credential(store));
     container(store, &mut findings).await;
     findings.push(soft_delete(store).await);
-    findings.push(rights(store).await?);
-    findings.extend(lists(store).await);
-    findings.push(lease_end(store));
+    findings.push(check_permissions(store).await?);
+    findings.extend(check_listing(store).await);
+    findings.push(check_lease_expiry(store));
     findings.push(Finding::note(
         "failover",
         "after a failover of the account to another region, leases may be lost, and tokens continue from the last \
@@ -67,7 +67,7 @@ fn transport(store: &Store) -> Finding {
 }
 
 /// Checks the credential.
-fn signature(store: &Store) -> Vec<Finding> {
+fn check_credential(store: &Store) -> Vec<Finding> {
     match &store.options.access {
         Access::Sas(sas) => sas().map_or_else(|_| Vec::new(), |sas| check_sas(&sas, OffsetDateTime::now_utc())),
         Access::Key(_) => vec![
@@ -93,7 +93,7 @@ fn check_sas(sas: &Sas, now: OffsetDateTime) -> Vec<Finding> {
     if sas.starts().is_some_and(|start| start > now) {
         findings.push(Finding::problem("sas", "the SAS is not valid yet").advice("check that the clocks agree"));
     }
-    match sas.lacks("rwd") {
+    match sas.missing_permissions("rwd") {
         Some(missing) if missing.contains(['r', 'w']) => findings.push(
             Finding::problem("rights", format!("the SAS lacks the permissions '{missing}'"))
                 .advice("use one with rwdl"),
@@ -106,7 +106,7 @@ fn check_sas(sas: &Sas, now: OffsetDateTime) -> Vec<Finding> {
     findings
 }
 
-/// Checks the policies of the container, and the clock with the same response.
+/// Checks the container's immutability policies, and uses the same response to check for clock skew.
 async fn container(store: &Store, findings: &mut Vec<Finding>) {
     let Some(container) = store.container() else {
         return findings.push(Finding::note(
@@ -126,13 +126,13 @@ async fn container(store: &Store, findings: &mut Vec<Finding>) {
     findings.push(clock(found.headers(), matches!(store.options.access, Access::Key(_))));
 }
 
-/// Checks for immutability policies. The response doesn't include those of single blobs and versions.
+/// Checks for container-level immutability policies. The response doesn't cover individual blobs or versions.
 fn immutability(headers: &Headers) -> Finding {
-    let on = |name| headers.get_optional_str(&name).is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    let what = match (on(HAS_POLICY), on(HAS_LEGAL_HOLD)) {
+    let is_enabled = |name| headers.get_optional_str(&name).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    let what = match (is_enabled(HAS_POLICY), is_enabled(HAS_LEGAL_HOLD)) {
         (true, _) => "an immutability policy",
         (false, true) => "a legal hold",
-        (false, false) if on(HAS_POLICIES_OF_VERSIONS) => {
+        (false, false) if is_enabled(HAS_VERSION_POLICIES) => {
             return Finding::warning(
                 "immutability",
                 "the container may have immutability policies for versions of blobs, which keep locks from deleting their \
@@ -154,19 +154,19 @@ fn immutability(headers: &Headers) -> Finding {
 }
 
 fn clock(headers: &Headers, is_signed: bool) -> Finding {
-    let served = headers.get_optional_str(&DATE).and_then(|date| parse_rfc7231(date).ok());
-    let Some(served) = served else { return Finding::note("clock", "the service doesn't report its time") };
-    let ahead = (served - OffsetDateTime::from(SystemTime::now())).whole_seconds();
+    let service_time = headers.get_optional_str(&DATE).and_then(|date| parse_rfc7231(date).ok());
+    let Some(service_time) = service_time else { return Finding::note("clock", "the service doesn't report its time") };
+    let ahead = (service_time - OffsetDateTime::from(SystemTime::now())).whole_seconds();
     // The service reports whole seconds.
-    let apart = ahead.abs() - 1;
+    let skew = ahead.abs() - 1;
     let side = if ahead > 0 { "behind" } else { "ahead of" };
     let what = format!("the clock of this machine is {} s {side} that of the service", ahead.abs());
-    match apart {
+    match skew {
         ..=2 => Finding::fine("clock", "the clock of this machine agrees with that of the service"),
-        _ if apart >= MAX_SIGNATURE_AGE && is_signed => {
+        _ if skew >= MAX_SIGNATURE_AGE && is_signed => {
             Finding::problem("clock", what + ", which rejects its signatures").advice("correct the clock")
         }
-        _ if apart >= MAX_CLOCK_DIFFERENCE => Finding::warning("clock", what).advice(
+        _ if skew >= MAX_CLOCK_DIFFERENCE => Finding::warning("clock", what).advice(
             "correct the clock: it shifts the validity of a SAS, and from 15 minutes on the service rejects signatures",
         ),
         _ => Finding::note("clock", what),
@@ -202,16 +202,16 @@ async fn soft_delete(store: &Store) -> Finding {
 
 /// Tests permissions with requests for a blob that doesn't exist. With the permission, the response is "not found";
 /// without it, "forbidden".
-async fn rights(store: &Store) -> Result<Finding> {
+async fn check_permissions(store: &Store) -> Result<Finding> {
     let random = store.environment().map_or(0, |environment| environment.random.next());
-    let Some(blob) = store.blob_itself(format!("{}pilotman-doctor-{random:016x}", store.naming.prefix())) else {
+    let Some(blob) = store.blob_by_raw_name(format!("{}pilotman-doctor-{random:016x}", store.naming.prefix())) else {
         return Ok(Finding::note("rights", "the permissions of a client for one blob are not tested"));
     };
     let id = lease_id(pilotman_core::backend::AttemptId(u128::from(random)));
     let answers = [
         ("read blobs", blob.properties().await.map(drop)),
         ("lease blobs", blob.release(&id).await),
-        ("write blobs", create_nothing(&blob, &id).await),
+        ("write blobs", probe_write(&blob, &id).await),
         ("delete blobs", blob.delete(Some(&id), NO_ETAG).await),
     ];
     let mut denied = Vec::new();
@@ -236,12 +236,12 @@ async fn rights(store: &Store) -> Result<Finding> {
 }
 
 /// Sends a write that can't succeed, because no blob has this ETag.
-async fn create_nothing(blob: &Blob, id: &str) -> azure_core::Result<()> {
+async fn probe_write(blob: &Blob, id: &str) -> azure_core::Result<()> {
     blob.write(Some(id), NO_ETAG, &Metadata::new()).await.map(drop)
 }
 
 /// Checks the permission to list locks.
-async fn lists(store: &Store) -> Option<Finding> {
+async fn check_listing(store: &Store) -> Option<Finding> {
     let options = BlobContainerClientListBlobsOptions { maxresults: Some(1), ..Default::default() };
     let mut pages = store.container()?.list_blobs(Some(options)).ok()?.into_pages();
     match pages.try_next().await {
@@ -250,7 +250,7 @@ async fn lists(store: &Store) -> Option<Finding> {
     }
 }
 
-fn lease_end(store: &Store) -> Finding {
+fn check_lease_expiry(store: &Store) -> Finding {
     match store.options.lease {
         Some(lease) => {
             Finding::fine("lease", format!("the lock of a dead process is free after {} s", lease.as_secs()))

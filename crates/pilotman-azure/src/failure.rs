@@ -1,4 +1,4 @@
-//! Turns errors of the service, the network and credentials into errors for callers.
+//! Classifies service, network and credential failures, and converts them to pilotman errors.
 
 use std::error::Error as StdError;
 
@@ -9,7 +9,7 @@ use pilotman_core::Error;
 
 use crate::answer::NotFromService;
 
-/// The maximum length of foreign text in an error, in characters.
+/// The maximum number of characters of external text to quote in an error.
 const MAX_CHARS: usize = 300;
 
 /// The status and the error code of a response.
@@ -19,7 +19,7 @@ pub(crate) struct ServiceError<'a> {
     pub(crate) code: &'a str,
 }
 
-/// Returns the error of the service, if the service caused it.
+/// Returns the status and error code, if the error is a response from the service.
 pub(crate) fn service_error(error: &SdkError) -> Option<ServiceError<'_>> {
     match error.kind() {
         SdkKind::HttpResponse { status, error_code, .. } => {
@@ -30,7 +30,7 @@ pub(crate) fn service_error(error: &SdkError) -> Option<ServiceError<'_>> {
 }
 
 /// Returns whether the service responded with one of these codes.
-pub(crate) fn is(error: &SdkError, codes: &[&str]) -> bool {
+pub(crate) fn has_code(error: &SdkError, codes: &[&str]) -> bool {
     service_error(error).is_some_and(|response| codes.contains(&response.code))
 }
 
@@ -42,16 +42,16 @@ pub(crate) fn is_missing_blob(error: &SdkError) -> bool {
 }
 
 /// Returns whether the service may have carried out a request that failed temporarily.
-pub(crate) fn may_be_done(error: &SdkError) -> bool {
+pub(crate) fn may_have_taken_effect(error: &SdkError) -> bool {
     !matches!(error.kind(), SdkKind::Connection) && service_error(error).is_none_or(|response| response.status != 429)
 }
 
 /// Returns whether another lease blocks the blob.
 pub(crate) fn is_leased(error: &SdkError) -> bool {
-    is(error, &["LeaseAlreadyPresent", "LeaseIsBreakingAndCannotBeAcquired", "LeaseIsBreakingAndCannotBeChanged"])
+    has_code(error, &["LeaseAlreadyPresent", "LeaseIsBreakingAndCannotBeAcquired", "LeaseIsBreakingAndCannotBeChanged"])
 }
 
-/// Returns whether the blob no longer has the lease of the request.
+/// Returns whether the lease named in the request no longer exists.
 pub(crate) fn is_lease_lost(error: &SdkError) -> bool {
     let lease = [
         "LeaseIdMismatchWithLeaseOperation",
@@ -63,7 +63,8 @@ pub(crate) fn is_lease_lost(error: &SdkError) -> bool {
         "LeaseLost",
     ];
     // Require the code: these requests don't use `HEAD`, so a 404 without a code is not from the service.
-    is(error, &lease) || is(error, &["BlobNotFound", "ResourceNotFound", "ContainerNotFound", "ContainerBeingDeleted"])
+    has_code(error, &lease)
+        || has_code(error, &["BlobNotFound", "ResourceNotFound", "ContainerNotFound", "ContainerBeingDeleted"])
 }
 
 /// Returns whether the blob has changed since its properties were read.
@@ -78,7 +79,7 @@ pub(crate) fn is_transient(error: &SdkError) -> bool {
         SdkKind::HttpResponse { status, .. } => {
             matches!(u16::from(*status), 408 | 429 | 500 | 502 | 503 | 504)
         }
-        SdkKind::Connection => certificate(error).is_none(),
+        SdkKind::Connection => certificate_problem(error).is_none(),
         SdkKind::Io => true,
         _ => false,
     }
@@ -109,14 +110,14 @@ pub(crate) fn not_signed(error: Error) -> SdkError {
 
 /// Returns the error for the caller. `what` is the failed action, such as "can't acquire the lease".
 pub(crate) fn error(what: &str, error: &SdkError) -> Error {
-    if let Some(of_source) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-        return of_source.clone().no_effect(true);
+    if let Some(source_error) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
+        return source_error.clone().no_effect(true);
     }
     match error.kind() {
         SdkKind::HttpResponse { status, .. } => {
-            answer(what, *status, service_error(error).map_or("", |response| response.code))
+            response_error(what, *status, service_error(error).map_or("", |response| response.code))
         }
-        SdkKind::Connection => match certificate(error) {
+        SdkKind::Connection => match certificate_problem(error) {
             Some(why) => Error::misconfigured(format!("{what}: the certificate of the service is not trusted: {why}"))
                 .with_advice(
                     "set its certificate authority (ca-file), and connect with the host name in the certificate",
@@ -127,22 +128,22 @@ pub(crate) fn error(what: &str, error: &SdkError) -> Error {
             .with_advice("check the way to the service for a proxy, a gateway or a login page"),
         SdkKind::Io => Error::unavailable(format!("{what}: the connection failed{}", cause(error))),
         SdkKind::Credential if is_temporary(error) => {
-            let why = shown(&error.to_string());
+            let why = printable(&error.to_string());
             // The token is requested before anything is sent.
             Error::unavailable(format!("{what}: can't get a token of Entra ID at the moment: {why}")).no_effect(true)
         }
         SdkKind::Credential => {
-            Error::misconfigured(format!("{what}: can't get a token of Entra ID: {}", shown(&error.to_string())))
+            Error::misconfigured(format!("{what}: can't get a token of Entra ID: {}", printable(&error.to_string())))
                 .with_advice("check that this machine or its user has an identity with access to the container")
         }
         _ => Error::unavailable(format!("{what}: the response is invalid{}", cause(error))).retryable(false),
     }
 }
 
-fn answer(what: &str, status: StatusCode, code: &str) -> Error {
+fn response_error(what: &str, status: StatusCode, code: &str) -> Error {
     let status = u16::from(status);
     let name = if code.is_empty() { "no code" } else { code };
-    let text = |why: &str| format!("{what}: {why} ({status} {})", shown(name));
+    let text = |why: &str| format!("{what}: {why} ({status} {})", printable(name));
     let error = match (status, code) {
         (404, "ContainerNotFound") => Error::misconfigured(text("the container doesn't exist"))
             .with_advice("create it, or set create-container=true"),
@@ -171,14 +172,14 @@ fn answer(what: &str, status: StatusCode, code: &str) -> Error {
         (408 | 500..=599, _) => Error::unavailable(text("the service failed")),
         _ => Error::unavailable(text("the service rejects the request")).retryable(false),
     };
-    // A rejected request had no effect. An aborted one may have had.
+    // A rejected request had no effect, but an aborted one may have taken effect.
     let is_rejected = (400..=499).contains(&status) && status != 408;
     error.no_effect(is_rejected)
 }
 
 /// Returns the innermost cause of an error, without URLs, which may contain a SAS.
 fn cause(error: &SdkError) -> String {
-    innermost(error).map_or_else(String::new, |cause| format!(": {}", shown(&cause)))
+    innermost(error).map_or_else(String::new, |cause| format!(": {}", printable(&cause)))
 }
 
 fn innermost(error: &SdkError) -> Option<String> {
@@ -192,22 +193,24 @@ fn innermost(error: &SdkError) -> Option<String> {
     }
 }
 
-/// Returns the problem of a certificate, if that is the cause.
-fn certificate(error: &SdkError) -> Option<String> {
-    error.get_ref().and_then(|inner| invalid(inner)).map(|why| shown(&why))
+/// Returns why the certificate was rejected, if that caused the error.
+fn certificate_problem(error: &SdkError) -> Option<String> {
+    error.get_ref().and_then(|inner| find_certificate_error(inner)).map(|why| printable(&why))
 }
 
-fn invalid(error: &(dyn StdError + 'static)) -> Option<String> {
+fn find_certificate_error(error: &(dyn StdError + 'static)) -> Option<String> {
     if let Some(rustls::Error::InvalidCertificate(why)) = error.downcast_ref() {
         return Some(why.to_string());
     }
     // `source` skips the error that an `io::Error` wraps.
     let wrapped = error.downcast_ref::<std::io::Error>().and_then(|io| io.get_ref());
-    wrapped.and_then(|wrapped| invalid(wrapped)).or_else(|| error.source().and_then(invalid))
+    wrapped
+        .and_then(|wrapped| find_certificate_error(wrapped))
+        .or_else(|| error.source().and_then(find_certificate_error))
 }
 
-/// Shortens foreign text and escapes its control characters.
-pub(crate) fn shown(text: &str) -> String {
+/// Truncates external text and escapes its control characters.
+pub(crate) fn printable(text: &str) -> String {
     text.chars().take(MAX_CHARS).flat_map(char::escape_debug).collect()
 }
 

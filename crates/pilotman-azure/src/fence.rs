@@ -11,8 +11,8 @@
 //! }
 //! ```
 //!
-//! The metadata `fenced_by` of the blob contain the newest fence of each lock. The upload succeeds only if the blob has
-//! not changed since they were read (`If-Match`).
+//! The blob's `fenced_by` metadata entry holds the newest fence of each lock. The upload succeeds only if the blob has
+//! not changed since that entry was read (`If-Match`).
 //!
 //! **If the write depends on what you read**, pass its `ETag` as `if_match` in the options. Otherwise an earlier holder
 //! could have written in between. If the blob has changed, the error is retryable: read it again.
@@ -27,17 +27,17 @@ use pilotman_core::{Error, Fence, Result};
 use crate::answer::{check_error, require_service};
 use crate::failure;
 
-/// The name of the metadata with the newest fences, which are separated by spaces.
+/// The metadata key that stores the newest fences, separated by spaces.
 const FENCED_BY: &str = "fenced_by";
 /// The maximum length of a fence in bytes. A blob has 8 KiB for all of its metadata.
 const MAX_FENCE_LENGTH: usize = 4096;
-/// How often to retry when others change the blob between the read and the upload.
+/// The maximum number of tries when other writers change the blob between the read and the upload.
 const MAX_TRIES: u32 = 10;
 
 /// Creates or replaces a blob, unless a newer holder of the lock has written it.
 ///
-/// `options` are those of [`BlobClient::upload`], such as the content type. If they have no metadata, the blob keeps
-/// its own.
+/// `options`, such as the content type, are passed to [`BlobClient::upload`]. If they set no metadata, the blob keeps
+/// its existing metadata.
 ///
 /// # Errors
 ///
@@ -86,7 +86,7 @@ async fn try_upload(
             }
             Err(error) => return Err(failure::error("can't read the blob", &error)),
         };
-        // Names of metadata are case-insensitive.
+        // Metadata keys are case-insensitive.
         let name = metadata.keys().find(|name| name.eq_ignore_ascii_case(FENCED_BY)).cloned();
         let fences = name.and_then(|name| metadata.remove(&name)).unwrap_or_default();
         let mut metadata = options.metadata.unwrap_or(metadata);
@@ -95,7 +95,7 @@ async fn try_upload(
 
         match blob.upload(content.clone().into(), Some(options)).await.map_err(check_error) {
             Ok(_) => return Ok(()),
-            Err(error) if failure::is_changed(&error) || failure::is(&error, &["BlobAlreadyExists"]) => {
+            Err(error) if failure::is_changed(&error) || failure::has_code(&error, &["BlobAlreadyExists"]) => {
                 if is_conditional {
                     return Err(Error::unavailable("the blob doesn't match the conditions of the upload")
                         .with_advice("read the blob again")
@@ -115,11 +115,11 @@ fn add_fence(fences: &str, fence: &Fence) -> Result<String> {
             .with_advice("remove them when no earlier holder can write any more")
     };
     let mut fences = fences.split_whitespace().map(str::parse).collect::<Result<Vec<Fence>>>().map_err(invalid)?;
-    let of_lock = |known: &Fence| known.lock() == fence.lock() && known.source() == fence.source();
-    if let Some(known) = fences.iter().find(|known| of_lock(known)) {
+    let is_same_lock = |known: &Fence| known.lock() == fence.lock() && known.source() == fence.source();
+    if let Some(known) = fences.iter().find(|known| is_same_lock(known)) {
         fence.ensure_current(known.epoch(), known.token())?;
     }
-    fences.retain(|known| !of_lock(known));
+    fences.retain(|known| !is_same_lock(known));
     fences.push(fence.clone());
     Ok(fences.iter().map(Fence::to_string).collect::<Vec<_>>().join(" "))
 }

@@ -13,7 +13,7 @@ use crate::retry::{RetryResult, retry};
 use crate::store::Store;
 use crate::tokens;
 
-/// How often to create a blob that others delete before it is leased.
+/// How many times to create the blob if other processes keep deleting it before it can be leased.
 const MAX_CREATES: u32 = 3;
 
 /// The result of a successful attempt.
@@ -47,16 +47,20 @@ pub(crate) struct LeaseRequest {
     pub(crate) lease: Option<Duration>,
     pub(crate) token: bool,
     /// Whether the blob is expected to be missing.
-    pub(crate) fresh: bool,
+    pub(crate) expects_no_blob: bool,
 }
 
 /// Acquires the lease. Returns `None` if another holder has it.
 pub(crate) async fn take(store: &Store, blob: &Blob, id: &str, request: LeaseRequest) -> Result<Option<Acquired>> {
     let environment = store.environment();
     let (mut created, mut creates) = (None, 0);
-    // If holders create and delete their blobs, a free lock has none, so create it first. Blobs that remain are only
-    // missing the first time.
-    if request.fresh && !request.token && !store.keeps_blobs() && store.cached_properties(&blob.name).is_none() {
+    // When holders delete their blobs on release, a free lock has no blob, so create it up front. A permanent blob is
+    // missing only on first use.
+    if request.expects_no_blob
+        && !request.token
+        && !store.keeps_blobs()
+        && store.cached_properties(&blob.name).is_none()
+    {
         created = create(store, blob, false).await?;
     }
     loop {
@@ -74,8 +78,8 @@ pub(crate) async fn take(store: &Store, blob: &Blob, id: &str, request: LeaseReq
                     Ok(token) => Ok(Some(Acquired { token: Some(token), lease })),
                     // The lease was broken at once, so another holder may have it.
                     Err(error) if error.loss().is_some() => Ok(None),
-                    // Without its token, the attempt fails. If the release fails too, the engine's `abandon` repeats
-                    // it.
+                    // The attempt fails without a token. If the release fails too, the engine retries it through
+                    // `abandon`.
                     Err(error) => {
                         let is_released = undo(store, blob, id).await.is_ok();
                         Err(error.no_effect(is_released))
@@ -102,7 +106,7 @@ pub(crate) async fn take(store: &Store, blob: &Blob, id: &str, request: LeaseReq
 async fn create(store: &Store, blob: &Blob, token: bool) -> Result<Option<Properties>> {
     let mut metadata = Metadata::from([(OWNER.to_owned(), store.owner())]);
     match token {
-        // Set no mark: a holder that finds it would delete the blob with the counter.
+        // Omit `MARK`, or a later holder would delete the blob and its token counter.
         true => drop(metadata.insert(TOKEN.to_owned(), "0".to_owned())),
         false if store.keeps_blobs() => {}
         false => drop(metadata.insert(MARK.to_owned(), to_rfc3339(&OffsetDateTime::now_utc()))),
@@ -112,7 +116,7 @@ async fn create(store: &Store, blob: &Blob, token: bool) -> Result<Option<Proper
         Ok(properties) => Ok(Some(properties)),
         // Created by another process, or by an earlier try whose response was lost. It may be leased, or about to be
         // deleted.
-        Err(error) if failure::is(&error, &["BlobAlreadyExists", "LeaseIdMissing", "ConditionNotMet"]) => {
+        Err(error) if failure::has_code(&error, &["BlobAlreadyExists", "LeaseIdMissing", "ConditionNotMet"]) => {
             tracing::trace!(is_uncertain, "another process has created the blob of the lock");
             Ok(None)
         }
@@ -148,7 +152,7 @@ pub(crate) async fn undo(store: &Store, blob: &Blob, id: &str) -> Result<()> {
     if !properties.is_disposable() || store.keeps_blobs() {
         return Ok(());
     }
-    // Fails if another process leases or changes the blob now, and then it remains.
+    // If another process has just leased or changed the blob, the deletion fails and the blob stays.
     match retry(store.environment(), || blob.delete(None, &properties.etag)).await.answer {
         Err(error) if failure::is_transient(&error) => {
             Err(store.release_failed("can't delete the blob of the lock", &error))
@@ -160,7 +164,7 @@ pub(crate) async fn undo(store: &Store, blob: &Blob, id: &str) -> Result<()> {
 async fn properties(store: &Store, blob: &Blob) -> Result<Option<Properties>> {
     match retry(store.environment(), || blob.properties()).await.answer {
         Ok(properties) => {
-            store.remember(&blob.name, &properties);
+            store.cache_properties(&blob.name, &properties);
             Ok(Some(properties))
         }
         Err(error) if failure::is_missing_blob(&error) => Ok(None),
@@ -169,7 +173,7 @@ async fn properties(store: &Store, blob: &Blob) -> Result<Option<Properties>> {
 }
 
 async fn release_lease(store: &Store, blob: &Blob, id: &str, properties: Option<Properties>) -> Result<bool> {
-    // If a request was repeated, the first try may have removed what the second one didn't find.
+    // If a retry finds the lease gone, the first try may have removed it.
     let (mut was_repeated, mut denied) = (false, None);
     if let Some(properties) = properties.filter(Properties::is_disposable).filter(|_| store.removes_blobs()) {
         let RetryResult { answer, is_uncertain } =
@@ -216,7 +220,7 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
-    pub(crate) fn request(&self, lease: Option<Duration>, fresh: bool) -> LeaseRequest {
-        LeaseRequest { lease, token: self.token, fresh }
+    pub(crate) fn request(&self, lease: Option<Duration>, expects_no_blob: bool) -> LeaseRequest {
+        LeaseRequest { lease, token: self.token, expects_no_blob }
     }
 }

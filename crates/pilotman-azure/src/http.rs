@@ -1,4 +1,4 @@
-//! The HTTP client of the SDK: rustls, no redirects, and timeouts that suit leases.
+//! Builds the HTTP client for the SDK, with rustls, no redirects, and timeouts that suit leases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(crate) fn client(
         builder = builder.no_proxy();
     }
     let client = builder.build().map_err(|error| {
-        // The proxy settings of the environment can be invalid, and their URLs may contain passwords.
+        // The proxy environment variables may be invalid, and their URLs may contain passwords.
         Error::misconfigured("can't create an HTTP client").with_source(error.without_url())
     })?;
     Ok(Arc::new(client))

@@ -1,4 +1,4 @@
-//! Credentials of Entra ID from the environment.
+//! Selects an Entra ID credential based on the environment.
 
 use std::env;
 use std::sync::{Arc, OnceLock};
@@ -11,26 +11,27 @@ use azure_identity::{
 };
 use pilotman_core::{Error, Result};
 
-/// How long to wait for the managed identity before the login of a developer is used.
+/// How long to wait for the managed identity before falling back to the developer login.
 const MANAGED_IDENTITY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the credential that the environment configures; see [`AzureBlob::entra`](crate::AzureBlob::entra).
 pub(crate) fn from_environment() -> Result<Arc<dyn TokenCredential>> {
-    let set = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
-    let made = match (set("AZURE_FEDERATED_TOKEN_FILE"), set("AZURE_CLIENT_SECRET"), set("AZURE_CLIENT_ID")) {
-        (Some(_), _, _) => WorkloadIdentityCredential::new(None).map(|made| made as Arc<dyn TokenCredential>),
-        (None, Some(secret), Some(client)) => {
-            let tenant = set("AZURE_TENANT_ID")
-                .ok_or_else(|| Error::misconfigured("AZURE_CLIENT_SECRET is set, but AZURE_TENANT_ID is not"))?;
-            ClientSecretCredential::new(&tenant, client, Secret::new(secret), None)
-                .map(|made| made as Arc<dyn TokenCredential>)
-        }
-        (None, Some(_), None) => {
-            return Err(Error::misconfigured("AZURE_CLIENT_SECRET is set, but AZURE_CLIENT_ID is not"));
-        }
-        (None, None, client) => managed_or_developer(client),
-    };
-    // The error may contain values of the environment.
+    let read_var = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
+    let made =
+        match (read_var("AZURE_FEDERATED_TOKEN_FILE"), read_var("AZURE_CLIENT_SECRET"), read_var("AZURE_CLIENT_ID")) {
+            (Some(_), _, _) => WorkloadIdentityCredential::new(None).map(|made| made as Arc<dyn TokenCredential>),
+            (None, Some(secret), Some(client)) => {
+                let tenant = read_var("AZURE_TENANT_ID")
+                    .ok_or_else(|| Error::misconfigured("AZURE_CLIENT_SECRET is set, but AZURE_TENANT_ID is not"))?;
+                ClientSecretCredential::new(&tenant, client, Secret::new(secret), None)
+                    .map(|made| made as Arc<dyn TokenCredential>)
+            }
+            (None, Some(_), None) => {
+                return Err(Error::misconfigured("AZURE_CLIENT_SECRET is set, but AZURE_CLIENT_ID is not"));
+            }
+            (None, None, client) => managed_or_developer(client),
+        };
+    // Discard the original error, which may quote environment variables.
     made.map_err(|_| Error::misconfigured("the AZURE_… variables contain no valid credential"))
 }
 
@@ -48,13 +49,13 @@ fn managed_or_developer(client: Option<String>) -> azure_core::Result<Arc<dyn To
             chosen: OnceLock::new(),
             timeout: MANAGED_IDENTITY_TIMEOUT,
         })),
-        // Some services of Azure have identities that the SDK doesn't support.
+        // The SDK doesn't support the managed identities of some Azure services.
         (managed, developer) => managed.or(developer),
     }
 }
 
-/// The managed identity of this machine, or the login of a developer if there is none. The one that returns the first
-/// token is used for all later ones: a slow response must not change the user.
+/// Tries the managed identity, then the developer login. The first to return a token is used from then on, so that a
+/// slow response can't switch identities.
 #[derive(Debug)]
 struct FirstWorking {
     managed: Arc<dyn TokenCredential>,
@@ -73,17 +74,17 @@ impl TokenCredential for FirstWorking {
         if let Some(chosen) = self.chosen.get() {
             return chosen.get_token(scopes, options).await;
         }
-        // Outside Azure, nothing responds at the address of the managed identity.
+        // Outside Azure, the managed identity endpoint never responds.
         let result = tokio::time::timeout(self.timeout, self.managed.get_token(scopes, options.clone())).await;
-        let (given, by) = match result {
+        let (outcome, source) = match result {
             Ok(Ok(token)) => (Ok(token), &self.managed),
             Ok(Err(error)) => (self.developer.get_token(scopes, options).await.map_err(|_| error), &self.developer),
             Err(_) => (self.developer.get_token(scopes, options).await, &self.developer),
         };
-        if given.is_ok() {
-            self.chosen.get_or_init(|| by.clone());
+        if outcome.is_ok() {
+            self.chosen.get_or_init(|| source.clone());
         }
-        given
+        outcome
     }
 }
 
@@ -121,16 +122,19 @@ mod tests {
 
     #[tokio::test]
     async fn first_working_credential_is_kept() {
-        let ask =
+        let fetch_token =
             async |credential: &FirstWorking| credential.get_token(&[], None).await.unwrap().token.secret().to_owned();
-        let away = managed_or_developer(0..1);
-        assert_eq!((ask(&away).await, ask(&away).await), ("person".into(), "person".into()));
+        let outside_azure = managed_or_developer(0..1);
+        assert_eq!(
+            (fetch_token(&outside_azure).await, fetch_token(&outside_azure).await),
+            ("person".into(), "person".into())
+        );
         // The first token arrives at once, even on a busy machine.
-        let there = FirstWorking { timeout: SHORT_TIMEOUT * 200, ..managed_or_developer(1..2) };
-        assert_eq!(ask(&there).await, "machine");
-        let there = FirstWorking { timeout: SHORT_TIMEOUT, ..there };
-        let slow = tokio::time::timeout(SHORT_TIMEOUT * 10, ask(&there)).await;
+        let in_azure = FirstWorking { timeout: SHORT_TIMEOUT * 200, ..managed_or_developer(1..2) };
+        assert_eq!(fetch_token(&in_azure).await, "machine");
+        let in_azure = FirstWorking { timeout: SHORT_TIMEOUT, ..in_azure };
+        let slow = tokio::time::timeout(SHORT_TIMEOUT * 10, fetch_token(&in_azure)).await;
         assert!(slow.is_err(), "the chosen credential is not replaced: {slow:?}");
-        assert_eq!(ask(&there).await, "machine");
+        assert_eq!(fetch_token(&in_azure).await, "machine");
     }
 }

@@ -1,6 +1,6 @@
-//! Running attempts. An attempt continues when its caller gives up: the service may carry out a request that was
-//! dropped, and the lease would block others until it ends. So each attempt runs to its end, and an unwanted lease is
-//! released.
+//! Tracks in-flight attempts. The service may still carry out a dropped request, and the resulting lease would block
+//! others until it expires. So an attempt runs to completion even if its caller gives up, and then releases any
+//! unwanted lease.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -15,7 +15,7 @@ use tokio::sync::{oneshot, watch};
 use crate::hold::{self, Acquired, LeaseRequest, Lock, lease_id};
 use crate::store::{Store, within};
 
-/// How much longer than its lease an attempt may run. A lease that it acquires later than that ends by itself.
+/// How long an attempt may run beyond the lease duration. A lease granted after that is left to expire.
 const EXTRA_TIME: Duration = Duration::from_secs(5);
 
 type Pending = HashMap<AttemptId, AttemptState>;
@@ -59,11 +59,11 @@ impl InFlight {
         let answer = answer.await.unwrap_or_else(|_| {
             Err(Error::new(ErrorKind::Closed, "the runtime of the backend has ended").no_effect(false))
         });
-        let nothing = match &answer {
+        let acquired_nothing = match &answer {
             Ok(taken) => taken.is_none(),
             Err(error) => error.has_no_effect(),
         };
-        match nothing && attempt.waits {
+        match acquired_nothing && attempt.waits {
             // A waiter tries again, and the engine reports when it gives up.
             true => drop(self.attempts().insert(id, AttemptState::Refused)),
             // The attempt has ended, so a release need not wait for it.
@@ -72,7 +72,7 @@ impl InFlight {
         answer
     }
 
-    /// Runs a task on the runtime of the attempts. Every hold has had an attempt, so the runtime is known.
+    /// Spawns a task on the runtime that runs attempts. The runtime is known once any hold exists.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(runtime) = self.runtime.get() {
             runtime.spawn(task);
@@ -114,28 +114,28 @@ async fn run_attempt(
 ) {
     let (blob, id) = (&target.blob, lease_id(attempt));
     let take = hold::take(&store, blob, &id, request);
-    // A lease that never ends must be released whenever it arrives, so this has no limit.
+    // An infinite lease must be released however late it is granted, so that case has no timeout.
     let answer = match request.lease {
         Some(lease) => within(store.environment(), lease + EXTRA_TIME, take)
             .await
             .unwrap_or_else(|| Err(Error::unavailable("the service did not respond in time"))),
         None => take.await,
     };
-    // It doesn't matter if `undo` releases it at the same time.
+    // A concurrent release by `undo` is harmless.
     let unwanted = reply.send(answer).err();
     if unwanted.is_some() {
         // A later `undo` queries the service.
         lock(&attempts).remove(&attempt);
     }
-    let is_open = match unwanted {
+    let may_hold_lease = match unwanted {
         Some(Ok(taken)) => taken.is_some(),
         Some(Err(error)) => !error.has_no_effect(),
         None => false,
     };
     end.send_replace(true);
-    while is_open && let Err(error) = hold::undo(&store, blob, &id).await {
+    while may_hold_lease && let Err(error) = hold::undo(&store, blob, &id).await {
         tracing::debug!(%error, "can't release an unwanted lease yet");
-        // A lease that ends needs no further try.
+        // A finite lease expires by itself, so don't retry.
         let (None, Some(environment)) = (request.lease, store.environment()) else { break };
         Sleep::new(environment.clock.clone(), EXTRA_TIME).await;
     }
@@ -159,9 +159,9 @@ mod tests {
     /// A request that the test service has received.
     #[derive(Debug, PartialEq, Eq)]
     enum Received {
-        /// To acquire the lease with this id. The service did so, and closed the connection without a response.
+        /// An acquire with this lease id. The service granted it, then closed the connection without responding.
         Acquire(String),
-        /// To release the lease.
+        /// A release with this lease id.
         Release(String),
     }
 
@@ -184,8 +184,9 @@ mod tests {
             seen += &String::from_utf8_lossy(&part[..count]);
             let Some((head, _)) = seen.split_once("\r\n\r\n") else { continue };
             let value = |name: &str| {
-                let of = |line: &str| line.split_once(": ").filter(|(n, _)| *n == name).map(|(_, v)| v.to_owned());
-                head.lines().find_map(of).unwrap_or_default()
+                let parse_line =
+                    |line: &str| line.split_once(": ").filter(|(n, _)| *n == name).map(|(_, v)| v.to_owned());
+                head.lines().find_map(parse_line).unwrap_or_default()
             };
             match value("x-ms-lease-action").as_str() {
                 "acquire" => {
@@ -255,7 +256,7 @@ mod tests {
 
     #[tokio::test]
     async fn refused_attempt_is_remembered_only_for_waiters() {
-        // Nothing listens on port 1, so certainly nothing was done.
+        // Nothing listens on port 1, so the attempt definitely has no effect.
         let (store, in_flight) = (store(1), InFlight::default());
         for (waits, remembered) in [(false, 0), (true, 1)] {
             let attempt = attempt(&store, 9, waits);

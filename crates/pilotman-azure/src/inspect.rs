@@ -1,4 +1,4 @@
-//! Lists and breaks holds. Azure reports that a blob is leased, but neither by whom nor how long.
+//! Lists and breaks holds. Azure reports that a blob is leased, but not by whom or for how long.
 
 use azure_storage_blob::models::{
     BlobContainerClientListBlobsOptions, BlobItem, LeaseDuration, LeaseState, ListBlobsIncludeItem,
@@ -19,9 +19,9 @@ pub(crate) async fn check(store: &Store) -> Result<()> {
     if !store.is_ready() {
         store.prepare().await?;
     }
-    // Query a blob that doesn't exist: every credential for locks may do that, but not all can read the container.
-    let name = store.only_blob().unwrap_or("pilotman-check").to_owned();
-    let answer = match store.blob_itself(name.clone()) {
+    // Query a nonexistent blob. Any credential that can lock may do that, but not all may read container properties.
+    let name = store.single_blob_name().unwrap_or("pilotman-check").to_owned();
+    let answer = match store.blob_by_raw_name(name.clone()) {
         Some(blob) => retry(store.environment(), || blob.properties()).await.answer,
         None => store.blob(&name)?.properties().await,
     };
@@ -32,8 +32,8 @@ pub(crate) async fn check(store: &Store) -> Result<()> {
     }
 }
 
-/// Checks that the container exists. A response to `HEAD` has no body, so without a code in a header it doesn't tell
-/// what is missing.
+/// Checks that the container exists. A `HEAD` response has no body, so a 404 without an error code header could refer
+/// to either the blob or the container.
 async fn check_container(store: &Store, missing: &azure_core::Error) -> Result<()> {
     let is_known = failure::service_error(missing).is_some_and(|response| response.code == "BlobNotFound");
     let Some(container) = store.container().filter(|_| !is_known) else { return Ok(()) };
@@ -79,15 +79,16 @@ fn holder(properties: &Properties) -> Holder {
     let lease = if properties.is_infinite { "a lease without an end" } else { "a lease" };
     holder.owner = match properties.value(OWNER) {
         // A holder without a token leaves no trace in the blob.
-        Some(owner) => format!("{lease}; the blob was last written by {}", failure::shown(owner)),
+        Some(owner) => format!("{lease}; the blob was last written by {}", failure::printable(owner)),
         None if properties.size > 0 && !properties.is_lock() => {
             format!("{lease} on a blob with data, which may not be a lock; Azure doesn't report the holder")
         }
         None => format!("{lease}; Azure doesn't report the holder"),
     };
-    // The ETag distinguishes holds that recreate or write the blob. With data, it also changes during a hold.
+    // The ETag distinguishes holds that recreate or write the blob. Omit it for blobs with data, where it can also
+    // change during a hold.
     if properties.size == 0 && !properties.etag.is_empty() {
-        holder.owner += &format!("; ETag {}", failure::shown(properties.etag.trim_matches('"')));
+        holder.owner += &format!("; ETag {}", failure::printable(properties.etag.trim_matches('"')));
     }
     holder.primitive = Some("mutex");
     holder
@@ -109,13 +110,13 @@ pub(crate) async fn list(store: &Store) -> Result<Vec<Inspection>> {
     let mut found = Vec::new();
     while let Some(page) = pages.try_next().await.map_err(|error| failed(check_error(error)))? {
         let items = require_service(Ok(page)).and_then(|page| page.into_model()).map_err(failed)?.blob_items;
-        found.extend(items.into_iter().filter_map(|item| listed(store, item)));
+        found.extend(items.into_iter().filter_map(|item| inspect_item(store, item)));
     }
     Ok(found)
 }
 
 /// Returns the state of a blob if it is a lock: marked or leased.
-fn listed(store: &Store, item: BlobItem) -> Option<Inspection> {
+fn inspect_item(store: &Store, item: BlobItem) -> Option<Inspection> {
     let name = item.name?;
     let properties = item.properties.unwrap_or_default();
     let properties = Properties {
@@ -129,8 +130,8 @@ fn listed(store: &Store, item: BlobItem) -> Option<Inspection> {
     (properties.is_lock() || properties.is_leased()).then(|| inspection(store, &name, &properties))
 }
 
-/// Breaks the lease of a lock, and returns its holder. Spares the lease of a blob that was recreated in between.
-/// With `shown`, also spares a holder that is not among them.
+/// Breaks a lock's lease and returns its holder. Does nothing if the blob is recreated meanwhile, or if `shown` is
+/// given and doesn't include the current holder.
 pub(crate) async fn force_release(store: &Store, blob: &Blob, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
     let Some(properties) = properties(store, blob).await?.filter(Properties::is_leased) else { return Ok(Vec::new()) };
     if shown.is_some_and(|shown| !holder(&properties).is_among(shown)) {

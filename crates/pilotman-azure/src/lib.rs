@@ -2,22 +2,22 @@
 #![forbid(unsafe_code)]
 
 // Modules:
-// - `options`, `connection_string`: the container, access to it, and the use of its blobs
-// - `backend`: the interface of the engine
-// - `names`: from names of locks to names of blobs
-// - `store`: the clients of the container, and the preparation before the first attempt
+// - `options`, `connection_string`: container location, credentials and blob settings
+// - `backend`: implements the engine's `Backend` trait
+// - `names`: maps lock names to blob names
+// - `store`: SDK clients, and setup before the first attempt
 // - `http`, `shared_key`, `sas`, `identity`, `bearer`: transport and authorization of requests
-// - `answer`: tells responses of the service from those of a proxy
-// - `blob`: the blob of a lock, and its requests
+// - `answer`: distinguishes service responses from proxy responses
+// - `blob`: requests on a lock's blob
 // - `hold`: acquires and releases leases, and creates and deletes their blobs
 // - `in_flight`: running attempts, which continue when their callers give up
-// - `tokens`: fencing tokens, a counter in the metadata of the blob
-// - `records`: records of elections and jobs
-// - `retry`: retries of requests
-// - `watch`: detects the loss of holds whose lease never ends
-// - `failure`: errors for callers
+// - `tokens`: fencing tokens, counted in blob metadata
+// - `records`: election and job records
+// - `retry`: request retries
+// - `watch`: detects the loss of infinite leases
+// - `failure`: error conversion
 // - `fence`: fenced writes
-// - `inspect`, `doctor`: holders, and checks of the configuration
+// - `inspect`, `doctor`: holder listings and configuration checks
 mod answer;
 mod backend;
 mod bearer;

@@ -1,4 +1,4 @@
-//! Maps names of locks to names of blobs.
+//! Maps lock names to blob names.
 
 use azure_core::base64;
 use pilotman_core::{Error, NameRule, Result};
@@ -12,7 +12,7 @@ const MAX_UNITS_IN_EMULATOR: usize = 256;
 const EMULATOR: &str = "http://127.0.0.1:10000/devstoreaccount1";
 /// The maximum number of slashes in a blob name.
 const MAX_SLASHES: usize = 253;
-/// The number of characters of the original that a hashed strict name shows.
+/// The length of the readable prefix of a hashed strict name.
 const SHOWN_CHARS: usize = 100;
 /// The maximum length of a strict name without a hash.
 const MAX_PLAIN_LENGTH: usize = 200;
@@ -26,7 +26,7 @@ pub(crate) struct Naming {
 }
 
 impl Naming {
-    /// `container_url` is the URL of the container.
+    /// Creates the mapping. `container_url` determines whether the emulator's length limit applies.
     pub(crate) fn new(rule: NameRule, prefix: &str, container_url: &str) -> Self {
         let max_units = if container_url.starts_with(EMULATOR) { MAX_UNITS_IN_EMULATOR } else { MAX_UNITS };
         Self { rule, prefix: prefix.to_owned(), max_units }
@@ -63,8 +63,8 @@ impl Naming {
 
 /// Maps a name as the .NET library and its SDK do.
 fn dotnet(name: &str, max_units: usize) -> String {
-    let valid = valid(name);
-    let mapped = match valid == name && units(name) <= max_units {
+    let valid = make_valid(name);
+    let mapped = match valid == name && utf16_len(name) <= max_units {
         true => valid,
         false => hashed(&valid, name, max_units),
     };
@@ -82,7 +82,7 @@ fn dotnet(name: &str, max_units: usize) -> String {
 }
 
 /// Replaces invalid endings and surplus slashes.
-fn valid(name: &str) -> String {
+fn make_valid(name: &str) -> String {
     let (mut valid, mut slashes) = (String::with_capacity(name.len()), 0);
     let mut chars = name.chars().peekable();
     while let Some(char) = chars.next() {
@@ -110,7 +110,7 @@ fn hashed(valid: &str, name: &str, max_units: usize) -> String {
     String::from_utf16_lossy(&start) + &hash
 }
 
-/// Keeps plain names. All others get a `~`, which no plain name contains.
+/// Keeps plain names unchanged. Other names get a `~` and a hash; no plain name contains a `~`.
 fn strict(name: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if name.len() <= MAX_PLAIN_LENGTH && name.chars().all(plain) && !name.ends_with('.') && !name.starts_with('.') {
@@ -128,7 +128,7 @@ fn exact(name: String, max_units: usize) -> Result<String> {
         Error::invalid_name(format!("an exact name {why}"))
             .with_advice("choose another name, or let pilotman map it (names=dotnet or names=strict)")
     };
-    if units(&name) > max_units {
+    if utf16_len(&name) > max_units {
         return Err(bad(&format!("can have at most {max_units} characters")));
     }
     if name.starts_with('/') || name.ends_with(['/', '.']) {
@@ -146,7 +146,7 @@ fn exact(name: String, max_units: usize) -> Result<String> {
     Ok(name)
 }
 
-/// Returns whether no blob name may contain this character.
+/// Returns whether this character is forbidden in blob names.
 fn is_refused(c: char) -> bool {
     let code = u32::from(c);
     c.is_control()
@@ -156,7 +156,7 @@ fn is_refused(c: char) -> bool {
         || code >= 0xf_0000
 }
 
-fn units(name: &str) -> usize {
+fn utf16_len(name: &str) -> usize {
     name.encode_utf16().count()
 }
 
@@ -166,12 +166,12 @@ mod tests {
 
     use super::*;
 
-    fn at(rule: NameRule) -> Naming {
+    fn naming_with(rule: NameRule) -> Naming {
         Naming::new(rule, "", "https://contoso.blob.core.windows.net/locks")
     }
 
     fn mapped(name: &str) -> String {
-        at(NameRule::DotNet).blob(name).unwrap()
+        naming_with(NameRule::DotNet).blob(name).unwrap()
     }
 
     fn sha(name: &str) -> String {
@@ -231,9 +231,9 @@ mod tests {
 
     #[test]
     fn exact_names_are_kept_or_rejected() {
-        assert_eq!(at(NameRule::Exact).blob("a/b c.ü").unwrap(), "a/b c.ü");
+        assert_eq!(naming_with(NameRule::Exact).blob("a/b c.ü").unwrap(), "a/b c.ü");
         for bad in ["/a", "a/", "a.", "a\\b", "a\nb", &"x".repeat(1025), &"a/".repeat(254)] {
-            let error = at(NameRule::Exact).blob(bad).unwrap_err();
+            let error = naming_with(NameRule::Exact).blob(bad).unwrap_err();
             assert_eq!(error.kind(), pilotman_core::ErrorKind::InvalidName, "{bad}");
         }
     }
@@ -243,8 +243,8 @@ mod tests {
         fn every_name_maps_to_a_valid_blob_name(name in any::<String>(), tail in "[./\\\\\u{0}-\u{ff}]{0,5}") {
             prop_assume!(!name.is_empty() || !tail.is_empty());
             for rule in [NameRule::DotNet, NameRule::Strict] {
-                let blob = at(rule).blob(&(name.clone() + &tail)).unwrap();
-                prop_assert!(!blob.is_empty() && units(&blob) <= MAX_UNITS, "{blob}");
+                let blob = naming_with(rule).blob(&(name.clone() + &tail)).unwrap();
+                prop_assert!(!blob.is_empty() && utf16_len(&blob) <= MAX_UNITS, "{blob}");
                 prop_assert!(!blob.starts_with('/') && !blob.ends_with(['/', '.']) && blob != "..", "{blob}");
                 prop_assert!(!blob.chars().any(is_refused) && !blob.contains('\\'));
             }
@@ -252,7 +252,7 @@ mod tests {
 
         #[test]
         fn strict_names_differ(one in "[a-z~./ ]{1,20}", other in "[a-z~./ ]{1,20}") {
-            let naming = at(NameRule::Strict);
+            let naming = naming_with(NameRule::Strict);
             prop_assert_eq!(one == other, naming.blob(&one).unwrap() == naming.blob(&other).unwrap());
         }
     }

@@ -1,4 +1,4 @@
-//! Options of the backend: the container, access to it, and the use of its blobs.
+//! Backend options: container location, credentials and blob settings.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use pilotman_core::{Error, NameRule, Result};
 use crate::connection_string::ConnectionString;
 use crate::sas::Sas;
 
-/// The public account of the emulator.
+/// The emulator's well-known account name.
 const EMULATOR_ACCOUNT: &str = "devstoreaccount1";
-/// The public key of the emulator.
+/// The emulator's well-known account key.
 const EMULATOR_KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 /// The default endpoint of the emulator.
 const EMULATOR: &str = "http://127.0.0.1:10000/devstoreaccount1";
 /// The maximum length of a prefix. A blob name has at most 1024 characters.
 const MAX_PREFIX_LENGTH: usize = 200;
 
-/// A container of Azure Blob Storage, access to it, and options for its locks.
+/// Configures the Azure backend: the container, the credential and the lock settings.
 ///
 /// ```
 /// use pilotman_azure::AzureBlob;
@@ -52,9 +52,9 @@ pub struct AzureBlob {
 pub(crate) enum BlobLocation {
     /// A container of an endpoint. This crate creates the clients.
     Endpoint { endpoint: Url, account: String, container: String },
-    /// A client that the program supplies.
+    /// A caller-supplied container client.
     Container(Arc<BlobContainerClient>),
-    /// A client for one blob, which the program supplies.
+    /// A caller-supplied single-blob client.
     Blob(Arc<BlobClient>),
 }
 
@@ -65,10 +65,10 @@ fn constant<T: Clone + Send + Sync + 'static>(secret: T) -> Source<T> {
     Arc::new(move || Ok(secret.clone()))
 }
 
-/// The credential of requests.
+/// How requests are authorized.
 #[derive(Clone)]
 pub(crate) enum Access {
-    /// None, or that of the client that the program supplies.
+    /// No credential is set. A caller-supplied client brings its own.
     None,
     Key(Source<Secret>),
     Sas(Source<Sas>),
@@ -127,7 +127,7 @@ impl AzureBlob {
         };
         check_container(container)?;
         let place = BlobLocation::Endpoint { endpoint: url, account, container: container.to_owned() };
-        Ok(Self { access: sas.map_or(Access::None, |sas| Access::Sas(constant(sas))), ..Self::at(place) })
+        Ok(Self { access: sas.map_or(Access::None, |sas| Access::Sas(constant(sas))), ..Self::with_location(place) })
     }
 
     /// Uses a container with a connection string from the portal:
@@ -179,19 +179,19 @@ impl AzureBlob {
     }
 
     /// Uses an existing client, with its own credential, transport and retries. By default, the SDK retries for up to a
-    /// minute, but this crate ends each request after the time limit of an operation: 2 s, or a sixth of the lease if
+    /// minute, but this crate cancels each request after the operation timeout: 2 s, or a sixth of the lease if
     /// that is less.
     pub fn container_client(client: BlobContainerClient) -> Self {
-        Self::at(BlobLocation::Container(Arc::new(client)))
+        Self::with_location(BlobLocation::Container(Arc::new(client)))
     }
 
-    /// Uses an existing client for one blob. The only lock has the name of the blob. The blob can have any type. If it
-    /// doesn't exist, it is created as an empty block blob.
+    /// Uses an existing client for one blob. It provides a single lock, named after the blob. The blob can have any
+    /// type. If it doesn't exist, it is created as an empty block blob.
     pub fn blob_client(client: BlobClient) -> Self {
-        Self { names: NameRule::Exact, ..Self::at(BlobLocation::Blob(Arc::new(client))) }
+        Self { names: NameRule::Exact, ..Self::with_location(BlobLocation::Blob(Arc::new(client))) }
     }
 
-    fn at(place: BlobLocation) -> Self {
+    fn with_location(place: BlobLocation) -> Self {
         Self {
             place,
             access: Access::None,
@@ -242,23 +242,22 @@ impl AzureBlob {
         Ok(self)
     }
 
-    /// Adds a shared access signature that may change, because each one expires. `source` is called for each request,
-    /// and must not block for long.
+    /// Adds a shared access signature that can be rotated before it expires. `source` is called for each request, and
+    /// must not block for long.
     pub fn sas_from(mut self, source: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
         self.access = Access::Sas(Arc::new(move || Sas::parse(&source()?)));
         self
     }
 
-    /// Uses tokens of Entra ID from this credential, which can be one of [`azure_identity`] or your own. Requires TLS.
+    /// Uses Entra ID tokens from this credential, which can come from [`azure_identity`] or be your own. Requires TLS.
     pub fn credential(mut self, credential: Arc<dyn TokenCredential>) -> Self {
         self.access = Access::Identity(credential);
         self
     }
 
-    /// Uses tokens of Entra ID with a credential from the environment. The first of these that is available is used:
-    /// the workload identity of Kubernetes (`AZURE_FEDERATED_TOKEN_FILE`); a client secret (`AZURE_TENANT_ID`,
-    /// `AZURE_CLIENT_ID`, `AZURE_CLIENT_SECRET`); the managed identity of this machine (that of `AZURE_CLIENT_ID` if it
-    /// is set); the login of the developer tools.
+    /// Uses Entra ID with the first credential available in the environment: a Kubernetes workload identity
+    /// (`AZURE_FEDERATED_TOKEN_FILE`); a client secret (`AZURE_TENANT_ID`, `AZURE_CLIENT_ID`, `AZURE_CLIENT_SECRET`);
+    /// this machine's managed identity (selected by `AZURE_CLIENT_ID`, if set); the developer tools login.
     ///
     /// # Errors
     ///
@@ -282,11 +281,11 @@ impl AzureBlob {
     pub fn prefix(mut self, prefix: impl Into<String>) -> Result<Self> {
         let prefix = prefix.into();
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
-        let is_dots = |part: &str| part.ends_with('.');
+        let ends_with_dot = |part: &str| part.ends_with('.');
         if prefix.len() > MAX_PREFIX_LENGTH
             || prefix.starts_with('/')
             || !prefix.chars().all(is_plain)
-            || prefix.split('/').any(is_dots)
+            || prefix.split('/').any(ends_with_dot)
             || prefix.contains("//")
         {
             return Err(bad("the prefix of blob names is invalid")
@@ -296,7 +295,7 @@ impl AzureBlob {
         Ok(self)
     }
 
-    /// Sets the lease of locks whose options set none: 15 s to 60 s, rounded up to whole seconds by the server.
+    /// Sets the default lease duration: 15 s to 60 s, rounded up to whole seconds by the server.
     /// Default: 30 s.
     ///
     /// # Errors
@@ -311,9 +310,8 @@ impl AzureBlob {
         Ok(self)
     }
 
-    /// Gives locks whose options set no lease one that never ends. Then only
-    /// [`force_release`](pilotman_core::Locks::force_release) frees the lock of a dead process, and a loss is noticed
-    /// only while [`lost`](pilotman_core::Guard::lost) is awaited.
+    /// Makes the default lease infinite. Then only [`force_release`](pilotman_core::Locks::force_release) frees the
+    /// lock of a dead process, and a loss is noticed only while [`lost`](pilotman_core::Guard::lost) is awaited.
     pub fn infinite_lease(mut self) -> Self {
         self.lease = None;
         self
@@ -333,22 +331,22 @@ impl AzureBlob {
         self
     }
 
-    /// Sets the time limit for connecting and for the preparation before the first lock: creating the container and
-    /// getting a token of Entra ID. Default: 5 s.
+    /// Sets the timeout for connecting and for the initial setup: creating the container and fetching an Entra ID
+    /// token. Default: 5 s.
     pub fn connect_timeout(mut self, limit: Duration) -> Self {
         self.connect_timeout = limit;
         self
     }
 
-    /// Sets certificate authorities in PEM, instead of those of the system. A service whose own certificate is among
-    /// them is accepted under any name.
+    /// Trusts these PEM certificates instead of the system CAs. If the service's own certificate is among them, it is
+    /// accepted for any host name.
     pub fn ca(self, pem: impl AsRef<[u8]>) -> Self {
         let pem = pem.as_ref().to_vec();
         self.ca_from(move || Ok(pem.clone()))
     }
 
-    /// Calls `source` for the certificate authorities in PEM, when the backend is created and for each new connection.
-    /// If a later call fails, the last authorities stay in use. The function must not block for long.
+    /// Loads the PEM CA certificates from `source`, when the backend is created and for each new connection. If a later
+    /// call fails, the previous certificates stay in use. `source` must not block for long.
     pub fn ca_from(mut self, source: impl Fn() -> Result<Vec<u8>> + Send + Sync + 'static) -> Self {
         self.ca = Some(Arc::new(source));
         self
@@ -365,12 +363,12 @@ fn read_key(key: &str) -> Result<Secret> {
 /// Checks the name of a container before anything is sent.
 fn check_container(name: &str) -> Result<()> {
     let plain = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
-    let fits = (3..=63).contains(&name.len())
+    let is_valid = (3..=63).contains(&name.len())
         && name.bytes().all(plain)
         && !name.starts_with('-')
         && !name.ends_with('-')
         && !name.contains("--");
-    match fits || name == "$root" {
+    match is_valid || name == "$root" {
         true => Ok(()),
         false => Err(bad("the name of the container is invalid")
             .with_advice("use 3 to 63 lower-case letters, digits and single dashes, as in azblob://locks")),
@@ -402,13 +400,13 @@ impl fmt::Debug for AzureBlob {
 impl fmt::Debug for BlobLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The query of a client's URL may contain a SAS.
-        let shown = |url: &Url| format!("{}{}", url.origin().ascii_serialization(), url.path());
+        let printable = |url: &Url| format!("{}{}", url.origin().ascii_serialization(), url.path());
         match self {
             Self::Endpoint { endpoint, account, container } => {
-                write!(f, "{} {account} {container}", shown(endpoint))
+                write!(f, "{} {account} {container}", printable(endpoint))
             }
-            Self::Container(client) => f.write_str(&shown(client.url())),
-            Self::Blob(client) => f.write_str(&shown(client.url())),
+            Self::Container(client) => f.write_str(&printable(client.url())),
+            Self::Blob(client) => f.write_str(&printable(client.url())),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Records of elections and jobs. Each one is in the metadata of an empty blob beside that of the lock.
+//! Stores election and job records. Each lives in the metadata of an empty blob next to the lock's blob.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use crate::blob::{Blob, Metadata, Properties};
 use crate::failure;
 use crate::retry::retry;
 
-/// The name of the metadata. It must differ from those of a lock.
+/// The metadata key of a record. It must differ from the keys that identify a lock.
 const RECORD: &str = "record";
-/// How often to retry when others change the record.
+/// The maximum number of tries when other writers change the record.
 const MAX_TRIES: usize = 20;
 
-/// A record: three numbers, and the text as hexadecimal digits, because headers are ASCII. `since` is 0 in the first
-/// record of a holder, which is as old as the last change of its blob.
+/// A record, stored as three numbers and the hex-encoded value (headers must be ASCII). A holder's first record stores
+/// `since` as 0, which stands for the blob's modification time.
 struct Content {
     version: RecordVersion,
     since: u64,
@@ -50,7 +50,7 @@ impl AzureBackend {
             Error::unsupported("a client for one blob can't store records")
                 .with_advice("use a client for the container")
         };
-        self.store.blob_itself(format!("{}.pm-{}", lock.name, key.kind.as_str())).ok_or_else(unsupported)
+        self.store.blob_by_raw_name(format!("{}.pm-{}", lock.name, key.kind.as_str())).ok_or_else(unsupported)
     }
 
     async fn read_properties(&self, blob: &Blob) -> Result<Option<Properties>> {

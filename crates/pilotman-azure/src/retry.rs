@@ -1,5 +1,5 @@
-//! Retries requests when the service is busy or the connection fails. The retries of the SDK are disabled: they don't
-//! know the length of the lease, nor that a second response may reflect the first try.
+//! Retries requests when the service is busy or the connection fails. The SDK's retries are disabled: they ignore the
+//! lease duration, and the possibility that a failed try took effect.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ where
     loop {
         match (request().await, environment) {
             (Err(error), Some(environment)) if tries < MAX_TRIES && failure::is_transient(&error) => {
-                is_uncertain |= failure::may_be_done(&error);
+                is_uncertain |= failure::may_have_taken_effect(&error);
                 let jitter = Duration::from_nanos(environment.random.next() % (2 * pause).as_nanos() as u64);
                 Sleep::new(environment.clock.clone(), pause + jitter).await;
                 (tries, pause) = (tries + 1, pause * 3);

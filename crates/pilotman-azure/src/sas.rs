@@ -1,4 +1,4 @@
-//! Shared access signatures, and the permissions that they show.
+//! Parses shared access signatures and adds them to requests.
 
 use std::sync::Arc;
 
@@ -21,9 +21,9 @@ impl Sas {
     /// Parses a signature, with or without its question mark.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let query = text.trim().trim_start_matches('?').to_owned();
-        let read = Self { query };
-        match read.value("sig").is_some_and(|signature| !signature.is_empty()) && read.value("sv").is_some() {
-            true => Ok(read),
+        let parsed = Self { query };
+        match parsed.value("sig").is_some_and(|signature| !signature.is_empty()) && parsed.value("sv").is_some() {
+            true => Ok(parsed),
             false => Err(Error::misconfigured("the shared access signature is invalid").with_advice(
                 "write it as sv=…&sp=rwdl&se=…&sr=c&sig=…; a stored access policy can replace some of the parts",
             )),
@@ -43,18 +43,18 @@ impl Sas {
         url.query_pairs().find(|(given, _)| given == name).map(|(_, value)| value.into_owned())
     }
 
-    /// Returns its expiry. `None`: a policy sets it.
+    /// Returns the expiry time, or `None` if a stored access policy sets it.
     pub(crate) fn expires(&self) -> Option<OffsetDateTime> {
-        time(&self.value("se")?)
+        parse_time(&self.value("se")?)
     }
 
-    /// Returns its start.
+    /// Returns when the signature becomes valid.
     pub(crate) fn starts(&self) -> Option<OffsetDateTime> {
-        time(&self.value("st")?)
+        parse_time(&self.value("st")?)
     }
 
     /// Returns which of these permissions are missing, or `None` if a policy sets them.
-    pub(crate) fn lacks(&self, needed: &str) -> Option<String> {
+    pub(crate) fn missing_permissions(&self, needed: &str) -> Option<String> {
         let rights = self.value("sp")?;
         Some(needed.chars().filter(|right| !rights.contains(*right)).collect())
     }
@@ -74,7 +74,7 @@ impl std::fmt::Debug for Signer {
     }
 }
 
-// The trait has these lifetimes.
+// The signature must elide the same lifetimes as the trait.
 #[allow(elided_lifetimes_in_paths)]
 #[async_trait]
 impl Policy for Signer {
@@ -84,8 +84,8 @@ impl Policy for Signer {
     }
 }
 
-/// Parses a time of a signature: a date, optionally with hours, minutes and seconds.
-fn time(text: &str) -> Option<OffsetDateTime> {
+/// Parses a SAS timestamp: a date, optionally with hours, minutes and seconds.
+fn parse_time(text: &str) -> Option<OffsetDateTime> {
     let full = match text.len() {
         10 => format!("{text}T00:00:00Z"),
         17 if text.ends_with('Z') => format!("{}:00Z", text.trim_end_matches('Z')),
@@ -104,14 +104,14 @@ mod tests {
     fn expiry_and_permissions_are_parsed() {
         let sas =
             Sas::parse("?sv=2021-08-06&st=2026-01-01&se=2030-01-02T03%3A04%3A05Z&sr=c&sp=rwl&sig=a%2Bb%3D").unwrap();
-        assert_eq!(sas.lacks("rwdl").as_deref(), Some("d"));
+        assert_eq!(sas.missing_permissions("rwdl").as_deref(), Some("d"));
         assert_eq!(sas.expires().unwrap().unix_timestamp(), 1_893_553_445);
         assert_eq!(sas.starts().unwrap().unix_timestamp(), 1_767_225_600);
         assert!(!sas.is_for_one_blob());
         let sas = Sas::parse("sv=1&si=policy&sr=b&sig=x").unwrap();
-        assert_eq!((sas.lacks("rw"), sas.expires()), (None, None));
+        assert_eq!((sas.missing_permissions("rw"), sas.expires()), (None, None));
         assert!(sas.is_for_one_blob());
-        assert!(time("2030-01-02T03:04Z").is_some());
+        assert!(parse_time("2030-01-02T03:04Z").is_some());
     }
 
     #[test]
@@ -128,7 +128,7 @@ mod tests {
         #[test]
         fn no_input_panics(text in "\\PC{0,60}") {
             if let Ok(sas) = Sas::parse(&format!("sv=1&sig=x&{text}")) {
-                let _ = (sas.expires(), sas.starts(), sas.lacks("rwdl"), sas.is_for_one_blob());
+                let _ = (sas.expires(), sas.starts(), sas.missing_permissions("rwdl"), sas.is_for_one_blob());
                 sas.sign(&mut Url::parse("https://h/").unwrap());
             }
             prop_assert!(Sas::parse(&text.replace("sig=", "")).is_err());

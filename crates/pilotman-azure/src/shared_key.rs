@@ -31,7 +31,7 @@ impl std::fmt::Debug for SharedKey {
     }
 }
 
-// The trait has these lifetimes.
+// The signature must elide the same lifetimes as the trait.
 #[allow(elided_lifetimes_in_paths)]
 #[async_trait]
 impl Policy for SharedKey {

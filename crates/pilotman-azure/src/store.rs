@@ -1,4 +1,4 @@
-//! The clients of the container, and the preparation before the first attempt.
+//! SDK clients for the container, and the setup that runs before the first attempt.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -27,8 +27,7 @@ use crate::{failure, http};
 
 /// The number of blobs whose properties are cached.
 const MAX_CACHED: usize = 1000;
-/// How long after a denied deletion no other is tried. An administrator may grant the permission while the program
-/// runs.
+/// How long to suspend deletions after one is denied. An administrator may grant the permission while the program runs.
 const DELETE_RETRY_PAUSE: Duration = Duration::from_secs(5 * 60);
 
 /// The clients and shared state of one container.
@@ -37,23 +36,23 @@ pub(crate) struct Store {
     pub(crate) naming: Naming,
     container: Clients,
     environment: OnceLock<Environment>,
-    /// The cache of tokens of Entra ID, if requests use them.
+    /// The Entra ID token cache, if Entra ID is used.
     bearer: Option<Arc<Bearer>>,
-    /// Whether the preparation is done.
+    /// Whether the initial setup is done.
     is_ready: AtomicBool,
     /// When to try deletions again, after one was denied.
     no_deletes_until: Mutex<Option<Time>>,
     cached_properties: Mutex<HashMap<String, Properties>>,
 }
 
-/// The clients of the SDK.
+/// The SDK clients.
 enum Clients {
-    /// A container. The service is known if this crate created the clients.
+    /// A container client. `service` is `Some` only if this crate created the clients.
     Container {
         container: Arc<BlobContainerClient>,
         service: Option<BlobServiceClient>,
     },
-    One {
+    SingleBlob {
         blob: Arc<BlobClient>,
         name: String,
     },
@@ -75,7 +74,7 @@ impl Store {
             place => {
                 if !matches!(options.access, Access::None) || options.ca.is_some() {
                     return Err(Error::misconfigured(
-                        "a client that the program supplies has its own credentials and certificates",
+                        "credentials and CA certificates can't be combined with a caller-supplied client",
                     ));
                 }
                 use_clients(place, &options)?
@@ -125,26 +124,26 @@ impl Store {
                 let name = self.naming.blob(name)?;
                 Ok(Blob::new(Arc::new(container.blob_client(&name)), name))
             }
-            Clients::One { blob, name: only } if name == only => Ok(Blob::new(blob.clone(), only.clone())),
-            Clients::One { name: only, .. } => {
-                Err(Error::invalid_name(format!("the only lock of this blob is called '{}'", failure::shown(only)))
-                    .with_advice("use a client for the container for locks with other names"))
+            Clients::SingleBlob { blob, name: only } if name == only => Ok(Blob::new(blob.clone(), only.clone())),
+            Clients::SingleBlob { name: only, .. } => {
+                Err(Error::invalid_name(format!("the only lock of this blob is called '{}'", failure::printable(only)))
+                    .with_advice("use a container client to lock other names"))
             }
         }
     }
 
     /// Returns the blob with this name in the container. `None` if the client is for one blob.
-    pub(crate) fn blob_itself(&self, name: String) -> Option<Blob> {
+    pub(crate) fn blob_by_raw_name(&self, name: String) -> Option<Blob> {
         match &self.container {
             Clients::Container { container, .. } => Some(Blob::new(Arc::new(container.blob_client(&name)), name)),
-            Clients::One { .. } => None,
+            Clients::SingleBlob { .. } => None,
         }
     }
 
-    /// Returns the blob name of a client for one blob.
-    pub(crate) fn only_blob(&self) -> Option<&str> {
+    /// Returns the blob name if this is a single-blob client.
+    pub(crate) fn single_blob_name(&self) -> Option<&str> {
         match &self.container {
-            Clients::One { name, .. } => Some(name),
+            Clients::SingleBlob { name, .. } => Some(name),
             Clients::Container { .. } => None,
         }
     }
@@ -152,14 +151,14 @@ impl Store {
     pub(crate) fn container(&self) -> Option<&BlobContainerClient> {
         match &self.container {
             Clients::Container { container, .. } => Some(container),
-            Clients::One { .. } => None,
+            Clients::SingleBlob { .. } => None,
         }
     }
 
     pub(crate) fn service(&self) -> Option<&BlobServiceClient> {
         match &self.container {
             Clients::Container { service, .. } => service.as_ref(),
-            Clients::One { .. } => None,
+            Clients::SingleBlob { .. } => None,
         }
     }
 
@@ -189,13 +188,13 @@ impl Store {
         }
     }
 
-    /// Returns the error for the caller of a failed request.
+    /// Converts a request failure to an error, and invalidates a rejected token or a deleted container.
     pub(crate) fn failed(&self, what: &str, error: &SdkError) -> Error {
         if let (Some(bearer), Some(401)) = (&self.bearer, failure::service_error(error).map(|response| response.status))
         {
             bearer.reject_token();
         }
-        if failure::is(error, &["ContainerNotFound"]) && self.options.create_container {
+        if failure::has_code(error, &["ContainerNotFound"]) && self.options.create_container {
             // The container was deleted. The next attempt creates it again.
             self.is_ready.store(false, Ordering::Release);
             return Error::unavailable(format!("{what}: the container was deleted")).no_effect(true);
@@ -203,8 +202,8 @@ impl Store {
         failure::error(what, error)
     }
 
-    /// Returns the error of a failed release. It is retryable even if the service denied the request: until the lease
-    /// ends, an administrator may renew the secret or grant the permission, and until then nobody else gets the lock.
+    /// Converts a release failure to an error. Even a denied release is retryable: the lock stays blocked until the
+    /// lease expires, and an administrator may renew the secret or grant the permission before then.
     pub(crate) fn release_failed(&self, what: &str, error: &SdkError) -> Error {
         let failed = self.failed(what, error);
         match failure::is_refusal(error) {
@@ -219,7 +218,7 @@ impl Store {
     }
 
     /// Caches the properties of a permanent blob.
-    pub(crate) fn remember(&self, name: &str, properties: &Properties) {
+    pub(crate) fn cache_properties(&self, name: &str, properties: &Properties) {
         let mut cached_properties = self.cached();
         if properties.is_disposable() {
             cached_properties.remove(name);
@@ -235,7 +234,8 @@ impl Store {
         self.cached_properties.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether attempts can start. Getting a token of Entra ID can take longer than an operation may.
+    /// Returns whether attempts can start. They need a cached Entra ID token, if one is used, because fetching it can
+    /// exceed the operation timeout.
     pub(crate) fn is_ready(&self) -> bool {
         self.is_ready.load(Ordering::Acquire) && self.bearer.as_ref().is_none_or(|bearer| bearer.has_token())
     }
@@ -264,7 +264,7 @@ impl Store {
         }
         match require_service(container.create(None).await) {
             Ok(_) => Ok(()),
-            Err(error) if failure::is(&error, &["ContainerAlreadyExists"]) => Ok(()),
+            Err(error) if failure::has_code(&error, &["ContainerAlreadyExists"]) => Ok(()),
             // Without the permission to create a container, an existing one may still be usable.
             Err(error) if failure::service_error(&error).is_some_and(|response| response.status == 403) => {
                 match require_service(container.get_properties(None).await) {
@@ -299,14 +299,14 @@ pub(crate) async fn within<T>(
     pilotman_core::backend::within(&environment.clock, limit, work).await
 }
 
-/// Limits operations that the engine doesn't limit, such as inspecting locks.
+/// Adds a timeout to operations that get none from the engine, such as inspecting locks.
 pub(crate) async fn with_limit<T>(store: &Store, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
     within(store.environment(), limit, work)
         .await
         .unwrap_or_else(|| Err(Error::unavailable(format!("the service did not respond within {limit:?}"))))
 }
 
-/// Creates the clients.
+/// Creates the SDK clients, and returns them with the container URL.
 fn create_clients(
     options: &AzureBlob,
     bearer: Option<Arc<Bearer>>,
@@ -331,7 +331,7 @@ fn create_clients(
         Access::Sas(sas) => client_options.per_try_policies.push(Arc::new(Signer(sas.clone()))),
         Access::Identity(_) if endpoint.scheme() != "https" => {
             return Err(
-                Error::misconfigured("tokens of Entra ID require TLS").with_advice("use an endpoint with https://")
+                Error::misconfigured("Entra ID tokens require TLS").with_advice("use an endpoint with https://")
             );
         }
         Access::Identity(_) => credential = bearer.map(|bearer| bearer as Arc<dyn TokenCredential>),
@@ -350,7 +350,7 @@ fn create_clients(
     Ok((Clients::Container { container: Arc::new(container), service: Some(service) }, plain))
 }
 
-/// Uses clients that the program supplies.
+/// Wraps a caller-supplied client, and returns it with its URL.
 fn use_clients(place: &BlobLocation, options: &AzureBlob) -> Result<(Clients, String)> {
     match place {
         BlobLocation::Container(client) => {
@@ -366,7 +366,7 @@ fn use_clients(place: &BlobLocation, options: &AzureBlob) -> Result<(Clients, St
             let url = client.url();
             let name =
                 blob_name(url).ok_or_else(|| Error::misconfigured("the URL of the client contains no blob name"))?;
-            Ok((Clients::One { blob: client.clone(), name }, url.to_string()))
+            Ok((Clients::SingleBlob { blob: client.clone(), name }, url.to_string()))
         }
         BlobLocation::Endpoint { .. } => Err(Error::misconfigured("the program supplies no client")),
     }

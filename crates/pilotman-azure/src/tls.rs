@@ -1,4 +1,4 @@
-//! Checks the certificate of the service. The user's authorities are read again for each connection.
+//! Verifies the service's certificate. User-supplied CA certificates are reloaded for each connection.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,7 +15,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 
 use crate::options::Source;
 
-/// Returns the TLS settings for this endpoint. Without `ca`, they trust the authorities of the system.
+/// Returns the TLS settings for this endpoint. Without `ca`, the system CAs are trusted.
 pub(crate) fn config(endpoint: &Url, ca: Option<Source<Vec<u8>>>) -> Result<ClientConfig> {
     let provider = CryptoProvider::get_default()
         .cloned()
@@ -35,7 +35,7 @@ pub(crate) fn config(endpoint: &Url, ca: Option<Source<Vec<u8>>>) -> Result<Clie
             return Ok(config);
         }
         ("https", None) => roots(rustls_native_certs::load_native_certs().certs)?,
-        // Reading the certificates of the system takes a while, so skip it without TLS.
+        // Loading the system certificates is slow, so skip it for plain HTTP.
         _ => RootCertStore::empty(),
     };
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
@@ -54,7 +54,7 @@ fn roots(certificates: Vec<CertificateDer<'static>>) -> Result<RootCertStore> {
 
 struct Authorities {
     roots: RootCertStore,
-    /// The same certificates. Each is also accepted as the service's own.
+    /// The same certificates as `roots`, each also accepted as a pinned server certificate.
     pins: Vec<CertificateDer<'static>>,
 }
 

@@ -1,4 +1,4 @@
-//! Fencing tokens: a counter in the metadata of the blob, written under the lease.
+//! Issues fencing tokens from a counter in the blob's metadata, which is written under the lease.
 
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
 
@@ -8,7 +8,7 @@ use crate::hold::BlobLease;
 use crate::retry::{RetryResult, retry};
 use crate::store::Store;
 
-/// How often to retry when the holder writes the blob under the same lease.
+/// The maximum number of tries when the holder concurrently writes the blob under the same lease.
 const MAX_TRIES: u32 = 3;
 
 /// Returns the next token of a held lease. Takes one request, or two if the properties of the blob are unknown.
@@ -29,12 +29,12 @@ pub(crate) async fn next(store: &Store, blob: &Blob, id: &str, lease: &BlobLease
         match answer {
             Ok(etag) => {
                 let properties = Properties { etag, ..properties };
-                store.remember(&blob.name, &properties);
+                store.cache_properties(&blob.name, &properties);
                 *lease.properties() = Some(properties);
                 return Ok(token);
             }
             Err(error) if failure::is_lease_lost(&error) => return Err(Error::lost(LossReason::Gone)),
-            // Changed by an earlier try, or by the holder. A token that no holder got is skipped.
+            // An earlier try or the holder changed the blob. Retrying may skip a token that was never issued.
             Err(error) if failure::is_changed(&error) => {
                 tracing::trace!(is_uncertain, "the blob was changed under the lease")
             }
@@ -52,7 +52,7 @@ async fn properties(store: &Store, blob: &Blob) -> Result<Properties> {
     }
 }
 
-/// Returns the token after the value of the counter.
+/// Returns the counter plus one.
 fn next_value(properties: &Properties) -> Result<u64> {
     let Some(text) = properties.value(TOKEN) else { return Ok(1) };
     let last: Option<u64> = text.parse().ok();
@@ -71,18 +71,18 @@ pub(crate) fn last(properties: &Properties) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn with(value: &str) -> Properties {
+    fn with_counter(value: &str) -> Properties {
         Properties { metadata: [("PILOTMAN_token".to_owned(), value.to_owned())].into(), ..Properties::default() }
     }
 
     #[test]
     fn tokens_increase_by_one() {
         assert_eq!(next_value(&Properties::default()).unwrap(), 1);
-        assert_eq!(next_value(&with("41")).unwrap(), 42);
-        assert_eq!(last(&with("41")), Some(41));
-        assert_eq!((last(&with("0")), last(&Properties::default())), (None, None));
+        assert_eq!(next_value(&with_counter("41")).unwrap(), 42);
+        assert_eq!(last(&with_counter("41")), Some(41));
+        assert_eq!((last(&with_counter("0")), last(&Properties::default())), (None, None));
         for bad in ["", "x", "-1", &u64::MAX.to_string(), "1 2"] {
-            assert_eq!(next_value(&with(bad)).unwrap_err().kind(), ErrorKind::Misconfigured, "{bad}");
+            assert_eq!(next_value(&with_counter(bad)).unwrap_err().kind(), ErrorKind::Misconfigured, "{bad}");
         }
     }
 }

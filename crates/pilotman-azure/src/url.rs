@@ -1,4 +1,4 @@
-//! The URLs of Azure Blob Storage.
+//! Parses `azblob://` URLs.
 
 use std::sync::Arc;
 
@@ -59,7 +59,7 @@ impl AzureBlob {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL, an unknown option, or an option of the locks such as `lease`.
+    /// `Misconfigured` for an invalid URL, an unknown option, or a lock option such as `lease`.
     pub fn from_url(url: &str) -> Result<Self> {
         URL_FORMAT.read(url, read)
     }

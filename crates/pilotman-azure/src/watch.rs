@@ -1,4 +1,4 @@
-//! Watches holds whose lease never ends. They are not renewed, so nothing else would notice their loss.
+//! Watches holds with an infinite lease. They are not renewed, so nothing else would notice their loss.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

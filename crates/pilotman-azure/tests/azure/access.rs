@@ -1,4 +1,4 @@
-//! Credentials, and the findings of the doctor.
+//! Tests credentials and `doctor` findings.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,7 +17,7 @@ use pilotman_core::{ErrorKind, HoldState, Release};
 use pilotman_testkit::findings::assert_all_made;
 use pilotman_testkit::servers::azurite::{ACCOUNT, Azurite, KEY, Mode};
 
-use crate::common::{azurite, keyed, locks_of, new_container, options, signed, unique};
+use crate::common::{azurite, key_options, locks_with, new_container, options, sas_options, unique};
 use crate::shared::account_sas;
 
 #[tokio::test]
@@ -28,7 +28,7 @@ async fn connection_string_with_key_or_sas_works() {
     let keyed =
         format!("DefaultEndpointsProtocol=http;AccountName={ACCOUNT};AccountKey={KEY};BlobEndpoint={endpoint};");
     for text in [keyed, format!("BlobEndpoint={endpoint};SharedAccessSignature={sas}")] {
-        let locks = locks_of(AzureBlob::connection_string(&text, &name).unwrap());
+        let locks = locks_with(AzureBlob::connection_string(&text, &name).unwrap());
         locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
     }
 }
@@ -38,33 +38,33 @@ async fn endpoint_with_sas_works() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "brings").await;
     let sas = account_sas("rwdl", Duration::from_secs(3600));
-    let locks = locks_of(AzureBlob::endpoint(&format!("{endpoint}?{sas}"), &name).unwrap());
+    let locks = locks_with(AzureBlob::endpoint(&format!("{endpoint}?{sas}"), &name).unwrap());
     locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
 }
 
-/// Signatures expire, and a program may replace the one in its file.
+/// SAS tokens expire, so a program may rotate the token in its SAS file.
 #[tokio::test]
 async fn signature_can_change_during_a_hold() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "changed").await;
-    let given = Arc::new(Mutex::new(account_sas("rwdl", Duration::from_secs(3600))));
-    let source = given.clone();
+    let current_sas = Arc::new(Mutex::new(account_sas("rwdl", Duration::from_secs(3600))));
+    let source = current_sas.clone();
     let azure = AzureBlob::endpoint(&endpoint, &name).unwrap();
-    let locks = locks_of(azure.sas_from(move || Ok(source.lock().unwrap().clone())));
+    let locks = locks_with(azure.sas_from(move || Ok(source.lock().unwrap().clone())));
     let guard = locks.mutex("a").acquire().await.unwrap();
-    *given.lock().unwrap() = "sv=1&sig=refused".to_owned();
+    *current_sas.lock().unwrap() = "sv=1&sig=refused".to_owned();
     assert!(locks.mutex("b").try_acquire().await.is_err());
-    *given.lock().unwrap() = account_sas("rwdl", Duration::from_secs(7200));
+    *current_sas.lock().unwrap() = account_sas("rwdl", Duration::from_secs(7200));
     locks.mutex("b").acquire().await.unwrap().release().await.unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
-/// Returns an unsigned token with the claims of Entra ID.
+/// A credential that returns an unsigned token with Entra ID claims.
 #[derive(Debug)]
-struct Unsigned;
+struct UnsignedCredential;
 
 #[async_trait::async_trait]
-impl TokenCredential for Unsigned {
+impl TokenCredential for UnsignedCredential {
     async fn get_token(&self, scopes: &[&str], _options: Option<TokenRequestOptions<'_>>) -> Result<AccessToken> {
         assert_eq!(scopes, ["https://storage.azure.com/.default"]);
         let now = OffsetDateTime::now_utc().unix_timestamp();
@@ -85,29 +85,29 @@ impl TokenCredential for Unsigned {
 async fn entra_tokens_work_over_tls() {
     let server = Azurite::start(Mode::Tokens).unwrap();
     let ca = std::fs::read(server.certificates().unwrap().ca).unwrap();
-    let azure = || AzureBlob::endpoint(&server.endpoint(), "locks").unwrap().credential(Arc::new(Unsigned));
-    let locks = locks_of(azure().ca(&ca).create_container(true));
+    let azure = || AzureBlob::endpoint(&server.endpoint(), "locks").unwrap().credential(Arc::new(UnsignedCredential));
+    let locks = locks_with(azure().ca(&ca).create_container(true));
     let guard = locks.mutex("a").acquire().await.unwrap();
     assert!(locks.mutex("a").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
 
-    // An existing container also works: the token is requested first.
-    locks_of(azure().ca(&ca)).mutex("a").acquire().await.unwrap().release().await.unwrap();
+    // Without `create_container`, the token is still fetched before the first attempt.
+    locks_with(azure().ca(&ca)).mutex("a").acquire().await.unwrap().release().await.unwrap();
 
-    let error = locks_of(azure().connect_timeout(Duration::from_secs(5))).mutex("a").acquire().await.unwrap_err();
+    let error = locks_with(azure().connect_timeout(Duration::from_secs(5))).mutex("a").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("certificate") && error.to_string().contains("ca-file"), "{error}");
 }
 
 #[tokio::test]
-async fn authorities_are_read_for_each_connection_and_can_be_a_pin() {
+async fn ca_is_reloaded_per_connection_and_can_pin_server_cert() {
     let server = Azurite::start(Mode::Tokens).unwrap();
     let files = server.certificates().unwrap();
     for trusted in [&files.ca, &files.server] {
         let file = Arc::new(Mutex::new(files.client.clone()));
         let source = file.clone();
-        let azure = AzureBlob::endpoint(&server.endpoint(), "locks").unwrap().credential(Arc::new(Unsigned));
-        let locks = locks_of(
+        let azure = AzureBlob::endpoint(&server.endpoint(), "locks").unwrap().credential(Arc::new(UnsignedCredential));
+        let locks = locks_with(
             azure.create_container(true).ca_from(move || Ok(std::fs::read(&*source.lock().unwrap()).unwrap())),
         );
         let error = locks.mutex("a").acquire().await.unwrap_err();
@@ -119,31 +119,31 @@ async fn authorities_are_read_for_each_connection_and_can_be_a_pin() {
 
 /// Returns one token that is valid for less than five minutes, and hangs on every later call.
 #[derive(Debug, Default)]
-struct Once(AtomicUsize);
+struct OneShotCredential(AtomicUsize);
 
 #[async_trait::async_trait]
-impl TokenCredential for Once {
+impl TokenCredential for OneShotCredential {
     async fn get_token(&self, scopes: &[&str], options: Option<TokenRequestOptions<'_>>) -> Result<AccessToken> {
         if self.0.fetch_add(1, Ordering::SeqCst) > 0 {
             std::future::pending::<()>().await;
         }
-        let mut token = Unsigned.get_token(scopes, options).await?;
+        let mut token = UnsignedCredential.get_token(scopes, options).await?;
         token.expires_on = OffsetDateTime::now_utc() + Duration::from_secs(240);
         Ok(token)
     }
 }
 
 #[tokio::test]
-#[ignore = "long: a lease passes, with several renewals"]
+#[ignore = "long: runs for a full lease and several renewals"]
 async fn slow_token_refresh_loses_no_hold() {
     let server = Azurite::start(Mode::Tokens).unwrap();
     let ca = std::fs::read(server.certificates().unwrap().ca).unwrap();
-    let credential = Arc::new(Once::default());
+    let credential = Arc::new(OneShotCredential::default());
     let azure = AzureBlob::endpoint(&server.endpoint(), "locks").unwrap().credential(credential.clone()).ca(&ca);
-    let locks = locks_of(azure.create_container(true).lease(AzureBackend::SHORTEST_LEASE).unwrap());
+    let locks = locks_with(azure.create_container(true).lease(AzureBackend::SHORTEST_LEASE).unwrap());
     let guard = locks.mutex("a").acquire().await.unwrap();
     let start = Instant::now();
-    // Longer than the lease, with a token that is due for a refresh all the time.
+    // Hold the lock for longer than the lease, while the token is constantly due for a refresh.
     while start.elapsed() < AzureBackend::SHORTEST_LEASE + Duration::from_secs(3) {
         assert_ne!(guard.state(), HoldState::Lost, "after {:?}", start.elapsed());
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -158,7 +158,7 @@ async fn slow_token_refresh_loses_no_hold() {
 async fn existing_container_works_without_permission_to_create() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "there").await;
-    let locks = locks_of(signed(&endpoint, &name, "rwd").create_container(true));
+    let locks = locks_with(sas_options(&endpoint, &name, "rwd").create_container(true));
     locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
 }
 
@@ -170,24 +170,24 @@ fn finding<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
 async fn doctor_reports_findings_and_changes_nothing() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "doctor").await;
-    let found = locks_of(keyed(&endpoint, &name)).diagnose().await.unwrap();
+    let found = locks_with(key_options(&endpoint, &name)).diagnose().await.unwrap();
     for about in ["use", "clock", "immutability", "soft delete", "rights", "list", "lease"] {
         assert_eq!(finding(&found, about).severity, Severity::Fine, "{}", finding(&found, about));
     }
     assert_eq!(finding(&found, "transport").severity, Severity::Warning);
-    let found = locks_of(signed(&endpoint, &name, "rw")).diagnose().await.unwrap();
+    let found = locks_with(sas_options(&endpoint, &name, "rw")).diagnose().await.unwrap();
     assert_eq!(finding(&found, "sas").severity, Severity::Warning, "the SAS expires within a week");
     assert_eq!(finding(&found, "rights").severity, Severity::Warning, "{}", finding(&found, "rights"));
-    let found = locks_of(signed(&endpoint, &name, "r").infinite_lease()).diagnose().await.unwrap();
+    let found = locks_with(sas_options(&endpoint, &name, "r").infinite_lease()).diagnose().await.unwrap();
     assert!(
         found.iter().any(|finding| finding.about == "rights" && finding.severity == Severity::Problem),
         "{found:?}"
     );
     assert_eq!(finding(&found, "list").severity, Severity::Note);
     assert_eq!(finding(&found, "lease").severity, Severity::Warning);
-    assert!(locks_of(keyed(&endpoint, &name)).list().await.unwrap().is_empty());
+    assert!(locks_with(key_options(&endpoint, &name)).list().await.unwrap().is_empty());
     assert!(container.exists().await.unwrap());
-    let error = locks_of(keyed(&endpoint, &unique("none"))).diagnose().await.unwrap_err();
+    let error = locks_with(key_options(&endpoint, &unique("none"))).diagnose().await.unwrap_err();
     assert!(error.to_string().contains("create-container"), "{error}");
 }
 
@@ -202,10 +202,10 @@ async fn doctor_warns_about_soft_delete() {
         ..Default::default()
     };
     service.set_properties(properties.try_into().unwrap(), None).await.unwrap();
-    let found = locks_of(options(&server.endpoint(), "locks")).diagnose().await.unwrap();
+    let found = locks_with(options(&server.endpoint(), "locks")).diagnose().await.unwrap();
     let soft = finding(&found, "soft delete");
     assert!(soft.severity == Severity::Warning && soft.to_string().contains("7 days"), "{soft}");
-    let found = locks_of(options(&server.endpoint(), "locks").keep_blobs(true)).diagnose().await.unwrap();
+    let found = locks_with(options(&server.endpoint(), "locks").keep_blobs(true)).diagnose().await.unwrap();
     assert_eq!(finding(&found, "soft delete").severity, Severity::Fine);
 }
 
@@ -241,19 +241,19 @@ async fn no_secret_is_logged() {
     let signature = sas.split("sig=").nth(1).unwrap().to_owned();
     let decoded = signature.replace("%2B", "+").replace("%2F", "/").replace("%3D", "=");
     let by_sas = || AzureBlob::endpoint(&endpoint, &name).unwrap().sas(&sas).unwrap();
-    for azure in [keyed(&endpoint, &name), by_sas()] {
-        let locks = locks_of(azure);
+    for azure in [key_options(&endpoint, &name), by_sas()] {
+        let locks = locks_with(azure);
         locks.mutex("a").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
         locks.list().await.unwrap();
         locks.diagnose().await.unwrap();
         locks.close().await;
     }
-    // Errors log more.
+    // Exercise the error paths too, since they log more detail.
     let gone = AzureBlob::endpoint("http://127.0.0.1:1/locker", &name).unwrap().sas(&sas).unwrap();
-    locks_of(gone).mutex("a").acquire().await.unwrap_err();
+    locks_with(gone).mutex("a").acquire().await.unwrap_err();
     let wrong = "aHVudGVyMmh1bnRlcjJodW50ZXIyaHVudGVyMg==";
     let wrong_key = AzureBlob::endpoint(&endpoint, &name).unwrap().account_key(wrong).unwrap();
-    locks_of(wrong_key).mutex("a").acquire().await.unwrap_err();
+    locks_with(wrong_key).mutex("a").acquire().await.unwrap_err();
     let text = String::from_utf8_lossy(&log.0.lock().unwrap()).into_owned();
     assert!(text.contains("azure") && text.len() > 1000, "too little was logged: {}", text.len());
     for secret in [&signature, &decoded, KEY, wrong, "SharedKey locker:"] {
@@ -263,8 +263,8 @@ async fn no_secret_is_logged() {
     }
 }
 
-/// For each finding that requests an action: what makes it appear, and what makes it vanish. Tested on Azurite here, or
-/// in the unit tests with documented responses of Azure.
+/// Each actionable finding, what triggers it, and what clears it. They are tested here on Azurite, or in unit tests
+/// with documented Azure responses.
 const FINDINGS: [(&str, &str, &str); 12] = [
     ("access", "the account's key", "a SAS"),
     ("client", "a client that the program supplies", "an endpoint"),

@@ -1,4 +1,4 @@
-//! Wrong input gets a clear error without secrets, and leaves nothing behind.
+//! Tests that bad input produces a clear error without secrets, and leaves nothing behind.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,9 @@ use pilotman_azure::AzureBlob;
 use pilotman_azure::azure_core::http::RequestContent;
 use pilotman_core::{ErrorKind, Primitive};
 
-use crate::common::{azurite, clock, keyed, lease_state, locks_by, locks_of, new_container, signed, soon};
+use crate::common::{
+    azurite, clock, key_options, lease_state, locks_with, locks_with_clock, new_container, sas_options, with_timeout,
+};
 use crate::front::{Front, refusal};
 
 #[tokio::test]
@@ -14,7 +16,7 @@ async fn wrong_account_key_is_an_error_with_advice() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "key").await;
     let key = "aHVudGVyMmh1bnRlcjJodW50ZXIyaHVudGVyMg==";
-    let locks = locks_of(AzureBlob::endpoint(&endpoint, &name).unwrap().account_key(key).unwrap());
+    let locks = locks_with(AzureBlob::endpoint(&endpoint, &name).unwrap().account_key(key).unwrap());
     for error in [
         locks.mutex("a").acquire().await.unwrap_err(),
         locks.check().await.unwrap_err(),
@@ -29,17 +31,17 @@ async fn wrong_account_key_is_an_error_with_advice() {
 }
 
 #[tokio::test]
-async fn missing_permissions_are_an_error_unless_only_to_delete() {
+async fn only_delete_permission_is_optional() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "rights").await;
     for rights in ["r", "l", "rl"] {
-        let error = locks_of(signed(&endpoint, &name, rights)).mutex("a").acquire().await.unwrap_err();
+        let error = locks_with(sas_options(&endpoint, &name, rights)).mutex("a").acquire().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{rights}: {error}");
         assert!(error.to_string().contains("permission"), "{error}");
     }
     // Locks work without the permission to delete, but their blobs remain. The backend finds that out once, not with
     // each release.
-    let locks = locks_of(signed(&endpoint, &name, "rw"));
+    let locks = locks_with(sas_options(&endpoint, &name, "rw"));
     for _ in 0..2 {
         locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
     }
@@ -54,7 +56,7 @@ async fn foreign_lease_blocks_the_lock_and_is_kept() {
     let blob = container.blob_client("a");
     blob.upload(RequestContent::from(b"data".to_vec()), None).await.unwrap();
     blob.acquire_lease(-1, None).await.unwrap();
-    let locks = locks_of(keyed(&endpoint, &name));
+    let locks = locks_with(key_options(&endpoint, &name));
     assert!(locks.mutex("a").try_acquire().await.unwrap().is_none());
     let start = Instant::now();
     let error = locks.mutex("a").acquire_timeout(Duration::from_secs(1)).await.unwrap_err();
@@ -68,7 +70,7 @@ async fn foreign_lease_blocks_the_lock_and_is_kept() {
 #[tokio::test]
 async fn unreachable_service_is_a_retryable_error() {
     // Nothing listens on port 1.
-    let locks = locks_of(keyed("http://127.0.0.1:1/locker", "locks"));
+    let locks = locks_with(key_options("http://127.0.0.1:1/locker", "locks"));
     let start = Instant::now();
     let error = locks.mutex("a").acquire().await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unavailable && error.is_retryable() && error.has_no_effect(), "{error}");
@@ -94,37 +96,37 @@ async fn invalid_responses_cause_no_panic_and_no_hang() {
         refusal("400 Bad Request", "InvalidHeaderValue"),
         refusal("412 Precondition Failed", "ConditionNotMet"),
     ];
-    let (at, container) = (&endpoint, &name);
-    let tried = answers.map(|answer| async move {
+    let (direct, container) = (&endpoint, &name);
+    let cases = answers.map(|answer| async move {
         let shown = String::from_utf8_lossy(&answer).into_owned();
         let front = Front::before(port).await;
-        let behind = at.replace(&format!(":{port}/"), &format!(":{}/", front.port));
-        front.say(answer);
-        let locks = locks_of(keyed(&behind, container));
+        let proxied = direct.replace(&format!(":{port}/"), &format!(":{}/", front.port));
+        front.respond_with(answer);
+        let locks = locks_with(key_options(&proxied, container));
         // Whatever the result, nothing panics, hangs or keeps a lock.
-        let ended = soon("the operation ends", locks.mutex("a").acquire_timeout(Duration::from_secs(1))).await;
+        let ended = with_timeout("the operation ends", locks.mutex("a").acquire_timeout(Duration::from_secs(1))).await;
         let kind = ended.as_ref().err().map(pilotman_core::Error::kind);
         assert_ne!(kind, Some(ErrorKind::Internal), "{shown:?}: {ended:?}");
         for result in [
-            soon("the operation ends", locks.inspect("a", Primitive::Mutex)).await.map(drop),
-            soon("the operation ends", locks.list()).await.map(drop),
-            soon("the operation ends", locks.diagnose()).await.map(drop),
+            with_timeout("the operation ends", locks.inspect("a", Primitive::Mutex)).await.map(drop),
+            with_timeout("the operation ends", locks.list()).await.map(drop),
+            with_timeout("the operation ends", locks.diagnose()).await.map(drop),
         ] {
             assert_ne!(result.as_ref().err().map(pilotman_core::Error::kind), Some(ErrorKind::Internal), "{shown:?}");
         }
         drop(ended);
         front.pass();
-        soon("a close ends", locks.close()).await;
+        with_timeout("a close ends", locks.close()).await;
     });
-    futures_util::future::join_all(tried).await;
-    let locks = locks_of(keyed(&endpoint, &name));
-    soon("the lock works again", locks.mutex("a").acquire()).await.unwrap().release().await.unwrap();
+    futures_util::future::join_all(cases).await;
+    let locks = locks_with(key_options(&endpoint, &name));
+    with_timeout("the lock works again", locks.mutex("a").acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn unsupported_primitives_are_explained() {
     let endpoint = azurite();
-    let locks = locks_of(keyed(&endpoint, "locks"));
+    let locks = locks_with(key_options(&endpoint, "locks"));
     let error = locks.rw_lock("a").read().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported);
     assert!(error.to_string().contains("one lease"), "{error}");
@@ -138,19 +140,19 @@ async fn queries_of_silent_service_time_out() {
     let (_, name) = new_container(&endpoint, "silent").await;
     let port = crate::faults::port_of(&endpoint);
     let front = Front::before(port).await;
-    front.say(Vec::new());
+    front.respond_with(Vec::new());
     let (clock, skip) = clock();
-    let azure = keyed(&endpoint.replace(&format!(":{port}/"), &format!(":{}/", front.port)), &name);
-    let locks = locks_by(&clock, azure);
+    let azure = key_options(&endpoint.replace(&format!(":{port}/"), &format!(":{}/", front.port)), &name);
+    let locks = locks_with_clock(&clock, azure);
     let queries = async { tokio::join!(locks.check(), locks.inspect("a", Primitive::Mutex), locks.diagnose()) };
-    let hurry = async {
+    let fast_forward = async {
         while skip.send(Duration::from_secs(1)).is_ok() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     let queries = tokio::select! {
         queries = queries => queries,
-        () = hurry => unreachable!("the clock never stops"),
+        () = fast_forward => unreachable!("the clock never stops"),
     };
     for error in [queries.0.unwrap_err(), queries.1.unwrap_err(), queries.2.unwrap_err()] {
         assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("did not respond"), "{error}");

@@ -1,4 +1,4 @@
-//! Containers, clients of the SDK, and functions that wait for conditions.
+//! Test helpers for creating containers and clients, and for waiting on conditions.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -32,32 +32,32 @@ pub(crate) fn unique(name: &str) -> String {
 
 /// Returns options with the account key, which create a missing container.
 pub(crate) fn options(endpoint: &str, container: &str) -> AzureBlob {
-    keyed(endpoint, container).create_container(true)
+    key_options(endpoint, container).create_container(true)
 }
 
 /// Returns options with the account key for an existing container.
-pub(crate) fn keyed(endpoint: &str, container: &str) -> AzureBlob {
+pub(crate) fn key_options(endpoint: &str, container: &str) -> AzureBlob {
     AzureBlob::endpoint(endpoint, container).unwrap().account_key(KEY).unwrap()
 }
 
 /// Returns options with a SAS that has these permissions.
-pub(crate) fn signed(endpoint: &str, container: &str, rights: &str) -> AzureBlob {
+pub(crate) fn sas_options(endpoint: &str, container: &str, rights: &str) -> AzureBlob {
     AzureBlob::endpoint(endpoint, container).unwrap().sas(account_sas(rights, Duration::from_secs(3600))).unwrap()
 }
 
-/// Locks with these options.
-pub(crate) fn locks_of(azure: AzureBlob) -> Locks {
+/// Creates a `Locks` with these options.
+pub(crate) fn locks_with(azure: AzureBlob) -> Locks {
     Locks::new(AzureBackend::new(azure).unwrap())
 }
 
-/// Locks with these options and this clock.
-pub(crate) fn locks_by(clock: &Arc<ManualClock>, azure: AzureBlob) -> Locks {
+/// Creates a `Locks` with these options and a manual clock.
+pub(crate) fn locks_with_clock(clock: &Arc<ManualClock>, azure: AzureBlob) -> Locks {
     Locks::builder(AzureBackend::new(azure).unwrap()).clock(clock.clone()).build()
 }
 
-/// Locks in this container.
+/// Creates a `Locks` for this container.
 pub(crate) fn locks(endpoint: &str, container: &str) -> Locks {
-    locks_of(options(endpoint, container))
+    locks_with(options(endpoint, container))
 }
 
 /// Returns an SDK client of a container, with all permissions.
@@ -108,12 +108,12 @@ pub(crate) async fn lease_state(blob: &BlobClient) -> Option<LeaseState> {
 }
 
 /// Waits for a future that must finish.
-pub(crate) async fn soon<T>(what: &str, work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("never: {what}"))
 }
 
 /// Waits until a condition holds.
-pub(crate) async fn becomes(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub(crate) async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
         assert!(start.elapsed() < TIMEOUT, "never: {what}");

@@ -1,4 +1,4 @@
-//! The Azure tests of the .NET library, under similar names.
+//! Ports of the .NET DistributedLock library's Azure tests, under similar names.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,8 @@ use pilotman_azure::{AzureBackend, AzureBlob};
 use pilotman_core::{ErrorKind, HoldState, LossReason, Primitive, Release};
 
 use crate::common::{
-    azurite, becomes, clock, keyed, lease_state, locks_by, locks_of, new_container, options, sdk, soon, unique,
+    azurite, clock, key_options, lease_state, locks_with, locks_with_clock, new_container, options, sdk, unique,
+    wait_until, with_timeout,
 };
 
 fn content(text: &'static str) -> RequestContent<Bytes, pilotman_azure::azure_core::http::NoFormat> {
@@ -23,7 +24,7 @@ fn content(text: &'static str) -> RequestContent<Bytes, pilotman_azure::azure_co
 async fn safe_naming() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "naming").await;
-    let locks = locks_of(keyed(&endpoint, &name));
+    let locks = locks_with(key_options(&endpoint, &name));
     let (deep, long) = ("a/".repeat(253) + "b", "x".repeat(900));
     for name in ["plain", "with space", "a/b", "ü🚂", "%2F", "a.", "a/", "\t", "..", deep.as_str(), long.as_str()] {
         let blob = locks.physical_name(name, Primitive::Mutex).unwrap();
@@ -48,7 +49,7 @@ async fn lock_on_different_blob_client_types() {
     container.blob_client("page").page_blob_client().create(512, None).await.unwrap();
     for blob in ["block", "append", "page", "none-yet"] {
         let client = sdk(&endpoint, &name).blob_client(blob);
-        let locks = locks_of(AzureBlob::blob_client(client));
+        let locks = locks_with(AzureBlob::blob_client(client));
         let guard = locks.mutex(blob).acquire().await.unwrap();
         assert_eq!(lease_state(&container.blob_client(blob)).await, Some(LeaseState::Leased));
         assert!(locks.mutex(blob).try_acquire().await.unwrap().is_none());
@@ -62,7 +63,7 @@ async fn lock_on_different_blob_client_types() {
 async fn wrapper_create_if_not_exists() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "create").await;
-    let locks = locks_of(keyed(&endpoint, &name));
+    let locks = locks_with(key_options(&endpoint, &name));
     let guard = locks.mutex("new").acquire().await.unwrap();
     let found = container.blob_client("new").get_properties(None).await.unwrap();
     use pilotman_azure::azure_storage_blob::models::BlobClientGetPropertiesResultHeaders;
@@ -71,7 +72,7 @@ async fn wrapper_create_if_not_exists() {
     guard.release().await.unwrap();
     assert!(!container.blob_client("new").exists().await.unwrap(), "the holder that created the blob deletes it");
 
-    // A marked blob that another program left when it died is deleted by the next holder.
+    // The next holder deletes a marked blob left behind by a crashed program.
     let marked = pilotman_azure::azure_storage_blob::models::BlobClientUploadOptions {
         metadata: Some([("__DistributedLock".to_owned(), "x".to_owned())].into()),
         ..Default::default()
@@ -90,7 +91,7 @@ async fn wrapper_create_if_not_exists() {
 async fn can_use_lease_id_for_blob_operations() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "fence").await;
-    let locks = locks_of(keyed(&endpoint, &name));
+    let locks = locks_with(key_options(&endpoint, &name));
     let blob = container.blob_client("data");
     blob.upload(content("before"), None).await.unwrap();
     let guard = locks.mutex("data").acquire().await.unwrap();
@@ -110,10 +111,10 @@ async fn can_use_lease_id_for_blob_operations() {
 }
 
 #[tokio::test]
-async fn data_of_the_holder_in_its_own_blob_remains() {
+async fn blob_written_by_holder_is_kept() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "written").await;
-    let guard = locks_of(keyed(&endpoint, &name)).mutex("made").acquire().await.unwrap();
+    let guard = locks_with(key_options(&endpoint, &name)).mutex("made").acquire().await.unwrap();
     let options = pilotman_azure::azure_storage_blob::models::BlobClientUploadOptions {
         lease_id: guard.lease_id(),
         ..Default::default()
@@ -127,7 +128,7 @@ async fn data_of_the_holder_in_its_own_blob_remains() {
 #[tokio::test]
 async fn throws_if_container_does_not_exist() {
     let endpoint = azurite();
-    let locks = locks_of(keyed(&endpoint, &unique("missing")));
+    let locks = locks_with(key_options(&endpoint, &unique("missing")));
     for error in [
         locks.mutex("a").acquire().await.unwrap_err(),
         locks.mutex("a").try_acquire().await.unwrap_err(),
@@ -145,7 +146,7 @@ async fn can_acquire_if_container_leased() {
     let id = container.acquire_lease(-1, None).await.unwrap();
     use pilotman_azure::azure_storage_blob::models::BlobContainerClientAcquireLeaseResultHeaders;
     let id = id.lease_id().unwrap().unwrap();
-    locks_of(options(&endpoint, &name)).mutex("a").acquire().await.unwrap().release().await.unwrap();
+    locks_with(options(&endpoint, &name)).mutex("a").acquire().await.unwrap().release().await.unwrap();
     container.release_lease(id, None).await.unwrap();
 }
 
@@ -154,11 +155,11 @@ async fn successful_renewal() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "renewal").await;
     let (clock, skip) = clock();
-    let locks = locks_by(&clock, keyed(&endpoint, &name));
+    let locks = locks_with_clock(&clock, key_options(&endpoint, &name));
     let guard = locks.mutex("a").lease(AzureBackend::SHORTEST_LEASE).acquire().await.unwrap();
     for renewals in 1..=4 {
         skip.send(AzureBackend::SHORTEST_LEASE / 3).unwrap();
-        becomes("the lease is renewed", async || guard.renewals() >= renewals).await;
+        wait_until("the lease is renewed", async || guard.renewals() >= renewals).await;
     }
     assert_eq!(guard.state(), HoldState::Held);
     assert_eq!(guard.release().await.unwrap(), Release::Released);
@@ -169,8 +170,8 @@ async fn triggers_handle_lost_if_lease_expires_naturally() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "expiry").await;
     let proxy = crate::faults::proxy_before(&endpoint);
-    let behind = endpoint.replace(&crate::faults::port_of(&endpoint).to_string(), &proxy.port().to_string());
-    let (locks, other) = (locks_of(keyed(&behind, &name)), locks_of(keyed(&endpoint, &name)));
+    let proxied = endpoint.replace(&crate::faults::port_of(&endpoint).to_string(), &proxy.port().to_string());
+    let (locks, other) = (locks_with(key_options(&proxied, &name)), locks_with(key_options(&endpoint, &name)));
     let guard = locks.mutex("a").lease(AzureBackend::SHORTEST_LEASE).acquire().await.unwrap();
     // A callback that panics affects nothing else.
     let lost = guard.lost();
@@ -185,11 +186,11 @@ async fn triggers_handle_lost_if_lease_expires_naturally() {
         let mutex = other.mutex("a");
         async move { (mutex.acquire().await, Instant::now()) }
     });
-    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::Expired);
+    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::Expired);
     let reported = Instant::now();
     assert!(start.elapsed() < Duration::from_secs(25), "reported after {:?}", start.elapsed());
     assert!(callback.await.unwrap_err().is_panic());
-    let (next, acquired) = soon("the waiter gets the lock", waiter).await.unwrap();
+    let (next, acquired) = with_timeout("the waiter gets the lock", waiter).await.unwrap();
     assert!(
         reported <= acquired + Duration::from_millis(20),
         "reported {:?} after another holder had the lock",
@@ -204,10 +205,10 @@ async fn triggers_handle_lost_if_lease_expires_naturally() {
 async fn exits_despite_long_sleep_time() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "sleep").await;
-    let locks = locks_of(keyed(&endpoint, &name));
+    let locks = locks_with(key_options(&endpoint, &name));
     let guard = locks.mutex("a").acquire().await.unwrap();
     let start = Instant::now();
-    let waiting = locks_of(keyed(&endpoint, &name)).mutex("a").retry(Duration::from_secs(3600));
+    let waiting = locks_with(key_options(&endpoint, &name)).mutex("a").retry(Duration::from_secs(3600));
     let error = waiting.acquire_timeout(Duration::from_secs(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
@@ -228,9 +229,9 @@ async fn behavior_lease_on_missing_blob_or_container_is_an_error() {
 async fn behavior_slash_is_backslash() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "slash").await;
-    let locks = locks_of(keyed(&endpoint, &name));
+    let locks = locks_with(key_options(&endpoint, &name));
     let guard = locks.mutex("a\\b").acquire().await.unwrap();
-    assert!(locks_of(keyed(&endpoint, &name)).mutex("a/b").try_acquire().await.unwrap().is_none());
+    assert!(locks_with(key_options(&endpoint, &name)).mutex("a/b").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
 }
 
@@ -246,7 +247,7 @@ async fn behavior_lease_already_present() {
     let error = blob.acquire_lease(15, None).await.unwrap_err();
     assert!(error.to_string().contains("LeaseAlreadyPresent"), "{error}");
     blob.acquire_lease(15, Some(own())).await.expect("the same id can acquire it again");
-    assert!(locks_of(keyed(&endpoint, &name)).mutex("a").try_acquire().await.unwrap().is_none());
+    assert!(locks_with(key_options(&endpoint, &name)).mutex("a").try_acquire().await.unwrap().is_none());
     let delete = BlobClientDeleteOptions { lease_id: Some(id.clone()), ..Default::default() };
     blob.delete(Some(delete)).await.unwrap();
 }
@@ -259,7 +260,7 @@ fn unique_id() -> String {
 async fn options_of_the_lease() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "options").await;
-    let locks = locks_of(keyed(&endpoint, &name));
+    let locks = locks_with(key_options(&endpoint, &name));
     let remaining = |guard: &pilotman_core::Guard| guard.remaining().map(|left| left.as_secs_f32().ceil());
     let guard = locks.mutex("default").acquire().await.unwrap();
     assert!(remaining(&guard).is_some_and(|left| (20.0..=30.0).contains(&left)), "{:?}", remaining(&guard));
@@ -278,11 +279,11 @@ async fn options_of_the_lease() {
 async fn provider_with_a_containers_client() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "provider").await;
-    let locks = locks_of(AzureBlob::container_client(sdk(&endpoint, &name)));
+    let locks = locks_with(AzureBlob::container_client(sdk(&endpoint, &name)));
     let guard = locks.mutex("a").acquire().await.unwrap();
     assert_eq!(lease_state(&container.blob_client("a")).await, Some(LeaseState::Leased));
-    assert!(locks_of(keyed(&endpoint, &name)).mutex("a").try_acquire().await.unwrap().is_none());
+    assert!(locks_with(key_options(&endpoint, &name)).mutex("a").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
-    soon("a close ends", locks.close()).await;
+    with_timeout("a close ends", locks.close()).await;
     assert!(container.exists().await.unwrap(), "closing doesn't delete the container");
 }

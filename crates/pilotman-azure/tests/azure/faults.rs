@@ -1,4 +1,4 @@
-//! A service that hangs, stops, is busy or responds too late.
+//! Tests against a service that hangs, stops, is busy or responds too late.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,8 @@ use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::azurite::{Azurite, Mode};
 
 use crate::common::{
-    azurite, becomes, clock, keyed, lease_state, locks, locks_by, locks_of, new_container, options, soon,
+    azurite, clock, key_options, lease_state, locks, locks_with, locks_with_clock, new_container, options, wait_until,
+    with_timeout,
 };
 use crate::front::{Front, refusal};
 use crate::shared::account_sas;
@@ -25,7 +26,7 @@ pub(crate) fn proxy_before(endpoint: &str) -> Proxy {
 }
 
 /// Returns the endpoint with another port.
-fn by_port(endpoint: &str, port: u16) -> String {
+fn with_port(endpoint: &str, port: u16) -> String {
     endpoint.replace(&format!(":{}/", port_of(endpoint)), &format!(":{port}/"))
 }
 
@@ -34,8 +35,8 @@ fn by_port(endpoint: &str, port: u16) -> String {
 async fn frozen_service_blocks_no_caller_and_leaves_no_lease() {
     let mut server = Azurite::start(Mode::Plain).unwrap();
     let endpoint = server.endpoint();
-    let one = locks_of(options(&endpoint, "locks").lease(AzureBackend::SHORTEST_LEASE).unwrap());
-    let endless = locks_of(options(&endpoint, "locks").infinite_lease());
+    let one = locks_with(options(&endpoint, "locks").lease(AzureBackend::SHORTEST_LEASE).unwrap());
+    let endless = locks_with(options(&endpoint, "locks").infinite_lease());
     endless.check().await.unwrap();
     let guard = one.mutex("m").acquire().await.unwrap();
     server.freeze().unwrap();
@@ -45,22 +46,22 @@ async fn frozen_service_blocks_no_caller_and_leaves_no_lease() {
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     // A lease that the service grants after the caller gave up would never end.
     let _ = endless.mutex("o").acquire_timeout(Duration::from_millis(300)).await.unwrap_err();
-    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::Expired);
+    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::Expired);
     assert!(start.elapsed() < Duration::from_secs(25), "reported after {:?}", start.elapsed());
-    let released = soon("a release ends", guard.release()).await.unwrap();
+    let released = with_timeout("a release ends", guard.release()).await.unwrap();
     assert!(matches!(released, Release::AlreadyLost(LossReason::Expired)));
     server.thaw().unwrap();
     let again = locks(&endpoint, "locks");
     for name in ["m", "n", "o"] {
         // The service may have a backlog.
-        becomes("the lock is free again", async || match again.mutex(name).acquire().await {
+        wait_until("the lock is free again", async || match again.mutex(name).acquire().await {
             Ok(guard) => guard.release().await.is_ok(),
             Err(error) => panic_unless_retryable(&error),
         })
         .await;
     }
-    soon("a close ends", one.close()).await;
-    soon("a close ends", endless.close()).await;
+    with_timeout("a close ends", one.close()).await;
+    with_timeout("a close ends", endless.close()).await;
 }
 
 #[tokio::test]
@@ -70,9 +71,9 @@ async fn close_ends_while_service_is_frozen() {
     let guard = locks.mutex("m").acquire().await.unwrap();
     server.freeze().unwrap();
     let start = Instant::now();
-    let error = soon("a release ends", guard.release()).await.unwrap_err();
+    let error = with_timeout("a release ends", guard.release()).await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unavailable && error.is_retryable(), "{error}");
-    soon("a close ends", locks.close()).await;
+    with_timeout("a close ends", locks.close()).await;
     assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
 }
 
@@ -82,7 +83,7 @@ async fn hold_is_lost_when_service_restarts_empty() {
     let endpoint = server.endpoint();
     let (clock, skip) = clock();
     // Longer than the restart of the service takes.
-    let locks = locks_by(&clock, options(&endpoint, "locks").lease(AzureBackend::LONGEST_LEASE).unwrap());
+    let locks = locks_with_clock(&clock, options(&endpoint, "locks").lease(AzureBackend::LONGEST_LEASE).unwrap());
     let guard = locks.mutex("m").acquire().await.unwrap();
     server.kill().unwrap();
     let error = locks.mutex("n").try_acquire().await.unwrap_err();
@@ -90,9 +91,9 @@ async fn hold_is_lost_when_service_restarts_empty() {
     server.restart().unwrap();
     skip.send(AzureBackend::LONGEST_LEASE / 3).unwrap();
     // The container is lost, too, and is created again.
-    let reason = soon("the loss is reported", guard.lost()).await;
+    let reason = with_timeout("the loss is reported", guard.lost()).await;
     assert_eq!(reason, LossReason::Gone);
-    becomes("the service works again", async || match locks.mutex("n").try_acquire().await {
+    wait_until("the service works again", async || match locks.mutex("n").try_acquire().await {
         Ok(Some(guard)) => guard.release().await.is_ok(),
         Ok(None) => false,
         Err(error) => panic_unless_retryable(&error),
@@ -111,7 +112,7 @@ async fn operations_survive_cut_connections() {
     let (_, name) = new_container(&endpoint, "cut").await;
     for cut in [Cut::Close, Cut::Reset] {
         let proxy = proxy_before(&endpoint);
-        let locks = locks_of(keyed(&by_port(&endpoint, proxy.port()), &name));
+        let locks = locks_with(key_options(&with_port(&endpoint, proxy.port()), &name));
         let guard = locks.mutex("a").acquire().await.unwrap();
         proxy.cut(cut);
         assert!(locks.mutex("a").try_acquire().await.unwrap().is_none());
@@ -126,10 +127,10 @@ async fn lost_responses_are_retried() {
     let (container, name) = new_container(&endpoint, "answers").await;
     for needle in ["x-ms-lease-action: acquire", "if-none-match: *", "DELETE /"] {
         let proxy = proxy_before(&endpoint);
-        let locks = locks_of(keyed(&by_port(&endpoint, proxy.port()), &name));
+        let locks = locks_with(key_options(&with_port(&endpoint, proxy.port()), &name));
         proxy.lose_reply(needle, 0);
-        let guard = soon("the lock is acquired", locks.mutex("a").acquire()).await.unwrap();
-        assert!(locks_of(keyed(&endpoint, &name)).mutex("a").try_acquire().await.unwrap().is_none());
+        let guard = with_timeout("the lock is acquired", locks.mutex("a").acquire()).await.unwrap();
+        assert!(locks_with(key_options(&endpoint, &name)).mutex("a").try_acquire().await.unwrap().is_none());
         assert_eq!(guard.release().await.unwrap(), Release::Released, "{needle}");
         assert!(proxy.wait_lost_replies(1, Duration::from_secs(10)), "{needle}");
         assert!(!container.blob_client("a").exists().await.unwrap(), "{needle}");
@@ -141,9 +142,10 @@ async fn hold_survives_errors_of_busy_service() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "storm").await;
     let front = Front::before(port_of(&endpoint)).await;
-    let locks = locks_of(keyed(&by_port(&endpoint, front.port), &name).lease(AzureBackend::SHORTEST_LEASE).unwrap());
+    let locks =
+        locks_with(key_options(&with_port(&endpoint, front.port), &name).lease(AzureBackend::SHORTEST_LEASE).unwrap());
     let guard = locks.mutex("held").acquire().await.unwrap();
-    front.say(refusal("503 Server Busy", "ServerBusy"));
+    front.respond_with(refusal("503 Server Busy", "ServerBusy"));
     let (start, mut is_reported) = (Instant::now(), false);
     for _ in 0..3 {
         let error = locks.mutex("other").acquire().await.unwrap_err();
@@ -155,9 +157,9 @@ async fn hold_survives_errors_of_busy_service() {
     assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());
     // One request may have reached the service just before.
     assert!(front.answered() >= 8, "each request is tried three times: {}", front.answered());
-    becomes("the hold is at risk after a failed renewal", async || guard.state() == HoldState::AtRisk).await;
+    wait_until("the hold is at risk after a failed renewal", async || guard.state() == HoldState::AtRisk).await;
     front.pass();
-    becomes("a successful renewal ends the risk", async || guard.state() == HoldState::Held).await;
+    wait_until("a successful renewal ends the risk", async || guard.state() == HoldState::Held).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     locks.mutex("other").acquire().await.unwrap().release().await.unwrap();
     locks.close().await;
@@ -176,15 +178,15 @@ async fn foreign_response_renews_nothing() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "page").await;
     let (front, clock) = (Front::before(port_of(&endpoint)).await, ManualClock::new());
-    let azure = keyed(&by_port(&endpoint, front.port), &name).lease(AzureBackend::SHORTEST_LEASE).unwrap();
-    let locks = locks_by(&clock, azure);
+    let azure = key_options(&with_port(&endpoint, front.port), &name).lease(AzureBackend::SHORTEST_LEASE).unwrap();
+    let locks = locks_with_clock(&clock, azure);
     let guard = locks.mutex("a").acquire().await.unwrap();
-    front.say(foreign_page());
+    front.respond_with(foreign_page());
     clock.advance(AzureBackend::SHORTEST_LEASE / 3);
-    becomes("the hold is at risk", async || guard.state() == HoldState::AtRisk).await;
+    wait_until("the hold is at risk", async || guard.state() == HoldState::AtRisk).await;
     assert_eq!(guard.renewals(), 0);
     clock.advance(AzureBackend::SHORTEST_LEASE * 2 / 3);
-    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::Expired);
+    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::Expired);
 }
 
 #[tokio::test]
@@ -193,9 +195,9 @@ async fn foreign_response_acquires_and_releases_nothing() {
     let (container, name) = new_container(&endpoint, "page").await;
     let front = Front::before(port_of(&endpoint)).await;
     for keeps in [false, true] {
-        let locks = locks_of(keyed(&by_port(&endpoint, front.port), &name).keep_blobs(keeps));
+        let locks = locks_with(key_options(&with_port(&endpoint, front.port), &name).keep_blobs(keeps));
         let guard = locks.mutex("a").acquire().await.unwrap();
-        front.say(foreign_page());
+        front.respond_with(foreign_page());
         let error = locks.mutex("b").try_acquire().await.unwrap_err();
         assert!(error.kind() == ErrorKind::Unavailable && error.is_retryable(), "{error}");
         assert!(error.to_string().contains("in its place"), "{error}");
@@ -207,8 +209,8 @@ async fn foreign_response_acquires_and_releases_nothing() {
             assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         }
         front.pass();
-        becomes("the lease is released", async || lease_state(&blob).await != Some(LeaseState::Leased)).await;
-        soon("a close ends", locks.close()).await;
+        wait_until("the lease is released", async || lease_state(&blob).await != Some(LeaseState::Leased)).await;
+        with_timeout("a close ends", locks.close()).await;
     }
 }
 
@@ -220,15 +222,20 @@ async fn hold_is_lost_when_sas_expires() {
     let sas = account_sas("rwdl", Duration::from_secs(7));
     let signature = sas.split("sig=").nth(1).unwrap().to_owned();
     let azure = AzureBlob::endpoint(&endpoint, &name).unwrap().sas(sas).unwrap();
-    let locks = locks_of(azure.lease(AzureBackend::SHORTEST_LEASE).unwrap());
+    let locks = locks_with(azure.lease(AzureBackend::SHORTEST_LEASE).unwrap());
     let guard = locks.mutex("a").acquire().await.unwrap();
-    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::Expired);
+    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::Expired);
     assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Expired)));
     let error = locks.mutex("a").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured);
     assert!(error.to_string().contains("SAS") && !error.to_string().contains(&signature), "{error}");
-    let other = locks_of(keyed(&endpoint, &name));
-    soon("the lock is free when its lease ends", other.mutex("a").acquire()).await.unwrap().release().await.unwrap();
+    let other = locks_with(key_options(&endpoint, &name));
+    with_timeout("the lock is free when its lease ends", other.mutex("a").acquire())
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -238,21 +245,23 @@ async fn denied_release_is_retried() {
     let front = Front::before(port_of(&endpoint)).await;
     for (status, code) in [("403 Forbidden", "AuthorizationFailure"), ("401 Unauthorized", "InvalidAuthenticationInfo")]
     {
-        let locks = locks_of(keyed(&by_port(&endpoint, front.port), &name).lease(AzureBackend::LONGEST_LEASE).unwrap());
+        let locks = locks_with(
+            key_options(&with_port(&endpoint, front.port), &name).lease(AzureBackend::LONGEST_LEASE).unwrap(),
+        );
         let guard = locks.mutex("a").acquire().await.unwrap();
-        front.say(refusal(status, code));
+        front.respond_with(refusal(status, code));
         let error = guard.release().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
         assert!(error.is_retryable() && error.to_string().contains(code), "{error}");
         let answered = front.answered();
-        becomes("the release is retried", async || front.answered() > answered + 2).await;
+        wait_until("the release is retried", async || front.answered() > answered + 2).await;
         front.pass();
-        // The release succeeds long before the lease ends. The blob remains if only the request to delete it was still
-        // denied.
+        // The release succeeds long before the lease expires. The blob may remain, if the proxy denied the deletion
+        // just before it resumed forwarding.
         let start = Instant::now();
         let blob = container.blob_client("a");
-        becomes("the lease is released", async || lease_state(&blob).await != Some(LeaseState::Leased)).await;
+        wait_until("the lease is released", async || lease_state(&blob).await != Some(LeaseState::Leased)).await;
         assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
-        soon("a close ends", locks.close()).await;
+        with_timeout("a close ends", locks.close()).await;
     }
 }

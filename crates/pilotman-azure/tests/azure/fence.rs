@@ -1,4 +1,4 @@
-//! Fenced uploads. The rules that all resources share are tested in the crate `pilotman`.
+//! Tests fenced uploads. The rules that all resources share are tested in the crate `pilotman`.
 
 use std::collections::HashMap;
 
@@ -18,7 +18,7 @@ async fn an_upload_keeps_metadata_and_the_conditions_of_its_caller() {
     let options = BlobClientUploadOptions { metadata: Some(metadata), ..Default::default() };
     fence::upload(&blob, &fence(7), "1", Some(options)).await.unwrap();
 
-    // Somebody writes after this one has read.
+    // Another write happens between the read and the conditional upload.
     let read = blob.get_properties(None).await.unwrap().etag().unwrap();
     fence::upload(&blob, &fence(7), "2", None).await.unwrap();
     let options = || BlobClientUploadOptions { if_match: read.clone(), ..Default::default() };

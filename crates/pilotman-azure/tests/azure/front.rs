@@ -14,7 +14,7 @@ pub(crate) struct Front {
     answered: Arc<AtomicUsize>,
 }
 
-/// Returns an error response of the service.
+/// Builds an Azure error response.
 pub(crate) fn refusal(status: &str, code: &str) -> Vec<u8> {
     let body = format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>said for a test</Message></Error>");
     format!(
@@ -41,7 +41,7 @@ impl Front {
     }
 
     /// From now on, sends this response to every request.
-    pub(crate) fn say(&self, answer: Vec<u8>) {
+    pub(crate) fn respond_with(&self, answer: Vec<u8>) {
         self.answer.send_replace(Some(answer));
     }
 
@@ -56,7 +56,7 @@ impl Front {
     }
 }
 
-/// Serves one connection. It ends when the rule changes, because each connection has only one.
+/// Serves one connection under the current rule, and closes it when the rule changes.
 async fn serve(
     mut client: TcpStream,
     port: u16,
@@ -81,7 +81,7 @@ async fn serve(
             if received.ends_with(b"\r\n\r\n") {
                 answered.fetch_add(1, Ordering::SeqCst);
                 client.write_all(&answer).await?;
-                // Without a length, only the end of the connection ends the response.
+                // Without a `content-length`, closing the connection marks the end of the response.
                 if !answer.windows(14).any(|part| part == b"content-length") && !answer.is_empty() {
                     return Ok(());
                 }

@@ -1,4 +1,4 @@
-//! Infinite leases, permanent blobs, and lists of holders.
+//! Tests infinite leases, permanent blobs and holder listings.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,14 +12,14 @@ use pilotman_azure::{AzureBackend, AzureBlob};
 use pilotman_core::clock::ManualClock;
 use pilotman_core::{ErrorKind, HoldState, Locks, LossReason, Primitive, Release};
 
-use crate::common::{azurite, becomes, keyed, lease_state, locks_of, new_container, soon};
+use crate::common::{azurite, key_options, lease_state, locks_with, new_container, wait_until, with_timeout};
 use crate::shared::account_sas;
 
 #[tokio::test]
 async fn loss_of_infinite_lease_is_reported() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "infinite").await;
-    let (locks, blob) = (locks_of(keyed(&endpoint, &name).infinite_lease()), container.blob_client("a"));
+    let (locks, blob) = (locks_with(key_options(&endpoint, &name).infinite_lease()), container.blob_client("a"));
     let guard = locks.mutex("a").acquire().await.unwrap();
     assert_eq!(guard.remaining(), None);
     let seen = locks.inspect("a", Primitive::Mutex).await.unwrap();
@@ -31,7 +31,7 @@ async fn loss_of_infinite_lease_is_reported() {
     let guard = locks.mutex("a").acquire().await.unwrap();
     let options = BlobClientBreakLeaseOptions { break_period: Some(0), ..Default::default() };
     blob.break_lease(Some(options)).await.unwrap();
-    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::Gone);
+    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::Gone);
     assert_eq!(guard.state(), HoldState::Lost);
     assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone)));
     locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
@@ -41,7 +41,7 @@ async fn loss_of_infinite_lease_is_reported() {
 async fn kept_blobs_are_reused_and_listed() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "stay").await;
-    let (locks, blob) = (locks_of(keyed(&endpoint, &name).keep_blobs(true)), container.blob_client("a"));
+    let (locks, blob) = (locks_with(key_options(&endpoint, &name).keep_blobs(true)), container.blob_client("a"));
     for _ in 0..3 {
         let guard = locks.mutex("a").acquire().await.unwrap();
         assert_eq!(lease_state(&blob).await, Some(LeaseState::Leased));
@@ -49,7 +49,7 @@ async fn kept_blobs_are_reused_and_listed() {
         assert_eq!(lease_state(&blob).await, Some(LeaseState::Available));
     }
     // Clients that delete their own blobs don't delete this one.
-    locks_of(keyed(&endpoint, &name)).mutex("a").acquire().await.unwrap().release().await.unwrap();
+    locks_with(key_options(&endpoint, &name)).mutex("a").acquire().await.unwrap().release().await.unwrap();
     assert!(blob.exists().await.unwrap());
     let listed = locks.list().await.unwrap();
     assert_eq!(listed.len(), 1);
@@ -61,8 +61,8 @@ async fn release_reports_a_lost_hold() {
     let endpoint = azurite();
     let (_container, name) = new_container(&endpoint, "told").await;
     for infinite in [false, true] {
-        let azure = keyed(&endpoint, &name);
-        let locks = locks_of(if infinite { azure.infinite_lease() } else { azure });
+        let azure = key_options(&endpoint, &name);
+        let locks = locks_with(if infinite { azure.infinite_lease() } else { azure });
         let guard = locks.mutex("a").acquire().await.unwrap();
         assert_eq!(locks.force_release("a", Primitive::Mutex).await.unwrap().len(), 1);
         assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
@@ -76,8 +76,8 @@ async fn release_reports_a_lost_hold() {
 async fn list_shows_only_locks_with_prefix() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "prefix").await;
-    let locks = locks_of(keyed(&endpoint, &name).prefix("app/").unwrap());
-    let other = locks_of(keyed(&endpoint, &name));
+    let locks = locks_with(key_options(&endpoint, &name).prefix("app/").unwrap());
+    let other = locks_with(key_options(&endpoint, &name));
     let (guard, outside) = (locks.mutex("a").acquire().await.unwrap(), other.mutex("a").acquire().await.unwrap());
     assert_eq!(lease_state(&container.blob_client("app/a")).await, Some(LeaseState::Leased));
     let listed = locks.list().await.unwrap();
@@ -86,14 +86,15 @@ async fn list_shows_only_locks_with_prefix() {
     assert!(listed[0].holders[0].owner.contains("pid"), "{listed:?}");
     assert_eq!(other.list().await.unwrap().len(), 2);
     drop((guard, outside));
-    becomes("both locks are released", async || other.list().await.unwrap().is_empty()).await;
+    wait_until("both locks are released", async || other.list().await.unwrap().is_empty()).await;
 }
 
 #[tokio::test]
 async fn abandoned_waiters_leave_no_lease() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "waiters").await;
-    let (one, other) = (locks_of(keyed(&endpoint, &name)), locks_of(keyed(&endpoint, &name).infinite_lease()));
+    let (one, other) =
+        (locks_with(key_options(&endpoint, &name)), locks_with(key_options(&endpoint, &name).infinite_lease()));
     let guard = one.mutex("a").acquire().await.unwrap();
     for millis in [1, 5, 20, 100, 300] {
         let waiting = other.mutex("a");
@@ -109,9 +110,9 @@ async fn abandoned_waiters_leave_no_lease() {
         let _ = tokio::time::timeout(Duration::from_millis(millis), mutex.acquire()).await;
     }
     guard.release().await.unwrap();
-    soon("a close ends", other.close()).await;
+    with_timeout("a close ends", other.close()).await;
     // Infinite leases would remain forever.
-    becomes("no blob is left", async || one.list().await.unwrap().is_empty()).await;
+    wait_until("no blob is left", async || one.list().await.unwrap().is_empty()).await;
     assert!(!container.blob_client("a").exists().await.unwrap());
 }
 
@@ -122,7 +123,7 @@ struct Counter {
     removals: Arc<AtomicUsize>,
 }
 
-// The trait has these lifetimes.
+// The signature must elide the same lifetimes as the trait.
 #[allow(elided_lifetimes_in_paths)]
 #[async_trait::async_trait]
 impl Policy for Counter {
@@ -136,11 +137,11 @@ impl Policy for Counter {
 }
 
 impl Counter {
-    fn taken(&self) -> usize {
+    fn take_count(&self) -> usize {
         self.all.swap(0, Ordering::SeqCst)
     }
 
-    /// Returns options with a client of this container whose requests are counted.
+    /// Returns options whose container client counts its requests.
     fn client(&self, mut url: Url, sas: Option<&str>) -> AzureBlob {
         let client_options =
             ClientOptions { per_try_policies: vec![Arc::new(self.clone())], ..ClientOptions::default() };
@@ -162,7 +163,7 @@ async fn denied_deletion_is_retried_after_a_pause() {
     let locks = Locks::builder(AzureBackend::new(azure).unwrap()).clock(clock.clone()).build();
     for (pause, removals) in [(0, 1), (0, 1), (299, 1), (2, 2), (0, 2)] {
         clock.advance(Duration::from_secs(pause));
-        let guard = soon("the lock is free", locks.mutex("a").acquire()).await.unwrap();
+        let guard = with_timeout("the lock is free", locks.mutex("a").acquire()).await.unwrap();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
         assert_eq!(counter.removals.load(Ordering::SeqCst), removals, "after {pause} s more");
     }
@@ -175,10 +176,10 @@ async fn number_of_requests_matches_the_documentation() {
     let (container, name) = new_container(&endpoint, "requests").await;
     let counter = Counter::default();
     let client = || counter.client(crate::common::sdk(&endpoint, &name).url().clone(), None);
-    let (locks, kept) = (locks_of(client()), locks_of(client().keep_blobs(true)));
+    let (locks, kept) = (locks_with(client()), locks_with(client().keep_blobs(true)));
     container.blob_client("there").upload(RequestContent::from(b"x".to_vec()), None).await.unwrap();
     kept.mutex("kept").acquire().await.unwrap().release().await.unwrap();
-    counter.taken();
+    counter.take_count();
     for (locks, name, fenced, requests) in [
         (&locks, "made", false, 3),
         (&locks, "made", false, 3),
@@ -195,7 +196,7 @@ async fn number_of_requests_matches_the_documentation() {
             true => mutex.fenced().unwrap().acquire().await.unwrap().release().await.unwrap(),
             false => mutex.acquire().await.unwrap().release().await.unwrap(),
         };
-        assert_eq!(counter.taken(), requests, "{name}, fenced: {fenced}");
+        assert_eq!(counter.take_count(), requests, "{name}, fenced: {fenced}");
     }
 }
 
@@ -204,7 +205,7 @@ async fn number_of_requests_matches_the_documentation() {
 async fn force_release_spares_holder_that_was_not_shown() {
     let endpoint = azurite();
     let (_container, name) = new_container(&endpoint, "shown").await;
-    let [one, other, admin] = [(); 3].map(|()| locks_of(keyed(&endpoint, &name)));
+    let [one, other, admin] = [(); 3].map(|()| locks_with(key_options(&endpoint, &name)));
     let first = one.mutex("m").acquire().await.unwrap();
     let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
     assert_eq!(shown.len(), 1);

@@ -1,17 +1,17 @@
-//! Fencing tokens: the counter, and operations that must not change it.
+//! Tests the fencing token counter, and the operations that must leave it intact.
 
 use pilotman_azure::azure_storage_blob::models::{
     BlobClientGetPropertiesResultHeaders, BlobClientSetMetadataOptions, LeaseState,
 };
 use pilotman_core::ErrorKind;
 
-use crate::common::{azurite, keyed, lease_state, locks_of, new_container};
+use crate::common::{azurite, key_options, lease_state, locks_with, new_container};
 
 #[tokio::test]
 async fn blob_with_counter_is_not_deleted() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "kept").await;
-    let (one, other) = (locks_of(keyed(&endpoint, &name)), locks_of(keyed(&endpoint, &name)));
+    let (one, other) = (locks_with(key_options(&endpoint, &name)), locks_with(key_options(&endpoint, &name)));
     let blob = container.blob_client("a");
     let mut last = 0;
     for locks in [&one, &other, &one] {
@@ -32,7 +32,7 @@ async fn blob_with_counter_is_not_deleted() {
 async fn marked_blob_loses_its_mark_with_first_token() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "mark").await;
-    let locks = locks_of(keyed(&endpoint, &name));
+    let locks = locks_with(key_options(&endpoint, &name));
     let blob = container.blob_client("a");
     let metadata = [("__DistributedLock".to_owned(), "x".to_owned()), ("theirs".to_owned(), "stays".to_owned())].into();
     let marked = pilotman_azure::azure_storage_blob::models::BlobClientUploadOptions {
@@ -53,7 +53,7 @@ async fn marked_blob_loses_its_mark_with_first_token() {
 async fn holder_can_write_metadata_between_tokens() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "between").await;
-    let locks = locks_of(keyed(&endpoint, &name));
+    let locks = locks_with(key_options(&endpoint, &name));
     let blob = container.blob_client("a");
     let mutex = locks.mutex("a").fenced().unwrap();
     let guard = mutex.acquire().await.unwrap();
@@ -66,7 +66,7 @@ async fn holder_can_write_metadata_between_tokens() {
     let options = BlobClientSetMetadataOptions { lease_id: id.clone(), ..Default::default() };
     blob.set_metadata(&metadata, Some(options)).await.unwrap();
     guard.release().await.unwrap();
-    let next = crate::common::soon("the lock is handed off", waiter).await.unwrap();
+    let next = crate::common::with_timeout("the lock is handed off", waiter).await.unwrap();
     assert!(id.is_some() && next.lease_id() == id, "the hand-off within a process keeps the lease");
     assert_eq!(next.token(), first + 1);
     let found = blob.get_properties(None).await.unwrap().metadata().unwrap();
@@ -79,12 +79,12 @@ async fn holder_can_write_metadata_between_tokens() {
 async fn invalid_counter_is_an_error() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "broken").await;
-    let locks = locks_of(keyed(&endpoint, &name));
+    let locks = locks_with(key_options(&endpoint, &name));
     let blob = container.blob_client("a");
     let empty = pilotman_azure::azure_core::http::RequestContent::from(Vec::new());
     blob.upload(empty, None).await.unwrap();
     blob.set_metadata(&[("pilotman_token".to_owned(), "many".to_owned())].into(), None).await.unwrap();
-    let infinite = locks_of(keyed(&endpoint, &name).infinite_lease());
+    let infinite = locks_with(key_options(&endpoint, &name).infinite_lease());
     for locks in [&locks, &infinite] {
         let error = locks.mutex("a").fenced().unwrap().acquire().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Misconfigured);

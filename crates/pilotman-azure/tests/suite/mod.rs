@@ -1,4 +1,4 @@
-//! The setup of the conformance runs.
+//! Sets up the conformance suite for Azurite.
 
 use std::any::Any;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 
 use crate::shared::account_sas;
 
-/// The credential of requests.
+/// How requests are authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     SharedKey,
@@ -28,7 +28,7 @@ pub(crate) enum Access {
 /// Longer than any case takes.
 const SAS_VALIDITY: Duration = Duration::from_secs(4 * 60 * 60);
 
-/// Returns the endpoint of a place. A place is `p<port>-<random>`, which is also the name of its container.
+/// Returns the endpoint for `place`, a container name of the form `p<port>-<random>`.
 fn endpoint(place: &str) -> String {
     let port =
         place.strip_prefix('p').and_then(|rest| rest.split('-').next()).and_then(|port| port.parse::<u16>().ok());
@@ -46,7 +46,7 @@ fn connect(place: &str, access: Access, rule: NameRule) -> AzureBackend {
     AzureBackend::new(azure).expect("valid options")
 }
 
-/// A client of the SDK.
+/// A direct SDK client for setup and checks.
 struct Admin {
     runtime: Runtime,
     container: BlobContainerClient,
@@ -94,7 +94,7 @@ pub(crate) fn azurite(name: &'static str, access: Access, rule: NameRule) -> Opt
             (place, Box::new(()) as Box<dyn Any>)
         })
         .short_lease(AzureBackend::SHORTEST_LEASE)
-        // Azurite serves one request at a time. Each takes milliseconds, and tens of them on a busy machine.
+        // Azurite serves one request at a time, and each can take tens of milliseconds on a busy machine.
         .names(40)
         .waiters(300)
         .settle(Duration::from_millis(300))
