@@ -1,4 +1,4 @@
-//! Access control lists of the nodes of locks.
+//! Parses the access control lists that are applied to lock nodes.
 
 use std::fmt;
 
@@ -70,7 +70,7 @@ impl AccessControl {
         if !is_word {
             return Err(bad("has no scheme"));
         }
-        // The subject of a certificate has spaces and commas.
+        // A certificate subject may contain spaces and commas.
         if id.chars().any(char::is_control) || id != id.trim() || scheme == "world" && id != "anyone" {
             return Err(bad("has an invalid id"));
         }
@@ -113,7 +113,7 @@ impl AccessControl {
 
 impl fmt::Debug for AccessControl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The id of a digest can be used to guess its password.
+        // A digest id contains a password hash, which could be brute-forced.
         let id = if self.scheme == "digest" { "…" } else { &self.id };
         write!(f, "{}:{id}:{}", self.scheme, self.permissions.iter().collect::<String>())
     }
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_of_certificates_keep_their_commas_and_spaces() {
+    fn certificate_subjects_keep_commas_and_spaces() {
         let (all, who) = (AccessControl::everybody, "CN=web 1,OU=a\\, b,O=Contoso Ltd");
         let certificate = AccessControl::all("x509", who);
         for (text, expected) in [

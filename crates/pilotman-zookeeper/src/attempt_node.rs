@@ -89,7 +89,7 @@ impl AttemptNode {
         let node_options = &*lock.node_options;
         let name = node_options.layout.new_name(lock.kind, self.state.id);
         let prefix = path::child(&lock.queue_path, &name);
-        let data = match node_options.layout.names_attempts() {
+        let data = match node_options.layout.has_attempt_id_in_name() {
             true => node_options.owner().to_owned(),
             false => format!("{}{}", tag(self.state.id), node_options.owner()),
         };
@@ -97,7 +97,7 @@ impl AttemptNode {
         let client = &self.session.client;
         let mut new_parents = Vec::new();
         loop {
-            // Both are sent at once; the server answers them in this order.
+            // Pipeline both requests; the server answers them in order.
             let created = client.create(&prefix, data.as_bytes(), &options);
             let listed = client.get_children(&lock.queue_path);
             let error = match join(created, listed).await {
@@ -127,7 +127,7 @@ impl AttemptNode {
                 }
                 error => {
                     parents::undo(client, &new_parents).await;
-                    return Err(failure::of_request(error, &lock.queue_path));
+                    return Err(failure::map_request_error(error, &lock.queue_path));
                 }
             }
         }
@@ -161,8 +161,8 @@ impl AttemptNode {
         synced?;
         let mut candidates: Vec<String> = children?;
         let own_name = layout::protection(self.state.id);
-        let names_attempts = lock.node_options.layout.names_attempts();
-        candidates.retain(|name| match names_attempts {
+        let has_attempt_id_in_name = lock.node_options.layout.has_attempt_id_in_name();
+        candidates.retain(|name| match has_attempt_id_in_name {
             true => name.starts_with(&own_name),
             false => lock.node_options.layout.parse(name).is_some_and(|(kind, _)| kind == lock.kind),
         });
@@ -170,7 +170,7 @@ impl AttemptNode {
         let paths: Vec<String> = candidates.iter().map(|name| path::child(&lock.queue_path, name)).collect();
         for (path, node) in paths.iter().zip(reads::read(&self.session, &paths).await?) {
             let Ok((data, stat)) = node else { continue };
-            let is_ours = names_attempts || data.starts_with(tag.as_bytes());
+            let is_ours = has_attempt_id_in_name || data.starts_with(tag.as_bytes());
             if is_ours && stat.ephemeral_owner == client.session_id().0 {
                 return Ok(Some(NewNode { path: path.clone(), zxid: stat.czxid, listing: None }));
             }
@@ -201,7 +201,7 @@ impl AttemptNode {
                 Err(error) => {
                     self.state.set_deleting(is_retry);
                     // The node still exists.
-                    return Err(failure::of_request(error, path).no_effect(false));
+                    return Err(failure::map_request_error(error, path).no_effect(false));
                 }
             }
         }

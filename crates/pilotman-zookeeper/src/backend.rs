@@ -1,4 +1,4 @@
-//! Implements the backend interface.
+//! Implements the engine's `Backend` trait for ZooKeeper.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::session_manager::SessionManager;
 use crate::zk_lock::{NodeOptions, ZkLock};
 use crate::{doctor, failure, inspect, names, observe, path, waiting};
 
-/// Locks on a ZooKeeper ensemble. See the [crate](crate).
+/// A backend that keeps locks on a ZooKeeper ensemble. See the [crate documentation](crate).
 pub struct ZooKeeperBackend {
     pub(crate) sessions: Arc<SessionManager>,
     pub(crate) node_options: Arc<NodeOptions>,
@@ -41,12 +41,12 @@ impl ZooKeeperBackend {
 
     /// Returns whether a session is open.
     pub fn has_session(&self) -> bool {
-        self.sessions.open_session().is_some()
+        self.sessions.current_session().is_some()
     }
 
     pub(crate) fn lock(&self, target: &Target) -> Result<Arc<ZkLock>> {
         let unsupported = || Error::unsupported(format!("ZooKeeper doesn't support {} locks", target.primitive));
-        let kind = Kind::of(target.primitive).ok_or_else(unsupported)?;
+        let kind = Kind::from_primitive(target.primitive).ok_or_else(unsupported)?;
         let ZooKeeper { directory, names: rule, .. } = &self.sessions.zookeeper;
         let name = target.name.as_str();
         let path = match target.name.is_physical() {
@@ -114,8 +114,8 @@ impl Backend for ZooKeeperBackend {
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async {
             let session = self.sessions.session().await?;
-            // A write, which needs a leader and its quorum.
-            session.ping_leader().await.map_err(|error| failure::of_request(error, "/").no_effect(true))
+            // The ping is a write, so it succeeds only if there is a leader with a quorum.
+            session.ping_leader().await.map_err(|error| failure::map_request_error(error, "/").no_effect(true))
         })
     }
 
@@ -136,7 +136,7 @@ impl Backend for ZooKeeperBackend {
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
         Box::pin(join_all(attempts.iter().map(|attempt| async move {
-            // Together, so that a failure of one deletion leaves no node unmarked for the sweep.
+            // Start all deletions together, so that every node is marked for the sweep even if one fails.
             let nodes = self.sessions.nodes_of(attempt.id);
             for (node, removed) in nodes.iter().zip(join_all(nodes.iter().map(AttemptNode::remove)).await) {
                 removed?;

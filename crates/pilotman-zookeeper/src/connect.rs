@@ -1,4 +1,4 @@
-//! Opens a session.
+//! Connects to the ensemble and opens a session.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::{failure, parents, reads, sasl, tasks, tcp, tls};
 
 /// The pause between attempts to connect.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The driver leaves a member that is silent for the session timeout divided by this.
+/// The driver disconnects from a member that is silent for `session_timeout / SILENCE_DIVISOR`.
 const SILENCE_DIVISOR: u32 = 3;
 
 /// Opens a session within the connect timeout.
@@ -40,15 +40,16 @@ fn members(zookeeper: &ZooKeeper) -> String {
 
 async fn open_unbounded(zookeeper: &ZooKeeper, environment: &Environment) -> Result<Arc<Session>> {
     let clock = &environment.clock;
-    let better = join_all(zookeeper.hosts.iter().map(|host| tcp::better_address(clock, host))).await;
-    // The driver checks a certificate for the host that it is given, so with TLS it can't be given an address.
+    let fallback_addresses = join_all(zookeeper.hosts.iter().map(|host| tcp::fallback_address(clock, host))).await;
+    // The driver verifies certificates against the host it connects to, so TLS with another server name or a specific
+    // IP address needs the tunnel.
     let mut rules = match &zookeeper.tls {
-        Some(tls) if tls.server_name.is_some() || better.iter().any(Option::is_some) => Rules::Tunnel,
+        Some(tls) if tls.server_name.is_some() || fallback_addresses.iter().any(Option::is_some) => Rules::Tunnel,
         _ => Rules::Driver,
     };
     loop {
         let mut connector = connector(zookeeper)?;
-        let (mut addresses, mut tunnel) = (better.clone(), None);
+        let (mut addresses, mut tunnel) = (fallback_addresses.clone(), None);
         match (&zookeeper.tls, rules) {
             (None, _) => {}
             (Some(tls), Rules::Driver) => connector = connector.with_tls(tls::options(tls)?),
@@ -66,7 +67,7 @@ async fn open_unbounded(zookeeper: &ZooKeeper, environment: &Environment) -> Res
             }
         };
         match tasks::on_this_runtime(connecting).await {
-            Ok(client) => return begin(zookeeper, environment, client, tunnel, opened).await,
+            Ok(client) => return init_session(zookeeper, environment, client, tunnel, opened).await,
             Err(DriverError::AuthFailed) => {
                 return Err(Error::misconfigured("ZooKeeper rejected the authentication")
                     .with_advice("check the credentials, and that the servers support the scheme")
@@ -141,7 +142,7 @@ async fn probe(zookeeper: &ZooKeeper, rules: Rules, clock: &Arc<dyn Clock>) -> R
 }
 
 /// Checks the timeout and the chroot of a new session.
-async fn begin(
+async fn init_session(
     zookeeper: &ZooKeeper,
     environment: &Environment,
     client: Client,
@@ -164,7 +165,7 @@ async fn begin(
             match error {
                 DriverError::NoNode => return Err(parents::no_chroot()),
                 DriverError::ConnectionLoss => Sleep::new(environment.clock.clone(), RETRY_PAUSE).await,
-                error => return Err(failure::of_request(error, "/").no_effect(true)),
+                error => return Err(failure::map_request_error(error, "/").no_effect(true)),
             }
         }
     }

@@ -22,20 +22,20 @@ use crate::{four_letter, path};
 /// The name of the lock that tests the permissions.
 const TRIAL_LOCK: &str = "pilotman-doctor";
 
-/// See the [module](self).
+/// Checks the members, session limits and permissions, and returns the findings.
 pub(crate) async fn diagnose(sessions: &Arc<SessionManager>) -> Result<Vec<Finding>> {
     let session = sessions.session().await?;
-    session.ping_leader().await.map_err(|error| failure::of_request(error, "/").no_effect(true))?;
+    session.ping_leader().await.map_err(|error| failure::map_request_error(error, "/").no_effect(true))?;
     let zookeeper = &sessions.zookeeper;
     let mut findings = vec![Finding::fine("use", "the ensemble is reachable, and its leader accepts writes")];
     if zookeeper.tls.is_some() {
         findings.push(Finding::note("members", "the state of the members is not checked over TLS"));
     } else {
-        members(&zookeeper.hosts, session.clock(), &mut findings).await;
+        check_members(&zookeeper.hosts, session.clock(), &mut findings).await;
     }
-    bounds(zookeeper, &session, &mut findings).await;
-    rights(zookeeper, &session.client, &mut findings).await;
-    findings.push(access(zookeeper));
+    check_session_limits(zookeeper, &session, &mut findings).await;
+    check_permissions(zookeeper, &session.client, &mut findings).await;
+    findings.push(check_access(zookeeper));
     if !zookeeper.auth.is_empty() && zookeeper.tls.is_none() {
         findings.push(Finding::warning("secrets", "the credentials are sent unencrypted").advice("use TLS"));
     } else if zookeeper.sasl.is_some() && zookeeper.tls.is_none() {
@@ -45,7 +45,7 @@ pub(crate) async fn diagnose(sessions: &Arc<SessionManager>) -> Result<Vec<Findi
     Ok(findings)
 }
 
-async fn members(hosts: &[Host], clock: &Arc<dyn Clock>, findings: &mut Vec<Finding>) {
+async fn check_members(hosts: &[Host], clock: &Arc<dyn Clock>, findings: &mut Vec<Finding>) {
     let answers = join_all(hosts.iter().map(|host| four_letter::query(clock, host, "srvr"))).await;
     let mut modes = Vec::new();
     for (host, answer) in hosts.iter().zip(&answers) {
@@ -87,7 +87,7 @@ async fn members(hosts: &[Host], clock: &Arc<dyn Clock>, findings: &mut Vec<Find
 }
 
 /// Checks the session timeout against the limits of all members.
-async fn bounds(zookeeper: &ZooKeeper, session: &Session, findings: &mut Vec<Finding>) {
+async fn check_session_limits(zookeeper: &ZooKeeper, session: &Session, findings: &mut Vec<Finding>) {
     let (requested, granted) = (zookeeper.session_timeout, session.client.session_timeout());
     findings.push(match granted > requested {
         true => Finding::warning(
@@ -106,12 +106,12 @@ async fn bounds(zookeeper: &ZooKeeper, session: &Session, findings: &mut Vec<Fin
         return;
     }
     for (host, limits) in zookeeper.hosts.iter().zip(limits) {
-        findings.extend(of_member(requested, limits).into_iter().map(|finding| finding.at(host.to_string())));
+        findings.extend(check_member_limits(requested, limits).into_iter().map(|finding| finding.at(host.to_string())));
     }
 }
 
 /// Checks the session timeout against the limits of one member.
-fn of_member(requested: Duration, limits: Option<SessionLimits>) -> Vec<Finding> {
+fn check_member_limits(requested: Duration, limits: Option<SessionLimits>) -> Vec<Finding> {
     let Some(SessionLimits { min, max, tick }) = limits else {
         return vec![Finding::note("bounds", "the member doesn't report its session limits (the command conf)")];
     };
@@ -137,9 +137,9 @@ fn of_member(requested: Duration, limits: Option<SessionLimits>) -> Vec<Finding>
     findings
 }
 
-/// Tests the permissions with a transaction whose last step fails. Reading the access control lists is not enough,
-/// because they don't apply to a superuser.
-async fn rights(zookeeper: &ZooKeeper, client: &Client, findings: &mut Vec<Finding>) {
+/// Tests permissions with a transaction whose last step fails on purpose, so nothing is committed. Reading the access
+/// control lists is not enough, because they don't apply to a superuser.
+async fn check_permissions(zookeeper: &ZooKeeper, client: &Client, findings: &mut Vec<Finding>) {
     if zookeeper.assume_path_exists {
         findings.push(Finding::note("rights", "not checked, because each lock has its own access control list"));
         return;
@@ -171,7 +171,7 @@ async fn rights(zookeeper: &ZooKeeper, client: &Client, findings: &mut Vec<Findi
         Err((_, error)) if failure::is_uncertain(&error) => {
             Finding::note("rights", format!("can't check the permissions: {error}"))
         }
-        Err((_, error)) => Finding::problem("rights", failure::of_request(error, at).to_string()),
+        Err((_, error)) => Finding::problem("rights", failure::map_request_error(error, at).to_string()),
     });
 }
 
@@ -184,7 +184,7 @@ async fn try_lock(
     let acl: Vec<Acl> = zookeeper.acl.iter().map(AccessControl::to_acl).collect();
     let (lock, hold) = (missing[0], path::child(missing[0], "lock-"));
     let mut writer = client.new_multi_writer();
-    let mut fill = || {
+    let mut add_operations = || {
         for path in missing.iter().rev() {
             writer.add_create(path, b"", &CreateMode::Persistent.with_acls(Acls::new(&acl)))?;
         }
@@ -194,7 +194,7 @@ async fn try_lock(
         // The root never has this version.
         writer.add_check_version("/", i32::MAX)
     };
-    fill().map_err(|error| ("create", error))?;
+    add_operations().map_err(|error| ("create", error))?;
     let creations = missing.len() + 1;
     match writer.commit().await {
         Err(MultiWriteError::OperationFailed { index, .. }) if index == creations + 2 => Ok(()),
@@ -207,7 +207,7 @@ async fn try_lock(
 }
 
 /// Checks whether any client may delete the nodes of locks.
-fn access(zookeeper: &ZooKeeper) -> Finding {
+fn check_access(zookeeper: &ZooKeeper) -> Finding {
     match zookeeper.acl.contains(&AccessControl::everybody()) {
         true => Finding::note("access", "any client of the servers may delete the nodes of locks")
             .advice("authenticate, and give locks an access control list (auth::cdrwa) that their users share"),

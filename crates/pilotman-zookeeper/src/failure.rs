@@ -1,4 +1,4 @@
-//! Maps errors of the driver to errors for the caller.
+//! Classifies driver errors and converts them to pilotman errors.
 
 use pilotman_core::{Error, ErrorKind, LossReason};
 use zookeeper_client::Error as DriverError;
@@ -38,13 +38,13 @@ pub(crate) fn is_session_end(error: &Error) -> bool {
     error.loss() == Some(&LossReason::SessionEnded)
 }
 
-/// Returns the error after which a waiter continues in a new session.
+/// Returns the internal error that makes a waiter retry in a new session.
 pub(crate) fn lost_session() -> Error {
     Error::lost(LossReason::SessionEnded)
 }
 
-/// Maps the error of a request for this node.
-pub(crate) fn of_request(error: DriverError, path: &str) -> Error {
+/// Converts the error from a failed request on `path`.
+pub(crate) fn map_request_error(error: DriverError, path: &str) -> Error {
     let path = shown(path);
     match error {
         DriverError::NoAuth => {
@@ -123,7 +123,7 @@ mod tests {
             (DriverError::SessionExpired, ErrorKind::Unavailable, false),
             (DriverError::UnexpectedErrorCode(-7), ErrorKind::Unavailable, false),
         ] {
-            let mapped = of_request(error.clone(), "/a");
+            let mapped = map_request_error(error.clone(), "/a");
             assert_eq!((mapped.kind(), mapped.has_no_effect()), (kind, no_effect), "{error}: {mapped}");
         }
         assert!(is_uncertain(&DriverError::ConnectionLoss) && !is_uncertain(&DriverError::NoAuth));

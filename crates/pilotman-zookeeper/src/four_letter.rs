@@ -1,4 +1,4 @@
-//! ZooKeeper's four-letter commands.
+//! Sends ZooKeeper's four-letter admin commands, such as `srvr` and `conf`.
 
 use std::sync::Arc;
 

@@ -15,7 +15,7 @@ pub(crate) const ACQUIRED: &[u8] = b"ACQUIRED";
 /// The listing that showed that the lock is acquired. `changed` is the last transaction that changed the children.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum GrantSource {
-    /// The listing was sent together with the creation, which is the transaction `created`.
+    /// The listing was pipelined with the create request, whose transaction id is `created`.
     FirstListing { created: i64, changed: i64 },
     /// A later listing.
     LaterListing { changed: i64 },
@@ -24,14 +24,14 @@ pub(crate) enum GrantSource {
 /// Turns the node into a hold.
 pub(crate) async fn grant(node: &Arc<AttemptNode>, attempt: &Attempt, source: GrantSource) -> Result<Grant> {
     let token = token(node, source).await?;
-    let lease = attempt.spec.lease.unwrap_or(node.session.requested());
+    let lease = attempt.spec.lease.unwrap_or(node.session.requested_timeout());
     let from = node.session.confirmed_valid_from(lease).await.map_err(|error| error.no_effect(false))?;
     node.state.hold(lease, from);
     Ok(Grant { token: Some(token), valid_from: Some(from), lease: None, state: Some(Box::new(node.clone())) })
 }
 
-/// Returns the transaction in which the last holder left, or a later one. It exceeds all earlier tokens, including
-/// those of local hand-offs.
+/// Returns the fencing token: the id of the transaction that removed the previous holder, or of a later one. It exceeds
+/// all earlier tokens, including those of local hand-offs.
 async fn token(node: &AttemptNode, source: GrantSource) -> Result<u64> {
     let zxid = match (node.state.lock.kind, source) {
         // The write gives each permit a unique token. In the .NET layout, it also marks the permit as held.
@@ -61,7 +61,7 @@ fn data(node: &AttemptNode) -> Vec<u8> {
     }
 }
 
-/// Writes to the node, and returns the number of the transaction.
+/// Writes to the node, and returns the transaction id.
 async fn write(node: &AttemptNode, data: Vec<u8>) -> Result<i64> {
     let path = node.state.path().ok_or_else(node_deleted)?;
     loop {

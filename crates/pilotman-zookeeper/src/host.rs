@@ -1,4 +1,4 @@
-//! The address of a member.
+//! Parses and formats the addresses of ensemble members.
 
 use std::fmt;
 

@@ -26,7 +26,7 @@ struct Queue {
 }
 
 fn request_error(error: DriverError, path: &str) -> Error {
-    failure::of_request(error, path).no_effect(true)
+    failure::map_request_error(error, path).no_effect(true)
 }
 
 /// Returns the holders and waiters of one primitive. `names` are the children of `path`.
@@ -189,7 +189,7 @@ pub(crate) async fn force_release(session: &Session, lock: &ZkLock, shown: Optio
         match session.client.delete(&path, None).await {
             Ok(()) => broken.push(holder),
             Err(DriverError::NoNode) => {}
-            Err(error) => return Err(failure::of_request(error, &path)),
+            Err(error) => return Err(failure::map_request_error(error, &path)),
         }
     }
     Ok(broken)

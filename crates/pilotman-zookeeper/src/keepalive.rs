@@ -56,7 +56,7 @@ pub(crate) async fn run(zookeeper: ZooKeeper, parents: Arc<Parents>, session: Ar
 
 fn check_limits(zookeeper: &ZooKeeper, session: &Arc<Session>) {
     let zookeeper = zookeeper.clone();
-    // A silent member must not keep a closed session alive.
+    // Hold a weak reference, so that an unresponsive member can't keep a closed session alive.
     let (session, clock) = (Arc::downgrade(session), session.clock().clone());
     tokio::spawn(async move { session_limits::apply(&zookeeper, &session, &clock).await });
 }

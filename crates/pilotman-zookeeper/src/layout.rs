@@ -1,4 +1,4 @@
-//! The names of the nodes of holders and waiters.
+//! Builds and parses the names of holder and waiter nodes.
 
 use pilotman_core::Primitive;
 use pilotman_core::backend::AttemptId;
@@ -6,7 +6,7 @@ use zookeeper_client::Stat;
 
 use crate::sequence;
 
-/// The layout of the nodes of locks. It selects the other library whose locks are compatible.
+/// How lock nodes are named and arranged. The layout determines which other library the locks interoperate with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Layout {
@@ -17,7 +17,7 @@ pub enum Layout {
     Curator,
 }
 
-/// The primitive in the name of a node.
+/// The lock primitive that a node's name encodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Kind {
     Mutex,
@@ -28,7 +28,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// Returns `None` for an unsupported primitive.
-    pub(crate) fn of(primitive: Primitive) -> Option<Self> {
+    pub(crate) fn from_primitive(primitive: Primitive) -> Option<Self> {
         match primitive {
             Primitive::Mutex => Some(Self::Mutex),
             Primitive::Read => Some(Self::Read),
@@ -40,8 +40,8 @@ impl Kind {
 
     /// Returns whether nodes of these kinds share a queue.
     pub(crate) fn shares_queue_with(self, other: Self) -> bool {
-        let side = |kind| matches!(kind, Self::Read | Self::Write);
-        self == other || side(self) && side(other)
+        let is_read_or_write = |kind| matches!(kind, Self::Read | Self::Write);
+        self == other || is_read_or_write(self) && is_read_or_write(other)
     }
 
     /// Returns the stable name of the primitive.
@@ -68,8 +68,8 @@ impl Layout {
         (self, kind) == (Self::Curator, Kind::Permit)
     }
 
-    /// Returns whether the attempt id is in the name of a node. Otherwise it is in the data.
-    pub(crate) fn names_attempts(self) -> bool {
+    /// Returns whether the attempt id is stored in the node's name rather than in its data.
+    pub(crate) fn has_attempt_id_in_name(self) -> bool {
         self == Self::Curator
     }
 
@@ -111,7 +111,7 @@ impl Layout {
 
 /// Returns whether a node ends with a session. Other nodes are data, whatever their names.
 pub(crate) fn is_ephemeral(stat: &Stat) -> bool {
-    // The lowest number marks a container.
+    // An owner of `i64::MIN` marks a container node.
     !matches!(stat.ephemeral_owner, 0 | i64::MIN)
 }
 
@@ -121,7 +121,8 @@ pub(crate) fn protection(id: AttemptId) -> String {
     format!("_c_{}-{}-{}-{}-{}-", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
 }
 
-/// Returns whether a node in [`GATE`] and one in [`LEASES`] have the same [`protection`]. Curator's own never do.
+/// Returns whether a node in [`GATE`] and one in [`LEASES`] have the same [`protection`] prefix. Nodes created by
+/// Curator itself never do.
 pub(crate) fn is_same_attempt(waiter: &str, lease: &str) -> bool {
     let prefix = waiter.rsplit_once(Layout::Curator.mark(Kind::Mutex));
     prefix.is_some_and(|(prefix, _)| !prefix.is_empty() && lease.starts_with(prefix))

@@ -54,5 +54,5 @@ pub use backend::ZooKeeperBackend;
 pub use layout::Layout;
 pub use options::ZooKeeper;
 pub use url::URL_FORMAT;
-/// The driver. A new major version of it is a new major version of this crate.
+/// The underlying ZooKeeper driver. Upgrading it to a new major version is a breaking change for this crate.
 pub use zookeeper_client;

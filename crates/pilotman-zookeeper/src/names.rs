@@ -1,4 +1,4 @@
-//! Maps names of locks to names of nodes.
+//! Maps lock names to node names.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use pilotman_core::{Error, NameRule, Result};
@@ -15,7 +15,7 @@ const HASHED: &str = "h~";
 pub(crate) fn node_name(name: &str, directory: &str, rule: NameRule) -> Result<String> {
     match rule {
         NameRule::Strict => Ok(strict(name)),
-        NameRule::Exact => match converted(name, directory == "/") == name {
+        NameRule::Exact => match sanitize(name, directory == "/") == name {
             true => Ok(name.to_owned()),
             false => Err(Error::invalid_name("the name is not valid for a ZooKeeper node")
                 .with_advice("use names=dotnet or names=strict")),
@@ -34,16 +34,16 @@ pub(crate) fn physical(path: &str) -> Result<String> {
     }
 }
 
-/// The rule of the .NET library: a valid name stays. Other names get replacement characters and a hash.
+/// Maps a name as the .NET library does. Valid names are unchanged; others get replacement characters and a hash.
 fn dotnet(name: &str, is_root: bool) -> String {
-    let converted = converted(name, is_root);
+    let converted = sanitize(name, is_root);
     if converted == name {
         return converted;
     }
     format!("{converted}{}", BASE64_STANDARD.encode(Sha512::digest(name.as_bytes())).replace('/', "_"))
 }
 
-fn converted(name: &str, is_root: bool) -> String {
+fn sanitize(name: &str, is_root: bool) -> String {
     match name {
         "" => "EMPTY".to_owned(),
         "." | ".." => format!("{name}_"),
@@ -57,7 +57,7 @@ fn converted(name: &str, is_root: bool) -> String {
     }
 }
 
-/// The rule without collisions: a plain name stays unless it looks like a hash. Other names are hashed.
+/// Maps a name without collisions. Plain names are unchanged unless they look like a hash; others are hashed.
 fn strict(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:@+=".contains(c);
     let is_reserved = matches!(name, "" | "." | ".." | "zookeeper") || name.starts_with(HASHED);
@@ -68,7 +68,7 @@ fn strict(name: &str) -> String {
     format!("{HASHED}{hash}")
 }
 
-/// Returns the name of a node if it is also the name of its lock.
+/// Returns the lock name for a node, if the mapping leaves that name unchanged.
 pub(crate) fn logical(node: &str, directory: &str, rule: NameRule) -> Option<String> {
     // The strict rule maps a hashed name to another hash.
     node_name(node, directory, rule).ok().filter(|mapped| mapped == node)

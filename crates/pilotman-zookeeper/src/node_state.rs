@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use crate::sync::lock;
 use crate::zk_lock::ZkLock;
 
-/// See the [module](self).
+/// Tracks a node from creation to deletion, including its lease while it is held.
 #[derive(Debug)]
 pub(crate) struct NodeState {
     pub(crate) id: AttemptId,
@@ -26,7 +26,7 @@ struct State {
     is_creating: bool,
     /// The node must be deleted.
     is_abandoned: bool,
-    /// The lease of the hold, and its end.
+    /// The hold's lease duration and expiry time.
     held: Option<(Duration, Time)>,
     /// The lease has ended without a renewal.
     has_expired: bool,
@@ -105,7 +105,7 @@ impl NodeState {
         lock(&self.state).held.is_some()
     }
 
-    /// Returns the lease and its end, if the node is a hold.
+    /// Returns the lease duration and expiry time, if the node is a hold.
     pub(crate) fn held(&self) -> Option<(Duration, Time)> {
         lock(&self.state).held
     }

@@ -8,7 +8,7 @@ use crate::attempt_node::AttemptNode;
 use crate::failure;
 use crate::session_manager::SessionManager;
 
-/// Starts the watch, unless there is one.
+/// Starts watching the node, unless it is already watched.
 pub(crate) fn observe(sessions: &Arc<SessionManager>, node: &Arc<AttemptNode>) {
     let (Some(runtime), Some(path)) = (sessions.runtime(), node.state.path()) else { return };
     if node.state.begin_watch() {

@@ -1,4 +1,4 @@
-//! The options of the backend.
+//! Backend options: hosts, timeouts, authentication and TLS.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -49,9 +49,9 @@ pub struct ZooKeeper {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tls {
     pub(crate) certificates: Certificates,
-    /// The name that the certificates of all members must have, instead of their host names.
+    /// The name to verify each member's certificate against, instead of its host name.
     pub(crate) server_name: Option<String>,
-    /// The driver's copy, which is updated after each disconnection.
+    /// The driver's copy of the certificates, reloaded after each disconnection.
     pub(crate) current: Arc<OnceLock<TlsDynamicCerts>>,
 }
 
@@ -156,7 +156,7 @@ impl ZooKeeper {
         self
     }
 
-    /// Sets the rule that maps names of locks to names of nodes. Default: [`NameRule::DotNet`].
+    /// Sets the rule that maps lock names to node names. Default: [`NameRule::DotNet`].
     pub fn names(mut self, rule: NameRule) -> Self {
         self.names = rule;
         self
@@ -218,20 +218,21 @@ impl ZooKeeper {
         }
     }
 
-    /// Enables TLS. An authority that the system trusts must have issued the server's certificate for the host.
+    /// Enables TLS. The server's certificate must match the host name and be issued by a CA that the system trusts.
     pub fn tls(mut self) -> Self {
         self.tls.get_or_insert_default();
         self
     }
 
-    /// Enables TLS, and trusts these authorities in PEM instead of the system's. A server whose own certificate is
+    /// Enables TLS, and trusts these PEM certificates instead of the system CAs. A server whose own certificate is
     /// among them is accepted under any name.
     pub fn ca(mut self, pem: impl AsRef<[u8]>) -> Self {
         self.tls.get_or_insert_default().certificates.authorities = Some(Source::given(pem.as_ref().to_vec()));
         self
     }
 
-    /// Enables TLS, and calls `source` for the authorities before each new connection. It must not block for long.
+    /// Enables TLS, and loads the CA certificates from `source` before each new connection. `source` must not block for
+    /// long.
     pub fn ca_from(mut self, source: impl Fn() -> Result<Vec<u8>> + Send + Sync + 'static) -> Self {
         self.tls.get_or_insert_default().certificates.authorities = Some(Source::asked(source));
         self

@@ -52,7 +52,7 @@ pub(crate) async fn create(
             Err(error) if failure::is_uncertain(&error) => {}
             Err(error) => {
                 undo(client, created).await;
-                return Err(failure::of_request(error, next));
+                return Err(failure::map_request_error(error, next));
             }
         }
     }
@@ -75,7 +75,7 @@ pub(crate) fn no_chroot() -> Error {
         .no_effect(true)
 }
 
-/// The nodes of locks that may be empty now.
+/// Lock nodes that may now be empty, with the time each was last used.
 #[derive(Debug, Default)]
 pub(crate) struct Parents(Mutex<HashMap<String, Time>>);
 
@@ -89,7 +89,7 @@ impl Parents {
         lock(&self.0).is_empty()
     }
 
-    /// Takes the nodes that are due, or all if `now` is `None`.
+    /// Removes and returns the paths that are due for deletion, or all paths if `now` is `None`.
     fn take(&self, now: Option<Time>) -> Vec<String> {
         let mut noted = lock(&self.0);
         let is_due = |at: Time| now.is_none_or(|now| now.since(at) >= LINGER);

@@ -1,4 +1,4 @@
-//! Paths of nodes.
+//! Validates, joins and splits node paths.
 
 use pilotman_core::{Error, Result};
 

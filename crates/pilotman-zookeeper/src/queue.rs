@@ -31,11 +31,11 @@ pub(crate) enum QueuePosition {
     Holder,
     /// The node is not in the queue.
     Missing,
-    /// It waits for the deletion of this node.
+    /// Waiting for the node `name` to be deleted.
     Behind { name: String },
-    /// It waits until this other waiter gets a permit or leaves.
+    /// Waiting for the waiter `name` to get a permit or leave.
     BehindWaiter { name: String },
-    /// It is the first waiter for a permit, and waits for any deletion.
+    /// First in line for a permit, and waiting for any holder to leave.
     First,
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn holders(queue: &[Sibling], permits: usize) -> usize {
 mod tests {
     use super::*;
 
-    fn of(names: &[&str], kind: Kind) -> Vec<Sibling> {
+    fn sorted_queue(names: &[&str], kind: Kind) -> Vec<Sibling> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         sorted(Layout::DotNet, kind, &names).unwrap()
     }
@@ -96,7 +96,10 @@ mod tests {
 
     #[test]
     fn oldest_node_holds_the_mutex() {
-        let queue = of(&["lock-0000000003", "read-0000000001", "lock-0000000002", "lock-0000000004", "x"], Kind::Mutex);
+        let queue = sorted_queue(
+            &["lock-0000000003", "read-0000000001", "lock-0000000002", "lock-0000000004", "x"],
+            Kind::Mutex,
+        );
         assert_eq!(queue.len(), 3);
         assert_eq!(position(&queue, "lock-0000000002", 1), QueuePosition::Holder);
         assert_eq!(position(&queue, "lock-0000000003", 1), behind("lock-0000000002"));
@@ -115,7 +118,7 @@ mod tests {
             "write-0000000005",
             "read-0000000006",
         ];
-        let queue = of(&names, Kind::Read);
+        let queue = sorted_queue(&names, Kind::Read);
         assert_eq!(position(&queue, names[1], 1), QueuePosition::Holder);
         assert_eq!(position(&queue, names[2], 1), behind(names[1]));
         assert_eq!(position(&queue, names[3], 1), behind(names[2]));
@@ -126,7 +129,7 @@ mod tests {
     #[test]
     fn permits_go_to_the_oldest() {
         let names = ["semaphore-0000000001", "semaphore-0000000002", "semaphore-0000000003", "semaphore-0000000004"];
-        let queue = of(&names, Kind::Permit);
+        let queue = sorted_queue(&names, Kind::Permit);
         assert_eq!(position(&queue, names[1], 2), QueuePosition::Holder);
         assert_eq!(position(&queue, names[2], 2), QueuePosition::First);
         assert_eq!(position(&queue, names[3], 2), QueuePosition::BehindWaiter { name: names[2].to_owned() });

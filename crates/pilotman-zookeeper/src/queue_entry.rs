@@ -16,7 +16,7 @@ pub(crate) struct QueueEntry<'a> {
     /// The transaction that created the node.
     zxid: i64,
     /// The listing that was sent together with the creation.
-    first: Option<Listing>,
+    first_listing: Option<Listing>,
     /// The waiters in the gate, which a single attempt must not overtake.
     gate_waiters: Vec<String>,
 }
@@ -27,12 +27,12 @@ impl<'a> QueueEntry<'a> {
             node,
             name: path::name(&created.path).to_owned(),
             zxid: created.zxid,
-            first: created.listing,
+            first_listing: created.listing,
             gate_waiters: Vec::new(),
         }
     }
 
-    /// Reserves a permit for each of these nodes of the gate.
+    /// Reserves a permit for each of these gate waiters.
     pub(crate) fn behind(self, gate_waiters: Vec<String>) -> Self {
         Self { gate_waiters, ..self }
     }
@@ -52,10 +52,12 @@ impl<'a> QueueEntry<'a> {
                     state.set_gone();
                     return Err(node_deleted());
                 }
-                QueuePosition::Behind { name } => self.until_gone(&name).await?,
+                QueuePosition::Behind { name } => self.wait_until_deleted(&name).await?,
                 // Curator doesn't mark its permits.
-                QueuePosition::BehindWaiter { name } if state.lock.gate.is_none() => self.until_marked(&name).await?,
-                QueuePosition::BehindWaiter { .. } | QueuePosition::First => self.until_change().await?,
+                QueuePosition::BehindWaiter { name } if state.lock.gate.is_none() => {
+                    self.wait_until_marked(&name).await?
+                }
+                QueuePosition::BehindWaiter { .. } | QueuePosition::First => self.wait_for_change().await?,
             }
         }
     }
@@ -66,7 +68,7 @@ impl<'a> QueueEntry<'a> {
 
     /// Returns the current position.
     pub(crate) async fn check(&mut self) -> Result<(QueuePosition, GrantSource)> {
-        let (listing, source) = match self.first.take() {
+        let (listing, source) = match self.first_listing.take() {
             Some(listing) => {
                 let source = GrantSource::FirstListing { created: self.zxid, changed: listing.changed };
                 (listing, source)
@@ -85,7 +87,7 @@ impl<'a> QueueEntry<'a> {
         let lock = &self.node.state.lock;
         let queue = match queue::sorted(lock.node_options.layout, lock.kind, children) {
             Ok(queue) => queue,
-            Err(queue) => self.by_age(queue).await?,
+            Err(queue) => self.sort_by_age(queue).await?,
         };
         // The first waiter in the gate may have a node here, too. Count it once.
         let earlier = || queue.iter().take_while(|sibling| sibling.name != self.name);
@@ -112,10 +114,10 @@ impl<'a> QueueEntry<'a> {
     }
 
     /// Sorts nodes by the transactions that created them.
-    async fn by_age(&self, queue: Vec<Sibling>) -> Result<Vec<Sibling>> {
+    async fn sort_by_age(&self, queue: Vec<Sibling>) -> Result<Vec<Sibling>> {
         let client = &self.node.session.client;
         let paths: Vec<String> = queue.iter().map(|sibling| self.sibling(&sibling.name)).collect();
-        // Unlike the data, the metadata of a node needs no permission.
+        // Reading a node's metadata needs no permission, unlike reading its data.
         let ages: Vec<_> = loop {
             let stats = join_all(paths.iter().map(|path| client.check_stat(path))).await;
             match stats.into_iter().collect::<std::result::Result<_, _>>() {
@@ -129,8 +131,8 @@ impl<'a> QueueEntry<'a> {
         Ok(existing.into_iter().map(|(_, sibling)| sibling).collect())
     }
 
-    /// Fails if this node is persistent, because nobody would ever release it.
-    pub(crate) async fn refuse_data(&self, name: Option<&str>) -> Result<()> {
+    /// Fails if the sibling `name` is persistent, because it would never be released.
+    pub(crate) async fn reject_if_persistent(&self, name: Option<&str>) -> Result<()> {
         let Some(path) = name.map(|name| self.sibling(name)) else { return Ok(()) };
         match self.node.session.client.check_stat(&path).await {
             Ok(Some(stat)) if !layout::is_ephemeral(&stat) => Err(failure::not_a_lock(&path)),
@@ -138,8 +140,8 @@ impl<'a> QueueEntry<'a> {
         }
     }
 
-    /// Waits until this node is deleted.
-    async fn until_gone(&self, name: &str) -> Result<()> {
+    /// Waits until the sibling `name` is deleted.
+    async fn wait_until_deleted(&self, name: &str) -> Result<()> {
         let path = self.sibling(name);
         loop {
             match self.node.session.client.check_and_watch_stat(&path).await {
@@ -158,8 +160,8 @@ impl<'a> QueueEntry<'a> {
         }
     }
 
-    /// Waits until this node is deleted or marked as a held permit.
-    async fn until_marked(&self, name: &str) -> Result<()> {
+    /// Waits until the sibling `name` is deleted or marked as a held permit.
+    async fn wait_until_marked(&self, name: &str) -> Result<()> {
         let path = self.sibling(name);
         loop {
             match self.node.session.client.get_and_watch_data(&path).await {
@@ -171,14 +173,14 @@ impl<'a> QueueEntry<'a> {
                 }
                 Err(DriverError::NoNode) => return Ok(()),
                 // The data may be unreadable, but the listing still shows the node.
-                Err(DriverError::NoAuth) => return self.until_change().await,
+                Err(DriverError::NoAuth) => return self.wait_for_change().await,
                 Err(error) => self.pause_or_fail(error).await?,
             }
         }
     }
 
     /// Waits until a node is added or deleted.
-    async fn until_change(&self) -> Result<()> {
+    async fn wait_for_change(&self) -> Result<()> {
         loop {
             match self.node.session.client.get_and_watch_children(&self.node.state.lock.queue_path).await {
                 Ok((children, _, watcher)) => {

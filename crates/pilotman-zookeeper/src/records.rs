@@ -1,4 +1,4 @@
-//! Records of elections and jobs, each in a node of its own outside the locks' directory.
+//! Stores election and job records, one per node, outside the lock directory.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{failure, parents, path};
 
 /// The parent of all records.
 const DIRECTORY: &str = "/pilotman-records";
-/// A write to this node returns the time of the servers.
+/// A node that is written only to read the server's clock.
 const CLOCK: &str = "/pilotman-records/clock";
 /// The number of attempts if other clients change a node concurrently.
 const MAX_ATTEMPTS: usize = 100;
@@ -38,21 +38,21 @@ impl Content {
 impl ZooKeeperBackend {
     fn record(&self, key: &RecordKey) -> Result<String> {
         let lock = self.lock(&Target { name: key.name.clone(), primitive: Primitive::Mutex })?;
-        // The whole path of the lock as one name.
+        // Escape the lock's full path into a single node name.
         let name = lock.path.replace('%', "%25").replace('/', "%2F");
         Ok(path::child(DIRECTORY, &format!("{}{name}", key.kind.as_str())))
     }
 
-    /// Overwrites a node, and returns the servers' time of the write.
+    /// Overwrites a node, and returns the server's timestamp for the write.
     async fn touch(&self, client: &Client, node: &str) -> Result<i64> {
         for _ in 0..MAX_ATTEMPTS {
             match client.set_data(node, b"", None).await {
                 Ok(stat) => return Ok(stat.mtime),
                 Err(DriverError::NoNode) => parents::create(client, node, &self.node_options, &mut Vec::new()).await?,
-                Err(error) => return Err(failure::of_request(error, node)),
+                Err(error) => return Err(failure::map_request_error(error, node)),
             }
         }
-        Err(replaced(node))
+        Err(contention_error(node))
     }
 
     async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
@@ -62,7 +62,7 @@ impl ZooKeeperBackend {
         let (data, stat) = match client.get_data(&node).await {
             Ok(found) => found,
             Err(DriverError::NoNode) => return Ok(None),
-            Err(error) => return Err(failure::of_request(error, &node).no_effect(true)),
+            Err(error) => return Err(failure::map_request_error(error, &node).no_effect(true)),
         };
         if data.is_empty() {
             // Another client has just created the node.
@@ -88,7 +88,7 @@ impl ZooKeeperBackend {
                     parents::create(client, &node, &self.node_options, &mut Vec::new()).await?;
                     continue;
                 }
-                Err(error) => return Err(failure::of_request(error, &node)),
+                Err(error) => return Err(failure::map_request_error(error, &node)),
             };
             let mut since = 0;
             if !data.is_empty() {
@@ -105,10 +105,10 @@ impl ZooKeeperBackend {
             match client.set_data(&node, data.as_bytes(), Some(stat.version)).await {
                 Ok(_) => return Ok(true),
                 Err(DriverError::BadVersion | DriverError::NoNode) => {}
-                Err(error) => return Err(failure::of_request(error, &node)),
+                Err(error) => return Err(failure::map_request_error(error, &node)),
             }
         }
-        Err(replaced(&node))
+        Err(contention_error(&node))
     }
 }
 
@@ -117,7 +117,7 @@ fn not_a_record(node: &str) -> Error {
         .with_advice("remove the node; then nobody leads, or the job may run again")
 }
 
-fn replaced(node: &str) -> Error {
+fn contention_error(node: &str) -> Error {
     Error::unavailable(format!("other clients keep changing {node}")).no_effect(true)
 }
 
@@ -135,7 +135,7 @@ impl RecordStore for ZooKeeperBackend {
             let (node, session) = (self.record(key)?, self.sessions.session().await?);
             loop {
                 let watch = session.client.check_and_watch_stat(&node).await;
-                let (_, watcher) = watch.map_err(|error| failure::of_request(error, &node))?;
+                let (_, watcher) = watch.map_err(|error| failure::map_request_error(error, &node))?;
                 if self.read_record(key).await?.map(|record| record.version) > seen {
                     return Ok(());
                 }

@@ -37,7 +37,7 @@ pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
                     .filter(|(_, node)| matches!(node, Err(DriverError::NoNode)))
                     .map(|(node, _)| node.state.id),
             ),
-            Err(error) => failed = Some(failure::of_request(error, &first.state.lock.path)),
+            Err(error) => failed = Some(failure::map_request_error(error, &first.state.lock.path)),
         }
     }
     if let Some(start) = start.filter(|_| failed.is_none() && missing.is_empty()) {

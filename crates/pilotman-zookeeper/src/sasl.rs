@@ -1,4 +1,4 @@
-//! Authentication with SASL.
+//! Configures SASL `DIGEST-MD5` authentication.
 
 use pilotman_core::{Error, Result};
 use pilotman_session::Source;
@@ -19,7 +19,7 @@ impl SessionCallback for NoCredentials {
 
 /// Returns the options for the driver.
 pub(crate) fn options(user: &str, password: &Source<Vec<u8>>) -> Result<SaslOptions> {
-    // The linker collects the mechanisms. The driver panics if its own is missing.
+    // SASL mechanisms are registered at link time, and the driver panics if `DIGEST-MD5` is missing.
     if !is_linked() {
         return Err(Error::misconfigured("this program was linked without DIGEST-MD5")
             .with_advice("link it with another linker or with lto = \"thin\", or use auth=digest"));

@@ -1,6 +1,6 @@
-//! The order of sequential nodes. Their numbers are signed 32-bit integers that wrap around.
+//! Orders sequential nodes. Their numbers are signed 32-bit integers that wrap around.
 
-/// Only the gap from the newest number around to the oldest is this large.
+/// A gap this large can only be the wraparound from the newest sequence number to the oldest.
 const GAP: u32 = 4_000_000_000;
 
 /// Parses a sequence number in the server's format, `%010d`.

@@ -1,4 +1,4 @@
-//! One session: its nodes, its heartbeats and its deadline.
+//! Tracks a session's nodes, heartbeats and deadline.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,20 +20,20 @@ use crate::session_deadline::SessionDeadline;
 use crate::sync::lock;
 use crate::tunnel::Tunnel;
 
-/// See [`Session::pause`].
+/// The delay before retrying a request after a lost connection.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// See the [module](self).
+/// A ZooKeeper session, shared by all holds and waits of one backend.
 pub(crate) struct Session {
     pub(crate) client: Client,
-    /// Stays open for the reconnections of the client.
+    /// Kept open so that the client can reconnect through it.
     _tunnel: Option<Tunnel>,
     /// The servers don't support `multiRead`.
     pub(crate) lacks_multi_read: bool,
     /// The requested session timeout.
     requested: Duration,
     /// The member with the lowest limit, if that is below the requested timeout.
-    shortest: Mutex<Option<Host>>,
+    limiting_member: Mutex<Option<Host>>,
     environment: Environment,
     deadline: Mutex<SessionDeadline>,
     nodes: Mutex<Nodes>,
@@ -71,7 +71,7 @@ impl Session {
             _tunnel: tunnel,
             lacks_multi_read,
             requested: timeout,
-            shortest: Mutex::default(),
+            limiting_member: Mutex::default(),
             environment,
             deadline: Mutex::new(SessionDeadline::new(timeout, opened)),
             nodes: Mutex::new(nodes),
@@ -84,11 +84,11 @@ impl Session {
     }
 
     /// Returns the requested session timeout.
-    pub(crate) fn requested(&self) -> Duration {
+    pub(crate) fn requested_timeout(&self) -> Duration {
         self.requested
     }
 
-    /// Returns the session timeout, capped at the lowest known limit of a member.
+    /// Returns the session timeout, capped at the lowest known member limit.
     pub(crate) fn timeout(&self) -> Duration {
         lock(&self.deadline).timeout()
     }
@@ -98,14 +98,14 @@ impl Session {
         let is_lower = max < self.timeout();
         if is_lower {
             lock(&self.deadline).shorten(max, tick);
-            *lock(&self.shortest) = Some(member.clone());
+            *lock(&self.limiting_member) = Some(member.clone());
             self.deadline_changed.notify_waiters();
         }
         is_lower
     }
 
-    /// Reports all holds as lost once a shortened session may have ended. The engine's deadlines may still rest on the
-    /// longer timeout.
+    /// Reports all holds as lost once a shortened session may have ended. The engine's deadlines may still be based on
+    /// the longer timeout.
     pub(crate) fn report_early_expiry(&self) {
         let may_have_ended = {
             let deadline = lock(&self.deadline);
@@ -120,10 +120,10 @@ impl Session {
     }
 
     /// Fails if the session timeout is shorter than this lease.
-    pub(crate) fn allows(&self, lease: Duration) -> Result<()> {
+    pub(crate) fn check_lease(&self, lease: Duration) -> Result<()> {
         let timeout = self.timeout();
-        let shortest = lock(&self.shortest).clone();
-        match shortest {
+        let limiting_member = lock(&self.limiting_member).clone();
+        match limiting_member {
             Some(member) if timeout < lease => Err(Error::misconfigured(format!(
                 "the member {member} keeps a session for {timeout:?} at most, which is less than the lease of {lease:?}"
             ))
@@ -151,7 +151,7 @@ impl Session {
             return Err(failure::lost_session());
         }
         if !failure::is_uncertain(&error) {
-            return Err(failure::of_request(error, path).no_effect(false));
+            return Err(failure::map_request_error(error, path).no_effect(false));
         }
         self.pause().await;
         Ok(())
@@ -171,20 +171,20 @@ impl Session {
         lock(&self.deadline).valid_from(lease, self.now())
     }
 
-    /// Waits until at least half of a new lease is certain, and returns its start. After an outage, heartbeats must
-    /// first confirm the session.
+    /// Waits until the session is certain to last for at least half of a new lease, and returns the lease's start.
+    /// After an outage, heartbeats must first confirm the session.
     pub(crate) async fn confirmed_valid_from(&self, lease: Duration) -> Result<Time> {
         loop {
             let deadline_changed = self.deadline_changed.notified();
             if self.has_ended() {
                 return Err(failure::lost_session());
             }
-            self.allows(lease)?;
+            self.check_lease(lease)?;
             let from = self.valid_from(lease);
             if from.after(lease).since(self.now()) >= lease / 2 {
                 return Ok(from);
             }
-            // The timer covers changes of the driver's state that send no signal.
+            // The timeout catches driver state changes that trigger no notification.
             within(self.clock(), SessionDeadline::heartbeat_interval(self.timeout()), deadline_changed).await;
         }
     }
@@ -232,20 +232,20 @@ impl Session {
         is_idle
     }
 
-    fn all(&self) -> Vec<Arc<NodeState>> {
+    fn all_nodes(&self) -> Vec<Arc<NodeState>> {
         lock(&self.nodes).by_id.values().cloned().collect()
     }
 
     /// Returns the expired and abandoned nodes, which the caller must delete.
     pub(crate) fn begin_sweeps(&self) -> Vec<Arc<NodeState>> {
         let now = self.now();
-        self.all().into_iter().filter(|node| node.begin_sweep(now)).collect()
+        self.all_nodes().into_iter().filter(|node| node.begin_sweep(now)).collect()
     }
 
     /// Reports all holds as at risk.
     pub(crate) fn set_at_risk(&self) {
         if !self.is_at_risk.swap(true, Ordering::AcqRel) {
-            for node in self.all().iter().filter(|node| node.is_held()) {
+            for node in self.all_nodes().iter().filter(|node| node.is_held()) {
                 self.environment.events.at_risk(node.id);
             }
         }
@@ -292,7 +292,7 @@ impl Session {
             let answer = session.ping_leader().await;
             session.heartbeat_sent.store(0, Ordering::Release);
             match answer {
-                Ok(()) => session.answered(sent),
+                Ok(()) => session.record_reply(sent),
                 Err(error) => {
                     tracing::debug!(%error, "a heartbeat was not answered");
                     session.set_at_risk();
@@ -309,19 +309,19 @@ impl Session {
             Ok(_) => Ok(()),
             // This error also comes from the leader.
             Err(MultiWriteError::OperationFailed { .. }) => Ok(()),
-            // A member may refuse by itself, without its leader.
+            // A member may reject the request without consulting the leader.
             Err(MultiWriteError::RequestFailed { source }) => Err(source),
         }
     }
 
-    fn answered(&self, sent: Time) {
+    fn record_reply(&self, sent: Time) {
         let now = self.now();
-        lock(&self.deadline).answered(sent, now);
+        lock(&self.deadline).record_reply(sent, now);
         self.deadline_changed.notify_waiters();
         if !self.is_at_risk.swap(false, Ordering::AcqRel) {
             return;
         }
-        for node in self.all() {
+        for node in self.all_nodes() {
             if let Some(lease) = node.held_lease() {
                 let from = self.valid_from(lease);
                 node.extend(from);

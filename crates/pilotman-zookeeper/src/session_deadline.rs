@@ -1,31 +1,31 @@
-//! Computes until when the ensemble is certain to keep a session. No I/O.
+//! Computes the earliest time at which the ensemble could expire a session. No I/O.
 //!
-//! A follower reports heartbeats to the leader only when the leader polls it, twice a tick. A follower that is cut off
-//! still answers reads for a while. So heartbeats are writes, which need a leader with a quorum. A heartbeat counts
-//! once a later one is answered that was sent at least [`SessionDeadline::gap`] after the first reply. The leader has
-//! polled between the two, and has received the report before the later heartbeat.
+//! A follower reports heartbeats to the leader only when the leader polls it, twice a tick. A partitioned follower
+//! still answers reads for a while, so heartbeats are writes, which need a leader with a quorum. Heartbeat A is
+//! confirmed by the reply to a heartbeat B that was sent at least [`SessionDeadline::gap`] after A's reply. The leader
+//! must have polled between the two, so it learned of A before it handled B.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use pilotman_core::clock::Time;
 
-/// See the [module](self).
+/// A lower bound on a session's expiry, advanced by confirmed heartbeats.
 #[derive(Debug)]
 pub(crate) struct SessionDeadline {
     timeout: Duration,
     gap: Duration,
-    /// When the last heartbeat was sent that the leader is certain to know.
-    known: Time,
-    /// The times of request and reply of the heartbeats that don't count yet, oldest first.
+    /// The send time of the latest confirmed heartbeat.
+    last_confirmed: Time,
+    /// The send and reply times of unconfirmed heartbeats, oldest first.
     answered: VecDeque<(Time, Time)>,
 }
 
 impl SessionDeadline {
-    /// Starts at `opened`, the time of the request for the session. That counts at once, because the leader creates
-    /// sessions.
+    /// Starts from `opened`, when the session was requested. That time needs no confirmation, because the leader itself
+    /// creates sessions.
     pub(crate) fn new(timeout: Duration, opened: Time) -> Self {
-        Self { timeout, gap: Self::gap(timeout), known: opened, answered: VecDeque::new() }
+        Self { timeout, gap: Self::gap(timeout), last_confirmed: opened, answered: VecDeque::new() }
     }
 
     /// Returns the session timeout.
@@ -41,24 +41,24 @@ impl SessionDeadline {
         }
     }
 
-    /// Returns the interval of heartbeats.
+    /// Returns the heartbeat interval.
     pub(crate) fn heartbeat_interval(timeout: Duration) -> Duration {
         timeout / 10
     }
 
-    /// Returns a time within which the leader polls its followers. It polls twice a tick, and by default a timeout is
-    /// at least two ticks.
+    /// Returns an upper bound on the interval at which the leader polls its followers. It polls twice a tick, and by
+    /// default a timeout is at least two ticks.
     pub(crate) fn gap(timeout: Duration) -> Duration {
         timeout / 4
     }
 
     /// Records the reply to a heartbeat.
-    pub(crate) fn answered(&mut self, sent: Time, now: Time) {
+    pub(crate) fn record_reply(&mut self, sent: Time, now: Time) {
         while let Some(&(earlier, replied)) = self.answered.front() {
             if sent.since(replied) < self.gap {
                 break;
             }
-            self.known = self.known.max(earlier);
+            self.last_confirmed = self.last_confirmed.max(earlier);
             self.answered.pop_front();
         }
         if self.answered.back().is_none_or(|&(last, _)| last < sent) {
@@ -68,7 +68,7 @@ impl SessionDeadline {
 
     /// Returns the earliest time at which the session can expire.
     pub(crate) fn earliest_expiry(&self) -> Time {
-        self.known.after(self.timeout)
+        self.last_confirmed.after(self.timeout)
     }
 
     /// Returns the start of a lease that is renewed now, such that it doesn't outlast the session.
@@ -99,23 +99,23 @@ mod tests {
     #[test]
     fn a_heartbeat_counts_when_a_later_one_is_answered() {
         let mut deadline = SessionDeadline::new(TIMEOUT, at(100));
-        deadline.answered(at(101), at(101));
+        deadline.record_reply(at(101), at(101));
         assert_eq!(deadline.earliest_expiry(), at(108), "not yet");
-        deadline.answered(at(102), at(102));
+        deadline.record_reply(at(102), at(102));
         assert_eq!(deadline.earliest_expiry(), at(108), "the leader may not have polled in between");
-        deadline.answered(at(103), at(103));
+        deadline.record_reply(at(103), at(103));
         assert_eq!(deadline.earliest_expiry(), at(109));
-        deadline.answered(at(110), at(110));
+        deadline.record_reply(at(110), at(110));
         assert_eq!(deadline.earliest_expiry(), at(111), "that of 103 counts, that of 110 not yet");
     }
 
     #[test]
     fn gap_after_slow_heartbeat_counts_from_its_reply() {
         let mut deadline = SessionDeadline::new(TIMEOUT, at(100));
-        deadline.answered(at(101), at(104));
-        deadline.answered(at(105), at(105));
+        deadline.record_reply(at(101), at(104));
+        deadline.record_reply(at(105), at(105));
         assert_eq!(deadline.earliest_expiry(), at(108), "the leader may have polled before it arrived");
-        deadline.answered(at(106), at(106));
+        deadline.record_reply(at(106), at(106));
         assert_eq!(deadline.earliest_expiry(), at(109));
     }
 
@@ -127,8 +127,8 @@ mod tests {
         assert_eq!(deadline.earliest_expiry(), at(108), "never for more");
         deadline.shorten(Duration::from_secs(4), tick);
         assert_eq!((deadline.earliest_expiry(), deadline.timeout()), (at(104), Duration::from_secs(4)));
-        deadline.answered(at(101), at(101));
-        deadline.answered(at(102), at(102));
+        deadline.record_reply(at(101), at(101));
+        deadline.record_reply(at(102), at(102));
         assert_eq!(deadline.earliest_expiry(), at(105));
     }
 
@@ -137,10 +137,10 @@ mod tests {
         for tick in [None, Some(Duration::from_secs(4))] {
             let mut deadline = SessionDeadline::new(TIMEOUT, at(100));
             deadline.shorten(Duration::from_secs(4), tick);
-            deadline.answered(at(101), at(101));
-            deadline.answered(at(102), at(102));
+            deadline.record_reply(at(101), at(101));
+            deadline.record_reply(at(102), at(102));
             assert_eq!(deadline.earliest_expiry(), at(104), "the leader may not have polled in between");
-            deadline.answered(at(103), at(103));
+            deadline.record_reply(at(103), at(103));
             assert_eq!(deadline.earliest_expiry(), at(105));
         }
     }
@@ -149,7 +149,7 @@ mod tests {
     fn reordered_replies_never_lower_the_deadline() {
         let mut deadline = SessionDeadline::new(TIMEOUT, at(100));
         for sent in [101, 104, 102, 107] {
-            deadline.answered(at(sent), at(sent));
+            deadline.record_reply(at(sent), at(sent));
         }
         assert_eq!(deadline.earliest_expiry(), at(112));
     }

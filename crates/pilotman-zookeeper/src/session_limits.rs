@@ -1,5 +1,5 @@
-//! Queries the members for their limits of the session timeout. A member with a lower limit permanently shortens a
-//! session that moves to it, and the driver doesn't report that.
+//! Queries each member's session timeout limits. A member with a lower limit permanently shortens a session that moves
+//! to it, and the driver doesn't report that.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -50,7 +50,7 @@ pub(crate) async fn apply(zookeeper: &ZooKeeper, session: &Weak<Session>, clock:
         tracing::warn!(
             member = %host,
             "a member limits sessions to {max:?} instead of {:?}, which shortens all leases",
-            session.requested()
+            session.requested_timeout()
         );
     }
 }

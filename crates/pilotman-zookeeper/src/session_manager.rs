@@ -1,4 +1,4 @@
-//! Opens the one session of a `Locks` at first use, and again after it has ended.
+//! Opens the backend's single session on first use, and replaces it when it ends.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use crate::sync::lock;
 use crate::zk_lock::ZkLock;
 use crate::{connect, keepalive};
 
-/// See the [module](self).
+/// Owns the current session, and opens a new one on demand.
 pub(crate) struct SessionManager {
     pub(crate) zookeeper: ZooKeeper,
     environment: OnceLock<Environment>,
@@ -54,17 +54,17 @@ impl SessionManager {
     }
 
     /// Returns the session, if one is open.
-    pub(crate) fn open_session(&self) -> Option<Arc<Session>> {
+    pub(crate) fn current_session(&self) -> Option<Arc<Session>> {
         lock(&self.current).as_ref().filter(|session| !session.has_ended()).cloned()
     }
 
     /// Returns the session, and opens it if necessary. If the caller is cancelled, the next one opens it.
     pub(crate) async fn session(self: &Arc<Self>) -> Result<Arc<Session>> {
-        if let Some(session) = self.open_session() {
+        if let Some(session) = self.current_session() {
             return Ok(session);
         }
         let _opening = self.opening.lock().await;
-        if let Some(session) = self.open_session() {
+        if let Some(session) = self.current_session() {
             return Ok(session);
         }
         if self.closed.load(Ordering::Acquire) {
@@ -97,7 +97,7 @@ impl SessionManager {
     ) -> Result<Arc<AttemptNode>> {
         loop {
             let session = self.session().await?;
-            session.allows(lease.unwrap_or(session.requested()))?;
+            session.check_lease(lease.unwrap_or(session.requested_timeout()))?;
             if let Some(node) = AttemptNode::register(&session, id, zk_lock) {
                 return Ok(node);
             }
@@ -133,7 +133,7 @@ impl SessionManager {
     /// Deletes empty nodes, and ends the session.
     pub(crate) async fn close(&self) {
         self.closed.store(true, Ordering::Release);
-        let Some(session) = self.open_session() else { return };
+        let Some(session) = self.current_session() else { return };
         if let Ok(environment) = self.environment() {
             let cleanup = self.parents.remove(&session.client, None, |path| session.uses(path));
             if within(&environment.clock, OPERATION_LIMIT, cleanup).await.is_none() {
@@ -157,7 +157,7 @@ impl fmt::Debug for SessionManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SessionManager")
             .field("zookeeper", &self.zookeeper)
-            .field("session", &self.open_session())
+            .field("session", &self.current_session())
             .finish_non_exhaustive()
     }
 }

@@ -1,5 +1,5 @@
-//! Gives the driver a runtime for its tasks. By default it searches a list that the linker collects. In some programs
-//! the linker omits the entry, and the driver panics when it connects.
+//! Gives the driver a runtime for its tasks. By default the driver looks one up in a link-time registry. In some
+//! programs the linker omits the entry, and the driver panics when it connects.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;

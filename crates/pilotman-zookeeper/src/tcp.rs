@@ -12,20 +12,21 @@ use tokio::net::{TcpStream, lookup_host};
 
 use crate::host::Host;
 
-/// The head start of an address over the next one.
+/// The delay between connection attempts to successive addresses.
 const HEAD_START: Duration = Duration::from_millis(250);
 /// If no address answers within this time, the driver gets the host name.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Connects to the address of the host that answers first.
+/// Races the host's addresses, and returns the first connection to succeed.
 pub(crate) async fn connect(clock: &Arc<dyn Clock>, host: &Host) -> io::Result<TcpStream> {
-    first_of(clock, &addresses(host).await?).await
+    connect_to_any(clock, &addresses(host).await?).await
 }
 
-/// Returns the address that answers, unless it is the first one. The driver never gets past a silent first address.
-pub(crate) async fn better_address(clock: &Arc<dyn Clock>, host: &Host) -> Option<SocketAddr> {
+/// Returns a reachable address to use if the host's first address doesn't respond. The driver would hang on the first
+/// one and never try the others.
+pub(crate) async fn fallback_address(clock: &Arc<dyn Clock>, host: &Host) -> Option<SocketAddr> {
     let addresses = addresses(host).await.ok().filter(|addresses| addresses.len() > 1)?;
-    let answering = within(clock, PROBE_TIMEOUT, first_of(clock, &addresses)).await?.ok()?.peer_addr().ok()?;
+    let answering = within(clock, PROBE_TIMEOUT, connect_to_any(clock, &addresses)).await?.ok()?.peer_addr().ok()?;
     (answering != addresses[0]).then_some(answering)
 }
 
@@ -33,7 +34,7 @@ async fn addresses(host: &Host) -> io::Result<Vec<SocketAddr>> {
     Ok(lookup_host((host.name.as_str(), host.port)).await?.collect())
 }
 
-async fn first_of(clock: &Arc<dyn Clock>, addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+async fn connect_to_any(clock: &Arc<dyn Clock>, addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     if addresses.is_empty() {
         return Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
     }
@@ -62,15 +63,15 @@ mod tests {
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let full = socket.listen(0).unwrap();
         let silent = full.local_addr().unwrap();
-        let mut filling = Vec::new();
+        let mut backlog = Vec::new();
         while let Ok(Ok(stream)) = tokio::time::timeout(HEAD_START, TcpStream::connect(silent)).await {
-            filling.push(stream);
+            backlog.push(stream);
         }
         let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let answering = other.local_addr().unwrap();
-        let stream = first_of(&clock, &[silent, answering]).await.unwrap();
+        let stream = connect_to_any(&clock, &[silent, answering]).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), answering);
-        let error = first_of(&clock, &[]).await.unwrap_err();
+        let error = connect_to_any(&clock, &[]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::NotFound);
     }
 }

@@ -25,10 +25,10 @@ use crate::options::Tls;
 /// How long after the handshake a server may take to reject the client's certificate.
 const ALERT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The rules for the certificate of a server.
+/// The rules for verifying a server certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rules {
-    /// The driver's rules: it needs an authority, X.509 version 3, and an alternative name.
+    /// The driver's rules, which require a CA, X.509 version 3, and a subject alternative name.
     Driver,
     /// The rules of the SQL backends, which also accept a pinned certificate or a common name.
     Tunnel,
@@ -158,10 +158,10 @@ mod tests {
 
     #[test]
     fn invalid_certificate_is_rejected_and_not_quoted() {
-        let of = |change: fn(ZooKeeper) -> ZooKeeper| change(ZooKeeper::host("h").unwrap()).tls.unwrap();
-        let error = options(&of(|zookeeper| zookeeper.ca("hunter2"))).unwrap_err().to_string();
+        let tls_with = |change: fn(ZooKeeper) -> ZooKeeper| change(ZooKeeper::host("h").unwrap()).tls.unwrap();
+        let error = options(&tls_with(|zookeeper| zookeeper.ca("hunter2"))).unwrap_err().to_string();
         assert!(error.contains("authority") && !error.contains("hunter2"), "{error}");
-        let identity = of(|zookeeper| zookeeper.client_certificate("x", "hunter2"));
+        let identity = tls_with(|zookeeper| zookeeper.client_certificate("x", "hunter2"));
         let error = options(&identity).unwrap_err().to_string();
         assert!(!error.contains("hunter2"), "{error}");
     }

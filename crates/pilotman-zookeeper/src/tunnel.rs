@@ -1,8 +1,8 @@
 //! Makes the TLS connections that the driver can't make itself.
 //!
-//! The driver accepts neither a socket nor a certificate verifier. It can't check another name than the host's, get past
-//! a silent address, or trust a pinned certificate. In these cases it connects to a loopback port for each member, and
-//! the tunnel forwards the traffic.
+//! The driver accepts neither a socket nor a certificate verifier. It can't verify a name other than the host's, skip
+//! an unresponsive address, or trust a pinned certificate. In these cases it connects to a loopback port for each
+//! member, and the tunnel forwards the traffic.
 //!
 //! Other local users can reach these ports, and must not borrow the client's certificate. So the driver and the tunnel
 //! authenticate each other with a key that exists only in memory.
@@ -30,7 +30,8 @@ use crate::tls::{self, Rules};
 /// The pause after a failed `accept`, which usually means that the process has no free descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// See the [module](self). Dropping it closes the ports. Open connections continue, so the driver can close its session.
+/// A loopback TLS proxy with one port per member. Dropping it closes the ports. Open connections continue, so the
+/// driver can close its session.
 pub(crate) struct Tunnel {
     /// The loopback address for each member.
     pub(crate) addresses: Vec<SocketAddr>,
@@ -74,7 +75,7 @@ fn credentials() -> Result<(TlsAcceptor, TlsOptions)> {
     Ok((Arc::new(server).into(), driver))
 }
 
-/// The way to one member.
+/// The settings for forwarding connections to one member.
 struct Route {
     acceptor: TlsAcceptor,
     host: Host,
@@ -117,7 +118,7 @@ impl Route {
             .ok_or_else(|| Error::unavailable("connecting timed out"))??;
         let (mut from_driver, mut to_driver) = tokio::io::split(driver);
         let (mut from_member, mut to_member) = tokio::io::split(member);
-        // End with either direction, so that a silent member can't keep the connection.
+        // Stop when either direction ends, so that an unresponsive member can't keep the connection open.
         let copied = tokio::select! {
             copied = tokio::io::copy(&mut from_driver, &mut to_member) => copied,
             copied = tokio::io::copy(&mut from_member, &mut to_driver) => copied,

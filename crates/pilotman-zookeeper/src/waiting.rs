@@ -1,9 +1,9 @@
 //! Acquires locks, with one attempt or by waiting.
 //!
-//! Curator's semaphore has two queues. A waiter first acquires a mutex, the *gate*. Then it creates its node among the
-//! permits, waits until few enough are ahead of it, and releases the gate. The gate only orders the waiters: each holder
-//! has counted all older permits, with or without it. So a single attempt skips the gate, where a client that is just
-//! passing through would block it. It leaves one permit for each waiter instead.
+//! Curator's semaphore has two queues. A waiter first acquires a mutex, the *gate*. It then creates a permit node,
+//! waits until the nodes ahead of it leave a permit free, and releases the gate. The gate only orders waiters; safety
+//! comes from each holder counting all older permit nodes. So a single attempt skips the gate, where another client's
+//! brief hold would make it fail. To stay fair, it leaves one permit for each waiter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +44,7 @@ pub(crate) async fn try_once(sessions: &Arc<SessionManager>, attempt: &Attempt) 
         (QueuePosition::Missing, _) => Err(node_deleted()),
         (position, _) => {
             // If the deletion fails, the engine abandons the attempt, which retries it.
-            let (removed, before) = join(node.remove(), entry.refuse_data(position.behind())).await;
+            let (removed, before) = join(node.remove(), entry.reject_if_persistent(position.behind())).await;
             removed?;
             sessions.note_parent(&node.state.lock);
             before.map(|()| Outcome::Contended { retry_after: None })
@@ -67,7 +67,7 @@ async fn gate_waiters(node: &AttemptNode) -> Result<Vec<String>> {
     }
 }
 
-/// Converts the end of the session for a caller that doesn't retry.
+/// Converts the internal session-ended error to `Unavailable`, for a caller that doesn't retry.
 fn final_error(error: Error) -> Error {
     if failure::is_session_end(&error) { failure::session_ended() } else { error }
 }
@@ -104,7 +104,7 @@ async fn wait_behind_gate(gate: &Arc<AttemptNode>, attempt: &Attempt) -> Result<
     }
     let node = AttemptNode::register(&gate.session, attempt.id, lock_of(attempt)).ok_or_else(failure::lost_session)?;
     let source = wait_in_queue(&node).await;
-    // Before the grant, so that a slow deletion doesn't use up the lease.
+    // Release the gate before the grant, so that a slow deletion doesn't use up the lease.
     gate.remove().await?;
     let Some(source) = source? else { return Ok(None) };
     unless_deleted(&node, grant(&node, attempt, source).await)

@@ -14,7 +14,7 @@ use crate::path;
 pub(crate) struct ZkLock {
     /// The physical name.
     pub(crate) path: String,
-    /// The parent of the nodes of holders.
+    /// The parent path of the holder nodes.
     pub(crate) queue_path: String,
     /// The mutex in which the waiters for Curator's semaphore queue.
     pub(crate) gate: Option<Arc<Self>>,

@@ -1,14 +1,16 @@
-//! The conformance suite on one ZooKeeper server; in the full tier also with Curator's layout, and on an ensemble.
+//! Runs the conformance suite on one ZooKeeper server. The full tier adds Curator's layout and an ensemble.
 
 mod suite;
 
 use pilotman_zookeeper::Layout;
 
 fn main() -> std::process::ExitCode {
-    let further = [
-        suite::of("zookeeper-curator", "zookeeper", Layout::Curator),
-        suite::of("zookeeper-ensemble", "zookeeper-ensemble", Layout::DotNet),
+    let full_tier = [
+        suite::fixture("zookeeper-curator", "zookeeper", Layout::Curator),
+        suite::fixture("zookeeper-ensemble", "zookeeper-ensemble", Layout::DotNet),
     ];
-    let further = further.into_iter().flatten().map(|under_test| under_test.async_only().in_full_only());
-    pilotman_conformance::main_all(suite::of("zookeeper", "zookeeper", Layout::DotNet).into_iter().chain(further))
+    let full_tier = full_tier.into_iter().flatten().map(|under_test| under_test.async_only().in_full_only());
+    pilotman_conformance::main_all(
+        suite::fixture("zookeeper", "zookeeper", Layout::DotNet).into_iter().chain(full_tier),
+    )
 }

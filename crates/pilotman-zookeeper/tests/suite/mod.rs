@@ -1,4 +1,4 @@
-//! The fixture of the conformance runs.
+//! Sets up the conformance suite for ZooKeeper.
 
 use std::any::Any;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 /// The session timeout. One request may take a sixth of it, so it must allow for a busy machine.
 const SESSION: Duration = Duration::from_secs(10);
 /// The session timeout on an ensemble.
-const SESSION_OF_ENSEMBLE: Duration = Duration::from_secs(12);
+const ENSEMBLE_SESSION: Duration = Duration::from_secs(12);
 
 /// Where a run keeps its locks: `<ports, separated by dots>-<random>`.
 struct Namespace {
@@ -32,19 +32,19 @@ impl Namespace {
 
     fn connect(&self, layout: Layout) -> ZooKeeperBackend {
         let zookeeper = ZooKeeper::hosts(&self.addresses).and_then(|zk| zk.directory(&self.directory));
-        let session = if self.addresses.len() > 1 { SESSION_OF_ENSEMBLE } else { SESSION };
+        let session = if self.addresses.len() > 1 { ENSEMBLE_SESSION } else { SESSION };
         let zookeeper = zookeeper.expect("these options are right").session_timeout(session).layout(layout);
         ZooKeeperBackend::new(zookeeper.connect_timeout(Duration::from_secs(20))).expect("these options are right")
     }
 }
 
-/// Another client of the server.
-struct Other {
+/// A direct driver client for inspecting and deleting nodes.
+struct Admin {
     runtime: Runtime,
     client: Client,
 }
 
-impl Other {
+impl Admin {
     fn new(place: &Namespace) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let connector = Client::connector().with_session_timeout(Duration::from_secs(30));
@@ -64,7 +64,7 @@ impl Other {
 }
 
 /// Returns the fixture for a server of the test kit, or `None` if its tests are skipped.
-pub(crate) fn of(name: &'static str, server: &'static str, layout: Layout) -> Option<UnderTest> {
+pub(crate) fn fixture(name: &'static str, server: &'static str, layout: Layout) -> Option<UnderTest> {
     if is_skipped(server) {
         return None;
     }
@@ -77,7 +77,7 @@ pub(crate) fn of(name: &'static str, server: &'static str, layout: Layout) -> Op
         .settle(Duration::from_millis(250))
         .short_lease(Duration::from_secs(3))
         .lose(lose)
-        .clean_up(nothing_left);
+        .clean_up(assert_no_leftovers);
     Some(under_test)
 }
 
@@ -86,20 +86,20 @@ fn lose(hold: &LoseHold<'_>) -> bool {
     if hold.primitive != Primitive::Mutex {
         return false;
     }
-    let other = Other::new(&Namespace::parse(hold.place));
-    let mut nodes = other.children(hold.physical);
+    let admin = Admin::new(&Namespace::parse(hold.place));
+    let mut nodes = admin.children(hold.physical);
     nodes.sort_by_key(|name| name.rsplit_once("lock-").map(|(_, number)| number.to_owned()));
     let Some(first) = nodes.first() else { return false };
-    other.runtime.block_on(other.client.delete(&format!("{}/{first}", hold.physical), None)).is_ok()
+    admin.runtime.block_on(admin.client.delete(&format!("{}/{first}", hold.physical), None)).is_ok()
 }
 
 /// Waits until no holder or waiter is left. Nodes of killed processes end with their sessions.
-fn nothing_left(place: &str) {
+fn assert_no_leftovers(place: &str) {
     let place = Namespace::parse(place);
-    let other = Other::new(&place);
+    let admin = Admin::new(&place);
     let start = Instant::now();
     loop {
-        let left: Vec<String> = other
+        let left: Vec<String> = admin
             .children(&place.directory)
             .into_iter()
             .filter(|lock| {
@@ -107,9 +107,9 @@ fn nothing_left(place: &str) {
                 // The servers delete the empty containers of Curator's semaphore only once a minute.
                 let is_empty_container = |child: &String| {
                     ["locks", "leases"].contains(&child.as_str())
-                        && other.children(&format!("{path}/{child}")).is_empty()
+                        && admin.children(&format!("{path}/{child}")).is_empty()
                 };
-                !other.children(&path).iter().all(is_empty_container)
+                !admin.children(&path).iter().all(is_empty_container)
             })
             .collect();
         if left.is_empty() {

@@ -10,9 +10,9 @@ use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 use pilotman_testkit::servers::zookeeper::{SASL_PASSWORD, SASL_USER, Security};
 use pilotman_zookeeper::{AccessControl, ZooKeeper};
 
-use crate::common::{children, client, eventually, locks_of, make, ms, options, unique, zookeeper};
+use crate::common::{children, client, create_node, eventually, locks_with, ms, options, unique, zookeeper};
 
-async fn refusal(locks: &Locks) -> pilotman_core::Error {
+async fn acquire_error(locks: &Locks) -> pilotman_core::Error {
     let start = Instant::now();
     let error = locks.mutex("m").acquire().await.unwrap_err();
     assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
@@ -23,8 +23,8 @@ async fn refusal(locks: &Locks) -> pilotman_core::Error {
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_members_are_named_in_error() {
     // Reserved ports: nobody listens there.
-    let locks = locks_of(ZooKeeper::hosts(["127.0.0.1:1", "127.0.0.1:2"]).unwrap());
-    let error = refusal(&locks).await;
+    let locks = locks_with(ZooKeeper::hosts(["127.0.0.1:1", "127.0.0.1:2"]).unwrap());
+    let error = acquire_error(&locks).await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.is_retryable() && error.has_no_effect());
     assert!(error.to_string().contains("127.0.0.1:1") && error.to_string().contains("127.0.0.1:2"), "{error}");
@@ -33,7 +33,7 @@ async fn unreachable_members_are_named_in_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn acquire_times_out_on_silent_member() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let locks = locks_of(options(silent.local_addr().unwrap().port()).connect_timeout(ms(1500)));
+    let locks = locks_with(options(silent.local_addr().unwrap().port()).connect_timeout(ms(1500)));
     let start = Instant::now();
     let outcome = locks.mutex("m").try_acquire_for(ms(200)).await;
     assert!(start.elapsed() < ms(1300), "{:?}", start.elapsed());
@@ -41,7 +41,7 @@ async fn acquire_times_out_on_silent_member() {
     // A dropped acquire ends the attempt to connect.
     let acquire = tokio::time::timeout(ms(100), locks.mutex("m").acquire()).await;
     assert!(acquire.is_err());
-    let error = refusal(&locks).await;
+    let error = acquire_error(&locks).await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("1.5s"), "{error}");
 }
@@ -51,12 +51,12 @@ async fn missing_chroot_is_an_error() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("chroot"));
     let path = format!("/{name}");
-    let with_chroot = || locks_of(options(port).chroot(&path).unwrap());
-    let error = refusal(&with_chroot()).await;
+    let with_chroot = || locks_with(options(port).chroot(&path).unwrap());
+    let error = acquire_error(&with_chroot()).await;
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("chroot"), "{error}");
     assert!(client.check_stat(&path).await.unwrap().is_none(), "it was not created");
-    make(&client, &path).await;
+    create_node(&client, &path).await;
     let locks = with_chroot();
     let guard = locks.mutex("m").acquire().await.unwrap();
     assert_eq!(children(&client, &format!("{path}/m")).await.len(), 1, "all happens below it");
@@ -68,7 +68,7 @@ async fn missing_chroot_is_an_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn session_timeout_above_server_limit_is_an_error() {
     let server = Server::start(&["maxSessionTimeout=2000"]).unwrap();
-    let error = refusal(&locks_of(options(server.port()))).await;
+    let error = acquire_error(&locks_with(options(server.port()))).await;
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("2s") && error.to_string().contains("maxSessionTimeout"), "{error}");
 }
@@ -76,7 +76,7 @@ async fn session_timeout_above_server_limit_is_an_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_auth_scheme_is_an_error() {
     let port = zookeeper();
-    let error = refusal(&locks_of(options(port).auth("no-such-scheme", "hunter2"))).await;
+    let error = acquire_error(&locks_with(options(port).auth("no-such-scheme", "hunter2"))).await;
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("authentication") && !error.to_string().contains("hunter2"), "{error}");
 }
@@ -84,7 +84,7 @@ async fn unknown_auth_scheme_is_an_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_longest_names_fit_into_packets() {
     let port = zookeeper();
-    let locks = locks_of(options(port));
+    let locks = locks_with(options(port));
     let base = unique("long");
     for filling in ["x", "/"] {
         let name = format!("{base}{}", filling.repeat(Name::MAX_BYTES - base.len()));
@@ -101,24 +101,24 @@ async fn tls_needs_a_trusted_certificate() {
         let zookeeper = ZooKeeper::host(format!("{host}:{}", server.secure_port().unwrap())).unwrap();
         zookeeper.session_timeout(ms(5000)).connect_timeout(ms(10_000))
     };
-    let locks = locks_of(secure("localhost").ca(&ca));
+    let locks = locks_with(secure("localhost").ca(&ca));
     let guard = locks.mutex("m").acquire().await.unwrap();
-    let plain = locks_of(options(server.port()));
+    let plain = locks_with(options(server.port()));
     assert!(plain.mutex("m").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
     plain.mutex("m").acquire().await.unwrap().release().await.unwrap();
     // The authority is not trusted.
-    let error = refusal(&locks_of(secure("localhost").tls())).await;
+    let error = acquire_error(&locks_with(secure("localhost").tls())).await;
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("UnknownIssuer") && error.to_string().contains("ca-file"), "{error}");
     // The client sends plain text to the TLS port.
-    let error = refusal(&locks_of(options(server.secure_port().unwrap()).connect_timeout(ms(1500)))).await;
+    let error = acquire_error(&locks_with(options(server.secure_port().unwrap()).connect_timeout(ms(1500)))).await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     locks.close().await;
     plain.close().await;
 }
 
-/// The driver reconnects by itself, so it must receive the new authority.
+/// The driver reconnects on its own, so it must be given the new CA certificate.
 #[tokio::test(flavor = "multi_thread")]
 async fn hold_survives_replaced_authority() {
     let mut server = Server::start_with(Security::Tls, &[]).unwrap();
@@ -126,7 +126,7 @@ async fn hold_survives_replaced_authority() {
     let (ca, directory) = (files.ca.clone(), files.ca.parent().unwrap());
     let zookeeper = ZooKeeper::host(format!("localhost:{}", server.secure_port().unwrap())).unwrap();
     let zookeeper = zookeeper.session_timeout(ms(30_000)).connect_timeout(ms(20_000));
-    let locks = locks_of(zookeeper.ca_from(move || Ok(std::fs::read(&ca).unwrap())));
+    let locks = locks_with(zookeeper.ca_from(move || Ok(std::fs::read(&ca).unwrap())));
     let guard = locks.mutex("m").acquire().await.unwrap();
     Certificates::make(directory).unwrap();
     let store = [&files.server_key, &files.server].map(|file| std::fs::read(file).unwrap()).concat();
@@ -143,17 +143,17 @@ async fn sasl_needs_the_right_password() {
     let server = Server::start_with(Security::Sasl, &[]).unwrap();
     let as_user = |password: &str| options(server.port()).sasl_digest_md5(SASL_USER, password);
     let own = AccessControl::parse(&format!("sasl:{SASL_USER}:cdrwa")).unwrap();
-    let locks = locks_of(as_user(SASL_PASSWORD).acl([own]).unwrap());
+    let locks = locks_with(as_user(SASL_PASSWORD).acl([own]).unwrap());
     let guard = locks.mutex("m").acquire().await.unwrap();
     // Each connection authenticates.
-    let other = locks_of(as_user(SASL_PASSWORD));
+    let other = locks_with(as_user(SASL_PASSWORD));
     assert!(other.mutex("m").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
     let findings = locks.diagnose().await.unwrap();
     assert!(findings.iter().any(|finding| finding.about == "secrets" && finding.what.contains("DIGEST-MD5")));
     // A wrong password, and none.
     for zookeeper in [as_user("hunter2"), options(server.port())] {
-        let error = refusal(&locks_of(zookeeper.connect_timeout(ms(5000)))).await;
+        let error = acquire_error(&locks_with(zookeeper.connect_timeout(ms(5000)))).await;
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
         assert!(error.to_string().contains("authentication") && !error.to_string().contains("hunter2"), "{error}");
     }
@@ -170,7 +170,7 @@ async fn lowest_member_limit_caps_leases() {
         zookeeper.session_timeout(ms(9000)).connect_timeout(ms(20_000))
     };
     // Get a session on the server that allows the requested timeout.
-    let mut sessions = (0..50).map(|_| locks_of(both()));
+    let mut sessions = (0..50).map(|_| locks_with(both()));
     let locks = loop {
         let locks = sessions.next().expect("one of them is at the other server");
         match locks.check().await {
@@ -209,7 +209,7 @@ async fn lowest_member_limit_caps_leases() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_reply_is_an_error() {
-    // The last two have a negative length, and a body that is too short for a session.
+    // The third reply has a negative length, and the fourth is too short for a session response.
     let replies: [&[u8]; 4] = [b"HTTP/1.1 200 OK\r\n\r\n", &[0; 64], &[0x80; 64], &[0, 0, 0, 2, 1, 1]];
     for reply in replies {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -222,7 +222,7 @@ async fn foreign_reply_is_an_error() {
                 let _ = std::io::copy(&mut client, &mut std::io::sink());
             }
         });
-        let error = refusal(&locks_of(options(port).connect_timeout(ms(600)))).await;
+        let error = acquire_error(&locks_with(options(port).connect_timeout(ms(600)))).await;
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{reply:?}: {error}");
         assert!(error.has_no_effect(), "{reply:?}: {error}");
         has_replied.recv_timeout(ms(30_000)).unwrap();

@@ -1,4 +1,4 @@
-//! Servers, other clients, and waiting for conditions.
+//! Test helpers for creating clients and nodes, and for waiting on conditions.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -34,17 +34,17 @@ pub(crate) fn options(port: u16) -> ZooKeeper {
     zookeeper.session_timeout(ms(9000)).connect_timeout(ms(20_000))
 }
 
-/// Locks at the server of this port.
+/// Creates a `Locks` for the server on this port.
 pub(crate) fn locks(port: u16) -> Locks {
-    locks_of(options(port))
+    locks_with(options(port))
 }
 
-/// Locks with these options.
-pub(crate) fn locks_of(zookeeper: ZooKeeper) -> Locks {
+/// Creates a `Locks` with these options.
+pub(crate) fn locks_with(zookeeper: ZooKeeper) -> Locks {
     Locks::new(ZooKeeperBackend::new(zookeeper).unwrap())
 }
 
-/// Another client of the server at this port, with a long session.
+/// Connects a direct driver client with a long session timeout.
 pub(crate) async fn client(port: u16) -> Client {
     let connector = Client::connector().with_session_timeout(ms(30_000));
     connector.connect(&format!("127.0.0.1:{port}")).await.expect("the server answers")
@@ -63,7 +63,7 @@ pub(crate) async fn children(client: &Client, path: &str) -> Vec<String> {
 }
 
 /// Creates a persistent node.
-pub(crate) async fn make(client: &Client, path: &str) {
+pub(crate) async fn create_node(client: &Client, path: &str) {
     client.create(path, b"", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
 }
 
@@ -77,7 +77,7 @@ pub(crate) async fn eventually<F: Future<Output = bool>>(what: &str, mut conditi
 }
 
 /// Waits until the node has `count` children.
-pub(crate) async fn queued(client: &Client, path: &str, count: usize) {
+pub(crate) async fn wait_for_queue(client: &Client, path: &str, count: usize) {
     eventually("the queue is as long as it should be", || async { children(client, path).await.len() == count }).await;
 }
 
@@ -88,6 +88,6 @@ pub(crate) fn waiter(lock: &Lock) -> tokio::task::JoinHandle<Result<(Guard, Inst
 }
 
 /// Waits until the waiter has the lock.
-pub(crate) async fn granted(waiter: tokio::task::JoinHandle<Result<(Guard, Instant)>>) -> (Guard, Instant) {
+pub(crate) async fn wait_for_grant(waiter: tokio::task::JoinHandle<Result<(Guard, Instant)>>) -> (Guard, Instant) {
     tokio::time::timeout(LONG, waiter).await.expect("it gets the lock in time").expect("no panic").expect("no error")
 }

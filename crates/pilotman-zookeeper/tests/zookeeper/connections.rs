@@ -1,4 +1,4 @@
-//! Server names, pinned certificates, client certificates, hosts with two addresses, and changed passwords.
+//! Tests server names, pinned certificates, client certificates, hosts with two addresses, and password rotation.
 
 use std::fs;
 use std::process::Command;
@@ -15,16 +15,16 @@ use rcgen::{
 };
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::common::{eventually, locks_of, ms, options, unique};
+use crate::common::{eventually, locks_with, ms, options, unique};
 
 async fn assert_works(zookeeper: ZooKeeper) {
-    let locks = locks_of(zookeeper);
+    let locks = locks_with(zookeeper);
     locks.mutex(unique("m")).acquire().await.unwrap().release().await.unwrap();
     locks.close().await;
 }
 
 async fn assert_misconfigured(zookeeper: ZooKeeper, text: &str) {
-    let error = locks_of(zookeeper).check().await.unwrap_err();
+    let error = locks_with(zookeeper).check().await.unwrap_err();
     assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains(text), "{error}");
 }
 
@@ -54,7 +54,7 @@ async fn certificate_is_checked_for_server_name_and_revocation() {
     assert_misconfigured(trusting(), "NotValidForName").await;
     assert_misconfigured(trusting().server_name("other.test"), "NotValidForName").await;
 
-    let locks = locks_of(trusting().server_name("zk.test"));
+    let locks = locks_with(trusting().server_name("zk.test"));
     let guard = locks.mutex("m").acquire().await.unwrap();
     proxy.refuse();
     proxy.cut(Cut::Reset);
@@ -150,7 +150,7 @@ async fn password_is_read_for_each_session() {
     let server = Server::start_with(Security::Sasl, &[]).unwrap();
     let password = Arc::new(Mutex::new("outdated"));
     let source = password.clone();
-    let locks = locks_of(
+    let locks = locks_with(
         options(server.port()).sasl_digest_md5_with(SASL_USER, move || Ok(source.lock().unwrap().to_string())),
     );
     assert_eq!(locks.check().await.unwrap_err().kind(), ErrorKind::Misconfigured);

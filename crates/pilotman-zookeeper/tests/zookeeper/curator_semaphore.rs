@@ -1,4 +1,4 @@
-//! The two nodes of a waiter for Curator's semaphore. The tests of the command run Curator itself.
+//! Tests the gate and permit nodes of Curator's semaphore layout. The CLI tests run against Curator itself.
 
 use std::num::NonZeroU32;
 
@@ -7,18 +7,20 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_zookeeper::Layout;
 use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode};
 
-use crate::common::{LONG, children, client, granted, locks_of, ms, options, queued, unique, waiter, zookeeper};
+use crate::common::{
+    LONG, children, client, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
+};
 
 const PERMIT: Primitive = Primitive::Permit(NonZeroU32::MIN);
 
 fn curator(port: u16) -> Locks {
-    locks_of(options(port).layout(Layout::Curator))
+    locks_with(options(port).layout(Layout::Curator))
 }
 
 /// Waits until the semaphore has this many nodes in its gate and among its permits.
-async fn has_nodes(client: &Client, name: &str, gate: usize, permits: usize) {
-    queued(client, &format!("/{name}/locks"), gate).await;
-    queued(client, &format!("/{name}/leases"), permits).await;
+async fn wait_for_nodes(client: &Client, name: &str, gate: usize, permits: usize) {
+    wait_for_queue(client, &format!("/{name}/locks"), gate).await;
+    wait_for_queue(client, &format!("/{name}/leases"), permits).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,19 +29,19 @@ async fn waiters_keep_their_order_and_are_not_taken_for_holders() {
     let [one, two, three] = [zookeeper(); 3].map(curator);
     let guard = one.semaphore(&name, 1).acquire().await.unwrap();
     let second = waiter(&two.semaphore(&name, 1));
-    has_nodes(&client, &name, 1, 2).await;
+    wait_for_nodes(&client, &name, 1, 2).await;
     let third = waiter(&three.semaphore(&name, 1));
-    has_nodes(&client, &name, 2, 2).await;
+    wait_for_nodes(&client, &name, 2, 2).await;
     let seen = one.inspect(&name, PERMIT).await.unwrap();
     assert_eq!((seen.holders.len(), seen.waiters), (1, Some(2)), "{seen:?}");
     assert_eq!(one.force_release(&name, PERMIT).await.unwrap(), seen.holders);
     tokio::time::timeout(LONG, guard.lost()).await.unwrap();
-    let (second, _) = granted(second).await;
-    has_nodes(&client, &name, 1, 2).await;
+    let (second, _) = wait_for_grant(second).await;
+    wait_for_nodes(&client, &name, 1, 2).await;
     assert!(!third.is_finished() && second.token() > guard.token());
     second.release().await.unwrap();
-    granted(third).await.0.release().await.unwrap();
-    has_nodes(&client, &name, 0, 0).await;
+    wait_for_grant(third).await.0.release().await.unwrap();
+    wait_for_nodes(&client, &name, 0, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -55,7 +57,7 @@ async fn single_attempt_passes_the_gate_but_leaves_a_permit_for_each_waiter() {
     let guard = semaphore.try_acquire().await.unwrap().expect("the second permit is free");
     assert!(semaphore.try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
-    has_nodes(&client, &name, 1, 1).await;
+    wait_for_nodes(&client, &name, 1, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -65,13 +67,13 @@ async fn cancelled_waiter_deletes_both_nodes_after_lost_reply() {
     for request in ["-lock-", "-lease-"] {
         let proxy = Proxy::before(zookeeper()).unwrap();
         // The session must stay open, so that its end can't delete the nodes.
-        let locks = locks_of(options(proxy.port()).layout(Layout::Curator).idle_timeout(LONG * 10));
+        let locks = locks_with(options(proxy.port()).layout(Layout::Curator).idle_timeout(LONG * 10));
         proxy.lose_reply(request, 0);
         let waiting = waiter(&locks.semaphore(&name, 1));
         assert!(proxy.wait_lost_replies(1, LONG));
-        has_nodes(&client, &name, 1, 2).await;
+        wait_for_nodes(&client, &name, 1, 2).await;
         waiting.abort();
-        has_nodes(&client, &name, 0, 1).await;
+        wait_for_nodes(&client, &name, 0, 1).await;
     }
 }
 
@@ -85,17 +87,17 @@ async fn wait_survives_its_session_and_the_deletion_of_its_node() {
     let proxy = Proxy::before(zookeeper()).unwrap();
     let locks = curator(proxy.port());
     let waiting = waiter(&locks.semaphore(&name, 1));
-    has_nodes(&client, &name, 1, 2).await;
+    wait_for_nodes(&client, &name, 1, 2).await;
     proxy.requests(Flow::Hold);
-    has_nodes(&client, &name, 0, 1).await;
+    wait_for_nodes(&client, &name, 0, 1).await;
     proxy.pass().unwrap();
-    has_nodes(&client, &name, 1, 2).await;
+    wait_for_nodes(&client, &name, 1, 2).await;
     let node = children(&client, &leases).await.into_iter().find(|node| !held.contains(node)).unwrap();
     client.delete(&format!("{leases}/{node}"), None).await.unwrap();
-    has_nodes(&client, &name, 1, 2).await;
+    wait_for_nodes(&client, &name, 1, 2).await;
     tokio::time::sleep(ms(100)).await;
     assert!(!waiting.is_finished());
     guard.release().await.unwrap();
-    granted(waiting).await.0.release().await.unwrap();
-    has_nodes(&client, &name, 0, 0).await;
+    wait_for_grant(waiting).await.0.release().await.unwrap();
+    wait_for_nodes(&client, &name, 0, 0).await;
 }

@@ -1,4 +1,4 @@
-//! The findings of the doctor.
+//! Tests the `doctor` findings.
 
 use pilotman_core::backend::{Finding, Severity};
 use pilotman_testkit::findings::assert_all_made;
@@ -6,7 +6,7 @@ use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 use pilotman_zookeeper::AccessControl;
 use pilotman_zookeeper::zookeeper_client::{Acl, Acls, AuthId, CreateMode, Permission};
 
-use crate::common::{client, locks_of, make, ms, options, unique, zookeeper};
+use crate::common::{client, create_node, locks_with, ms, options, unique, zookeeper};
 
 #[track_caller]
 fn find<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
@@ -16,7 +16,7 @@ fn find<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_open_server_is_fine_with_notes() {
     let port = zookeeper();
-    let findings = locks_of(options(port)).diagnose().await.unwrap();
+    let findings = locks_with(options(port)).diagnose().await.unwrap();
     assert!(findings.iter().all(|finding| finding.severity <= Severity::Note), "{findings:#?}");
     assert!(find(&findings, "members").what.contains("standalone, version 3."), "{findings:#?}");
     assert_eq!(find(&findings, "ensemble").severity, Severity::Note);
@@ -29,7 +29,7 @@ async fn a_single_open_server_is_fine_with_notes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn timeout_below_server_limit_is_a_warning() {
     let server = Server::start(&["minSessionTimeout=9000", "tickTime=4000"]).unwrap();
-    let findings = locks_of(options(server.port()).session_timeout(ms(3000))).diagnose().await.unwrap();
+    let findings = locks_with(options(server.port()).session_timeout(ms(3000))).diagnose().await.unwrap();
     let finding = find(&findings, "session time-out");
     assert_eq!(finding.severity, Severity::Warning);
     assert!(finding.what.contains("9s at least"), "{finding}");
@@ -40,17 +40,17 @@ async fn timeout_below_server_limit_is_a_warning() {
 async fn missing_rights_are_a_problem() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("rights"));
-    make(&client, &format!("/{name}")).await;
+    create_node(&client, &format!("/{name}")).await;
     let closed = [Acl::new(Permission::READ, AuthId::anyone())];
-    let options_of_node = CreateMode::Persistent.with_acls(Acls::new(&closed));
-    client.create(&format!("/{name}/closed"), b"", &options_of_node).await.unwrap();
+    let node_options = CreateMode::Persistent.with_acls(Acls::new(&closed));
+    client.create(&format!("/{name}/closed"), b"", &node_options).await.unwrap();
     let zookeeper = options(port).directory(format!("/{name}/closed")).unwrap();
-    let findings = locks_of(zookeeper).diagnose().await.unwrap();
+    let findings = locks_with(zookeeper).diagnose().await.unwrap();
     let finding = find(&findings, "rights");
     assert_eq!(finding.severity, Severity::Problem);
     assert!(finding.what.contains("may not create"), "{finding}");
     // A missing directory is fine if the client may create it.
-    let findings = locks_of(options(port).directory(format!("/{name}/new/deep")).unwrap()).diagnose().await.unwrap();
+    let findings = locks_with(options(port).directory(format!("/{name}/new/deep")).unwrap()).diagnose().await.unwrap();
     assert_eq!(find(&findings, "rights").severity, Severity::Fine, "{findings:#?}");
 }
 
@@ -59,11 +59,11 @@ async fn missing_rights_are_a_problem() {
 async fn documented_permissions_suffice() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("least"));
-    let least =
+    let minimal_acl =
         [Acl::new(Permission::CREATE | Permission::DELETE, AuthId::new("digest", "me:CkqrY5jjJBnObUhMNbd4/OO0J9Y="))];
-    client.create(&format!("/{name}"), b"", &CreateMode::Persistent.with_acls(Acls::new(&least))).await.unwrap();
+    client.create(&format!("/{name}"), b"", &CreateMode::Persistent.with_acls(Acls::new(&minimal_acl))).await.unwrap();
     let zookeeper = options(port).digest("me", "hunter2").directory(format!("/{name}")).unwrap();
-    let locks = locks_of(zookeeper.acl([AccessControl::parse("auth::cdrw").unwrap()]).unwrap());
+    let locks = locks_with(zookeeper.acl([AccessControl::parse("auth::cdrw").unwrap()]).unwrap());
     assert_eq!(find(&locks.diagnose().await.unwrap(), "rights").severity, Severity::Fine);
     for guard in [
         locks.mutex("m").acquire().await.unwrap(),
@@ -83,9 +83,9 @@ async fn the_superuser_has_all_rights() {
     let server =
         Server::start(&["DigestAuthenticationProvider.superDigest=super:V1o6/gHR24bI2f+NOZanWPgr+eg="]).unwrap();
     let client = client(server.port()).await;
-    let nobody = [Acl::new(Permission::READ, AuthId::anyone())];
-    client.create("/closed", b"", &CreateMode::Persistent.with_acls(Acls::new(&nobody))).await.unwrap();
-    let closed = |zookeeper: pilotman_zookeeper::ZooKeeper| locks_of(zookeeper.directory("/closed").unwrap());
+    let read_only = [Acl::new(Permission::READ, AuthId::anyone())];
+    client.create("/closed", b"", &CreateMode::Persistent.with_acls(Acls::new(&read_only))).await.unwrap();
+    let closed = |zookeeper: pilotman_zookeeper::ZooKeeper| locks_with(zookeeper.directory("/closed").unwrap());
     let findings = closed(options(server.port()).digest("super", "hunter2")).diagnose().await.unwrap();
     assert_eq!(find(&findings, "rights").severity, Severity::Fine, "{findings:#?}");
     let findings = closed(options(server.port())).diagnose().await.unwrap();
@@ -97,14 +97,14 @@ async fn digest_without_tls_is_a_warning() {
     let port = zookeeper();
     let name = unique("auth");
     let ours = || options(port).digest("me", "hunter2").directory(format!("/{name}")).unwrap();
-    let locks = locks_of(ours().acl([AccessControl::creator()]).unwrap());
+    let locks = locks_with(ours().acl([AccessControl::creator()]).unwrap());
     let guard = locks.mutex("m").acquire().await.unwrap();
     let findings = locks.diagnose().await.unwrap();
     assert_eq!(find(&findings, "secrets").severity, Severity::Warning);
     assert_eq!(find(&findings, "rights").severity, Severity::Fine, "{findings:#?}");
     assert_eq!(find(&findings, "access").severity, Severity::Fine);
     assert!(!format!("{findings:?}").contains("hunter2"));
-    let stranger = locks_of(options(port).directory(format!("/{name}")).unwrap()).diagnose().await.unwrap();
+    let stranger = locks_with(options(port).directory(format!("/{name}")).unwrap()).diagnose().await.unwrap();
     assert_eq!(find(&stranger, "rights").severity, Severity::Problem, "{stranger:#?}");
     guard.release().await.unwrap();
 }
@@ -115,7 +115,7 @@ async fn two_standalone_servers_are_a_problem() {
     let other = Server::start(&[]).unwrap();
     let hosts = [format!("127.0.0.1:{port}"), other.address()];
     let zookeeper = pilotman_zookeeper::ZooKeeper::hosts(hosts).unwrap().session_timeout(ms(3000));
-    let findings = locks_of(zookeeper).diagnose().await.unwrap();
+    let findings = locks_with(zookeeper).diagnose().await.unwrap();
     assert_eq!(find(&findings, "ensemble").severity, Severity::Problem, "{findings:#?}");
 }
 
@@ -125,11 +125,11 @@ async fn a_member_that_does_not_answer_is_a_warning() {
     // Reserved: nobody listens there.
     let hosts = [format!("127.0.0.1:{port}"), "127.0.0.1:1".to_owned()];
     let zookeeper = pilotman_zookeeper::ZooKeeper::hosts(hosts).unwrap().session_timeout(ms(3000));
-    let findings = locks_of(zookeeper).diagnose().await.unwrap();
-    let of =
+    let findings = locks_with(zookeeper).diagnose().await.unwrap();
+    let with_severity =
         |severity: Severity| findings.iter().find(|finding| finding.about == "members" && finding.severity == severity);
-    assert!(of(Severity::Warning).unwrap().to_string().contains("127.0.0.1:1"), "{findings:#?}");
-    assert!(of(Severity::Fine).unwrap().to_string().contains(&port.to_string()), "{findings:#?}");
+    assert!(with_severity(Severity::Warning).unwrap().to_string().contains("127.0.0.1:1"), "{findings:#?}");
+    assert!(with_severity(Severity::Fine).unwrap().to_string().contains(&port.to_string()), "{findings:#?}");
 }
 
 /// Each finding, the setup that triggers it, and the setup that clears it. Some are tested in `ensemble` and

@@ -1,11 +1,13 @@
-//! The tests of the .NET library's `ZooKeeperSynchronizationCoreTestCases` and of its ZooKeeper package, by their names.
+//! Ports of the .NET library's `ZooKeeperSynchronizationCoreTestCases` and other ZooKeeper tests, under their original
+//! names.
 
 use pilotman_core::{ErrorKind, NameRule, Primitive};
 use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode, Error};
 use pilotman_zookeeper::{AccessControl, ZooKeeper, ZooKeeperBackend};
 
 use crate::common::{
-    children, client, eventually, granted, locks, locks_of, make, ms, options, queued, unique, waiter, zookeeper,
+    children, client, create_node, eventually, locks, locks_with, ms, options, unique, wait_for_grant, wait_for_queue,
+    waiter, zookeeper,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -13,12 +15,12 @@ async fn test_does_not_attempt_to_create_or_delete_existing_node() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("existing"));
     let path = format!("/{name}");
-    let locks = locks_of(options(port).assume_path_exists(true));
+    let locks = locks_with(options(port).assume_path_exists(true));
     let error = locks.mutex(&name).acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("does not exist"), "{error}");
     assert!(client.check_stat(&path).await.unwrap().is_none(), "it was not created");
-    make(&client, &path).await;
+    create_node(&client, &path).await;
     for guard in [
         locks.mutex(&name).acquire().await.unwrap(),
         locks.rw_lock(&name).write().await.unwrap(),
@@ -79,7 +81,7 @@ async fn test_get_safe_name_with_control_characters() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_exact_name_is_rejected() {
-    let locks = locks_of(options(1).names(NameRule::Exact));
+    let locks = locks_with(options(1).names(NameRule::Exact));
     let error = locks.mutex("a/b").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidName, "{error}");
 }
@@ -90,21 +92,21 @@ async fn test_custom_acl_and_auth() {
     let (name, stranger) = (unique("acl"), locks(port));
     let ours = options(port).digest("me", "hunter2").acl([AccessControl::creator()]).unwrap();
     assert!(!format!("{ours:?}").contains("hunter2"));
-    let ours = locks_of(ours);
+    let ours = locks_with(ours);
     let guard = ours.mutex(&name).acquire().await.unwrap();
     let error = stranger.mutex(&name).acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("does not allow") && !error.to_string().contains("hunter2"), "{error}");
     // Another client with the password gets the lock next.
-    let other = locks_of(options(port).digest("me", "hunter2").acl([AccessControl::creator()]).unwrap());
+    let other = locks_with(options(port).digest("me", "hunter2").acl([AccessControl::creator()]).unwrap());
     assert!(other.mutex(&name).try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
     other.mutex(&name).acquire().await.unwrap().release().await.unwrap();
     ours.close().await;
     other.close().await;
     // The stranger can acquire once the protected node is gone.
-    let gets_it = || async { matches!(stranger.mutex(&name).try_acquire().await, Ok(Some(_))) };
-    eventually("the stranger gets it", gets_it).await;
+    let can_acquire = || async { matches!(stranger.mutex(&name).try_acquire().await, Ok(Some(_))) };
+    eventually("the stranger gets it", can_acquire).await;
     stranger.close().await;
 }
 
@@ -114,15 +116,15 @@ async fn test_invalid_acl_does_not_corrupt_store() {
     let (client, name) = (client(port).await, unique("bad-acl"));
     for entry in ["auth::cdrwa", "nobody-knows-this:x:cdrwa", "ip:not-an-address:cdrwa"] {
         let zookeeper = options(port).directory(format!("/{name}/deep")).unwrap();
-        let locks = locks_of(zookeeper.acl([AccessControl::parse(entry).unwrap()]).unwrap());
+        let locks = locks_with(zookeeper.acl([AccessControl::parse(entry).unwrap()]).unwrap());
         let error = locks.mutex("m").acquire().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
         assert!(error.to_string().contains("access control list"), "{error}");
         assert!(client.check_stat(&format!("/{name}")).await.unwrap().is_none(), "nothing is left");
     }
-    // The same directory works with a valid list.
-    make(&client, &format!("/{name}")).await;
-    let locks = locks_of(options(port).directory(format!("/{name}")).unwrap());
+    // The same directory works with a valid ACL.
+    create_node(&client, &format!("/{name}")).await;
+    let locks = locks_with(options(port).directory(format!("/{name}")).unwrap());
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     locks.close().await;
     client.delete(&format!("/{name}"), None).await.unwrap();
@@ -132,7 +134,7 @@ async fn test_invalid_acl_does_not_corrupt_store() {
 async fn test_deep_directory_creation() {
     let port = zookeeper();
     let name = unique("deep");
-    let locks = locks_of(options(port).directory(format!("/{name}/a/b/c")).unwrap());
+    let locks = locks_with(options(port).directory(format!("/{name}/a/b/c")).unwrap());
     let guard = locks.mutex("m").acquire().await.unwrap();
     assert!(locks.mutex("m").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
@@ -153,20 +155,20 @@ async fn test_throws_if_path_deleted_while_waiting() {
     let (holder, second, third) = (locks(port), locks(port), locks(port));
     let guard = holder.mutex(&name).acquire().await.unwrap();
     let doomed = waiter(&second.mutex(&name));
-    queued(&client, &path, 2).await;
+    wait_for_queue(&client, &path, 2).await;
     let next = waiter(&third.mutex(&name));
-    queued(&client, &path, 3).await;
+    wait_for_queue(&client, &path, 3).await;
     let nodes = children(&client, &path).await;
     client.delete(&format!("{path}/{}", nodes[1]), None).await.unwrap();
-    queued(&client, &path, 2).await;
+    wait_for_queue(&client, &path, 2).await;
     assert!(!next.is_finished(), "the holder still has it");
     guard.release().await.unwrap();
-    let (guard, _) = granted(next).await;
+    let (guard, _) = wait_for_grant(next).await;
     guard.ensure_held().unwrap();
-    queued(&client, &path, 2).await;
+    wait_for_queue(&client, &path, 2).await;
     assert!(!doomed.is_finished());
     guard.release().await.unwrap();
-    granted(doomed).await.0.release().await.unwrap();
+    wait_for_grant(doomed).await.0.release().await.unwrap();
     for locks in [holder, second, third] {
         locks.close().await;
     }
@@ -205,7 +207,7 @@ async fn dotnet_nodes_share_the_queues() {
     let (client, name): (Client, _) = (client(port).await, unique("dotnet"));
     let path = format!("/{name}");
     let ours = locks(port);
-    make(&client, &path).await;
+    create_node(&client, &path).await;
     let node = |prefix: &'static str, data: &'static [u8]| {
         let (client, path) = (client.clone(), path.clone());
         async move {
@@ -219,9 +221,9 @@ async fn dotnet_nodes_share_the_queues() {
     let theirs = node("lock-", b"").await;
     assert!(ours.mutex(&name).try_acquire().await.unwrap().is_none());
     let waiting = waiter(&ours.mutex(&name));
-    queued(&client, &path, 2).await;
+    wait_for_queue(&client, &path, 2).await;
     client.delete(&theirs, None).await.unwrap();
-    let (guard, _) = granted(waiting).await;
+    let (guard, _) = wait_for_grant(waiting).await;
     let theirs = node("lock-", b"").await;
     let nodes = children(&client, &path).await;
     assert!(nodes[0].as_str() < &theirs[path.len() + 1..] && nodes.len() == 2, "{nodes:?}");
@@ -246,10 +248,10 @@ async fn dotnet_nodes_share_the_queues() {
     // A waiter wakes when its predecessor gets a permit.
     let second = node("semaphore-", b"").await;
     let waiting = waiter(&ours.semaphore(&name, 2));
-    queued(&client, &path, 4).await;
+    wait_for_queue(&client, &path, 4).await;
     client.set_data(&second, b"ACQUIRED", None).await.unwrap();
     client.delete(&theirs, None).await.unwrap();
-    let (permit, _) = granted(waiting).await;
+    let (permit, _) = wait_for_grant(waiting).await;
     permit.release().await.unwrap();
     read.release().await.unwrap();
     match client.delete(&second, None).await {

@@ -1,4 +1,4 @@
-//! Three servers: the leader is lost, a member is cut off from it.
+//! Tests leader failure, partitioned followers and local sessions on a three-server ensemble.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -10,10 +10,10 @@ use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::zookeeper::{Ensemble, Mode};
 use pilotman_zookeeper::ZooKeeper;
 
-use crate::common::{LONG, eventually, granted, locks_of, ms, options, waiter};
+use crate::common::{LONG, eventually, locks_with, ms, options, wait_for_grant, waiter};
 
-fn of(ensemble: &Ensemble, session: Duration) -> Locks {
-    locks_of(ZooKeeper::hosts(ensemble.addresses()).unwrap().session_timeout(session).connect_timeout(ms(60_000)))
+fn ensemble_locks(ensemble: &Ensemble, session: Duration) -> Locks {
+    locks_with(ZooKeeper::hosts(ensemble.addresses()).unwrap().session_timeout(session).connect_timeout(ms(60_000)))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -24,7 +24,8 @@ async fn holds_and_waits_outlive_the_leader() {
     }
     let mut ensemble = Ensemble::start().unwrap();
     let session = Duration::from_secs(30);
-    let (ours, others, third) = (of(&ensemble, session), of(&ensemble, session), of(&ensemble, session));
+    let (ours, others, third) =
+        (ensemble_locks(&ensemble, session), ensemble_locks(&ensemble, session), ensemble_locks(&ensemble, session));
     let mutex = ours.mutex("m").acquire().await.unwrap();
     let write = ours.rw_lock("rw").write().await.unwrap();
     let permit = ours.semaphore("s", 1).acquire().await.unwrap();
@@ -38,7 +39,7 @@ async fn holds_and_waits_outlive_the_leader() {
             eventually("the hold is safe again", || async { guard.state() != HoldState::AtRisk }).await;
             assert_eq!(guard.state(), HoldState::Held, "{} in round {round}", guard.name());
         }
-        let (again, _) = granted(waiter(&third.mutex(format!("new-{round}")))).await;
+        let (again, _) = wait_for_grant(waiter(&third.mutex(format!("new-{round}")))).await;
         again.release().await.unwrap();
         assert!(third.mutex("m").try_acquire().await.unwrap().is_none());
         assert!(waits.iter().all(|wait| !wait.is_finished()), "nobody else was let in");
@@ -48,7 +49,7 @@ async fn holds_and_waits_outlive_the_leader() {
         assert_eq!(guard.release().await.unwrap(), Release::Released);
     }
     for (wait, token) in waits.into_iter().zip(tokens) {
-        let (guard, _) = granted(wait).await;
+        let (guard, _) = wait_for_grant(wait).await;
         assert!(guard.token().unwrap() > token, "tokens increase over elections");
         guard.release().await.unwrap();
     }
@@ -60,7 +61,7 @@ async fn local_sessions_are_refused_with_the_setting_that_helps() {
         return;
     }
     let ensemble = Ensemble::start_configured(&["localSessionsEnabled=true"], |_, _, port| port).unwrap();
-    let locks = of(&ensemble, Duration::from_secs(30));
+    let locks = ensemble_locks(&ensemble, Duration::from_secs(30));
     let error = locks.mutex("m").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("localSessionsUpgradingEnabled"), "{error}");
@@ -81,7 +82,7 @@ async fn local_sessions_that_are_upgraded_hold_locks() {
     }
     let lines = ["localSessionsEnabled=true", "localSessionsUpgradingEnabled=true"];
     let ensemble = Ensemble::start_configured(&lines, |_, _, port| port).unwrap();
-    of(&ensemble, Duration::from_secs(30)).mutex("m").acquire().await.unwrap().release().await.unwrap();
+    ensemble_locks(&ensemble, Duration::from_secs(30)).mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
 /// A follower that is cut off from its leader answers reads and pings until it notices, which here takes twenty seconds. The
@@ -103,8 +104,8 @@ async fn loss_on_isolated_member_is_reported_before_next_grant() {
     let leader = ensemble.leader().unwrap();
     let follower = (0..3).find(|&member| ensemble.members[member].mode() == Some(Mode::Follower)).unwrap();
     let session = Duration::from_secs(8);
-    let ours = locks_of(options(ensemble.members[follower].port()).session_timeout(session));
-    let others = of(&ensemble, Duration::from_secs(30));
+    let ours = locks_with(options(ensemble.members[follower].port()).session_timeout(session));
+    let others = ensemble_locks(&ensemble, Duration::from_secs(30));
     let guard = ours.mutex("m").acquire().await.unwrap();
     let lost = guard.lost();
     let reported = tokio::spawn(async move { (lost.await, Instant::now()) });
@@ -116,8 +117,8 @@ async fn loss_on_isolated_member_is_reported_before_next_grant() {
     link.replies(Flow::Hold);
     let (reason, reported) = tokio::time::timeout(LONG, reported).await.unwrap().unwrap();
     assert_eq!(reason, LossReason::Expired);
-    let (next, got) = granted(next).await;
-    assert!(reported <= got, "reported {:?} too late", reported - got);
+    let (next, granted_at) = wait_for_grant(next).await;
+    assert!(reported <= granted_at, "reported {:?} too late", reported - granted_at);
     next.ensure_held().unwrap();
     link.pass().unwrap();
     drop(guard);

@@ -1,4 +1,4 @@
-//! Failing networks and servers: a loss is reported before the next grant, and a short fault loses nothing.
+//! Tests network and server faults: a loss is reported before the next grant, and a short fault loses nothing.
 
 use std::time::{Duration, Instant};
 
@@ -7,16 +7,16 @@ use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 
 use crate::common::{
-    LONG, client, eventually, granted, locks, locks_of, ms, options, queued, unique, waiter, zookeeper,
+    LONG, client, eventually, locks, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
 };
 
 /// Spawns a task that returns the reason and the time of the loss.
-fn reported(guard: &Guard) -> tokio::task::JoinHandle<(LossReason, Instant)> {
+fn watch_loss(guard: &Guard) -> tokio::task::JoinHandle<(LossReason, Instant)> {
     let lost = guard.lost();
     tokio::spawn(async move { (lost.await, Instant::now()) })
 }
 
-async fn reaches(guard: &Guard, state: HoldState) {
+async fn wait_for_state(guard: &Guard, state: HoldState) {
     eventually("the hold reaches the state", || async { guard.state() == state }).await;
 }
 
@@ -31,17 +31,17 @@ async fn expiry_is_reported_before_next_grant() {
         ours.rw_lock(&name).write().await.unwrap(),
         ours.semaphore(&name, 1).acquire().await.unwrap(),
     ];
-    let losses: Vec<_> = holds.iter().map(reported).collect();
+    let losses: Vec<_> = holds.iter().map(watch_loss).collect();
     let waits =
         [waiter(&others.mutex(&name)), waiter(others.rw_lock(&name).writer()), waiter(&others.semaphore(&name, 1))];
-    queued(&client, &format!("/{name}"), 6).await;
+    wait_for_queue(&client, &format!("/{name}"), 6).await;
     proxy.requests(Flow::Hold);
     proxy.replies(Flow::Hold);
-    reaches(&holds[0], HoldState::AtRisk).await;
+    wait_for_state(&holds[0], HoldState::AtRisk).await;
     for (loss, next) in losses.into_iter().zip(waits) {
         let (reason, reported) = tokio::time::timeout(LONG, loss).await.unwrap().unwrap();
-        let (next, got) = granted(next).await;
-        assert!(reported <= got, "reported {:?} too late", reported - got);
+        let (next, granted_at) = wait_for_grant(next).await;
+        assert!(reported <= granted_at, "reported {:?} too late", reported - granted_at);
         assert_eq!(reason, LossReason::Expired);
         next.ensure_held().unwrap();
         next.release().await.unwrap();
@@ -63,17 +63,17 @@ async fn hold_survives_short_disconnection() {
     let name = unique("short");
     let proxy = Proxy::before(port).unwrap();
     let zookeeper = crate::common::options(proxy.port()).session_timeout(Duration::from_secs(20));
-    let (ours, others) = (crate::common::locks_of(zookeeper), locks(port));
+    let (ours, others) = (crate::common::locks_with(zookeeper), locks(port));
     let guard = ours.mutex(&name).acquire().await.unwrap();
     let token = guard.token().unwrap();
     for how in [Cut::Reset, Cut::Close] {
         proxy.refuse();
         proxy.cut(how);
-        reaches(&guard, HoldState::AtRisk).await;
+        wait_for_state(&guard, HoldState::AtRisk).await;
         assert!(guard.ensure_held().is_ok(), "at risk is not lost");
         assert!(others.mutex(&name).try_acquire().await.unwrap().is_none());
         proxy.accept_again().unwrap();
-        reaches(&guard, HoldState::Held).await;
+        wait_for_state(&guard, HoldState::Held).await;
     }
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     let next = others.mutex(&name).acquire().await.unwrap();
@@ -92,21 +92,21 @@ async fn a_wait_outlives_cuts_and_sessions() {
     let (holder, waits) = (locks(port), locks(proxy.port()));
     let guard = holder.mutex(&name).acquire().await.unwrap();
     let waiting = waiter(&waits.mutex(&name));
-    queued(&client, &path, 2).await;
+    wait_for_queue(&client, &path, 2).await;
     let before = crate::common::children(&client, &path).await;
-    // The waiter keeps its node over a short cut.
+    // The waiter keeps its node through a short disconnection.
     proxy.cut(Cut::Reset);
     tokio::time::sleep(ms(500)).await;
     assert_eq!(crate::common::children(&client, &path).await, before);
-    // A long cut ends the session, which deletes the node.
+    // A long disconnection ends the session, which deletes the node.
     proxy.requests(Flow::Hold);
     proxy.replies(Flow::Hold);
-    queued(&client, &path, 1).await;
+    wait_for_queue(&client, &path, 1).await;
     proxy.pass().unwrap();
-    queued(&client, &path, 2).await;
+    wait_for_queue(&client, &path, 2).await;
     assert!(!waiting.is_finished());
     guard.release().await.unwrap();
-    let (next, _) = granted(waiting).await;
+    let (next, _) = wait_for_grant(waiting).await;
     next.ensure_held().unwrap();
     next.release().await.unwrap();
     holder.close().await;
@@ -117,12 +117,12 @@ async fn a_wait_outlives_cuts_and_sessions() {
 async fn frozen_server_loses_hold_and_blocks_no_caller() {
     let mut server = Server::start(&[]).unwrap();
     let name = unique("frozen");
-    let ours = locks_of(options(server.port()).session_timeout(ms(3000)));
+    let ours = locks_with(options(server.port()).session_timeout(ms(3000)));
     let guard = ours.mutex(&name).acquire().await.unwrap();
-    let loss = reported(&guard);
+    let loss = watch_loss(&guard);
     server.freeze().unwrap();
     let frozen = Instant::now();
-    reaches(&guard, HoldState::AtRisk).await;
+    wait_for_state(&guard, HoldState::AtRisk).await;
     // Timeouts still apply.
     let start = Instant::now();
     assert!(ours.mutex("other").try_acquire_for(ms(300)).await.map_or(true, |guard| guard.is_none()));
@@ -133,10 +133,10 @@ async fn frozen_server_loses_hold_and_blocks_no_caller() {
     server.thaw().unwrap();
     drop(guard);
     let next = locks(server.port());
-    let (guard, _) = granted(waiter(&next.mutex(&name))).await;
+    let (guard, _) = wait_for_grant(waiter(&next.mutex(&name))).await;
     guard.release().await.unwrap();
     // The first client reconnects.
-    let (guard, _) = granted(waiter(&ours.mutex(&name))).await;
+    let (guard, _) = wait_for_grant(waiter(&ours.mutex(&name))).await;
     guard.release().await.unwrap();
 }
 
@@ -145,11 +145,11 @@ async fn hold_survives_server_restart() {
     let mut server = Server::start(&[]).unwrap();
     let name = unique("restart");
     let zookeeper = crate::common::options(server.port()).session_timeout(Duration::from_secs(40));
-    let ours = crate::common::locks_of(zookeeper);
+    let ours = crate::common::locks_with(zookeeper);
     let guard = ours.mutex(&name).acquire().await.unwrap();
     let token = guard.token().unwrap();
     server.restart().unwrap();
-    reaches(&guard, HoldState::Held).await;
+    wait_for_state(&guard, HoldState::Held).await;
     let others = locks(server.port());
     assert!(others.mutex(&name).try_acquire().await.unwrap().is_none());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
@@ -179,7 +179,7 @@ async fn silent_waiter_blocks_others_only_until_session_ends() {
     let (silent, others) = (locks(proxy.port()), locks(port));
     let reader = others.rw_lock(&name).read().await.unwrap();
     let writer = waiter(silent.rw_lock(&name).writer());
-    queued(&client, &format!("/{name}"), 2).await;
+    wait_for_queue(&client, &format!("/{name}"), 2).await;
     proxy.requests(Flow::Hold);
     proxy.replies(Flow::Hold);
     reader.release().await.unwrap();
@@ -190,7 +190,7 @@ async fn silent_waiter_blocks_others_only_until_session_ends() {
             "{seen:?}"
         );
     }
-    let (reader, _) = granted(waiter(others.rw_lock(&name).reader())).await;
+    let (reader, _) = wait_for_grant(waiter(others.rw_lock(&name).reader())).await;
     reader.release().await.unwrap();
     writer.abort();
     proxy.pass().unwrap();

@@ -1,12 +1,12 @@
-//! The cost of a hand-off.
+//! Tests that the cost of a hand-off doesn't grow with the number of waiters.
 
 use std::time::Duration;
 
 use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 
-use crate::common::{client, granted, locks_of, options, queued, waiter};
+use crate::common::{client, locks_with, options, wait_for_grant, wait_for_queue, waiter};
 
-/// The most packets of one hand-off: a deletion, two reads, and some slack.
+/// The packet budget for one hand-off: a deletion, two reads, and some slack.
 const PACKETS: u64 = 6;
 /// An allowance for the heartbeats of all sessions.
 const NOISE: u64 = 150;
@@ -16,19 +16,19 @@ async fn packets(server: &Server, sessions: usize) -> u64 {
     let client = client(server.port()).await;
     let name = format!("of-{sessions}");
     let path = format!("/{name}");
-    let everybody: Vec<_> =
-        (0..sessions).map(|_| locks_of(options(server.port()).session_timeout(Duration::from_secs(60)))).collect();
-    let mut guard = everybody[0].mutex(&name).acquire().await.unwrap();
+    let contenders: Vec<_> =
+        (0..sessions).map(|_| locks_with(options(server.port()).session_timeout(Duration::from_secs(60)))).collect();
+    let mut guard = contenders[0].mutex(&name).acquire().await.unwrap();
     let mut waits = Vec::new();
-    for (at, locks) in everybody.iter().enumerate().skip(1) {
+    for (at, locks) in contenders.iter().enumerate().skip(1) {
         waits.push(waiter(&locks.mutex(&name)));
-        queued(&client, &path, at + 1).await;
+        wait_for_queue(&client, &path, at + 1).await;
     }
     let before = server.received().unwrap();
     for next in waits {
         let token = guard.token().unwrap();
         guard.release().await.unwrap();
-        guard = granted(next).await.0;
+        guard = wait_for_grant(next).await.0;
         assert!(guard.token().unwrap() > token);
     }
     let after = server.received().unwrap();

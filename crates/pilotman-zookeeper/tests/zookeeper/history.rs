@@ -1,4 +1,4 @@
-//! Holds never overlap on a faulty network.
+//! Tests that holds never overlap on a faulty network.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -6,22 +6,22 @@ use std::time::{Duration, Instant};
 use pilotman_core::Locks;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 
-use crate::common::{client, locks_of, ms, options, queued, unique, zookeeper};
+use crate::common::{client, locks_with, ms, options, unique, wait_for_queue, zookeeper};
 
 const CLIENTS: usize = 4;
-const TIME: Duration = Duration::from_secs(15);
+const RUN_TIME: Duration = Duration::from_secs(15);
 const SESSION: Duration = Duration::from_millis(1500);
 
 /// The time during which a guard reported a hold, and its token.
 #[derive(Debug, Clone, Copy)]
-struct Held {
+struct HoldInterval {
     from: Instant,
     until: Instant,
     token: u64,
 }
 
 /// Acquires the lock repeatedly, and keeps it for a while or until it is lost.
-async fn contend(client: usize, locks: Locks, name: String, end: Instant, history: Arc<Mutex<Vec<Held>>>) {
+async fn contend(client: usize, locks: Locks, name: String, end: Instant, history: Arc<Mutex<Vec<HoldInterval>>>) {
     let mutex = locks.mutex(&name);
     let mut pause = client as u64;
     while Instant::now() < end {
@@ -42,7 +42,7 @@ async fn contend(client: usize, locks: Locks, name: String, end: Instant, histor
             }
             tokio::time::sleep(ms(1)).await;
         }
-        history.lock().unwrap().push(Held { from, until, token });
+        history.lock().unwrap().push(HoldInterval { from, until, token });
         drop(guard);
     }
     locks.close().await;
@@ -77,12 +77,12 @@ async fn holds_never_overlap_on_faulty_network() {
     let port = zookeeper();
     let (witness, name) = (client(port).await, unique("history"));
     let proxies: Vec<Proxy> = (0..CLIENTS).map(|_| Proxy::before(port).unwrap()).collect();
-    let (end, history) = (Instant::now() + TIME, Arc::new(Mutex::new(Vec::new())));
+    let (end, history) = (Instant::now() + RUN_TIME, Arc::new(Mutex::new(Vec::new())));
     let clients: Vec<_> = proxies
         .iter()
         .enumerate()
         .map(|(at, proxy)| {
-            let locks = locks_of(options(proxy.port()).session_timeout(SESSION).connect_timeout(ms(2000)));
+            let locks = locks_with(options(proxy.port()).session_timeout(SESSION).connect_timeout(ms(2000)));
             tokio::spawn(contend(at, locks, name.clone(), end, history.clone()))
         })
         .collect();
@@ -98,5 +98,5 @@ async fn holds_never_overlap_on_faulty_network() {
         assert!(pair[0].until <= pair[1].from, "two holders: {pair:?}");
         assert!(pair[0].token < pair[1].token, "tokens: {pair:?}");
     }
-    queued(&witness, &format!("/{name}"), 0).await;
+    wait_for_queue(&witness, &format!("/{name}"), 0).await;
 }

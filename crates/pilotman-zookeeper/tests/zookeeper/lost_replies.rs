@@ -1,10 +1,12 @@
-//! The server executes a request, but its reply is lost.
+//! Tests recovery when the server executes a request but its reply is lost.
 
 use pilotman_core::Release;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_zookeeper::Layout;
 
-use crate::common::{LONG, children, client, granted, locks_of, ms, options, queued, unique, waiter, zookeeper};
+use crate::common::{
+    LONG, children, client, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
+};
 
 /// The opcode of a deletion, which precedes the path.
 const DELETE: [u8; 4] = [0, 0, 0, 2];
@@ -16,24 +18,24 @@ async fn node_is_found_after_lost_reply() {
     for (layout, mark) in [(Layout::DotNet, "lock-"), (Layout::Curator, "-lock-")] {
         let name = unique("reply");
         let path = format!("/{name}");
-        crate::common::make(&client, &path).await;
+        crate::common::create_node(&client, &path).await;
         let proxy = Proxy::before(port).unwrap();
-        let ours = locks_of(options(proxy.port()).layout(layout).session_timeout(ms(20_000)));
+        let ours = locks_with(options(proxy.port()).layout(layout).session_timeout(ms(20_000)));
         ours.check().await.unwrap();
         // The client must not mistake this node for its own.
-        let other = locks_of(options(port).layout(layout));
+        let other = locks_with(options(port).layout(layout));
         let held = other.mutex(&name).acquire().await.unwrap();
         proxy.lose_reply(mark, 0);
         let waiting = waiter(&ours.mutex(&name));
         assert!(proxy.wait_lost_replies(1, LONG), "the reply was lost");
-        queued(&client, &path, 2).await;
+        wait_for_queue(&client, &path, 2).await;
         held.release().await.unwrap();
-        let (guard, _) = granted(waiting).await;
+        let (guard, _) = wait_for_grant(waiting).await;
         assert_eq!(children(&client, &path).await.len(), 1, "there is one node, not two");
         assert!(other.mutex(&name).try_acquire().await.unwrap().is_none());
         assert!(guard.token().is_some());
         assert_eq!(guard.release().await.unwrap(), Release::Released);
-        queued(&client, &path, 0).await;
+        wait_for_queue(&client, &path, 0).await;
         ours.close().await;
         other.close().await;
     }
@@ -44,15 +46,15 @@ async fn cancelled_acquire_leaves_no_node_after_lost_reply() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("cancel"));
     let path = format!("/{name}");
-    crate::common::make(&client, &path).await;
+    crate::common::create_node(&client, &path).await;
     let proxy = Proxy::before(port).unwrap();
-    let ours = locks_of(options(proxy.port()).session_timeout(ms(20_000)));
+    let ours = locks_with(options(proxy.port()).session_timeout(ms(20_000)));
     ours.check().await.unwrap();
     proxy.lose_reply("lock-", 0);
     let waiting = waiter(&ours.mutex(&name));
     assert!(proxy.wait_lost_replies(1, LONG), "the reply was lost");
     waiting.abort();
-    queued(&client, &path, 0).await;
+    wait_for_queue(&client, &path, 0).await;
     ours.mutex(&name).acquire().await.unwrap().release().await.unwrap();
     ours.close().await;
 }
@@ -63,10 +65,10 @@ async fn release_succeeds_after_lost_reply() {
     let (client, name) = (client(port).await, unique("release"));
     let path = format!("/{name}");
     let proxy = Proxy::before(port).unwrap();
-    let ours = locks_of(options(proxy.port()).session_timeout(ms(20_000)));
+    let ours = locks_with(options(proxy.port()).session_timeout(ms(20_000)));
     let guard = ours.mutex(&name).acquire().await.unwrap();
     let node = format!("{path}/{}", children(&client, &path).await[0]);
-    // The operation, and then the path with its length.
+    // Match the opcode followed by the length-prefixed path.
     let mut needle = DELETE.to_vec();
     needle.extend(u32::try_from(node.len()).unwrap().to_be_bytes());
     needle.extend(node.as_bytes());

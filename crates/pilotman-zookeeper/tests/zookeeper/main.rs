@@ -1,4 +1,5 @@
-//! The backend with faulty servers, faulty networks and other clients. A test that breaks a server starts its own.
+//! Tests the backend against faulty servers, faulty networks and other clients. A test that breaks a server starts its
+//! own.
 #![cfg(target_os = "linux")]
 
 mod bad_input;

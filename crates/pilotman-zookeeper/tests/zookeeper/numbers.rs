@@ -1,4 +1,4 @@
-//! After 2 147 483 647 children of one node, the server repeats the last sequence number.
+//! Tests sequence number exhaustion. After 2 147 483 647 children of one node, the server repeats the last number.
 
 use std::fs;
 use std::path::Path;
@@ -8,10 +8,10 @@ use pilotman_core::Locks;
 use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 use pilotman_zookeeper::Layout;
 
-use crate::common::{LONG, children, client, locks_of, options, waiter};
+use crate::common::{LONG, children, client, locks_with, options, waiter};
 
 /// Encodes a transaction that creates a node, and sets the sequence counter of its parent to `count`.
-fn creation(zxid: i64, path: &str, count: i32) -> Vec<u8> {
+fn encode_create(zxid: i64, path: &str, count: i32) -> Vec<u8> {
     let text = |text: &str| [&i32::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat();
     let (session, request, time, create) = (0_i64, 0_i32, 1_i64, 1_i32);
     let mut transaction =
@@ -19,7 +19,7 @@ fn creation(zxid: i64, path: &str, count: i32) -> Vec<u8> {
     transaction.extend(create.to_be_bytes());
     transaction.extend(text(path));
     transaction.extend(text(""));
-    // Everybody may do everything.
+    // The ACL: all permissions for `world:anyone`.
     transaction.extend([1_i32.to_be_bytes(), 31_i32.to_be_bytes()].concat());
     transaction.extend([text("world"), text("anyone"), vec![0]].concat());
     transaction.extend(count.to_be_bytes());
@@ -33,23 +33,23 @@ fn creation(zxid: i64, path: &str, count: i32) -> Vec<u8> {
 
 /// Adds a transaction log that creates these nodes, each with one sequence number left.
 fn use_up_numbers(data: &Path, paths: &[&str]) {
-    // Later than anything that a new server has done.
+    // A transaction id higher than any that a fresh server has used.
     let first = 1_i64 << 32;
     let mut log = [b"ZKLG", &2_i32.to_be_bytes()[..], &0_i64.to_be_bytes()].concat();
     for (path, zxid) in paths.iter().zip((first..).step_by(2)) {
-        log.extend(creation(zxid, path, 1));
-        log.extend(creation(zxid + 1, &format!("{path}/first"), i32::MAX - 1));
+        log.extend(encode_create(zxid, path, 1));
+        log.extend(encode_create(zxid + 1, &format!("{path}/first"), i32::MAX - 1));
     }
     fs::write(data.join(format!("version-2/log.{first:x}")), log).unwrap();
 }
 
 /// Checks that the clients get the lock one at a time.
-async fn take_turns(everybody: &[Locks], name: &str) {
+async fn take_turns(contenders: &[Locks], name: &str) {
     let mut token = 0;
     for _ in 0..3 {
-        let guard = everybody[0].mutex(name).acquire().await.unwrap();
-        let mut waits = vec![waiter(&everybody[1].mutex(name)), waiter(&everybody[2].mutex(name))];
-        assert!(everybody[3].mutex(name).try_acquire().await.unwrap().is_none(), "it is contended, and no error");
+        let guard = contenders[0].mutex(name).acquire().await.unwrap();
+        let mut waits = vec![waiter(&contenders[1].mutex(name)), waiter(&contenders[2].mutex(name))];
+        assert!(contenders[3].mutex(name).try_acquire().await.unwrap().is_none(), "it is contended, and no error");
         assert!(waits.iter().all(|wait| !wait.is_finished()));
         assert!(guard.token().unwrap() > token);
         guard.release().await.unwrap();
@@ -58,7 +58,7 @@ async fn take_turns(everybody: &[Locks], name: &str) {
             let (guard, _) = next.unwrap().unwrap();
             waits = others;
             assert!(guard.token().unwrap() > token);
-            assert!(everybody[3].mutex(name).try_acquire().await.unwrap().is_none());
+            assert!(contenders[3].mutex(name).try_acquire().await.unwrap().is_none());
             token = guard.token().unwrap();
             guard.release().await.unwrap();
         }
@@ -74,9 +74,9 @@ async fn locks_work_when_their_numbers_are_used_up() {
     let client = client(server.port()).await;
     assert_eq!(children(&client, "/curator").await, ["first"]);
     for (name, layout) in [("dotnet", Layout::DotNet), ("curator", Layout::Curator)] {
-        let everybody: Vec<Locks> = (0..4).map(|_| locks_of(options(server.port()).layout(layout))).collect();
-        take_turns(&everybody, name).await;
-        let guard = everybody[0].mutex(name).acquire().await.unwrap();
+        let contenders: Vec<Locks> = (0..4).map(|_| locks_with(options(server.port()).layout(layout))).collect();
+        take_turns(&contenders, name).await;
+        let guard = contenders[0].mutex(name).acquire().await.unwrap();
         let nodes = children(&client, &format!("/{name}")).await;
         assert!(nodes.iter().any(|node| node.ends_with("2147483647")), "{nodes:?}");
         guard.release().await.unwrap();

@@ -1,13 +1,15 @@
-//! ZooKeeper 3.5 has no `multiRead`. A relay in front of a newer server imitates that.
+//! Tests compatibility with ZooKeeper 3.5, which lacks `multiRead`. A relay in front of a newer server simulates it.
 
 use pilotman_core::{HoldState, Primitive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::{client, eventually, granted, locks, locks_of, options, queued, unique, waiter, zookeeper};
+use crate::common::{
+    client, eventually, locks, locks_with, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
+};
 
-/// The opcode.
+/// The `multiRead` opcode.
 const MULTI_READ: [u8; 4] = 22_i32.to_be_bytes();
 const UNIMPLEMENTED: [u8; 4] = (-6_i32).to_be_bytes();
 
@@ -64,13 +66,13 @@ async fn locks_work_without_multi_read() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("old"));
     let old = old_server(port).await;
-    let (ours, others) = (locks_of(options(old)), locks(port));
+    let (ours, others) = (locks_with(options(old)), locks(port));
     let guard = ours.mutex(&name).acquire().await.unwrap();
     let waiting = waiter(&others.mutex(&name));
-    queued(&client, &format!("/{name}"), 2).await;
+    wait_for_queue(&client, &format!("/{name}"), 2).await;
     let seen = ours.inspect(&name, Primitive::Mutex).await.unwrap();
     assert_eq!((seen.holders.len(), seen.waiters), (1, Some(1)), "{seen:?}");
-    // Renewals read, too.
+    // Renewals also read nodes, so they need the fallback too.
     let renewals = guard.renewals();
     eventually("the hold is renewed", || async {
         assert_ne!(guard.state(), HoldState::Lost);
@@ -78,7 +80,7 @@ async fn locks_work_without_multi_read() {
     })
     .await;
     guard.release().await.unwrap();
-    granted(waiting).await.0.release().await.unwrap();
+    wait_for_grant(waiting).await.0.release().await.unwrap();
     ours.close().await;
     others.close().await;
 }

@@ -1,4 +1,4 @@
-//! Nodes of other clients: locks in Curator's layout, and data.
+//! Tests coexistence with other clients' nodes: Curator-style locks and plain data.
 
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_testkit::servers::zookeeper::ask;
@@ -6,7 +6,8 @@ use pilotman_zookeeper::Layout;
 use pilotman_zookeeper::zookeeper_client::{Acls, CreateMode, LockOptions, LockPrefix};
 
 use crate::common::{
-    children, client, eventually, granted, locks, locks_of, make, ms, options, queued, unique, waiter, zookeeper,
+    children, client, create_node, eventually, locks, locks_with, ms, options, unique, wait_for_grant, wait_for_queue,
+    waiter, zookeeper,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -14,7 +15,7 @@ async fn curator_mutex_shares_the_queue() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("curator"));
     let path = format!("/{name}");
-    let ours = locks_of(options(port).layout(Layout::Curator));
+    let ours = locks_with(options(port).layout(Layout::Curator));
     let theirs = || {
         let (client, path) = (client.clone(), path.clone());
         async move {
@@ -27,19 +28,19 @@ async fn curator_mutex_shares_the_queue() {
     let node = children(&client, &path).await.remove(0);
     assert!(node.starts_with("_c_") && node.contains("-lock-"), "{node}");
     let waiting = tokio::spawn(theirs());
-    queued(&client, &path, 2).await;
+    wait_for_queue(&client, &path, 2).await;
     assert!(!waiting.is_finished());
     // Use another session, to avoid a local hand-off.
-    let second = locks_of(options(port).layout(Layout::Curator));
+    let second = locks_with(options(port).layout(Layout::Curator));
     let next = waiter(&second.mutex(&name));
-    queued(&client, &path, 3).await;
+    wait_for_queue(&client, &path, 3).await;
     guard.release().await.unwrap();
     let lock = tokio::time::timeout(crate::common::LONG, waiting).await.unwrap().unwrap();
     // The second waiter is still queued.
-    queued(&client, &path, 2).await;
+    wait_for_queue(&client, &path, 2).await;
     assert!(!next.is_finished());
     client.delete(lock.lock_path(), None).await.unwrap();
-    let (guard, _) = granted(next).await;
+    let (guard, _) = wait_for_grant(next).await;
     guard.release().await.unwrap();
     ours.close().await;
     second.close().await;
@@ -51,13 +52,13 @@ async fn writer_waits_for_downgraded_writer() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("downgrade"));
     let path = format!("/{name}");
-    make(&client, &path).await;
+    create_node(&client, &path).await;
     let writer = format!("{path}/_c_11111111-1111-1111-1111-111111111111-__WRIT__");
     let sequential = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
     let number = client.create(&writer, b"", &sequential).await.unwrap().1;
-    let ours = locks_of(options(port).layout(Layout::Curator));
+    let ours = locks_with(options(port).layout(Layout::Curator));
     let waiting = waiter(ours.rw_lock(&name).writer());
-    queued(&client, &path, 2).await;
+    wait_for_queue(&client, &path, 2).await;
     let reader = format!("{path}/_c_22222222-2222-2222-2222-222222222222-__READ__{number}");
     client.create(&reader, b"", &CreateMode::Ephemeral.with_acls(Acls::anyone_all())).await.unwrap();
     client.delete(&format!("{writer}{number}"), None).await.unwrap();
@@ -67,7 +68,7 @@ async fn writer_waits_for_downgraded_writer() {
     })
     .await;
     client.delete(&reader, None).await.unwrap();
-    granted(waiting).await.0.release().await.unwrap();
+    wait_for_grant(waiting).await.0.release().await.unwrap();
     ours.close().await;
 }
 
@@ -76,7 +77,7 @@ async fn data_named_like_a_lock_is_an_error_and_is_kept() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("data"));
     let node = format!("/{name}/lock-0000000000");
-    make(&client, &format!("/{name}")).await;
+    create_node(&client, &format!("/{name}")).await;
     client.create(&node, b"hunter2", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
     let locks = locks(port);
     let mutex = locks.mutex(&name);
@@ -93,12 +94,12 @@ async fn data_named_like_a_lock_is_an_error_and_is_kept() {
 #[tokio::test(flavor = "multi_thread")]
 async fn force_release_spares_a_later_holder() {
     let port = zookeeper();
-    let (name, locks, admin) = (unique("shown"), locks(port), locks_of(options(port)));
+    let (name, locks, admin) = (unique("shown"), locks(port), locks_with(options(port)));
     let holders = || async { admin.inspect(&name, Primitive::Mutex).await.unwrap().holders };
     let first = locks.mutex(&name).acquire().await.unwrap();
     let shown = holders().await;
     first.release().await.unwrap();
-    // The times of nodes have a resolution of one millisecond.
+    // Node timestamps have a resolution of one millisecond.
     tokio::time::sleep(ms(5)).await;
     let second = locks.mutex(&name).acquire().await.unwrap();
     assert_eq!(admin.force_release_of(&name, Primitive::Mutex, &shown).await.unwrap(), []);

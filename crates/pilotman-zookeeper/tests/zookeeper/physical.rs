@@ -1,10 +1,12 @@
-//! Physical names: those of the .NET library, and the nodes of other programs.
+//! Tests that physical names match the .NET library's, and can address other programs' nodes.
 
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_zookeeper::Layout;
 use pilotman_zookeeper::zookeeper_client::{Acls, CreateMode};
 
-use crate::common::{client, granted, locks, locks_of, make, options, queued, unique, waiter, zookeeper};
+use crate::common::{
+    client, create_node, locks, locks_with, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
+};
 
 /// Each of the 511 rows is `[name, physical name]` from the .NET library, or `[name]` if both are equal.
 #[test]
@@ -21,19 +23,19 @@ async fn lock_of_another_program_is_named_by_its_path() {
     let port = zookeeper();
     let (other, directory) = (client(port).await, format!("/{}", unique("physical")));
     let path = format!("{directory}/import");
-    make(&other, &directory).await;
-    make(&other, &path).await;
+    create_node(&other, &directory).await;
+    create_node(&other, &path).await;
     // go-zookeeper names its nodes like this.
     let node = format!("{path}/_c_0123456789abcdef0123456789abcdef-lock-");
     let sequential = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
     let number = other.create(&node, b"", &sequential).await.unwrap().1;
-    let locks = locks_of(options(port).layout(Layout::Curator)).with_physical_names();
+    let locks = locks_with(options(port).layout(Layout::Curator)).with_physical_names();
     assert!(locks.mutex(&path).try_acquire().await.unwrap().is_none());
     assert_eq!(locks.inspect(&path, Primitive::Mutex).await.unwrap().holders.len(), 1);
     let waiting = waiter(&locks.mutex(&path));
-    queued(&other, &path, 2).await;
+    wait_for_queue(&other, &path, 2).await;
     other.delete(&format!("{node}{number}"), None).await.unwrap();
-    granted(waiting).await.0.release().await.unwrap();
+    wait_for_grant(waiting).await.0.release().await.unwrap();
     for bad in ["import", "/", "/a/", "/a/../b"] {
         assert_eq!(locks.mutex(bad).try_acquire().await.unwrap_err().kind(), ErrorKind::InvalidName, "{bad}");
     }

@@ -1,10 +1,10 @@
-//! The cost of keeping a hold.
+//! Tests how much traffic an idle hold causes.
 
 use pilotman_testkit::proxy::Proxy;
 
 use crate::common::{locks, ms, unique, zookeeper};
 
-/// The confirmed start of the default lease lags by about a third of it, so the engine finds it due most of the time.
+/// The confirmed start of the default lease lags by about a third of the lease, so a renewal is almost always due.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it holds a lock for longer than its lease"]
 async fn renewals_wait_for_heartbeats() {

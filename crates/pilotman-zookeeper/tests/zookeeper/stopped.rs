@@ -1,4 +1,4 @@
-//! A process that is stopped for longer than its session lasts.
+//! Tests a holder process that is suspended for longer than its session timeout.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::{HoldState, Release};
 
-use crate::common::{granted, locks, ms, unique, waiter, zookeeper};
+use crate::common::{locks, ms, unique, wait_for_grant, waiter, zookeeper};
 
 const NAME: &str = "PILOTMAN_STOPPED_NAME";
 const PORT: &str = "PILOTMAN_STOPPED_PORT";
@@ -65,7 +65,7 @@ async fn stopped_process_sees_loss_at_first_check() {
     assert!(others.mutex(&name).try_acquire().await.unwrap().is_none());
     let next = waiter(&others.mutex(&name));
     signal(&holder.0, "-STOP");
-    let (guard, _) = granted(next).await;
+    let (guard, _) = wait_for_grant(next).await;
     signal(&holder.0, "-CONT");
     let looked = lines.find(|line| line.starts_with("looked"));
     assert_eq!(looked.as_deref(), Some("looked Lost"));

@@ -1,4 +1,4 @@
-//! A hold that is neither renewed nor released is deleted while its session continues.
+//! Tests that a hold that is neither renewed nor released is deleted while its session stays alive.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use pilotman_core::backend::{
 use pilotman_core::{Capabilities, Error, LockOptions, Locks, LossReason, Result, Target};
 use pilotman_zookeeper::ZooKeeperBackend;
 
-use crate::common::{LONG, client, eventually, options, queued, unique, zookeeper};
+use crate::common::{LONG, client, eventually, options, unique, wait_for_queue, zookeeper};
 
 /// Much longer than the lease, so that the end of the session can't free the lock.
 const SESSION: Duration = Duration::from_secs(50);
@@ -20,7 +20,7 @@ const LEASE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 struct NoRenewals(Arc<ZooKeeperBackend>);
 
-fn no<T: Send + Sync + 'static>(holds: &[Arc<Holding>]) -> BoxFuture<'_, Vec<Result<T>>> {
+fn fail_all<T: Send + Sync + 'static>(holds: &[Arc<Holding>]) -> BoxFuture<'_, Vec<Result<T>>> {
     let refused = || Error::unavailable("for a test").retryable(false);
     Box::pin(ready(holds.iter().map(|_| Err(refused())).collect()))
 }
@@ -67,11 +67,11 @@ impl Backend for NoRenewals {
     }
 
     fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
-        no(holds)
+        fail_all(holds)
     }
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
-        no(holds)
+        fail_all(holds)
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
@@ -88,12 +88,12 @@ async fn expired_hold_is_deleted_in_live_session() {
     let locks = Locks::new(NoRenewals(backend.clone()));
     let start = Instant::now();
     let guard = locks.mutex(&name).lease(LEASE).acquire().await.unwrap();
-    queued(&witness, &path, 1).await;
+    wait_for_queue(&witness, &path, 1).await;
     // This hold shows that the session stays alive.
     let stays = locks.mutex(format!("{name}-stays")).acquire().await.unwrap();
     let reason = tokio::time::timeout(LONG, guard.lost()).await.expect("the loss is reported");
     assert_eq!(reason, LossReason::Expired);
-    queued(&witness, &path, 0).await;
+    wait_for_queue(&witness, &path, 0).await;
     assert!(start.elapsed() < SESSION * 9 / 10, "{:?}", start.elapsed());
     assert!(backend.has_session() && stays.ensure_held().is_ok());
     // Repeat with a single attempt.

@@ -1,8 +1,8 @@
-//! The order of fencing tokens on a slow connection.
+//! Tests fencing token order on a slow connection.
 
 use pilotman_testkit::proxy::Proxy;
 
-use crate::common::{children, client, eventually, locks, locks_of, make, ms, options, unique, zookeeper};
+use crate::common::{children, client, create_node, eventually, locks, locks_with, ms, options, unique, zookeeper};
 
 /// After a second without a reply, the engine makes a second attempt for the same waiter. A semaphore grants both, and the
 /// spare permit goes to the next caller.
@@ -11,9 +11,9 @@ use crate::common::{children, client, eventually, locks, locks_of, make, ms, opt
 async fn spare_permit_has_no_older_token_than_an_earlier_holder() {
     let (client, name) = (client(zookeeper()).await, unique("spare"));
     let path = format!("/{name}");
-    make(&client, &path).await;
+    create_node(&client, &path).await;
     let proxy = Proxy::before(zookeeper()).unwrap();
-    let (slow, fast) = (locks_of(options(proxy.port()).session_timeout(ms(60_000))), locks(zookeeper()));
+    let (slow, fast) = (locks_with(options(proxy.port()).session_timeout(ms(60_000))), locks(zookeeper()));
     slow.check().await.unwrap();
     fast.check().await.unwrap();
     proxy.delay(ms(0), ms(800));
