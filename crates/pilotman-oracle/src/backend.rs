@@ -1,4 +1,4 @@
-//! Implements the interface of the engine.
+//! Implements the engine's `Backend` trait for Oracle Database.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::options::{MIN_HEARTBEAT, Oracle};
 use crate::request::{Mode, OracleRequest};
 use crate::{doctor, inspect};
 
-/// Locks with `DBMS_LOCK`. See the [crate](crate).
+/// A backend that implements locks with `DBMS_LOCK`. See the [crate documentation](crate).
 pub struct OracleBackend {
     sessions: Sessions<OracleDriver>,
     connector: Arc<Connector>,
@@ -60,7 +60,7 @@ impl OracleBackend {
         let unsupported = || {
             self.unsupported(target.primitive).unwrap_or_else(|| Error::unsupported("this primitive is not supported"))
         };
-        let mode = Mode::of(target.primitive).ok_or_else(unsupported)?;
+        let mode = Mode::from_primitive(target.primitive).ok_or_else(unsupported)?;
         let name = match target.name.is_physical() {
             true => LockName::physical(target.name.as_str())?,
             false => LockName::new(target.name.as_str(), target.primitive, &self.connector.oracle)?,
@@ -117,7 +117,8 @@ impl Backend for OracleBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;
-        // The database notices a lost client at once, unless its session waits. Then it notices at the end of a slice.
+        // The database notices a lost client at once, or at the end of the one-second wait slice if the session is
+        // waiting.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
         capabilities.inspect = true;
         capabilities.list = true;

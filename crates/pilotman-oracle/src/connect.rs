@@ -1,4 +1,4 @@
-//! Opens sessions.
+//! Opens and initializes database sessions.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use crate::options::Oracle;
 use crate::statements::{self, SessionId, count, text};
 use crate::worker::{self, Worker};
 
-/// The number of bytes that the database keeps of a session's `MODULE`.
-const MODULE: usize = 48;
-/// The number of sessions that are opened at the same time.
+/// The maximum length of a session's `MODULE`, in bytes.
+const MAX_MODULE_BYTES: usize = 48;
+/// The maximum number of concurrent logins.
 const MAX_CONNECTING: usize = 8;
 /// The number of threads that may hang in connects or abandoned calls, in addition to those of sessions in use.
 const MAX_HANGING: usize = 64;
-/// The same limits for connections that end sessions. These must not wait for connects that hang.
+/// Separate limits for the control connections that kill sessions, so that hung logins can't block them.
 const MAX_CONTROL_CONNECTING: usize = 4;
 const MAX_CONTROL_HANGING: usize = 16;
 
@@ -29,7 +29,7 @@ pub(crate) struct Connector {
     pub(crate) oracle: Oracle,
     pub(crate) driver: Arc<dyn Driver>,
     pub(crate) environment: EnvironmentCell,
-    /// Checks the numbers of the token sequence.
+    /// Detects when the token sequence goes backwards.
     pub(crate) tokens: Tokens,
     session_logins: Logins,
     control_logins: Logins,
@@ -49,7 +49,7 @@ impl Connector {
         }
     }
 
-    /// Returns the response of the database, or [`Failure::late`] after this time.
+    /// Awaits `work`, and fails with [`Failure::late`] if it takes longer than `limit`.
     pub(crate) async fn answer_within<T>(
         &self,
         limit: Duration,
@@ -71,7 +71,7 @@ impl Connector {
     }
 
     /// Opens a connection to end another session.
-    pub(crate) async fn log_in_to_control(&self, limit: Duration) -> Result<Worker> {
+    pub(crate) async fn open_control_connection(&self, limit: Duration) -> Result<Worker> {
         self.log_in(&self.control_logins, limit).await
     }
 
@@ -80,21 +80,22 @@ impl Connector {
         let clock = &self.environment.get()?.clock;
         let closed = || Error::new(ErrorKind::Closed, "no more sessions can be opened");
         let turn = async { logins.turn(clock, limit).await.ok_or_else(closed) };
-        // Wait for half of the time only, so that the caller gets this error and not a general timeout.
-        let turn = self.environment.within(limit / 2, turn, || worker::too_many_hang(limit / 2)).await?;
+        // Wait for only half the limit, so that the caller gets this specific error instead of a generic timeout.
+        let turn = self.environment.within(limit / 2, turn, || worker::login_backlog_error(limit / 2)).await?;
         Worker::open(self.driver.clone(), limit, turn)
             .await
-            .map_err(|failure| failure::of_connecting(&self.oracle, failure))
+            .map_err(|failure| failure::map_connect_error(&self.oracle, failure))
     }
 
     async fn open_session(self: &Arc<Self>, limit: Duration) -> Result<(Worker, Option<SessionId>)> {
         let worker = self.log_in(&self.session_logins, limit).await?;
-        let call = statements::begin(&self.environment.get()?.labelled(&self.oracle.application_name, MODULE));
+        let call =
+            statements::begin(&self.environment.get()?.labelled(&self.oracle.application_name, MAX_MODULE_BYTES));
         let answer = match worker.run(call, limit).await {
             Ok(answer) => answer,
-            Err(failure) => return Err(failure::of_connecting(&self.oracle, failure)),
+            Err(failure) => return Err(failure::map_connect_error(&self.oracle, failure)),
         };
-        // Only the primary decides about locks.
+        // A standby's locks are independent of the primary's.
         let role = text(&answer, 2);
         if role.as_deref().is_some_and(|role| role != "PRIMARY") {
             return Err(Error::misconfigured(format!(

@@ -9,14 +9,14 @@ use crate::connect::Connector;
 use crate::failure;
 use crate::statements::{self, SessionId};
 
-/// How often to try. A session that remains ends when the database notices the lost connection.
+/// The maximum number of tries. If all fail, the session ends when the database notices the lost connection.
 const MAX_TRIES: u32 = 8;
 /// The maximum pause between two tries.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// Error codes: the session doesn't exist; the session is marked to be killed.
 const ALREADY_ENDED: [Option<u32>; 2] = [Some(30), Some(31)];
 
-/// Ends a session. Few users have the permission. Without it, this gives up after a warning.
+/// Kills a session. This needs `ALTER SYSTEM`, which few users have; without it, logs a warning and gives up.
 pub(crate) async fn end_session(connector: Arc<Connector>, id: SessionId) {
     let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else { return };
     let backend = Arc::downgrade(&connector);
@@ -26,7 +26,7 @@ pub(crate) async fn end_session(connector: Arc<Connector>, id: SessionId) {
         let Some(connector) = kept.take().or_else(|| backend.upgrade()) else { return };
         let limit = connector.oracle.connect_timeout;
         let ended = async {
-            let worker = connector.log_in_to_control(limit).await?;
+            let worker = connector.open_control_connection(limit).await?;
             let answer = worker.run(statements::kill(&id), limit).await;
             worker.close().await;
             Ok(answer)

@@ -10,14 +10,14 @@ use crate::{failure, inspect};
 /// Checks the database's configuration and returns the findings.
 pub(crate) async fn diagnose(session: &mut OracleSession, max_sessions: usize) -> Result<Vec<Finding>> {
     let mut findings = vec![driver(session), version(session).await];
-    findings.push(grant(session).await?);
+    findings.push(check_grant(session).await?);
     findings.push(Finding::fine("primary", "the database is a primary"));
-    findings.extend(server(session).await);
+    findings.extend(check_server(session).await);
     findings.extend(limits(session, max_sessions).await);
     findings.push(character_set(session).await);
     let sequence = tokens(session).await;
     findings.push(session.tokens().finding(sequence));
-    findings.push(views(session).await);
+    findings.push(check_views(session).await);
     findings.push(Finding::note(
         "verified",
         "this backend was never run on a real Oracle Database, only on stand-ins that behave as documented",
@@ -40,7 +40,7 @@ async fn version(session: &mut OracleSession) -> Finding {
     }
 }
 
-async fn grant(session: &mut OracleSession) -> Result<Finding> {
+async fn check_grant(session: &mut OracleSession) -> Result<Finding> {
     match inspect::check(session).await {
         Ok(()) => Ok(Finding::fine("grant", "the user can use SYS.DBMS_LOCK")),
         Err(error) if is_session_usable(session) => {
@@ -55,8 +55,8 @@ fn is_session_usable(session: &OracleSession) -> bool {
     pilotman_session::Session::is_usable(session)
 }
 
-/// Checks for transparent failover, which continues with another session, and for servers that several sessions share.
-async fn server(session: &mut OracleSession) -> Vec<Finding> {
+/// Checks for transparent failover, which silently replaces the session, and for shared or pooled servers.
+async fn check_server(session: &mut OracleSession) -> Vec<Finding> {
     let row = match session.query(statements::failover()).await {
         Ok(rows) => rows.into_iter().next().unwrap_or_default(),
         Err(_) if session.driver() == "thin" => {
@@ -190,7 +190,7 @@ async fn tokens(session: &mut OracleSession) -> Finding {
     }
 }
 
-async fn views(session: &mut OracleSession) -> Finding {
+async fn check_views(session: &mut OracleSession) -> Finding {
     match session.query(statements::holders(Some("pilotman doctor"))).await {
         Ok(_) => Finding::fine("rights", "the user can list the holders of locks"),
         Err(error) if failure::is_missing(&error) || failure::is_forbidden(&error) => Finding::note(

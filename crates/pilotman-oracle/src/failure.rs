@@ -1,4 +1,4 @@
-//! Turns errors of the database and the network into errors for callers.
+//! Converts database and network failures to pilotman errors.
 
 use pilotman_core::{Error, ErrorKind, Result};
 
@@ -6,20 +6,20 @@ use crate::driver::{After, Failure};
 use crate::options::Oracle;
 use crate::request::Mode;
 
-/// A result of `DBMS_LOCK`.
+/// A `DBMS_LOCK` return code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// Acquired or released.
     Done,
     /// Another session has the lock.
     TimedOut,
-    /// A request: the session already has the lock. A release or conversion: it doesn't have it.
+    /// For a request, the session already holds the lock. For a release or conversion, it doesn't hold it.
     Owned,
     /// The handle is invalid.
     IllegalHandle,
 }
 
-/// Parses a result of `DBMS_LOCK`.
+/// Parses a `DBMS_LOCK` return code.
 pub(crate) fn answer(number: Option<i64>) -> Result<Answer> {
     match number {
         Some(0) => Ok(Answer::Done),
@@ -51,29 +51,29 @@ pub(crate) fn is_forbidden(failure: &Failure) -> bool {
 
 /// Returns whether this user lacks the permission to use `DBMS_LOCK`.
 pub(crate) fn lacks_grant(failure: &Failure) -> bool {
-    let of_package = failure.message.contains("DBMS_LOCK");
+    let mentions_package = failure.message.contains("DBMS_LOCK");
     failure.code == Some(6550)
-        && of_package
+        && mentions_package
         && ["PLS-00201", "PLS-00904"].iter().any(|code| failure.message.contains(code))
 }
 
-/// Returns the error of a missing permission for `DBMS_LOCK`, with the statement that grants it.
+/// Returns the error for a missing `DBMS_LOCK` permission, with the `GRANT` statement as advice.
 pub(crate) fn missing_grant(user: Option<&str>) -> Error {
     let user = user.unwrap_or("the user");
     Error::misconfigured(format!("the user {user} has no permission to use DBMS_LOCK"))
         .with_advice(format!("let a database administrator run: GRANT EXECUTE ON SYS.DBMS_LOCK TO {user}"))
 }
 
-/// Returns the error of a failed statement.
-pub(crate) fn of_statement(oracle: &Oracle, failure: Failure) -> Error {
+/// Converts a statement failure to an error.
+pub(crate) fn map_statement_error(oracle: &Oracle, failure: Failure) -> Error {
     if lacks_grant(&failure) {
         return missing_grant(oracle.user.as_deref());
     }
-    of_user(failure)
+    map_database_error(failure)
 }
 
-/// Returns the error of a failed statement on a connection that the program supplies.
-pub(crate) fn of_user(failure: Failure) -> Error {
+/// Converts a statement failure when the user name is unknown, as on a caller-supplied connection.
+pub(crate) fn map_database_error(failure: Failure) -> Error {
     match (failure.after, failure.code) {
         (After::Late, _) => Error::unavailable("the database did not respond in time").no_effect(false),
         (After::Over, _) => {
@@ -94,8 +94,8 @@ pub(crate) fn of_user(failure: Failure) -> Error {
     }
 }
 
-/// Returns the error of a failed connect.
-pub(crate) fn of_connecting(oracle: &Oracle, failure: Failure) -> Error {
+/// Converts a connection or login failure to an error.
+pub(crate) fn map_connect_error(oracle: &Oracle, failure: Failure) -> Error {
     let user = oracle.user.as_deref().unwrap_or_default();
     let error = match failure.code {
         Some(1017 | 28_000 | 28_001 | 1005) => Error::misconfigured(format!("the database rejects the user {user:?}"))
@@ -111,7 +111,7 @@ pub(crate) fn of_connecting(oracle: &Oracle, failure: Failure) -> Error {
         Some(1033 | 1034 | 1089 | 1090 | 12_514 | 12_528) => Error::unavailable("the database is not open"),
         _ if failure.is_permanent => Error::misconfigured("can't open a session")
             .with_advice(failure.advice.unwrap_or("check the connect string, user, password and wallet")),
-        // The cause may be temporary: a limit of the host, a logon trigger, a switchover.
+        // The cause may be temporary, such as a host resource limit, a logon trigger or a switchover.
         Some(_) if failure.after == After::Usable => Error::unavailable("the database rejects the session")
             .with_advice("check the error of the database, which may be temporary"),
         _ => Error::unavailable("can't open a session")
@@ -152,13 +152,13 @@ mod tests {
             "PLS-00201: identifier 'SYS.DBMS_LOCK' must be declared",
             "PLS-00904: insufficient privilege to access object SYS.DBMS_LOCK",
         ] {
-            let said = format!("ORA-06550: line 1, column 18:\n{code}\nORA-06550: line 1");
-            let error = of_statement(&oracle(), Failure::server(6550, said));
+            let server_message = format!("ORA-06550: line 1, column 18:\n{code}\nORA-06550: line 1");
+            let error = map_statement_error(&oracle(), Failure::server(6550, server_message));
             assert_eq!(error.kind(), ErrorKind::Misconfigured);
             assert!(error.to_string().contains("GRANT EXECUTE ON SYS.DBMS_LOCK TO APP"), "{error}");
         }
         let other = Failure::server(6550, "PLS-00201: identifier 'X' must be declared");
-        assert!(!of_statement(&oracle(), other).to_string().contains("GRANT"));
+        assert!(!map_statement_error(&oracle(), other).to_string().contains("GRANT"));
     }
 
     #[test]
@@ -178,7 +178,7 @@ mod tests {
             (25_409, ErrorKind::Unavailable, false),
             (20_001, ErrorKind::Unavailable, true),
         ] {
-            let error = of_statement(&oracle(), Failure::server(code, "so"));
+            let error = map_statement_error(&oracle(), Failure::server(code, "so"));
             assert_eq!((error.kind(), error.has_no_effect()), (kind, effect), "{code}: {error}");
         }
     }
@@ -197,7 +197,7 @@ mod tests {
             (603, ErrorKind::Unavailable),
             (25_404, ErrorKind::Unavailable),
         ] {
-            let error = of_connecting(&oracle(), Failure::server(code, "so"));
+            let error = map_connect_error(&oracle(), Failure::server(code, "so"));
             assert_eq!(error.kind(), kind, "{code}: {error}");
             assert!(error.has_no_effect() && !error.to_string().contains("hunter2"));
         }

@@ -1,7 +1,7 @@
 //! Fenced writes: Oracle Database rejects a write if a newer holder of the lock has written.
 //!
-//! [`admit`] is the first call in the transaction that writes. It compares the [`Fence`] of the lock with the newest
-//! one that has written in this schema. A row of the table `pilotman_fence` stores that one.
+//! Call [`admit`] first in the transaction that writes. It compares the lock's [`Fence`] with the newest fence recorded
+//! in this schema's `pilotman_fence` table.
 //!
 //! ```no_run
 //! # #[cfg(feature = "thin")]
@@ -17,12 +17,12 @@
 //! # }
 //! ```
 //!
-//! **Read what the write depends on after `admit`.** `admit` waits for open transactions of earlier holders, so data
-//! that was read before may be out of date.
+//! **Read what the write depends on after `admit`.** `admit` waits for open transactions of earlier holders, so
+//! anything read before the call may be stale.
 //!
-//! **Unverified against a real database**: none was available, and the stand-ins of the tests have no tables.
+//! **Unverified against a real database**: none was available, and the test stand-ins have no tables.
 //!
-//! The functions block, as both drivers do. They use types of the drivers, so they change with new releases of those.
+//! These functions block, as both drivers do. They expose driver types, so a driver upgrade may change their API.
 //!
 //! # Rows that hold the token themselves
 //!
@@ -67,7 +67,7 @@ CREATE TABLE pilotman_fence (
 /// Records a fence unless a newer one has been recorded, and blocks other writers until the transaction ends. Run it
 /// first in the transaction.
 ///
-/// Input binds: `epoch` and `token` are numbers, `lock_name` and `source` are texts. Output binds: the numbers
+/// Input binds: `epoch` and `token` are numbers, `lock_name` and `source` are strings. Output binds: the numbers
 /// `newest_epoch` and `newest_token`. If they differ from the transaction's own fence, a newer holder has written, and
 /// the transaction must be rolled back: [`Fence::ensure_current`] compares them.
 // Of two concurrent inserts, the second waits for the first, and then finds its row.
@@ -96,7 +96,7 @@ pub const SET_ROW: &str = "fence_epoch = :epoch, fence_token = :token";
 /// them by name.
 pub const ROW_IS_NOT_NEWER: &str = "(fence_epoch < :epoch OR fence_epoch = :epoch AND fence_token <= :token)";
 
-/// A connection of one of the drivers.
+/// A connection from either driver.
 pub trait Connection: sealed::Connection {}
 
 mod sealed {
@@ -127,8 +127,8 @@ impl sealed::Connection for oracle::Connection {
     }
 }
 
-/// Creates the table of the fences with [`CREATE_TABLE`] in the schema of the connection, unless it exists. Like any
-/// such statement, it commits the open transaction.
+/// Creates the fence table ([`CREATE_TABLE`]) in the connection's schema, unless it exists. Like any DDL statement,
+/// this commits the open transaction.
 ///
 /// # Errors
 ///
@@ -137,13 +137,13 @@ pub fn create_table(connection: &impl Connection) -> Result<()> {
     const EXISTS: u32 = 955;
     match connection.run(&Call::new(CREATE_TABLE)) {
         Err(failure) if failure.code == Some(EXISTS) => Ok(()),
-        made => made.map(drop).map_err(|failure| failure::of_user(failure).with_backend("oracle")),
+        result => result.map(drop).map_err(|failure| failure::map_database_error(failure).with_backend("oracle")),
     }
 }
 
 /// Allows the transaction of this connection to write, unless a newer holder of the lock has written in this schema.
-/// Call it first in the transaction, before the reads that the write depends on. The connection must not commit after
-/// each statement.
+/// Call it first in the transaction, before the reads that the write depends on. The connection must have autocommit
+/// turned off.
 ///
 /// The call waits for other open transactions that checked a fence of the same lock.
 ///
@@ -154,20 +154,20 @@ pub fn create_table(connection: &impl Connection) -> Result<()> {
 /// connection fails, and `InvalidName` if the name of the lock is longer than 512 bytes.
 pub fn admit(connection: &impl Connection, fence: &Fence) -> Result<()> {
     const NO_TABLE: [u32; 2] = [942, 6550];
-    let about = |error: Error| error.with_lock(fence.lock());
-    check_length(fence.lock().len(), MAX_LOCK_NAME, "bytes").map_err(about)?;
-    let token = signed_token(fence).map_err(about)?;
+    let add_lock_name = |error: Error| error.with_lock(fence.lock());
+    check_length(fence.lock().len(), MAX_LOCK_NAME, "bytes").map_err(add_lock_name)?;
+    let token = signed_token(fence).map_err(add_lock_name)?;
     let call = Call::new(ADMIT).number("epoch", fence.epoch().into()).number("token", token);
     let call = call.text("lock_name", fence.lock()).text("source", fence.source());
     let newest = match connection.run(&call.out_number("newest_epoch").out_number("newest_token")) {
         Ok(newest) => newest,
         Err(failure) if failure.code.is_some_and(|code| NO_TABLE.contains(&code)) => {
-            return Err(about(missing_table("oracle").with_source(failure)));
+            return Err(add_lock_name(missing_table("oracle").with_source(failure)));
         }
-        Err(failure) => return Err(about(failure::of_user(failure))),
+        Err(failure) => return Err(add_lock_name(failure::map_database_error(failure))),
     };
     let [Value::Number(epoch), Value::Number(token)] = newest[..] else {
-        return Err(about(Error::unavailable("the database did not return the newest fence").no_effect(false)));
+        return Err(add_lock_name(Error::unavailable("the database did not return the newest fence").no_effect(false)));
     };
     fence.ensure_current(u32::try_from(epoch).unwrap_or(u32::MAX), token.cast_unsigned())
 }
@@ -187,7 +187,7 @@ mod tests {
 
     impl sealed::Connection for Scripted {
         fn run(&self, call: &Call) -> Result<Vec<Value>, Failure> {
-            // Drivers may bind by position, which is that of the first occurrence of a name.
+            // Drivers may bind by position, so binds must be in order of first occurrence.
             let places: Vec<_> =
                 call.binds.iter().map(|(name, _)| call.text.find(&format!(":{name}")).unwrap()).collect();
             assert!(places.is_sorted(), "{places:?}");
@@ -195,7 +195,7 @@ mod tests {
         }
     }
 
-    fn admitted(fence: &Fence, answer: Result<Vec<Value>, Failure>) -> Result<()> {
+    fn admit_with_reply(fence: &Fence, answer: Result<Vec<Value>, Failure>) -> Result<()> {
         admit(&Scripted(RefCell::new(vec![answer])), fence)
     }
 
@@ -203,11 +203,11 @@ mod tests {
     fn older_fence_is_stale() {
         let fence = Fence::new("invoice:42", "redis/mutex", 7).unwrap().with_epoch(1);
         let newest = |epoch, token| Ok(vec![Value::Number(epoch), Value::Number(token)]);
-        admitted(&fence, newest(1, 7)).unwrap();
+        admit_with_reply(&fence, newest(1, 7)).unwrap();
         for newer in [newest(1, 8), newest(2, 1)] {
-            assert_eq!(admitted(&fence, newer).unwrap_err().kind(), ErrorKind::Stale);
+            assert_eq!(admit_with_reply(&fence, newer).unwrap_err().kind(), ErrorKind::Stale);
         }
-        assert_eq!(admitted(&fence, Ok(vec![])).unwrap_err().kind(), ErrorKind::Unavailable);
+        assert_eq!(admit_with_reply(&fence, Ok(vec![])).unwrap_err().kind(), ErrorKind::Unavailable);
     }
 
     #[test]
@@ -218,7 +218,7 @@ mod tests {
             (60, ErrorKind::Deadlock, "in the same order"),
             (3113, ErrorKind::Unavailable, "the connection"),
         ] {
-            let error = admitted(&fence, Err(Failure::server(code, "so"))).unwrap_err();
+            let error = admit_with_reply(&fence, Err(Failure::server(code, "so"))).unwrap_err();
             assert!(error.kind() == kind && error.to_string().contains(words), "{error}");
             assert_eq!(error.lock(), Some("invoice:42"));
         }

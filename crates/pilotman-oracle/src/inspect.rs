@@ -1,4 +1,4 @@
-//! Lists and breaks holds, as far as this user has the permissions.
+//! Lists and breaks holds, if the user has the necessary permissions.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -26,11 +26,11 @@ struct Row {
     owner: String,
 }
 
-fn read(row: &[Value]) -> Row {
-    let shown =
+fn parse_row(row: &[Value]) -> Row {
+    let printable =
         |at: usize| text(row, at).map(|text| text.chars().take(60).flat_map(char::escape_debug).collect::<String>());
     let session = (|| Some(SessionId { sid: count(row, 4)?, serial: count(row, 5)?, instance: count(row, 6)? }))();
-    let words = [("user", shown(7)), ("on", shown(8)), ("program", shown(9)), ("module", shown(10))];
+    let words = [("user", printable(7)), ("on", printable(8)), ("program", printable(9)), ("module", printable(10))];
     let words = words.into_iter().filter_map(|(word, text)| text.map(|text| format!(", {word} {text}")));
     let number_of = session.map_or_else(String::new, |id| format!(" {},{},@{}", id.sid, id.serial, id.instance));
     Row {
@@ -61,11 +61,11 @@ impl Row {
 
 async fn read_rows(session: &mut OracleSession, name: Option<&LockName>) -> Result<Vec<Row>> {
     let rows = session.query(statements::holders(name.map(LockName::as_str))).await;
-    let rows = rows.map_err(|failure| of_views(session, failure))?;
-    Ok(rows.iter().map(|row| read(row)).collect())
+    let rows = rows.map_err(|failure| map_view_error(session, failure))?;
+    Ok(rows.iter().map(|row| parse_row(row)).collect())
 }
 
-fn of_views(session: &OracleSession, failure: Failure) -> Error {
+fn map_view_error(session: &OracleSession, failure: Failure) -> Error {
     match failure::is_missing(&failure) || failure::is_forbidden(&failure) {
         true => {
             let user = session.oracle().user.clone().unwrap_or_else(|| "the user".to_owned());
@@ -76,19 +76,19 @@ fn of_views(session: &OracleSession, failure: Failure) -> Error {
                  GRANT SELECT ON SYS.GV_$LOCK TO {user}; GRANT SELECT ON SYS.GV_$SESSION TO {user}"
                 ))
         }
-        false => failure::of_statement(session.oracle(), failure),
+        false => failure::map_statement_error(session.oracle(), failure),
     }
 }
 
 /// Returns the state of a lock.
 pub(crate) async fn inspect(session: &mut OracleSession, name: &LockName, target: &Target) -> Result<Inspection> {
     let rows = read_rows(session, Some(name)).await?;
-    let mut inspection = of_rows(name.as_str(), &rows);
+    let mut inspection = inspection_from_rows(name.as_str(), &rows);
     inspection.name = Some(target.name.as_str().to_owned());
     Ok(inspection)
 }
 
-fn of_rows<'a>(physical: &str, rows: impl IntoIterator<Item = &'a Row> + Clone) -> Inspection {
+fn inspection_from_rows<'a>(physical: &str, rows: impl IntoIterator<Item = &'a Row> + Clone) -> Inspection {
     let mut inspection = Inspection::default();
     inspection.physical = physical.to_owned();
     inspection.holders = rows.clone().into_iter().filter(|row| row.holds.is_some()).map(Row::holder).collect();
@@ -103,7 +103,7 @@ pub(crate) async fn list(session: &mut OracleSession) -> Result<Vec<Inspection>>
     for row in &rows {
         names.entry(&row.name).or_default().push(row);
     }
-    Ok(names.into_iter().map(|(name, rows)| of_rows(name, rows)).collect())
+    Ok(names.into_iter().map(|(name, rows)| inspection_from_rows(name, rows)).collect())
 }
 
 /// Ends the sessions that hold a lock, and returns them.
@@ -119,7 +119,7 @@ pub(crate) async fn end_holders(session: &mut OracleSession, name: &LockName) ->
             Err(failure) => {
                 let user = session.oracle().user.clone().unwrap_or_else(|| "the user".to_owned());
                 let forbidden = failure::is_forbidden(&failure);
-                let error = failure::of_statement(session.oracle(), failure);
+                let error = failure::map_statement_error(session.oracle(), failure);
                 return Err(match forbidden {
                     true => {
                         error.with_advice(format!("let a database administrator run: GRANT ALTER SYSTEM TO {user}"))
@@ -138,7 +138,7 @@ pub(crate) async fn end_holders(session: &mut OracleSession, name: &LockName) ->
 /// Checks that locks can be acquired.
 pub(crate) async fn check(session: &mut OracleSession) -> Result<()> {
     let outs = session.run(statements::check()).await;
-    let outs = outs.map_err(|failure| failure::of_statement(session.oracle(), failure))?;
+    let outs = outs.map_err(|failure| failure::map_statement_error(session.oracle(), failure))?;
     match failure::answer(number(&outs, 0))? {
         Answer::Owned | Answer::Done => Ok(()),
         _ => Err(Error::unavailable("DBMS_LOCK returned an unexpected result").no_effect(true)),

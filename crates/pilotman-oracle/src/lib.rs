@@ -2,21 +2,21 @@
 #![forbid(unsafe_code)]
 
 // Modules:
-// - `options`: the database, and the use of its locks
-// - `backend`: the interface of the engine
-// - `names`: from names of locks to names of DBMS_LOCK
-// - `request`: a lock as requested from a session
+// - `options`: connection and lock settings
+// - `backend`: implements the engine's `Backend` trait
+// - `names`: maps lock names to DBMS_LOCK names
+// - `request`: lock requests and their modes
 // - `connect`: opens sessions
-// - `worker`: the thread of a session, because drivers block
-// - `driver`: the interface of drivers, and two implementations
+// - `worker`: one thread per session, because the drivers block
+// - `driver`: the driver interface and its two implementations
 // - `session`: the state of one session, and its calls to the server
-// - `locking`: acquires, waits and releases, as the session pool calls them
+// - `locking`: acquire, wait and release operations for the session pool
 // - `control`: ends unreachable sessions
 // - `tokens`: fencing tokens
 // - `statements`: the PL/SQL, and functions that read its results
-// - `failure`: errors for callers
+// - `failure`: error conversion
 // - `fence`: fenced writes
-// - `inspect`, `doctor`: holders, and checks of the configuration
+// - `inspect`, `doctor`: holder listings and configuration checks
 mod backend;
 mod connect;
 mod control;

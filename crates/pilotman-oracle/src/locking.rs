@@ -1,4 +1,4 @@
-//! Implements the traits of the session pool: acquires, waits and releases on one session.
+//! Implements the session pool's traits for acquiring, waiting and releasing on one session.
 
 use std::fmt;
 use std::future;
@@ -39,7 +39,7 @@ impl pilotman_session::Driver for OracleDriver {
 
 impl OracleSession {
     /// Adds the fencing token if the request needs one. If that fails, releases the lock.
-    async fn granted(&mut self, request: &OracleRequest, handle: Handle) -> Result<Granted<Arc<str>>> {
+    async fn complete_grant(&mut self, request: &OracleRequest, handle: Handle) -> Result<Granted<Arc<str>>> {
         let cookie = handle.text.clone();
         let token = match request.token {
             true => match tokens::next(self).await {
@@ -62,9 +62,9 @@ impl Session for OracleSession {
 
     async fn try_lock(&mut self, request: &OracleRequest, _: &[Arc<str>]) -> Result<Attempted<Arc<str>>> {
         match self.request(request, 0).await? {
-            (handle, Answer::Done) => self.granted(request, handle).await.map(Attempted::Granted),
+            (handle, Answer::Done) => self.complete_grant(request, handle).await.map(Attempted::Granted),
             (_, Answer::TimedOut) => Ok(Attempted::Contended),
-            // The session has an unexpected hold of this name, so try another session.
+            // This session unexpectedly holds the lock already, so try another one.
             (_, Answer::Owned) => Ok(Attempted::Elsewhere),
             (_, Answer::IllegalHandle) => Err(self.illegal_handle()),
         }
@@ -74,7 +74,7 @@ impl Session for OracleSession {
         while !stop.is_requested() {
             match self.request(request, SLICE_SECONDS).await? {
                 (handle, Answer::Done) if stop.is_requested() => self.undo(&handle.text).await,
-                (handle, Answer::Done) => return self.granted(request, handle).await.map(Some),
+                (handle, Answer::Done) => return self.complete_grant(request, handle).await.map(Some),
                 (_, Answer::TimedOut) => {}
                 (_, Answer::Owned) => {
                     self.is_lost = true;

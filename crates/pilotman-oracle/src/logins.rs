@@ -1,4 +1,4 @@
-//! Limits logins: the thin driver waits for a response without a limit, so only a few threads may hang in a login.
+//! Limits concurrent logins. The thin driver has no login timeout, so hung logins could otherwise pile up threads.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use pilotman_core::clock::{Clock, Sleep, Time};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// How long after its limit a hanging login gives up its turn, so that it doesn't block others forever. Its thread
-/// still counts.
+/// How long past its timeout a hung login keeps its [`LoginPermit`]. The permit is then freed for other logins, but the
+/// thread still counts toward the thread limit.
 const HANGING_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Limits the number of threads that can hang in a login.
@@ -23,21 +23,20 @@ struct RunningLogin {
     turn: Weak<Mutex<Option<OwnedSemaphorePermit>>>,
 }
 
-/// Held until the login ends.
-pub(crate) struct Turn(#[allow(dead_code)] Arc<Mutex<Option<OwnedSemaphorePermit>>>);
+/// A permit to log in, held until the login ends.
+pub(crate) struct LoginPermit(#[allow(dead_code)] Arc<Mutex<Option<OwnedSemaphorePermit>>>);
 
-/// Held until the thread ends.
-pub(crate) struct Thread(#[allow(dead_code)] OwnedSemaphorePermit);
+/// A permit to run a session thread, held until the thread ends.
+pub(crate) struct ThreadPermit(#[allow(dead_code)] OwnedSemaphorePermit);
 
 impl Logins {
-    /// Allows this number of concurrent logins, and this number of threads in total.
+    /// Allows up to `turns` concurrent logins and `threads` threads in total.
     pub(crate) fn new(turns: usize, threads: usize) -> Self {
         Self { turns: Semaphore::new(turns).into(), threads: Semaphore::new(threads).into(), running: Mutex::default() }
     }
 
-    /// Waits for a thread and a turn for a login that should end within `limit`. Returns `None` if there will be no
-    /// more.
-    pub(crate) async fn turn(&self, clock: &Arc<dyn Clock>, limit: Duration) -> Option<(Thread, Turn)> {
+    /// Waits for both permits, for a login that should end within `limit`. Returns `None` if a semaphore is closed.
+    pub(crate) async fn turn(&self, clock: &Arc<dyn Clock>, limit: Duration) -> Option<(ThreadPermit, LoginPermit)> {
         let thread = self.threads.clone().acquire_owned().await.ok()?;
         let mut turn = std::pin::pin!(self.turns.clone().acquire_owned());
         let turn = loop {
@@ -52,10 +51,10 @@ impl Logins {
         let due = clock.now().after(limit + HANGING_TIMEOUT);
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         running.push(RunningLogin { due, turn: Arc::downgrade(&turn) });
-        Some((Thread(thread), Turn(turn)))
+        Some((ThreadPermit(thread), LoginPermit(turn)))
     }
 
-    /// Frees the turns of logins that have hung for too long. Returns when the next one is due.
+    /// Frees the permits of logins that have hung for too long. Returns when the next one is due.
     fn free_turns(&self, now: Time) -> Time {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         running.retain(|login| {
@@ -105,22 +104,24 @@ mod tests {
     #[tokio::test]
     async fn hanging_login_frees_its_turn_but_not_its_thread() {
         let clock = ManualClock::new();
-        let shown: Arc<dyn Clock> = clock.clone();
+        let dyn_clock: Arc<dyn Clock> = clock.clone();
         let logins = Logins::new(2, 3);
-        let mut hanging =
-            vec![now(logins.turn(&shown, LIMIT)).await.unwrap(), now(logins.turn(&shown, LIMIT)).await.unwrap()];
+        let mut hanging = vec![
+            now(logins.turn(&dyn_clock, LIMIT)).await.unwrap(),
+            now(logins.turn(&dyn_clock, LIMIT)).await.unwrap(),
+        ];
         clock.advance(HANGING_TIMEOUT);
-        assert!(now(logins.turn(&shown, LIMIT)).await.is_none(), "the limit of the logins has not passed yet");
+        assert!(now(logins.turn(&dyn_clock, LIMIT)).await.is_none(), "the limit of the logins has not passed yet");
         // A waiting login gets the freed turn.
         let logins = &logins;
-        let waits = logins.turn(&shown, LIMIT);
+        let waits = logins.turn(&dyn_clock, LIMIT);
         let advances = async {
             tokio::task::yield_now().await;
             clock.advance(LIMIT);
         };
         let (third, ()) = tokio::join!(waits, advances);
         hanging.push(third.unwrap());
-        assert!(now(logins.turn(&shown, LIMIT)).await.is_none(), "no thread is left");
+        assert!(now(logins.turn(&dyn_clock, LIMIT)).await.is_none(), "no thread is left");
         hanging.clear();
         assert_eq!((logins.turns.available_permits(), logins.threads.available_permits()), (2, 3));
     }

@@ -1,4 +1,4 @@
-//! Maps names of locks to names of `DBMS_LOCK`.
+//! Maps lock names to `DBMS_LOCK` names.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use crate::options::Oracle;
 
 /// The maximum length of a name: in UTF-16 units in the .NET library, in bytes at the server.
 const MAX_LENGTH: usize = 128;
-/// The length of a hash of the .NET library: SHA-512 in base 64.
+/// The length of the .NET library's hash, a base64-encoded SHA-512.
 const DOTNET_HASH_LENGTH: usize = 88;
-/// The number of characters of the original that a strict name shows.
+/// The length of the readable prefix of a strict name.
 const SHOWN_CHARS: usize = 40;
 /// The prefix of names that Oracle reserves.
 const RESERVED_PREFIX: &str = "ORA$";
@@ -71,7 +71,7 @@ fn dotnet(name: &str) -> String {
     }
 }
 
-/// Returns the start and a hash of the name in ASCII, so that no character set of a database can change it.
+/// Returns a readable prefix plus a hash of the name. The result is ASCII, so no database character set can alter it.
 fn strict(name: &str, kind: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
     let readable: String = name.chars().take(SHOWN_CHARS).map(plain).collect();
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(mutex(&long, NameRule::DotNet), expected);
         assert_eq!(expected.len(), 128);
         assert!(expected.ends_with("=="));
-        // The known hash of an empty text.
+        // The known hash of the empty string.
         assert!(
             BASE64_STANDARD
                 .encode(Sha512::digest(b""))
@@ -140,10 +140,10 @@ mod tests {
 
     #[test]
     fn mutex_and_rw_lock_differ_unless_dotnet_rw_is_set() {
-        let of = |primitive| mapped("x", NameRule::DotNet, primitive);
-        assert_ne!(of(Primitive::Mutex), of(Primitive::Write));
-        assert_eq!(of(Primitive::Read), of(Primitive::Write));
-        assert_eq!(of(Primitive::Read), of(Primitive::UpgradeableRead));
+        let name_for = |primitive| mapped("x", NameRule::DotNet, primitive);
+        assert_ne!(name_for(Primitive::Mutex), name_for(Primitive::Write));
+        assert_eq!(name_for(Primitive::Read), name_for(Primitive::Write));
+        assert_eq!(name_for(Primitive::Read), name_for(Primitive::UpgradeableRead));
         let oracle = Oracle::new("h/S").unwrap().dotnet_rw(true);
         assert_eq!(LockName::new("x", Primitive::Write, &oracle).unwrap().as_str(), "x");
     }

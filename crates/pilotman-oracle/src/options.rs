@@ -1,4 +1,4 @@
-//! Options of the backend: the database, and the use of its locks.
+//! Backend options: connection, credentials and lock settings.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::{ObjectNames, SessionOptions, Source, option_setters};
 
-/// The advice for connect strings.
+/// The advice attached to errors about an invalid connect string.
 pub(crate) const CONNECT_STRING_ADVICE: &str = "write it like db.example:1521/SERVICE, \
     tcps://db.example:2484/SERVICE or (DESCRIPTION=…), or use an alias of a tnsnames.ora";
-/// The minimum heartbeat. A waiting session responds once in a slice of a second, and needs time for the response.
+/// The minimum heartbeat. A waiting session responds only once per one-second slice, plus network latency.
 pub(crate) const MIN_HEARTBEAT: Duration = Duration::from_secs(2);
 const OBJECT_NAMES: ObjectNames = ObjectNames {
     max_length: 30,
@@ -18,7 +18,7 @@ const OBJECT_NAMES: ObjectNames = ObjectNames {
     advice: "write it like LOCK_TOKEN or APP.LOCK_TOKEN, with only letters, digits, _, $ and #",
 };
 
-/// An Oracle Database, and options for its locks.
+/// Configures the Oracle backend: the database, the credentials and the lock settings.
 ///
 /// ```
 /// use pilotman_oracle::Oracle;
@@ -62,7 +62,7 @@ impl Oracle {
     ///
     /// # Errors
     ///
-    /// Returns `Misconfigured` if it is empty, contains control characters or seemingly a password, or requests
+    /// Returns `Misconfigured` if it is empty, contains control characters or what looks like a password, or requests
     /// transparent failover (`FAILOVER_MODE`) or a pooled server (`SERVER=POOLED`, `:pooled`). Transparent failover
     /// would continue with another session, without its locks. The error doesn't quote the connect string.
     pub fn new(connect_string: impl Into<String>) -> Result<Self> {
@@ -77,7 +77,7 @@ impl Oracle {
         if connect_string.contains(|c: char| c.is_control()) {
             return Err(bad("contains control characters"));
         }
-        // A descriptor may contain an @. Elsewhere, a user and a password precede it, as in Oracle's tools.
+        // A descriptor may contain an @. Anywhere else it indicates the `user/password@host` form of Oracle's tools.
         if connect_string.contains('@') && !upper.starts_with('(') {
             return Err(bad("contains an @: set the user and password with options of their own"));
         }
@@ -120,7 +120,7 @@ impl Oracle {
         application_name,
         /// Sets the time limit for connecting, including the login. Default: 5 s.
         connect_timeout,
-        /// Sets how lock names become names of `DBMS_LOCK`. Default: [`NameRule::DotNet`].
+        /// Sets how lock names become `DBMS_LOCK` names. Default: [`NameRule::DotNet`].
         names,
         /// Sets a prefix for all names. It is added before they are mapped. All users of a database share its locks.
         /// Default: none.
@@ -128,8 +128,8 @@ impl Oracle {
         /// Gives reader-writer locks the same names as the .NET library, so that both exclude each other. In .NET, a mutex
         /// and a reader-writer lock with the same name are one lock. Default: `false`.
         dotnet_rw,
-        /// Sets the options of the sessions. The heartbeat must be at least 2 s. Whatever it is, a session with holds is
-        /// checked four times a second. Each session has a thread.
+        /// Sets the session options. The heartbeat must be at least 2 s. Regardless of the heartbeat, a session with
+        /// holds is checked four times a second. Each session has a thread.
         sessions,
     }
 
@@ -162,14 +162,14 @@ impl Oracle {
 
     /// Sets whether to use Oracle's client library (feature `odpi`) instead of the thin driver (feature `thin`).
     /// Default: `false` if `thin` is built in.
-    pub fn client_library(mut self, uses: bool) -> Self {
-        self.client_library = uses;
+    pub fn client_library(mut self, enabled: bool) -> Self {
+        self.client_library = enabled;
         self
     }
 
     /// Sets the sequence for fencing tokens: `SEQUENCE` or `OWNER.SEQUENCE`, in upper case unless it was created with
-    /// quotes. It is created with the first token. Tokens are in order only among clients of the same sequence, so name
-    /// one with its owner if several users share locks. Default: `PILOTMAN_FENCING_TOKEN` in the schema of the user.
+    /// quotes. It is created on first use. Tokens are ordered only among clients of the same sequence, so use the
+    /// `OWNER.SEQUENCE` form if several users share locks. Default: `PILOTMAN_FENCING_TOKEN` in the schema of the user.
     ///
     /// # Errors
     ///
@@ -179,7 +179,7 @@ impl Oracle {
         Ok(self)
     }
 
-    /// Returns the application name with the characters that network names support.
+    /// Returns the application name, replacing characters that Oracle's network names don't allow.
     #[cfg(feature = "thin")]
     pub(crate) fn program(&self) -> String {
         let plain = |c: char| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '_' };
@@ -221,7 +221,7 @@ mod tests {
         ] {
             assert!(Oracle::new(good).is_ok(), "{good}");
         }
-        for (bad, says) in [
+        for (bad, expected) in [
             ("", "empty"),
             (" ", "empty"),
             ("h/\u{1}", "control"),
@@ -235,7 +235,7 @@ mod tests {
         ] {
             let error = Oracle::new(bad).unwrap_err();
             let error = format!("{error} {error:?}");
-            assert!(error.contains(says), "{bad}: {error}");
+            assert!(error.contains(expected), "{bad}: {error}");
             assert!(!error.contains("tiger") && !error.contains("ti(ger"), "{error}");
         }
     }
@@ -244,7 +244,7 @@ mod tests {
     fn debug_output_hides_passwords() {
         let oracle = Oracle::new("h/S").unwrap().password("hunter2").wallet_password("hunter3");
         assert!(!format!("{oracle:?}").contains("hunter"));
-        // Two words may be a host and a service, or a user and a password.
+        // `a/b` could be a host and a service, or a user and a password.
         assert!(!format!("{:?}", Oracle::new("scott/tiger").unwrap()).contains("tiger"));
     }
 

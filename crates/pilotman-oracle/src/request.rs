@@ -1,24 +1,24 @@
-//! A lock as requested from a session.
+//! Lock requests and their `DBMS_LOCK` modes.
 
 use pilotman_core::Primitive;
 use pilotman_session::Request;
 
 use crate::names::LockName;
 
-/// The mode of a lock, with the numbers of `DBMS_LOCK`.
+/// A lock mode. The discriminants are the `DBMS_LOCK` mode numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// `SS`: compatible with other readers and one upgradeable read.
     Read = 2,
     /// `SSX`: compatible with readers.
     Upgradeable = 5,
-    /// `X`.
+    /// `X`: excludes all other holders.
     Exclusive = 6,
 }
 
 impl Mode {
-    /// Returns the mode of this primitive. `None`: it is unsupported.
-    pub(crate) fn of(primitive: Primitive) -> Option<Self> {
+    /// Returns the mode for this primitive, or `None` if it is unsupported.
+    pub(crate) fn from_primitive(primitive: Primitive) -> Option<Self> {
         match primitive {
             Primitive::Mutex | Primitive::Write => Some(Self::Exclusive),
             Primitive::Read => Some(Self::Read),

@@ -25,7 +25,7 @@ pub(crate) const SLICE_SECONDS: u8 = 1;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(12 * 3600);
 /// When to repeat a refresh that the database rejected.
 const REFRESH_RETRY_INTERVAL: Duration = Duration::from_secs(600);
-/// The number of cached handles.
+/// The maximum number of cached handles.
 const MAX_HANDLES: usize = 4096;
 
 /// A database session that holds and waits for locks.
@@ -33,11 +33,11 @@ pub(crate) struct OracleSession {
     pub(crate) connector: Arc<Connector>,
     pub(crate) worker: Worker,
     pub(crate) id: Option<SessionId>,
-    /// The cached handles of names.
+    /// Cached lock handles, by name.
     handles: HashMap<LockName, Handle>,
     /// The handles of held locks.
     pub(crate) held: HashMap<LockName, Handle>,
-    /// Marks the session as unusable, because its holds are unknown.
+    /// Whether the session is unusable because its holds are unknown.
     pub(crate) is_lost: bool,
 }
 
@@ -87,7 +87,8 @@ impl OracleSession {
         answer.inspect_err(|failure| self.is_lost |= failure.after != After::Usable)
     }
 
-    /// Runs a block that should return at once. This watches the time, because a driver may time out late or never.
+    /// Runs a block that should return at once. The timeout is enforced here, because a driver may time out late or
+    /// never.
     pub(crate) async fn run(&mut self, call: Call) -> Result<Vec<Value>, Failure> {
         let limit = self.oracle().sessions.heartbeat;
         let answer = self.connector.answer_within(limit, self.worker.run(call, limit)).await;
@@ -109,7 +110,7 @@ impl OracleSession {
     }
 
     pub(crate) fn error(&self, failure: Failure) -> Error {
-        failure::of_statement(self.oracle(), failure)
+        failure::map_statement_error(self.oracle(), failure)
     }
 
     fn cached_handle(&self, name: &LockName) -> Option<Handle> {
@@ -127,7 +128,7 @@ impl OracleSession {
         Ok(handle)
     }
 
-    /// Requests a lock, and waits for it for this number of seconds.
+    /// Requests a lock, waiting up to `seconds` for it.
     pub(crate) async fn request(&mut self, request: &OracleRequest, seconds: u8) -> Result<(Handle, Answer)> {
         let (name, mode) = (&request.name, request.mode);
         if let Some(handle) = self.cached_handle(name) {
@@ -172,7 +173,8 @@ impl OracleSession {
         }
     }
 
-    /// Refreshes one held name if it is due. A rejected refresh doesn't end the session: there are ten days for it.
+    /// Refreshes one held name if it is due. A rejected refresh doesn't end the session, because names last ten days
+    /// and it can be retried.
     pub(crate) async fn refresh(&mut self) -> Result<()> {
         let now = self.connector.environment.now();
         let old = self.held.iter().find(|(_, handle)| now >= handle.due);

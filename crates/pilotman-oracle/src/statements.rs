@@ -3,7 +3,7 @@
 use crate::driver::{Call, Value};
 use crate::request::Mode;
 
-/// The number of locks that one block releases.
+/// The maximum number of locks that one block releases.
 pub(crate) const MAX_RELEASES: usize = 16;
 
 /// Releases a lock that nobody has, which requires only the permission to use the package.
@@ -24,12 +24,13 @@ pub(crate) fn begin(module: &str) -> Call {
     .out_text("role")
 }
 
-/// Checks that locks can be acquired. The expected result is that the session doesn't have this one.
+/// Checks that `DBMS_LOCK` is usable by releasing a dummy lock. The expected result is "not held".
 pub(crate) fn check() -> Call {
     Call::new(CHECK).out_number("answer")
 }
 
-/// Requests a lock whose handle is unknown. Commits the transaction of the session, which has none.
+/// Allocates a handle and requests the lock. `ALLOCATE_UNIQUE` commits, which is harmless because the session has no
+/// open transaction.
 pub(crate) fn first_request(name: &str, mode: Mode, seconds: u8) -> Call {
     Call::new(
         "DECLARE handle VARCHAR2(128); BEGIN \
@@ -108,7 +109,7 @@ pub(crate) fn time() -> Call {
     .out_text("time")
 }
 
-/// Raises a sequence by `step`. Its name must be quoted. Concurrent clients get higher numbers, too.
+/// Advances a sequence by `step`. Its name must be quoted. Concurrent clients get higher numbers, too.
 pub(crate) fn raise(sequence: &str, step: u64) -> Call {
     Call::new(format!(
         "DECLARE token NUMBER; BEGIN EXECUTE IMMEDIATE 'ALTER SEQUENCE {sequence} INCREMENT BY {step}'; EXECUTE IMMEDIATE \
@@ -151,7 +152,7 @@ pub(crate) fn version() -> Call {
     Call::new("SELECT version FROM product_component_version WHERE product LIKE 'Oracle%' AND ROWNUM = 1")
 }
 
-/// Returns the limits of the user's profile on sessions.
+/// Returns the session limits in the user's profile.
 pub(crate) fn limits() -> Call {
     Call::new(
         "SELECT resource_name, limit FROM user_resource_limits WHERE resource_name IN ('CONNECT_TIME', 'IDLE_TIME', \
@@ -195,7 +196,7 @@ pub(crate) struct SessionId {
     pub(crate) instance: u64,
 }
 
-/// Returns a value as text. `None`: it is null or missing.
+/// Returns a value as text, or `None` if it is null or missing.
 pub(crate) fn text(values: &[Value], at: usize) -> Option<String> {
     match values.get(at)? {
         Value::Text(text) => Some(text.clone()),
@@ -204,7 +205,7 @@ pub(crate) fn text(values: &[Value], at: usize) -> Option<String> {
     }
 }
 
-/// Returns a value as a number. `None`: it is null, missing or not a number.
+/// Returns a value as a number, or `None` if it is null, missing or not a number.
 pub(crate) fn number(values: &[Value], at: usize) -> Option<i64> {
     match values.get(at)? {
         Value::Number(number) => Some(*number),
@@ -213,7 +214,7 @@ pub(crate) fn number(values: &[Value], at: usize) -> Option<i64> {
     }
 }
 
-/// Returns a value as a number that is not negative.
+/// Returns a value as a non-negative number.
 pub(crate) fn count(values: &[Value], at: usize) -> Option<u64> {
     number(values, at).and_then(|number| u64::try_from(number).ok())
 }

@@ -1,4 +1,4 @@
-//! The thread of a session. Drivers block, so they must not run on the thread of the engine.
+//! Runs each session on its own thread, so that blocking driver calls don't stall the engine.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -24,24 +24,24 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Opens a connection on a new thread, and closes it again if the caller has given up. Keeps `thread_of` until the
-    /// thread ends, and `turn` until the connection is open or has failed.
+    /// Opens a connection on a new thread, and closes it again if the caller has given up. Keeps `thread_permit` until
+    /// the thread ends, and `login_permit` until the connection is open or has failed.
     pub(crate) async fn open<T: Send + 'static, U: Send + 'static>(
         driver: Arc<dyn Driver>,
         limit: Duration,
-        (thread_of, turn): (T, U),
+        (thread_permit, login_permit): (T, U),
     ) -> Result<Self, Failure> {
         let (reply, answer) = oneshot::channel();
-        let named = std::thread::Builder::new().name("pilotman-oracle".to_owned());
-        let spawned = named.spawn(move || {
+        let builder = std::thread::Builder::new().name("pilotman-oracle".to_owned());
+        let spawned = builder.spawn(move || {
             let connected = catch_panic(|| driver.connect(limit));
-            drop(turn);
+            drop(login_permit);
             match connected {
                 Ok(connection) => serve(connection, reply),
                 // The caller may have given up.
                 Err(failure) => drop(reply.send(Err(failure))),
             }
-            drop(thread_of);
+            drop(thread_permit);
         });
         if let Err(error) = spawned {
             return Err(Failure::over(format!("can't start a thread for a session: {error}")));
@@ -49,7 +49,7 @@ impl Worker {
         answer.await.unwrap_or_else(|_| Err(Failure::over("the thread of the session has ended")))
     }
 
-    async fn ask<T: Send + 'static>(
+    async fn submit<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut dyn Connection) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
@@ -68,16 +68,16 @@ impl Worker {
 
     /// Runs a block, and returns its output values.
     pub(crate) async fn run(&self, call: Call, limit: Duration) -> Result<Vec<Value>, Failure> {
-        self.ask(move |connection| connection.run(&call, limit)).await
+        self.submit(move |connection| connection.run(&call, limit)).await
     }
 
     /// Runs a query, and returns its rows.
     pub(crate) async fn query(&self, call: Call, limit: Duration) -> Result<Vec<Vec<Value>>, Failure> {
-        self.ask(move |connection| connection.query(&call, limit)).await
+        self.submit(move |connection| connection.query(&call, limit)).await
     }
 
     pub(crate) async fn ping(&self, limit: Duration) -> Result<(), Failure> {
-        self.ask(move |connection| connection.ping(limit)).await
+        self.submit(move |connection| connection.ping(limit)).await
     }
 
     /// Logs off, and waits for the end of the thread.
@@ -88,7 +88,7 @@ impl Worker {
         let (jobs, _) = mpsc::channel();
         self.jobs = jobs;
         if let Some(ended) = ended {
-            // An error also means that it has ended.
+            // An error also means that the thread has ended.
             let _ = ended.await;
         }
     }
@@ -137,14 +137,14 @@ fn finish(connection: Box<dyn Connection>, abort: bool) {
     }
 }
 
-/// Turns a panic of the driver into an error, so that the thread continues.
+/// Turns a driver panic into an error, so that the thread continues.
 fn catch_panic<T>(work: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
     catch_unwind(AssertUnwindSafe(work))
         .unwrap_or_else(|_| Err(Failure::over("the driver doesn't understand the response of the database")))
 }
 
 /// Returns the error for a connect that timed out waiting for a login slot.
-pub(crate) fn too_many_hang(limit: Duration) -> Error {
+pub(crate) fn login_backlog_error(limit: Duration) -> Error {
     Error::unavailable(format!("earlier attempts to connect, or earlier calls, still have no response after {limit:?}"))
         .with_advice("check that the database responds")
         .no_effect(true)

@@ -16,7 +16,7 @@ use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
 
 use fake::{Database, FakeDriver};
 
-/// The databases of the running cases, by place. The child processes of the suite have none.
+/// The database of each running case, keyed by its `place` string. Empty in the suite's child processes.
 static DATABASES: Mutex<BTreeMap<String, Weak<Database>>> = Mutex::new(BTreeMap::new());
 
 fn main() -> std::process::ExitCode {

@@ -1,4 +1,4 @@
-//! The interface of drivers: one blocking connection, whose calls run one after the other on its own thread.
+//! The driver interface. Each connection is blocking, and runs its calls one at a time on a dedicated thread.
 //!
 //! This module is public so that tests can supply their own database. It is not part of the stable API.
 
@@ -11,10 +11,10 @@ pub(crate) mod odpi;
 #[cfg(feature = "thin")]
 pub(crate) mod thin;
 
-/// A value of a bind or a column.
+/// A bind or column value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// A whole `NUMBER`.
+    /// An integer `NUMBER`.
     Number(i64),
     /// A `VARCHAR2`.
     Text(String),
@@ -22,7 +22,7 @@ pub enum Value {
     Null,
 }
 
-/// A bind of a statement.
+/// A statement's bind parameter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Bind {
     /// An input value.
@@ -36,7 +36,7 @@ pub enum Bind {
 /// A PL/SQL block or a query. The binds are in the order of their first occurrence in the text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
-    /// The text.
+    /// The statement text.
     pub text: Cow<'static, str>,
     /// The binds, with their names but without the colon.
     pub binds: Vec<(Cow<'static, str>, Bind)>,
@@ -53,25 +53,25 @@ impl Call {
         self
     }
 
-    /// Adds an input value that is a text.
+    /// Adds a text input parameter.
     #[must_use]
     pub fn text(self, name: impl Into<Cow<'static, str>>, value: impl Into<String>) -> Self {
         self.with(name, Bind::In(Value::Text(value.into())))
     }
 
-    /// Adds an input value that is a number.
+    /// Adds a numeric input parameter.
     #[must_use]
     pub fn number(self, name: impl Into<Cow<'static, str>>, value: i64) -> Self {
         self.with(name, Bind::In(Value::Number(value)))
     }
 
-    /// Adds an output value that is a number.
+    /// Adds a numeric output parameter.
     #[must_use]
     pub fn out_number(self, name: impl Into<Cow<'static, str>>) -> Self {
         self.with(name, Bind::OutNumber)
     }
 
-    /// Adds an output value that is a text.
+    /// Adds a text output parameter.
     #[must_use]
     pub fn out_text(self, name: impl Into<Cow<'static, str>>) -> Self {
         self.with(name, Bind::OutText)
@@ -81,9 +81,9 @@ impl Call {
 /// The state of the connection after a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum After {
-    /// The server rejected the call, and accepts others.
+    /// The server rejected the call, but the session is still usable.
     Usable,
-    /// The state of the session is unknown.
+    /// The session has ended, or its state is unknown.
     Over,
     /// The state of the session is unknown, because a call timed out.
     Late,
@@ -146,15 +146,15 @@ impl std::error::Error for Failure {}
 
 /// Returns whether this error means that the session has ended, or that its state is unknown.
 fn ends_session(code: u32) -> bool {
-    // The session was killed; internal errors, and the end of a server process after one; a cancelled call; not logged
-    // on; the instance is stopping, starting or missing; a limit of the profile on idle time, connect time or work; a
+    // These codes cover: a killed session; internal errors, including fatal ones; a cancelled call; not logged
+    // on; the instance is stopping, starting or missing; a profile limit on idle time, connect time or work; a
     // lost connection; a call timeout.
-    const ENDS: [u32; 25] = [
+    const FATAL_CODES: [u32; 25] = [
         22, 28, 600, 603, 1012, 1013, 1033, 1034, 1041, 1089, 1090, 1092, 2390, 2392, 2394, 2396, 2397, 2399, 3113,
         3114, 3135, 3136, 3156, 7445, 28547,
     ];
     // Network errors, and failovers that could not continue a call or a transaction.
-    ENDS.contains(&code) || (12_150..12_700).contains(&code) || (25_401..=25_409).contains(&code)
+    FATAL_CODES.contains(&code) || (12_150..12_700).contains(&code) || (25_401..=25_409).contains(&code)
 }
 
 /// Opens connections.
@@ -170,8 +170,8 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
     fn connect(&self, limit: Duration) -> Result<Box<dyn Connection>, Failure>;
 }
 
-/// A session, whose calls block. After `limit`, the caller has given up and the session is no longer used. The call may
-/// then fail or continue.
+/// A session with blocking calls. Once `limit` has passed, the caller abandons the session, so the call may either fail
+/// or keep running.
 pub trait Connection: Send {
     /// Runs a PL/SQL block, and returns its output values in the order of the binds.
     ///

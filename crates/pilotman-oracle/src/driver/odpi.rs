@@ -64,7 +64,7 @@ impl Session {
     }
 }
 
-/// Converts binds to the types of the driver.
+/// Converts binds to the driver's types.
 fn binds(call: &Call) -> Vec<Box<dyn ToSql>> {
     let bind = |bind: &Bind| -> Box<dyn ToSql> {
         match bind {
@@ -149,7 +149,7 @@ impl Connection for Session {
         }
     }
 
-    /// Drops the connection, whose calls keep their timeout.
+    /// Drops the connection, with a short timeout for any calls that the drop makes.
     fn abort(self: Box<Self>) {
         // Setting the timeout fails only without a connection.
         let _ = self.limit(Duration::from_millis(250));

@@ -1,8 +1,8 @@
-//! The thin driver: Oracle's driver in Rust. It blocks, and can't be interrupted.
+//! Wraps the thin driver, Oracle's pure Rust client. Its calls block and can't be interrupted.
 //!
 //! Its call timeouts are not used. If one expires in the middle of a response, the driver continues with the old
-//! content of its buffer, panics, and panics again during cleanup, which ends the process. Instead, callers watch the
-//! time and leave the call to its thread.
+//! content of its buffer, panics, and panics again during cleanup, which ends the process. Instead, callers enforce the
+//! timeout and leave the call running on its thread.
 
 use std::any::Any;
 use std::mem::ManuallyDrop;
@@ -44,7 +44,7 @@ impl Thin {
         })?;
         let mut config = named
             .set_connect_string(&oracle.connect_string)
-            // Omit the driver's error, which quotes the connect string and so a password that it may contain.
+            // Omit the driver's error: it quotes the connect string, which may contain a password.
             .map_err(|error| {
                 Error::misconfigured(connect_string_error(error.kind()))
                     .with_advice(crate::options::CONNECT_STRING_ADVICE)
@@ -60,7 +60,7 @@ impl Thin {
         if let Some(password) = &oracle.wallet_password {
             config = config.set_wallet_password(&password.read()?);
         }
-        // The descriptor of an alias is known only now. `Oracle::new` has checked the connect string itself.
+        // `Oracle::new` checked the connect string, but an alias resolves to its descriptor only now.
         let descriptor = config.get_connect_descriptor().to_uppercase();
         if descriptor.contains("(SERVER=POOLED)") {
             return Err(crate::options::pooled_server());
@@ -72,14 +72,15 @@ impl Thin {
 
 /// Returns the failure for a panic during connect. The driver panics for login methods that it doesn't support.
 fn login_panic(panic: &(dyn Any + Send)) -> Failure {
-    let said = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    let (message, advice) = match said {
-        Some(said) if said.contains("not yet implemented") => (
+    let panic_text =
+        panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+    let (message, advice) = match panic_text {
+        Some(panic_text) if panic_text.contains("not yet implemented") => (
             "the database requires native network encryption or checksums, which the thin driver doesn't support",
             "use TLS (tcps://) or Oracle's client library (driver=odpi), or set SQLNET.ENCRYPTION_SERVER and \
              SQLNET.CRYPTO_CHECKSUM_SERVER to ACCEPTED at the database",
         ),
-        Some(said) if said.contains("on a `None` value") => (
+        Some(panic_text) if panic_text.contains("on a `None` value") => (
             "the database stores the password of this user only in the format of 11g or older, which the thin driver \
              doesn't support",
             "set the password again while SQLNET.ALLOWED_LOGON_VERSION_SERVER is 12 or more, so that PASSWORD_VERSIONS \
@@ -118,7 +119,7 @@ impl Driver for Thin {
 
 struct Session(oracledb::Connection);
 
-/// Converts binds to the types of the driver.
+/// Converts binds to the driver's types.
 fn binds(call: &Call) -> Vec<Box<dyn ToDbValue>> {
     let bind = |bind: &Bind| -> Box<dyn ToDbValue> {
         match bind {
@@ -151,11 +152,11 @@ fn value(row: &Row, at: usize, of: &DbType) -> Result<Value, Failure> {
 pub(crate) fn run(connection: &oracledb::Connection, call: &Call) -> Result<Vec<Value>, Failure> {
     let binds = binds(call);
     let statement = connection.statement(&call.text).and_then(|statement| statement.build()).map_err(failure)?;
-    // After a panic of the driver, dropping the statement panics too, which would end the process.
+    // After a driver panic, dropping the statement panics too, which would abort the process.
     let mut statement = ManuallyDrop::new(statement);
     let done = catch_unwind(AssertUnwindSafe(|| statement.execute_named(&with_names(call, &binds))));
     let Ok(result) = done else {
-        // Catch the panic of the drop separately. The drop also releases the connection, so that its socket can be
+        // Catch the destructor's panic separately. The drop also releases the connection, so that its socket can be
         // closed.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(ManuallyDrop::into_inner(statement))));
         return Err(Failure::over("the driver doesn't understand the response of the database"));

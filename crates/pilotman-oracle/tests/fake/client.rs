@@ -1,4 +1,4 @@
-//! The client: a driver whose calls block like those of a real one, and have no timeouts.
+//! A driver for the fake database. Like the thin driver's, its calls block and have no timeouts.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -37,14 +37,14 @@ impl Driver for FakeDriver {
         stream.set_nodelay(true).map_err(|error| Failure::over(error.to_string()))?;
         let mut session = Session { stream: BufReader::new(stream), serial: 0 };
         // As in the thin driver, the connect has a timeout but the login has none.
-        let hello = session.ask(&json!({"do": "login", "user": self.user, "password": self.password}))?;
+        let hello = session.send(&json!({"do": "login", "user": self.user, "password": self.password}))?;
         session.serial = hello["serial"].as_u64().unwrap_or(0);
         Ok(Box::new(session))
     }
 }
 
 impl Session {
-    fn ask(&mut self, question: &Json) -> Result<Json, Failure> {
+    fn send(&mut self, question: &Json) -> Result<Json, Failure> {
         let failed = |error: std::io::Error| Failure::over(error.to_string());
         self.stream.get_mut().write_all(format!("{question}\n").as_bytes()).map_err(failed)?;
         let mut line = String::new();
@@ -61,7 +61,7 @@ impl Session {
     }
 }
 
-fn question(what: &str, call: &Call) -> Json {
+fn encode_call(what: &str, call: &Call) -> Json {
     let bind = |(name, bind): &(std::borrow::Cow<'static, str>, Bind)| match bind {
         Bind::In(Value::Number(number)) => json!({"name": name, "in": number}),
         Bind::In(Value::Text(text)) => json!({"name": name, "in": text}),
@@ -72,27 +72,27 @@ fn question(what: &str, call: &Call) -> Json {
     json!({"do": what, "text": call.text, "binds": call.binds.iter().map(bind).collect::<Vec<_>>()})
 }
 
-fn values(of: &Json) -> Vec<Value> {
+fn values(array: &Json) -> Vec<Value> {
     let value = |json: &Json| match json {
         Json::Number(number) => number.as_i64().map_or(Value::Null, Value::Number),
         Json::String(text) => Value::Text(text.clone()),
         _ => Value::Null,
     };
-    of.as_array().map(|values| values.iter().map(value).collect()).unwrap_or_default()
+    array.as_array().map(|values| values.iter().map(value).collect()).unwrap_or_default()
 }
 
 impl Connection for Session {
     fn run(&mut self, call: &Call, _: Duration) -> Result<Vec<Value>, Failure> {
-        self.ask(&question("run", call)).map(|answer| values(&answer["outs"]))
+        self.send(&encode_call("run", call)).map(|answer| values(&answer["outs"]))
     }
 
     fn query(&mut self, call: &Call, _: Duration) -> Result<Vec<Vec<Value>>, Failure> {
-        let answer = self.ask(&question("query", call))?;
+        let answer = self.send(&encode_call("query", call))?;
         Ok(answer["rows"].as_array().map(|rows| rows.iter().map(values).collect()).unwrap_or_default())
     }
 
     fn ping(&mut self, _: Duration) -> Result<(), Failure> {
-        self.ask(&json!({"do": "ping"})).map(drop)
+        self.send(&json!({"do": "ping"})).map(drop)
     }
 
     fn serial(&self) -> Option<u64> {
@@ -101,7 +101,7 @@ impl Connection for Session {
 
     fn close(mut self: Box<Self>) {
         // The connection may be closed already.
-        let _ = self.ask(&json!({"do": "logoff"}));
+        let _ = self.send(&json!({"do": "logoff"}));
     }
 
     fn abort(self: Box<Self>) {

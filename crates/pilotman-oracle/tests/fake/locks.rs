@@ -1,4 +1,4 @@
-//! The locks of `DBMS_LOCK`, as documented by Oracle.
+//! Implements the `DBMS_LOCK` lock table, as documented by Oracle.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -13,7 +13,7 @@ pub(crate) const SUCCESS: i64 = 0;
 pub(crate) const TIMEOUT: i64 = 1;
 pub(crate) const DEADLOCK: i64 = 2;
 pub(crate) const PARAMETER: i64 = 3;
-/// Result of `REQUEST`: the session already has the lock. Of `CONVERT` and `RELEASE`: it doesn't have it.
+/// For `REQUEST`, the session already holds the lock. For `CONVERT` and `RELEASE`, it doesn't hold it.
 pub(crate) const OWNED: i64 = 4;
 pub(crate) const ILLEGAL_HANDLE: i64 = 5;
 
@@ -32,10 +32,10 @@ pub(crate) fn compatible(held: Mode, asked: Mode) -> bool {
 pub(crate) struct Ended;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct LockEntry {
     pub(crate) name: String,
     pub(crate) session: u64,
-    /// `None` if it only waits.
+    /// The held mode, or `None` if the session is only waiting.
     pub(crate) held: Option<Mode>,
     pub(crate) asked: Option<Mode>,
     pub(crate) since: Duration,
@@ -66,7 +66,7 @@ struct Lock {
 struct State {
     ids: BTreeMap<String, i64>,
     names: HashMap<i64, String>,
-    given: i64,
+    allocated: i64,
     locks: HashMap<i64, Lock>,
     tickets: u64,
     ended: Vec<u64>,
@@ -83,7 +83,7 @@ impl Lock {
         self.holds.iter().find(|hold| hold.session == session).map(|hold| hold.mode)
     }
 
-    fn bears(&self, session: u64, mode: Mode) -> bool {
+    fn can_grant(&self, session: u64, mode: Mode) -> bool {
         self.holds.iter().all(|hold| hold.session == session || compatible(hold.mode, mode))
     }
 
@@ -100,7 +100,7 @@ impl Lock {
     /// Grants the lock to the next waiters. Conversions go first, and otherwise the order of arrival holds.
     fn advance(&mut self) {
         while let Some(first) = self.converters.front() {
-            if !self.bears(first.session, first.mode) {
+            if !self.can_grant(first.session, first.mode) {
                 return;
             }
             let Some(first) = self.converters.pop_front() else { return };
@@ -109,7 +109,7 @@ impl Lock {
             }
         }
         while let Some(first) = self.waiters.front() {
-            if !self.bears(first.session, first.mode) {
+            if !self.can_grant(first.session, first.mode) {
                 return;
             }
             let Some(first) = self.waiters.pop_front() else { return };
@@ -161,8 +161,8 @@ impl Locks {
         if let Some(id) = state.ids.get(name) {
             return *id;
         }
-        let id = FIRST_ALLOCATED + state.given;
-        state.given += 1;
+        let id = FIRST_ALLOCATED + state.allocated;
+        state.allocated += 1;
         state.ids.insert(name.to_owned(), id);
         state.names.insert(id, name.to_owned());
         id
@@ -182,7 +182,7 @@ impl Locks {
         if lock.mode_of(session).is_some() {
             return Ok(OWNED);
         }
-        if lock.converters.is_empty() && lock.waiters.is_empty() && lock.bears(session, mode) {
+        if lock.converters.is_empty() && lock.waiters.is_empty() && lock.can_grant(session, mode) {
             lock.holds.push(Hold { session, mode, since: Instant::now() });
             return Ok(SUCCESS);
         }
@@ -195,10 +195,10 @@ impl Locks {
         }
         let mut state = self.state();
         let lock = state.locks.entry(id).or_default();
-        let Some(has) = lock.mode_of(session) else { return Ok(OWNED) };
+        let Some(held_mode) = lock.mode_of(session) else { return Ok(OWNED) };
         // The holder of a stronger mode can always convert to a weaker one.
-        let is_weaker = COMPATIBLE[has as usize] & COMPATIBLE[mode as usize] == COMPATIBLE[has as usize];
-        if is_weaker || (lock.converters.is_empty() && lock.bears(session, mode)) {
+        let is_weaker = COMPATIBLE[held_mode as usize] & COMPATIBLE[mode as usize] == COMPATIBLE[held_mode as usize];
+        if is_weaker || (lock.converters.is_empty() && lock.can_grant(session, mode)) {
             for hold in lock.holds.iter_mut().filter(|hold| hold.session == session) {
                 (hold.mode, hold.since) = (mode, Instant::now());
             }
@@ -278,13 +278,13 @@ impl Locks {
     }
 
     /// Returns all holds and waits.
-    pub(crate) fn seen(&self) -> Vec<Seen> {
+    pub(crate) fn seen(&self) -> Vec<LockEntry> {
         let state = self.state();
         state.locks.iter().flat_map(|(id, lock)| state.seen_of(*id, lock)).collect()
     }
 
     /// Returns the holds and waits of this name.
-    pub(crate) fn seen_of(&self, name: &str) -> Vec<Seen> {
+    pub(crate) fn seen_of(&self, name: &str) -> Vec<LockEntry> {
         let state = self.state();
         let lock = state.ids.get(name).and_then(|id| Some((*id, state.locks.get(id)?)));
         lock.map(|(id, lock)| state.seen_of(id, lock)).unwrap_or_default()
@@ -297,18 +297,18 @@ impl Locks {
 }
 
 impl State {
-    fn seen_of(&self, id: i64, lock: &Lock) -> Vec<Seen> {
+    fn seen_of(&self, id: i64, lock: &Lock) -> Vec<LockEntry> {
         let name_of = |id: &i64| self.names.get(id).cloned().unwrap_or_else(|| id.to_string());
         let (mut seen, name) = (Vec::new(), name_of(&id));
-        let asks = |session| lock.converters.iter().chain(&lock.waiters).find(|wait| wait.session == session);
+        let find_wait = |session| lock.converters.iter().chain(&lock.waiters).find(|wait| wait.session == session);
         for hold in &lock.holds {
-            let asked = asks(hold.session).map(|wait| wait.mode);
+            let asked = find_wait(hold.session).map(|wait| wait.mode);
             let (held, since) = (Some(hold.mode), hold.since.elapsed());
-            seen.push(Seen { name: name.clone(), session: hold.session, held, asked, since });
+            seen.push(LockEntry { name: name.clone(), session: hold.session, held, asked, since });
         }
         for wait in &lock.waiters {
             let (asked, since) = (Some(wait.mode), Duration::ZERO);
-            seen.push(Seen { name: name.clone(), session: wait.session, held: None, asked, since });
+            seen.push(LockEntry { name: name.clone(), session: wait.session, held: None, asked, since });
         }
         seen
     }

@@ -13,7 +13,7 @@ mod server;
 pub(crate) use client::FakeDriver;
 #[allow(unused_imports, reason = "each test target uses a part of it")]
 pub(crate) use locks::{
-    DEADLOCK, Ended, ILLEGAL_HANDLE, Locks, MAXWAIT, OWNED, PARAMETER, SUCCESS, Seen, TIMEOUT, compatible,
+    DEADLOCK, Ended, ILLEGAL_HANDLE, LockEntry, Locks, MAXWAIT, OWNED, PARAMETER, SUCCESS, TIMEOUT, compatible,
 };
 #[allow(unused_imports, reason = "each test target uses a part of it")]
 pub(crate) use rights::Rights;

@@ -1,4 +1,4 @@
-//! The necessary part of PL/SQL: blocks without branches, which call a few packages.
+//! A minimal PL/SQL interpreter for branch-free blocks that call a few packages.
 
 use std::collections::HashMap;
 
@@ -45,24 +45,24 @@ enum Token {
     Bind(String),
     Number(i64),
     Text(String),
-    Sign(&'static str),
+    Symbol(&'static str),
 }
 
-fn tokens(text: &str) -> Result<Vec<Token>, OraError> {
-    let signs: Vec<char> = text.chars().collect();
+fn tokenize(text: &str) -> Result<Vec<Token>, OraError> {
+    let characters: Vec<char> = text.chars().collect();
     let (mut at, mut found) = (0, Vec::new());
     let is_word = |c: char| c.is_alphanumeric() || "_$#".contains(c);
-    let word = |from: usize| signs[from..].iter().take_while(|c| is_word(**c)).collect::<String>();
-    while at < signs.len() {
-        let c = signs[at];
-        let next = signs.get(at + 1).copied().unwrap_or(' ');
+    let word = |from: usize| characters[from..].iter().take_while(|c| is_word(**c)).collect::<String>();
+    while at < characters.len() {
+        let c = characters[at];
+        let next = characters.get(at + 1).copied().unwrap_or(' ');
         if c.is_whitespace() {
             at += 1;
         } else if c == '\'' {
             let mut literal = String::new();
             at += 1;
             loop {
-                match (signs.get(at), signs.get(at + 1)) {
+                match (characters.get(at), characters.get(at + 1)) {
                     (Some('\''), Some('\'')) => {
                         literal.push('\'');
                         at += 2;
@@ -79,10 +79,10 @@ fn tokens(text: &str) -> Result<Vec<Token>, OraError> {
             found.push(Token::Text(literal));
         } else if c == ':' && next == '=' {
             at += 2;
-            found.push(Token::Sign(":="));
+            found.push(Token::Symbol(":="));
         } else if c == '=' && next == '>' {
             at += 2;
-            found.push(Token::Sign("=>"));
+            found.push(Token::Symbol("=>"));
         } else if c == ':' && is_word(next) {
             let name = word(at + 1);
             at += 1 + name.chars().count();
@@ -97,7 +97,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, OraError> {
             found.push(Token::Word(name.to_uppercase()));
         } else if let Some(sign) = ["(", ")", ",", ";", ".", "="].into_iter().find(|sign| sign.starts_with(c)) {
             at += 1;
-            found.push(Token::Sign(sign));
+            found.push(Token::Symbol(sign));
         } else {
             return Err(OraError::syntax(format!("encountered the symbol {c:?}")));
         }
@@ -108,7 +108,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, OraError> {
 /// Returns the binds of a text, in the order of their first occurrence.
 pub(crate) fn binds(text: &str) -> Result<Vec<String>, OraError> {
     let mut found: Vec<String> = Vec::new();
-    for token in tokens(text)? {
+    for token in tokenize(text)? {
         match token {
             Token::Bind(name) if !found.contains(&name) => found.push(name),
             _ => {}
@@ -165,18 +165,18 @@ pub(crate) fn run<P: Packages>(
     packages: &mut P,
 ) -> Result<HashMap<String, Val>, OraError> {
     let values = ins.iter().map(|(name, value)| (Place::Bind(name.clone()), value.clone())).collect();
-    let mut block = Block { tokens: tokens(text)?, at: 0, values, packages };
-    if block.is_word("DECLARE") {
+    let mut block = Block { tokens: tokenize(text)?, at: 0, values, packages };
+    if block.eat_word("DECLARE") {
         while !block.peek_word("BEGIN") {
             block.declaration()?;
         }
     }
-    block.word("BEGIN")?;
+    block.expect_word("BEGIN")?;
     while !block.peek_word("END") {
         block.statement(ins)?;
     }
-    block.word("END")?;
-    block.sign(";")?;
+    block.expect_word("END")?;
+    block.expect_symbol(";")?;
     if block.at != block.tokens.len() {
         return Err(OraError::syntax("something follows the end"));
     }
@@ -203,27 +203,27 @@ impl<P: Packages> Block<'_, P> {
         matches!(self.peek(), Some(Token::Word(found)) if found == word)
     }
 
-    fn is_word(&mut self, word: &str) -> bool {
-        let is = self.peek_word(word);
-        self.at += usize::from(is);
-        is
+    fn eat_word(&mut self, word: &str) -> bool {
+        let matched = self.peek_word(word);
+        self.at += usize::from(matched);
+        matched
     }
 
-    fn word(&mut self, word: &str) -> Result<(), OraError> {
-        match self.is_word(word) {
+    fn expect_word(&mut self, word: &str) -> Result<(), OraError> {
+        match self.eat_word(word) {
             true => Ok(()),
             false => Err(OraError::syntax(format!("{word} is expected at {:?}", self.peek()))),
         }
     }
 
-    fn is_sign(&mut self, sign: &str) -> bool {
-        let is = matches!(self.peek(), Some(Token::Sign(found)) if *found == sign);
-        self.at += usize::from(is);
-        is
+    fn eat_symbol(&mut self, sign: &str) -> bool {
+        let matched = matches!(self.peek(), Some(Token::Symbol(found)) if *found == sign);
+        self.at += usize::from(matched);
+        matched
     }
 
-    fn sign(&mut self, sign: &str) -> Result<(), OraError> {
-        match self.is_sign(sign) {
+    fn expect_symbol(&mut self, sign: &str) -> Result<(), OraError> {
+        match self.eat_symbol(sign) {
             true => Ok(()),
             false => Err(OraError::syntax(format!("{sign} is expected at {:?}", self.peek()))),
         }
@@ -232,16 +232,16 @@ impl<P: Packages> Block<'_, P> {
     fn declaration(&mut self) -> Result<(), OraError> {
         let Token::Word(name) = self.next()? else { return Err(OraError::syntax("a name is expected")) };
         match self.next()? {
-            Token::Word(of) if of == "NUMBER" => {}
-            Token::Word(of) if of == "VARCHAR2" => {
-                self.sign("(")?;
+            Token::Word(type_name) if type_name == "NUMBER" => {}
+            Token::Word(type_name) if type_name == "VARCHAR2" => {
+                self.expect_symbol("(")?;
                 let Token::Number(_) = self.next()? else { return Err(OraError::syntax("a length is expected")) };
-                self.sign(")")?;
+                self.expect_symbol(")")?;
             }
             other => return Err(OraError::syntax(format!("{other:?} is no type"))),
         }
         self.values.insert(Place::Variable(name), Val::Null);
-        self.sign(";")
+        self.expect_symbol(";")
     }
 
     fn assign(&mut self, place: Place, value: Val, ins: &HashMap<String, Val>) -> Result<(), OraError> {
@@ -261,22 +261,22 @@ impl<P: Packages> Block<'_, P> {
     }
 
     fn statement(&mut self, ins: &HashMap<String, Val>) -> Result<(), OraError> {
-        if self.is_word("EXECUTE") {
-            self.word("IMMEDIATE")?;
+        if self.eat_word("EXECUTE") {
+            self.expect_word("IMMEDIATE")?;
             let Token::Text(sql) = self.next()? else { return Err(OraError::syntax("a text is expected")) };
             let value = self.packages.execute(&sql)?;
-            if self.is_word("INTO") {
+            if self.eat_word("INTO") {
                 let Token::Word(name) = self.next()? else { return Err(OraError::syntax("a variable is expected")) };
                 self.assign(Place::Variable(name), value, ins)?;
             }
-            return self.sign(";");
+            return self.expect_symbol(";");
         }
         let place = match self.next()? {
             Token::Bind(name) => Place::Bind(name),
             Token::Word(name) => Place::Variable(name),
             other => return Err(OraError::syntax(format!("{other:?} begins no statement"))),
         };
-        if self.is_sign(":=") {
+        if self.eat_symbol(":=") {
             let value = self.expression()?.1;
             self.assign(place, value, ins)?;
         } else {
@@ -286,7 +286,7 @@ impl<P: Packages> Block<'_, P> {
                 self.assign(place, value, ins)?;
             }
         }
-        self.sign(";")
+        self.expect_symbol(";")
     }
 
     /// Parses an expression. Returns its value, and the variable or bind if it is one.
@@ -318,27 +318,27 @@ impl<P: Packages> Block<'_, P> {
 
     fn call(&mut self, first: String) -> Result<(Val, Vec<(Place, Val)>), OraError> {
         let mut name = first;
-        while self.is_sign(".") {
+        while self.eat_symbol(".") {
             let Token::Word(part) = self.next()? else { return Err(OraError::syntax("a name is expected")) };
             name = format!("{name}.{part}");
         }
         let (mut arguments, mut places) = (Arguments::default(), HashMap::new());
-        self.sign("(")?;
-        while !self.is_sign(")") {
-            let named = matches!(self.tokens.get(self.at + 1), Some(Token::Sign("=>")));
+        self.expect_symbol("(")?;
+        while !self.eat_symbol(")") {
+            let named = matches!(self.tokens.get(self.at + 1), Some(Token::Symbol("=>")));
             if named {
                 let Token::Word(parameter) = self.next()? else {
                     return Err(OraError::syntax("a parameter is expected"));
                 };
-                self.sign("=>")?;
+                self.expect_symbol("=>")?;
                 let (place, value) = self.expression()?;
                 places.extend(place.map(|place| (parameter.clone(), place)));
                 arguments.named.insert(parameter, value);
             } else {
                 arguments.positional.push(self.expression()?.1);
             }
-            if !self.is_sign(",") {
-                self.sign(")")?;
+            if !self.eat_symbol(",") {
+                self.expect_symbol(")")?;
                 break;
             }
         }

@@ -1,4 +1,4 @@
-//! The permissions of the user, and the properties of the database.
+//! Configures the fake database's settings and its user's permissions.
 
 /// The user's permissions and the properties of the fake database.
 #[derive(Debug, Clone)]

@@ -1,4 +1,4 @@
-//! The server: sessions with one thread each.
+//! The fake database server, which runs each session on its own thread.
 
 mod packages;
 
@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value as Json, json};
 
-use super::locks::{Locks, Seen};
+use super::locks::{LockEntry, Locks};
 use super::plsql::{self, OraError, Val};
 use super::rights::Rights;
-use packages::OfSession;
+use packages::SessionPackages;
 
 /// The values of IN binds, by name.
 type Ins = HashMap<String, Val>;
@@ -34,7 +34,7 @@ struct Session {
     user: String,
     module: String,
     stream: TcpStream,
-    /// Whether the network loses everything from and to this session.
+    /// Whether all traffic to and from this session is dropped.
     is_muted: bool,
     is_killed: bool,
     commits: u64,
@@ -51,11 +51,11 @@ struct State {
     failing: Option<OraError>,
     /// The next session that runs a block with this text is muted afterwards.
     muting: Option<&'static str>,
-    /// The number of future logins that hang, and of those that hang now.
+    /// How many future logins will hang, and how many are hanging now.
     hanging: (usize, usize),
 }
 
-/// A database on loopback. Its sessions end with it.
+/// A fake database that listens on loopback. Stopping it ends all sessions.
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(crate) port: u16,
@@ -64,7 +64,7 @@ pub(crate) struct Database {
     thawed: Condvar,
     is_frozen: AtomicBool,
     is_down: AtomicBool,
-    numbers: AtomicU64,
+    next_sid: AtomicU64,
 }
 
 /// Ends the database when it is dropped.
@@ -101,7 +101,7 @@ impl Database {
             thawed: Condvar::new(),
             is_frozen: AtomicBool::new(false),
             is_down: AtomicBool::new(false),
-            numbers: AtomicU64::new(10),
+            next_sid: AtomicU64::new(10),
         });
         let accepting = database.clone();
         std::thread::spawn(move || {
@@ -129,7 +129,7 @@ impl Database {
         self.state().failing = Some(OraError(code, message.to_owned()));
     }
 
-    /// Mutes the next session that runs a block with this text, which gets no response.
+    /// Mutes the next session that runs a block containing `text`, so that the block gets no response.
     pub(crate) fn mute_at(&self, text: &'static str) {
         self.state().muting = Some(text);
     }
@@ -150,7 +150,7 @@ impl Database {
     }
 
     /// Returns whether a login must hang, and if so waits until the database ends.
-    fn hangs(&self) -> bool {
+    fn hang_if_requested(&self) -> bool {
         {
             let mut state = self.state();
             if state.hanging.0 == 0 {
@@ -196,7 +196,7 @@ impl Database {
     }
 
     /// Returns the holds and waits of names with this prefix.
-    pub(crate) fn seen(&self, start: &str) -> Vec<Seen> {
+    pub(crate) fn seen(&self, start: &str) -> Vec<LockEntry> {
         self.locks.seen().into_iter().filter(|seen| seen.name.starts_with(start)).collect()
     }
 
@@ -237,7 +237,7 @@ impl Database {
     }
 
     /// Waits while traffic is blocked. Returns whether the session still exists.
-    fn goes_through(&self, session: u64) -> bool {
+    fn wait_until_unblocked(&self, session: u64) -> bool {
         let mut state = self.state();
         loop {
             let is_muted = state.sessions.get(&session).is_some_and(|session| session.is_muted);
@@ -247,7 +247,7 @@ impl Database {
             if !is_muted && !self.is_frozen.load(Ordering::SeqCst) {
                 return true;
             }
-            // Check a muted session from time to time, because its end doesn't signal this condition.
+            // Poll, because the end of a muted session doesn't signal this condition variable.
             state =
                 self.thawed.wait_timeout(state, Duration::from_millis(50)).unwrap_or_else(PoisonError::into_inner).0;
             if is_muted && state.sessions.get(&session).is_some_and(|session| session.is_killed) {
@@ -257,7 +257,7 @@ impl Database {
     }
 
     fn serve(self: Arc<Self>, stream: TcpStream) {
-        let sid = self.numbers.fetch_add(1, Ordering::SeqCst);
+        let sid = self.next_sid.fetch_add(1, Ordering::SeqCst);
         let serial = 1000 + sid;
         // The connection may be closed already.
         let Ok(reading) = stream.try_clone() else { return };
@@ -267,11 +267,11 @@ impl Database {
         let mut lines = BufReader::new(reading).lines();
         let mut writing = stream;
         while let Some(Ok(line)) = lines.next() {
-            if !self.goes_through(sid) {
+            if !self.wait_until_unblocked(sid) {
                 break;
             }
             let question: Json = serde_json::from_str(&line).expect("the driver speaks JSON");
-            if question["do"] == "login" && self.hangs() {
+            if question["do"] == "login" && self.hang_if_requested() {
                 break;
             }
             let answer = match question["do"].as_str() {
@@ -286,7 +286,7 @@ impl Database {
                 Some("query") => self.query(sid, &question).map(|rows| json!({"rows": rows})),
                 _ => panic!("the driver asks for nothing: {question}"),
             };
-            if !self.goes_through(sid) {
+            if !self.wait_until_unblocked(sid) {
                 break;
             }
             let answer = answer.unwrap_or_else(|OraError(code, message)| json!({"error": code, "message": message}));
@@ -323,7 +323,7 @@ impl Database {
     }
 
     /// Checks and returns the binds of a text: all must be given, in the order of their first occurrence.
-    fn bound(question: &Json) -> Result<(Ins, Outs), OraError> {
+    fn parse_binds(question: &Json) -> Result<(Ins, Outs), OraError> {
         let text = question["text"].as_str().unwrap_or_default();
         let given = question["binds"].as_array().cloned().unwrap_or_default();
         let name = |bind: &Json| bind["name"].as_str().unwrap_or_default().to_uppercase();
@@ -334,11 +334,11 @@ impl Database {
         let (mut ins, mut outs) = (HashMap::new(), Vec::new());
         for bind in &given {
             match bind["out"].as_str() {
-                Some(of) => outs.push((name(bind), of.to_owned())),
+                Some(sql_type) => outs.push((name(bind), sql_type.to_owned())),
                 None => {
                     let value = match &bind["in"] {
                         Json::Number(number) => Val::Number(number.as_i64().unwrap_or_default()),
-                        // Oracle treats an empty text as NULL.
+                        // Oracle treats an empty string as NULL.
                         Json::String(text) if !text.is_empty() => Val::Text(text.clone()),
                         _ => Val::Null,
                     };
@@ -365,10 +365,10 @@ impl Database {
                            ORA-06550: line 1, column 7:\nPL/SQL: Statement ignored";
             return Err(OraError(6550, message.into()));
         }
-        let (ins, outs) = Self::bound(question)?;
-        let mut values = plsql::run(text, &ins, &mut OfSession { database: self, sid })?;
-        let out = |(name, of): &(String, String)| {
-            Ok(match (values.remove(name), of.as_str()) {
+        let (ins, outs) = Self::parse_binds(question)?;
+        let mut values = plsql::run(text, &ins, &mut SessionPackages { database: self, sid })?;
+        let out = |(name, sql_type): &(String, String)| {
+            Ok(match (values.remove(name), sql_type.as_str()) {
                 (None | Some(Val::Null), _) => Json::Null,
                 (Some(value), "NUMBER") => json!(value.number()?),
                 (Some(value), _) => json!(value.text()?),
@@ -383,7 +383,7 @@ impl Database {
     }
 
     fn query(&self, sid: u64, question: &Json) -> Result<Vec<Json>, OraError> {
-        let (ins, _) = Self::bound(question)?;
+        let (ins, _) = Self::parse_binds(question)?;
         let text = question["text"].as_str().unwrap_or_default();
         let state = self.state();
         let missing = || OraError(942, "ORA-00942: table or view does not exist".into());
@@ -393,7 +393,7 @@ impl Database {
                 return Err(missing());
             }
             let seen = name.as_ref().map_or_else(|| self.locks.seen(), |name| self.locks.seen_of(name)).into_iter();
-            let row = |seen: Seen| {
+            let row = |seen: LockEntry| {
                 let session = state.sessions.get(&seen.session)?;
                 Some(json!([
                     seen.name,
@@ -438,16 +438,16 @@ impl Database {
             return Ok(if state.rights.create_sequence { vec![json!(["CREATE SEQUENCE"])] } else { Vec::new() });
         }
         if text.contains("FROM user_sequences") {
-            let is_there = name.is_some_and(|name| state.sequences.contains_key(&format!("\"{name}\"")));
-            return Ok(if is_there { vec![json!(["Y"])] } else { Vec::new() });
+            let exists = name.is_some_and(|name| state.sequences.contains_key(&format!("\"{name}\"")));
+            return Ok(if exists { vec![json!(["Y"])] } else { Vec::new() });
         }
         Err(OraError(900, format!("ORA-00900: the tests' database has no answer to {text}")))
     }
 
     /// Waits until a condition holds.
-    pub(crate) fn until(&self, what: &str, so: impl Fn(&Self) -> bool) {
+    pub(crate) fn until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
         let start = Instant::now();
-        while !so(self) {
+        while !condition(self) {
             assert!(start.elapsed() < Duration::from_secs(30), "never: {what}: {:?}", self.locks.seen());
             std::thread::sleep(Duration::from_millis(10));
         }

@@ -1,4 +1,4 @@
-//! Invalid options and permissions, and responses of a database that must do no harm.
+//! Tests invalid options, missing permissions and bad database responses.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::{ErrorKind, Locks, NameRule, Primitive};
 use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
 
-use crate::common::{TEST_TIMEOUT, backend_of, locks, locks_of, options, soon};
+use crate::common::{TEST_TIMEOUT, backend_with, locks, locks_with, options, with_timeout};
 use crate::fake::{Database, FakeDriver};
 
 #[tokio::test]
@@ -94,7 +94,7 @@ fn invalid_options_are_rejected() {
 #[tokio::test]
 async fn long_exact_name_is_rejected_without_a_connection() {
     let database = Database::start();
-    let locks = locks_of(&database, options().names(NameRule::Exact));
+    let locks = locks_with(&database, options().names(NameRule::Exact));
     let error = locks.mutex("x".repeat(129)).acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidName);
     assert_eq!(database.sessions(), 0);
@@ -127,7 +127,7 @@ async fn failed_release_ends_the_session() {
     let released = guard.release().await;
     println!("{released:?}");
     database.until("nothing is held", |database| database.locks.seen().is_empty());
-    soon("the lock is free", locks.mutex("m").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout("the lock is free", locks.mutex("m").acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
@@ -156,7 +156,7 @@ async fn silent_listener_is_an_error_in_time() {
         }
     }
     let start = Instant::now();
-    soon("it closes", locks.close()).await;
+    with_timeout("it closes", locks.close()).await;
     assert!(start.elapsed() < TEST_TIMEOUT);
     drop(listener);
 }
@@ -188,7 +188,7 @@ async fn garbage_is_an_error_with_thin_driver() {
         let oracle = Oracle::new(format!("127.0.0.1:{port}/S")).unwrap().user("APP").password("hunter2");
         let oracle = oracle.connect_timeout(Duration::from_secs(2));
         let locks = Locks::new(OracleBackend::new(oracle).unwrap());
-        let error = soon("the attempt ends", locks.mutex("m").acquire()).await.unwrap_err();
+        let error = with_timeout("the attempt ends", locks.mutex("m").acquire()).await.unwrap_err();
         assert!(error.has_no_effect(), "{error}");
         assert!(!error.to_string().contains("hunter2"));
         server.join().unwrap();
@@ -198,7 +198,7 @@ async fn garbage_is_an_error_with_thin_driver() {
 #[test]
 fn backend_that_was_not_started_is_an_error() {
     let database = Database::start();
-    let backend = backend_of(&database, options());
+    let backend = backend_with(&database, options());
     let error = block_on(pilotman_core::backend::Backend::check(&backend)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Internal);
 }

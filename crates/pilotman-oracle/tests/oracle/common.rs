@@ -1,4 +1,4 @@
-//! Databases, their locks, and functions that wait for conditions.
+//! Test helpers for creating backends on the fake database, and for waiting on conditions.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -18,23 +18,23 @@ pub(crate) fn options() -> Oracle {
 }
 
 /// Sets the minimum heartbeat.
-pub(crate) fn quick(oracle: Oracle) -> Oracle {
+pub(crate) fn with_min_heartbeat(oracle: Oracle) -> Oracle {
     let mut sessions = SessionOptions::default();
     sessions.heartbeat = Duration::from_secs(2);
     oracle.sessions(sessions)
 }
 
-pub(crate) fn backend_of(database: &Database, oracle: Oracle) -> OracleBackend {
+pub(crate) fn backend_with(database: &Database, oracle: Oracle) -> OracleBackend {
     OracleBackend::with_driver(oracle, Arc::new(FakeDriver::new(database.port))).unwrap()
 }
 
-pub(crate) fn locks_of(database: &Database, oracle: Oracle) -> Locks {
-    Locks::new(backend_of(database, oracle))
+pub(crate) fn locks_with(database: &Database, oracle: Oracle) -> Locks {
+    Locks::new(backend_with(database, oracle))
 }
 
 /// Returns locks on this database.
 pub(crate) fn locks(database: &Database) -> Locks {
-    locks_of(database, options())
+    locks_with(database, options())
 }
 
 /// Returns the only session that holds this lock.
@@ -55,6 +55,6 @@ pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
 }
 
 /// Waits for a future that must finish.
-pub(crate) async fn soon<T>(what: &str, work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("never: {what}"))
 }

@@ -1,10 +1,10 @@
-//! The findings of `diagnose`.
+//! Tests the `doctor` findings.
 
 use pilotman_core::backend::{Backend, Finding, Severity};
 use pilotman_core::{Locks, Primitive};
 use pilotman_testkit::findings::assert_all_made;
 
-use crate::common::{backend_of, locks, locks_of, options, soon};
+use crate::common::{backend_with, locks, locks_with, options, with_timeout};
 use crate::fake::{Database, Rights};
 
 async fn findings(change: impl FnOnce(&mut Rights)) -> Vec<Finding> {
@@ -13,7 +13,7 @@ async fn findings(change: impl FnOnce(&mut Rights)) -> Vec<Finding> {
     locks(&database).diagnose().await.unwrap()
 }
 
-fn of<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
+fn find_finding<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
     findings.iter().find(|finding| finding.about == about).unwrap_or_else(|| panic!("{about}: {findings:?}"))
 }
 
@@ -21,37 +21,37 @@ fn of<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
 async fn correct_configuration_has_no_warnings() {
     let findings = findings(|_| {}).await;
     assert!(findings.iter().all(|finding| finding.severity < Severity::Warning), "{findings:?}");
-    assert!(of(&findings, "verified").what.contains("never run on a real"), "{findings:?}");
+    assert!(find_finding(&findings, "verified").what.contains("never run on a real"), "{findings:?}");
 }
 
 #[tokio::test]
 async fn problems_are_reported() {
     let grant = findings(|rights| rights.dbms_lock = false).await;
-    let grant = of(&grant, "grant");
+    let grant = find_finding(&grant, "grant");
     assert_eq!(grant.severity, Severity::Problem);
     assert!(grant.advice.as_deref().unwrap_or_default().contains("GRANT EXECUTE ON SYS.DBMS_LOCK TO APP"), "{grant:?}");
 
     let failover = findings(|rights| rights.failover = "SELECT").await;
-    assert_eq!(of(&failover, "failover").severity, Severity::Problem);
+    assert_eq!(find_finding(&failover, "failover").severity, Severity::Problem);
 
     for (server, severity) in [("SHARED", Severity::Warning), ("POOLED", Severity::Problem)] {
         let findings = findings(|rights| rights.server = server).await;
-        assert_eq!(of(&findings, "server").severity, severity);
+        assert_eq!(find_finding(&findings, "server").severity, severity);
     }
 
     let tokens = findings(|rights| rights.create_sequence = false).await;
-    assert!(of(&tokens, "tokens").what.contains("no tokens"), "{tokens:?}");
+    assert!(find_finding(&tokens, "tokens").what.contains("no tokens"), "{tokens:?}");
 
     let limits = findings(|rights| rights.limits = ["60", "1", "10", "6000", "UNLIMITED", "UNLIMITED"]).await;
     for about in ["connect time", "idle time", "sessions", "work"] {
-        assert_eq!(of(&limits, about).severity, Severity::Warning, "{about}");
+        assert_eq!(find_finding(&limits, about).severity, Severity::Warning, "{about}");
     }
 
     let names = findings(|rights| rights.character_set = "WE8MSWIN1252").await;
-    assert_eq!(of(&names, "names").severity, Severity::Warning);
+    assert_eq!(find_finding(&names, "names").severity, Severity::Warning);
 
     let views = findings(|rights| rights.views = false).await;
-    assert_eq!(of(&views, "rights").severity, Severity::Note);
+    assert_eq!(find_finding(&views, "rights").severity, Severity::Note);
 }
 
 #[tokio::test]
@@ -72,7 +72,7 @@ async fn missing_view_permission_error_has_the_grant() {
 async fn missing_kill_permission_error_has_the_grant() {
     let database = Database::start();
     database.rights(|rights| rights.alter_system = false);
-    let locks: Locks = locks_of(&database, options());
+    let locks: Locks = locks_with(&database, options());
     let guard = locks.mutex("m").acquire().await.unwrap();
     let error = locks.force_release("m", Primitive::Mutex).await.unwrap_err();
     assert!(error.to_string().contains("GRANT ALTER SYSTEM TO APP"), "{error}");
@@ -83,12 +83,12 @@ async fn missing_kill_permission_error_has_the_grant() {
 #[test]
 fn capabilities_say_that_it_is_unverified() {
     let database = Database::start();
-    let capabilities = backend_of(&database, options()).capabilities();
+    let capabilities = backend_with(&database, options()).capabilities();
     assert!(capabilities.unverified.unwrap().contains("unverified against a real server"));
 }
 
-/// For each finding that requests an action: what makes it appear, and what makes it vanish. Tested on the fake
-/// database, which has the views that Oracle documents.
+/// Each actionable finding, what triggers it, and what clears it. Tested on the fake database, which has the views that
+/// Oracle documents.
 const FINDINGS: [(&str, &str, &str); 14] = [
     ("connect time", "CONNECT_TIME 60 in the profile", "UNLIMITED"),
     ("driver", "the thin driver", "Oracle's client library"),
@@ -123,5 +123,5 @@ async fn force_release_spares_holder_that_was_not_shown() {
     assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap(), []);
     let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
     assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap().len(), 1);
-    soon("the loss is reported", second.lost()).await;
+    with_timeout("the loss is reported", second.lost()).await;
 }

@@ -1,22 +1,22 @@
-//! The tests of the .NET library for SQL backends that apply here, under their original names.
+//! Ports of the applicable SQL tests from the .NET DistributedLock library, under their original names.
 
 use std::time::{Duration, Instant};
 
 use pilotman_core::{Locks, NameRule, Primitive, Release};
 use tokio::task::JoinSet;
 
-use crate::common::{holder, locks, locks_of, options, soon, until};
+use crate::common::{holder, locks, locks_with, options, until, with_timeout};
 use crate::fake::Database;
 
 #[tokio::test]
 async fn test_connection_does_not_leak() {
     let database = Database::start();
-    let locks = locks_of(&database, options().application_name("leak"));
+    let locks = locks_with(&database, options().application_name("leak"));
     for _ in 0..30 {
         locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
         assert_eq!(database.sessions_of("leak").len(), 1);
     }
-    soon("the backend closes", locks.close()).await;
+    with_timeout("the backend closes", locks.close()).await;
     until("no session is left", || database.sessions_of("leak").is_empty()).await;
 }
 
@@ -57,7 +57,7 @@ async fn test_keepalive_protects_from_idle_session_killer_after_failed_upgrade()
     assert!(!upgradeable.try_upgrade().await.unwrap());
     tokio::time::sleep(Duration::from_secs(1)).await;
     reader.release().await.unwrap();
-    soon("the upgrade succeeds", upgradeable.upgrade()).await.unwrap();
+    with_timeout("the upgrade succeeds", upgradeable.upgrade()).await.unwrap();
     upgradeable.release().await.unwrap();
 }
 
@@ -67,7 +67,7 @@ async fn test_idle_session_killer() {
     let locks = locks(&database);
     let guard = locks.mutex("m").acquire().await.unwrap();
     database.kill(holder(&database, "m"));
-    soon("the loss is reported", guard.lost()).await;
+    with_timeout("the loss is reported", guard.lost()).await;
     assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(_)));
 }
 
@@ -84,7 +84,7 @@ async fn test_high_concurrency_with_small_pool() {
     let database = Database::start();
     let mut sessions = pilotman_oracle::SessionOptions::default();
     sessions.max_sessions = 1;
-    let locks = locks_of(&database, options().sessions(sessions));
+    let locks = locks_with(&database, options().sessions(sessions));
     let mut tasks = JoinSet::new();
     for task in 0..10u64 {
         let locks: Locks = locks.clone();
@@ -98,7 +98,7 @@ async fn test_high_concurrency_with_small_pool() {
         });
     }
     let start = Instant::now();
-    while let Some(done) = soon("all tasks end", tasks.join_next()).await {
+    while let Some(done) = with_timeout("all tasks end", tasks.join_next()).await {
         done.unwrap();
     }
     println!("1000 attempts in {:?}", start.elapsed());
@@ -112,16 +112,16 @@ async fn test_broken_connection_does_not_corrupt_pool() {
     let guard = locks.mutex("a").acquire().await.unwrap();
     database.kill(holder(&database, "a"));
     for name in ["b", "c", "a"] {
-        soon("the lock is acquired", locks.mutex(name).acquire()).await.unwrap().release().await.unwrap();
+        with_timeout("the lock is acquired", locks.mutex(name).acquire()).await.unwrap().release().await.unwrap();
     }
     assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(_)));
 }
 
-/// The names that follow from the rule. Other tests compare the hashes with vectors of the .NET library.
+/// Checks the shape of mapped names. Other tests compare the hashes with the .NET library's test vectors.
 #[tokio::test]
 async fn oracle_name_compatibility() {
     let database = Database::start();
-    let (plain, rw) = (locks(&database), locks_of(&database, options().dotnet_rw(true)));
+    let (plain, rw) = (locks(&database), locks_with(&database, options().dotnet_rw(true)));
     let physical = |locks: &Locks, name: &str, primitive| locks.physical_name(name, primitive).unwrap();
     for name in ["abc", "ABC", "\\", " ", &"a".repeat(128)] {
         assert_eq!(physical(&plain, name, Primitive::Mutex), name);
@@ -131,11 +131,11 @@ async fn oracle_name_compatibility() {
     assert!(long.starts_with(&"a".repeat(40)) && long.len() == 128 && long.ends_with("=="), "{long}");
 }
 
-/// Reads, upgrades, writes and a mutex of the same name, as in the provider of .NET.
+/// Reads, upgrades, writes and a mutex of the same name, as in the .NET provider.
 #[tokio::test]
 async fn oracle_provider() {
     let database = Database::start();
-    let locks = locks_of(&database, options().dotnet_rw(true));
+    let locks = locks_with(&database, options().dotnet_rw(true));
     let reader = locks.rw_lock("x").read().await.unwrap();
     let mut upgradeable = locks.rw_lock("x").upgradeable_read().await.unwrap();
     assert!(locks.rw_lock("x").try_write().await.unwrap().is_none());
@@ -152,7 +152,7 @@ async fn oracle_provider() {
 #[tokio::test]
 async fn oracle_options() {
     let database = Database::start();
-    let locks = locks_of(&database, options().application_name("named").names(NameRule::Strict).prefix("app."));
+    let locks = locks_with(&database, options().application_name("named").names(NameRule::Strict).prefix("app."));
     let guard = locks.mutex("m").acquire().await.unwrap();
     assert_eq!(database.sessions_of("named").len(), 1);
     assert!(locks.physical_name("m", Primitive::Mutex).unwrap().starts_with("app_m."));

@@ -1,11 +1,11 @@
-//! Acquires are dropped at any moment.
+//! Tests that an acquire dropped at any point leaves no lock behind.
 
 use std::time::Duration;
 
 use pilotman_core::Locks;
 use tokio::task::JoinSet;
 
-use crate::common::{locks, locks_of, options, soon, until};
+use crate::common::{locks, locks_with, options, until, with_timeout};
 use crate::fake::Database;
 
 const NAMES: u64 = 8;
@@ -13,14 +13,14 @@ const NAMES: u64 = 8;
 #[tokio::test(flavor = "multi_thread")]
 async fn dropped_acquires_leave_no_lock() {
     let database = Database::start();
-    let (one, other) = (locks_of(&database, options().application_name("dropped")), locks(&database));
+    let (one, other) = (locks_with(&database, options().application_name("dropped")), locks(&database));
     let mut holders = JoinSet::new();
     for nth in 0..NAMES {
         holders.spawn(take_turns(other.clone(), nth));
     }
     let (mut granted, mut abandoned) = (0, 0);
     for round in 0..10 {
-        let attempts = (0..100).map(|nth| tokio::spawn(dropped(one.clone(), round * 100 + nth)));
+        let attempts = (0..100).map(|nth| tokio::spawn(acquire_and_drop(one.clone(), round * 100 + nth)));
         for attempt in attempts.collect::<Vec<_>>() {
             *if attempt.await.unwrap() { &mut granted } else { &mut abandoned } += 1;
         }
@@ -30,11 +30,11 @@ async fn dropped_acquires_leave_no_lock() {
     assert!(abandoned > 0, "all {granted} were granted");
     until("nothing is held or waited for", || database.locks.seen().is_empty()).await;
     for nth in 0..NAMES {
-        let guard = soon("the lock is free", other.mutex(name(nth)).acquire()).await.unwrap();
+        let guard = with_timeout("the lock is free", other.mutex(name(nth)).acquire()).await.unwrap();
         guard.release().await.unwrap();
     }
-    soon("the backend closes", one.close()).await;
-    soon("the backend closes", other.close()).await;
+    with_timeout("the backend closes", one.close()).await;
+    with_timeout("the backend closes", other.close()).await;
     until("no session is left", || database.sessions() == 0).await;
 }
 
@@ -59,7 +59,7 @@ async fn dropped_reads_writes_and_upgrades_leave_no_lock() {
         let _ = tokio::time::timeout(moment, work).await;
     }
     until("nothing is held or waited for", || database.locks.seen().is_empty()).await;
-    soon("the backend closes", locks.close()).await;
+    with_timeout("the backend closes", locks.close()).await;
 }
 
 fn name(nth: u64) -> String {
@@ -67,7 +67,7 @@ fn name(nth: u64) -> String {
 }
 
 /// Drops an acquire after a varying time, or its guard at once. Returns whether the lock was acquired.
-async fn dropped(locks: Locks, nth: u64) -> bool {
+async fn acquire_and_drop(locks: Locks, nth: u64) -> bool {
     let mutex = locks.mutex(name(nth));
     // Multiples of the golden ratio are evenly distributed.
     let moment = Duration::from_micros(nth * 618_034 % 1_000_000 / 25);

@@ -1,4 +1,4 @@
-//! The database ends sessions, freezes and forgets names.
+//! Tests against a database that kills sessions, freezes or forgets lock names.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use pilotman_core::{ErrorKind, Locks, LossReason, Release};
 use pilotman_oracle::SessionOptions;
 use tokio::task::JoinSet;
 
-use crate::common::{backend_of, holder, locks, locks_of, options, quick, soon, until};
+use crate::common::{backend_with, holder, locks, locks_with, options, until, with_min_heartbeat, with_timeout};
 use crate::fake::Database;
 
 #[tokio::test]
@@ -22,10 +22,10 @@ async fn all_holds_of_a_session_end_together() {
     }
     database.kill(holder(&database, "m-0"));
     for guard in guards {
-        assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+        assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
     }
     // The next acquire opens a new session.
-    soon("the lock is free", locks.mutex("m-0").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout("the lock is free", locks.mutex("m-0").acquire()).await.unwrap().release().await.unwrap();
 }
 
 /// A granted lock is held in the database, or its loss is reported. Holds that were released normally don't overlap.
@@ -35,7 +35,7 @@ async fn killed_sessions_break_no_exclusion_under_load() {
     const NAMES: usize = 2;
     let database = Database::start();
     let module = |nth: usize| format!("client-{nth}");
-    let client = |nth| locks_of(&database, options().application_name(module(nth)));
+    let client = |nth| locks_with(&database, options().application_name(module(nth)));
     let clients = [client(0), client(1), client(2)];
     let is_done = Arc::new(AtomicBool::new(false));
     let mut workers = JoinSet::new();
@@ -56,8 +56,8 @@ async fn killed_sessions_break_no_exclusion_under_load() {
                 let holders = database.holders(&format!("m-{name}"));
                 let own = database.sessions_of(&module);
                 if !holders.iter().any(|holder| own.contains(holder)) {
-                    // The session was killed since.
-                    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+                    // The session was killed after the grant.
+                    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
                 }
                 tokio::time::sleep(Duration::from_millis(3)).await;
                 let to = Instant::now();
@@ -76,10 +76,10 @@ async fn killed_sessions_break_no_exclusion_under_load() {
         }
     }
     is_done.store(true, Ordering::SeqCst);
-    let releases: Vec<_> = soon("all workers end", workers.join_all()).await.into_iter().flatten().collect();
+    let releases: Vec<_> = with_timeout("all workers end", workers.join_all()).await.into_iter().flatten().collect();
     for name in 0..NAMES {
         let mut times: Vec<_> =
-            releases.iter().filter(|(of, ..)| *of == name).map(|(_, from, to)| (*from, *to)).collect();
+            releases.iter().filter(|(lock_index, ..)| *lock_index == name).map(|(_, from, to)| (*from, *to)).collect();
         times.sort();
         println!("m-{name} was released normally {} times", times.len());
         assert!(!times.is_empty(), "m-{name} was never released normally");
@@ -87,27 +87,27 @@ async fn killed_sessions_break_no_exclusion_under_load() {
     }
     until("nothing is held", || database.locks.seen().is_empty()).await;
     for client in clients {
-        soon("the backend closes", client.close()).await;
+        with_timeout("the backend closes", client.close()).await;
     }
 }
 
 #[tokio::test]
 async fn release_and_close_end_while_database_is_frozen() {
     let database = Database::start();
-    let locks = locks_of(&database, quick(options()));
+    let locks = locks_with(&database, with_min_heartbeat(options()));
     let (held, dropped) = (locks.mutex("a").acquire().await.unwrap(), locks.mutex("b").acquire().await.unwrap());
     database.freeze();
     let start = Instant::now();
     // The result is unknown.
-    let _ = soon("the release returns", held.release()).await;
+    let _ = with_timeout("the release returns", held.release()).await;
     drop(dropped);
-    soon("the backend closes", locks.close()).await;
+    with_timeout("the backend closes", locks.close()).await;
     println!("released and closed in {:?}", start.elapsed());
     database.thaw();
     until("nothing is held", || database.locks.seen().is_empty()).await;
 }
 
-/// Shows why names are refreshed: otherwise the lock of a name that is held for long would become another one.
+/// Shows why names are refreshed: once the database forgets a held name, that name maps to a different lock.
 #[tokio::test]
 async fn forgotten_name_gets_another_lock() {
     let database = Database::start();
@@ -128,22 +128,22 @@ async fn held_name_is_refreshed_and_loss_is_reported_if_forgotten() {
     // A long heartbeat, so that advancing the clock causes no timeout.
     let mut sessions = SessionOptions::default();
     sessions.heartbeat = Duration::from_secs(1_000_000);
-    let backend = backend_of(&database, options().sessions(sessions));
+    let backend = backend_with(&database, options().sessions(sessions));
     let locks = Locks::builder(backend).clock(clock.clone()).build();
     let guard = locks.mutex("m").acquire().await.unwrap();
-    let refreshed = || {
+    let refresh_count = || {
         let log = database.log();
         log.iter().filter(|run| run.text.contains("ALLOCATE_UNIQUE") && !run.text.contains("REQUEST")).count()
     };
     clock.advance(Duration::from_secs(3600));
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(refreshed(), 0, "the name was allocated an hour ago");
+    assert_eq!(refresh_count(), 0, "the name was allocated an hour ago");
     clock.advance(Duration::from_secs(12 * 3600));
-    until("the name is refreshed", || refreshed() == 1).await;
+    until("the name is refreshed", || refresh_count() == 1).await;
     guard.ensure_held().unwrap();
     database.locks.forget("m");
     // The response to the refresh may still be pending. The next one is due half a day later.
-    let told = async {
+    let loss = async {
         loop {
             clock.advance(Duration::from_secs(13 * 3600));
             if let Ok(reason) = tokio::time::timeout(Duration::from_millis(300), guard.lost()).await {
@@ -151,8 +151,8 @@ async fn held_name_is_refreshed_and_loss_is_reported_if_forgotten() {
             }
         }
     };
-    assert_eq!(soon("the loss is reported", told).await, LossReason::SessionEnded);
-    assert_eq!(refreshed(), 2, "the next refresh finds the loss");
+    assert_eq!(with_timeout("the loss is reported", loss).await, LossReason::SessionEnded);
+    assert_eq!(refresh_count(), 2, "the next refresh finds the loss");
 }
 
 /// A refresh can be retried for days, so a rejected one must not end a hold.
@@ -162,46 +162,46 @@ async fn rejected_refresh_is_retried() {
     let clock = ManualClock::new();
     let mut sessions = SessionOptions::default();
     sessions.heartbeat = Duration::from_secs(1_000_000);
-    let backend = backend_of(&database, options().sessions(sessions));
+    let backend = backend_with(&database, options().sessions(sessions));
     let locks = Locks::builder(backend).clock(clock.clone()).build();
     let guard = locks.mutex("m").acquire().await.unwrap();
-    let tried = || {
+    let refresh_attempts = || {
         let log = database.log();
         log.iter().filter(|run| run.text.contains("ALLOCATE_UNIQUE") && !run.text.contains("REQUEST")).count()
     };
     database.fail_next(1653, "ORA-01653: unable to extend table");
     clock.advance(Duration::from_secs(13 * 3600));
-    until("the refresh is rejected", || tried() == 1).await;
+    until("the refresh is rejected", || refresh_attempts() == 1).await;
     clock.advance(Duration::from_secs(60));
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(tried(), 1, "the refresh was rejected a minute ago");
+    assert_eq!(refresh_attempts(), 1, "the refresh was rejected a minute ago");
     clock.advance(Duration::from_secs(600));
-    until("the refresh is retried", || tried() == 2).await;
+    until("the refresh is retried", || refresh_attempts() == 2).await;
     clock.advance(Duration::from_secs(3600));
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(tried(), 2, "the name was refreshed an hour ago");
+    assert_eq!(refresh_attempts(), 2, "the name was refreshed an hour ago");
     guard.ensure_held().unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     assert_eq!(database.sessions(), 1, "the session continues");
 }
 
-/// Hanging logins take all turns, but a session can still be ended.
+/// A session can still be killed while hung logins occupy all login slots.
 #[tokio::test]
 async fn session_can_be_ended_while_logins_hang() {
     let database = Database::start();
-    let locks = locks_of(&database, quick(options()).connect_timeout(Duration::from_millis(500)));
+    let locks = locks_with(&database, with_min_heartbeat(options()).connect_timeout(Duration::from_millis(500)));
     let guard = locks.mutex("m").acquire().await.unwrap();
     let session = holder(&database, "m");
     database.hang_logins(8);
     for nth in 1..=8 {
         // An upgradeable read needs its own session.
-        let error = soon("the acquire fails", locks.rw_lock("r").upgradeable_read()).await.unwrap_err();
+        let error = with_timeout("the acquire fails", locks.rw_lock("r").upgradeable_read()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         until("the login hangs", || database.hanging_logins() == nth).await;
     }
     database.mute(session);
-    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
     until("the session is ended over another one", || database.holders("m").is_empty()).await;
-    let error = soon("the acquire fails", locks.mutex("m").acquire()).await.unwrap_err();
+    let error = with_timeout("the acquire fails", locks.mutex("m").acquire()).await.unwrap_err();
     assert!(error.to_string().contains("earlier attempts"), "the error names the hanging logins: {error}");
 }

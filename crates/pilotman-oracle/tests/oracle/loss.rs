@@ -1,11 +1,11 @@
-//! How soon a loss is reported. The documentation has the times that these tests print (`--no-capture`).
+//! Tests how soon a loss is reported. The documentation has the times that these tests print (`--no-capture`).
 
 use std::time::{Duration, Instant};
 
 use pilotman_core::{Guard, LossReason, Release};
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{holder, locks, locks_of, options, quick, soon, until};
+use crate::common::{holder, locks, locks_with, options, until, with_min_heartbeat, with_timeout};
 use crate::fake::Database;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -13,7 +13,7 @@ const HEARTBEAT: Duration = Duration::from_secs(2);
 
 /// Waits for the loss, and returns the time since `start`.
 async fn time_to_loss(guard: &Guard, start: Instant) -> Duration {
-    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
     start.elapsed()
 }
 
@@ -49,10 +49,10 @@ async fn closed_connection_is_reported_within_a_second() {
 #[tokio::test]
 async fn frozen_database_is_reported_within_two_heartbeats() {
     let database = Database::start();
-    let locks = locks_of(&database, quick(options()));
+    let locks = locks_with(&database, with_min_heartbeat(options()));
     let mut times = Vec::new();
     for _ in 0..3 {
-        let guard = soon("the lock is free", locks.mutex("m").acquire()).await.unwrap();
+        let guard = with_timeout("the lock is free", locks.mutex("m").acquire()).await.unwrap();
         let start = Instant::now();
         database.freeze();
         times.push(time_to_loss(&guard, start).await);
@@ -65,11 +65,11 @@ async fn frozen_database_is_reported_within_two_heartbeats() {
 #[tokio::test]
 async fn silent_network_is_reported_within_two_heartbeats() {
     let database = Database::start();
-    let locks = locks_of(&database, quick(options()));
+    let locks = locks_with(&database, with_min_heartbeat(options()));
     let mut times = Vec::new();
     for nth in 0..3 {
         let name = format!("cut-{nth}");
-        let guard = soon("the lock is free", locks.mutex(&name).acquire()).await.unwrap();
+        let guard = with_timeout("the lock is free", locks.mutex(&name).acquire()).await.unwrap();
         let session = holder(&database, &name);
         let start = Instant::now();
         database.mute(session);
@@ -91,9 +91,9 @@ async fn upgrade_reports_lost_session() {
     until("the upgrade waits", || database.seen(&physical).iter().any(|seen| seen.asked.is_some())).await;
     let session = database.seen(&physical).iter().find(|seen| seen.asked.is_some()).unwrap().session;
     database.kill(session);
-    let error = soon("the loss is reported", upgrade).await.unwrap().unwrap_err();
+    let error = with_timeout("the loss is reported", upgrade).await.unwrap().unwrap_err();
     println!("{error}");
     assert!(!error.has_no_effect() || error.loss().is_some(), "{error}");
     drop(reader);
-    soon("the lock is free", locks.rw_lock("x").write()).await.unwrap().release().await.unwrap();
+    with_timeout("the lock is free", locks.rw_lock("x").write()).await.unwrap().release().await.unwrap();
 }

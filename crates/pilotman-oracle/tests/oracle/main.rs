@@ -1,4 +1,4 @@
-//! Tests beside the conformance suite: the fake database, faults, invalid input, and statements of the documentation.
+//! Oracle-specific tests of the fake database, faults, invalid input, and claims made in the documentation.
 
 #[path = "../fake/mod.rs"]
 mod fake;

@@ -1,8 +1,8 @@
-//! Compares the fake database with the documentation of `DBMS_LOCK`: the table of compatible modes.
+//! Checks the fake database against the documented `DBMS_LOCK` mode compatibility table.
 
 use crate::fake::{Locks, OWNED, SUCCESS, TIMEOUT, compatible};
 
-/// *Held mode* down, *get* across, as in the documentation of the package.
+/// Rows are held modes and columns are requested modes, as in Oracle's documentation.
 const TABLE: &str = "
     held   NL       SS       SX       S        SSX      X
     NL     Success  Success  Success  Success  Success  Success
@@ -13,7 +13,7 @@ const TABLE: &str = "
     X      Success  Fail     Fail     Fail     Fail     Fail
 ";
 
-/// The numbers of the modes, as in the constants of the package.
+/// The mode numbers that `DBMS_LOCK` defines.
 const MODES: [(&str, i64); 6] = [("NL", 1), ("SS", 2), ("SX", 3), ("S", 4), ("SSX", 5), ("X", 6)];
 
 fn mode(name: &str) -> i64 {
@@ -77,7 +77,7 @@ fn conversions_are_granted_and_rejected_as_documented() {
 }
 
 #[test]
-fn own_holds_have_their_own_result() {
+fn ownership_errors_return_owned() {
     let locks = Locks::default();
     assert_eq!(locks.release(1, 7), OWNED, "the session doesn't have it");
     assert_eq!(locks.convert(1, 7, 6, 0), Ok(OWNED), "the session doesn't have it");

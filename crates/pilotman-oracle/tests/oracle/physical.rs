@@ -1,11 +1,11 @@
-//! Physical names: those of the .NET library, and the names of other programs.
+//! Tests that physical names match the .NET library's, and can address other programs' locks.
 
 use std::sync::Arc;
 
 use pilotman_core::Primitive;
 use pilotman_oracle::driver::{Call, Driver};
 
-use crate::common::{TEST_TIMEOUT, locks, locks_of, options};
+use crate::common::{TEST_TIMEOUT, locks, locks_with, options};
 use crate::fake::{Database, FakeDriver};
 
 /// The names that the .NET library gives to 511 locks: `[name, physical name]`. The second is omitted if it is the
@@ -16,7 +16,7 @@ fn names_match_the_dotnet_library() {
     let locks = locks(&database);
     for line in include_str!("../dotnet-names.jsonl").lines() {
         let row: Vec<String> = serde_json::from_str(line).unwrap();
-        // The server rejects names with more bytes, so such locks don't exist.
+        // The server rejects names longer than 128 bytes, so such locks don't exist.
         if row.last().unwrap().len() <= 128 {
             assert_eq!(locks.physical_name(&row[0], Primitive::Mutex).unwrap(), *row.last().unwrap(), "{:?}", row[0]);
         }
@@ -26,7 +26,7 @@ fn names_match_the_dotnet_library() {
 #[tokio::test]
 async fn lock_of_another_program_is_reached_by_its_name() {
     let database = Database::start();
-    let locks = locks_of(&database, options().prefix("shop.")).with_physical_names();
+    let locks = locks_with(&database, options().prefix("shop.")).with_physical_names();
     let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(database.port));
     let call = "DECLARE handle VARCHAR2(128); BEGIN \
                 SYS.DBMS_LOCK.ALLOCATE_UNIQUE(lockname => :name, lockhandle => handle); :handle := handle; \

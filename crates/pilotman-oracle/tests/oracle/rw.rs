@@ -1,8 +1,8 @@
-//! Reader-writer locks: their order, though each wait is split into slices of a second.
+//! Tests reader-writer lock ordering, given that waits are split into one-second slices.
 
 use std::time::Duration;
 
-use crate::common::{locks, soon, until};
+use crate::common::{locks, until, with_timeout};
 use crate::fake::Database;
 
 /// Like `TestWriterTrumpsReader` of the .NET library: a writer in the queue keeps new readers out. Between two slices
@@ -25,7 +25,7 @@ async fn waiting_writer_blocks_most_new_readers() {
     assert!(refused >= 10, "{refused} of 20 readers were kept out");
     assert!(!writer.is_finished());
     reader.release().await.unwrap();
-    soon("the writer gets the lock", writer).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout("the writer gets the lock", writer).await.unwrap().unwrap().release().await.unwrap();
 }
 
 /// Readers with short holds don't starve a writer.
@@ -46,7 +46,7 @@ async fn writer_gets_lock_among_many_readers() {
         })
         .collect();
     for _ in 0..3 {
-        soon("the writer gets the lock", other.rw_lock("x").write()).await.unwrap().release().await.unwrap();
+        with_timeout("the writer gets the lock", other.rw_lock("x").write()).await.unwrap().release().await.unwrap();
     }
     for reader in readers {
         reader.abort();
@@ -86,10 +86,10 @@ async fn dropped_upgrade_keeps_the_read() {
     let limited = tokio::time::timeout(Duration::from_millis(200), upgradeable.upgrade()).await;
     assert!(limited.is_err(), "a reader blocks the upgrade");
     until("the upgrade has left the queue", || database.seen(&physical).iter().all(|seen| seen.asked.is_none())).await;
-    let third = soon("a reader gets the lock", other.rw_lock("x").read()).await.unwrap();
+    let third = with_timeout("a reader gets the lock", other.rw_lock("x").read()).await.unwrap();
     third.release().await.unwrap();
     reader.release().await.unwrap();
-    soon("the upgrade succeeds", upgradeable.upgrade()).await.unwrap();
+    with_timeout("the upgrade succeeds", upgradeable.upgrade()).await.unwrap();
     assert!(database.seen(&physical).iter().any(|seen| seen.held == Some(6)));
     drop(upgradeable);
     until("the lock is released", || database.locks.seen().is_empty()).await;

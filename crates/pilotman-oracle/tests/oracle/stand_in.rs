@@ -11,12 +11,12 @@ use pilotman_core::{ErrorKind, Locks, LossReason};
 use pilotman_oracle::{Oracle, OracleBackend};
 use pilotman_testkit_oracle::{Fault, Privilege, Reply, Settings, StandIn};
 
-use crate::common::{TEST_TIMEOUT, quick, soon, until};
+use crate::common::{TEST_TIMEOUT, until, with_min_heartbeat, with_timeout};
 
 fn locks(stand_in: &StandIn) -> Locks {
     let oracle = Oracle::new(format!("127.0.0.1:{}/STANDIN", stand_in.address().port())).unwrap();
     let oracle = oracle.user("pilotman").password("a-password").connect_timeout(Duration::from_secs(20));
-    Locks::new(OracleBackend::new(quick(oracle)).unwrap())
+    Locks::new(OracleBackend::new(with_min_heartbeat(oracle)).unwrap())
 }
 
 fn is_held(stand_in: &StandIn, name: &str) -> bool {
@@ -36,7 +36,7 @@ async fn wrong_password_and_missing_grant_are_reported() {
     assert!(error.to_string().contains("GRANT EXECUTE ON SYS.DBMS_LOCK TO pilotman"), "{error}");
 }
 
-/// Tokens have sixteen digits, which the driver must not change.
+/// Tokens have sixteen digits, which the driver must return without losing precision.
 #[tokio::test]
 async fn tokens_start_at_the_time_and_increase_by_one() {
     let stand_in = StandIn::start().unwrap();
@@ -53,22 +53,22 @@ async fn tokens_start_at_the_time_and_increase_by_one() {
     assert!(tokens.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{tokens:?}");
 }
 
-/// The driver panics for both. The error says what to do.
+/// Both unsupported login methods make the driver panic. The resulting error must say what to do.
 #[tokio::test]
 async fn unsupported_login_method_is_an_error_with_advice() {
-    for (settings, says) in [
+    for (settings, expected) in [
         (Settings { demands_encryption: true, ..Settings::default() }, ["native network encryption", "tcps://"]),
         (Settings { has_old_password: true, ..Settings::default() }, ["11g", "PASSWORD_VERSIONS"]),
     ] {
         let stand_in = StandIn::start_with(settings).unwrap();
-        let error = soon("the acquire fails", locks(&stand_in).mutex("m").acquire()).await.unwrap_err();
+        let error = with_timeout("the acquire fails", locks(&stand_in).mutex("m").acquire()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
         let text = format!("{error} {}", error.advice().unwrap_or_default());
-        assert!(says.iter().all(|part| text.contains(part)), "{text}");
+        assert!(expected.iter().all(|part| text.contains(part)), "{text}");
     }
 }
 
-/// The driver tries the addresses in turn, and the first must not use up the time for all.
+/// The driver tries the addresses in turn, so the first must not use up the whole connect timeout.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn silent_address_leaves_time_for_the_next() {
@@ -77,7 +77,7 @@ async fn silent_address_leaves_time_for_the_next() {
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let silent = socket.listen(1).unwrap();
     let address = silent.local_addr().unwrap();
-    // When the queue of the listener is full, further connects get no response.
+    // Once the listener's backlog is full, further connection attempts get no response.
     let queue = std::iter::from_fn(|| TcpStream::connect_timeout(&address, Duration::from_millis(200)).ok());
     let queue: Vec<_> = queue.take(50).collect();
     assert!(queue.len() < 50, "the queue is never full");
@@ -86,7 +86,8 @@ async fn silent_address_leaves_time_for_the_next() {
         .concat();
     let text = format!("(DESCRIPTION=(ADDRESS_LIST={addresses})(CONNECT_DATA=(SERVICE_NAME=STANDIN)))");
     let oracle = Oracle::new(text).unwrap().user("pilotman").password("a-password");
-    let locks = Locks::new(OracleBackend::new(quick(oracle.connect_timeout(Duration::from_secs(8)))).unwrap());
+    let locks =
+        Locks::new(OracleBackend::new(with_min_heartbeat(oracle.connect_timeout(Duration::from_secs(8)))).unwrap());
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
@@ -95,10 +96,10 @@ async fn silent_address_leaves_time_for_the_next() {
 async fn password_is_read_for_each_session() {
     let stand_in = StandIn::start().unwrap();
     let password = Arc::new(Mutex::new("wrong"));
-    let asked = password.clone();
+    let source = password.clone();
     let oracle = Oracle::new(format!("127.0.0.1:{}/STANDIN", stand_in.address().port())).unwrap().user("pilotman");
-    let oracle = oracle.connect_timeout(TEST_TIMEOUT).password_from(move || Ok((*asked.lock().unwrap()).to_owned()));
-    let locks = Locks::new(OracleBackend::new(quick(oracle)).unwrap());
+    let oracle = oracle.connect_timeout(TEST_TIMEOUT).password_from(move || Ok((*source.lock().unwrap()).to_owned()));
+    let locks = Locks::new(OracleBackend::new(with_min_heartbeat(oracle)).unwrap());
     assert!(locks.mutex("m").acquire().await.unwrap_err().to_string().contains("ORA-01017"));
     *password.lock().unwrap() = "a-password";
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
@@ -113,11 +114,11 @@ async fn killed_and_disconnected_sessions_are_reported() {
         let entry = stand_in.locks().into_iter().find(|entry| entry.name.as_deref() == Some("m")).unwrap();
         let start = Instant::now();
         assert!(kill(&stand_in, entry.sid));
-        assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+        assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
         println!("reported after {:?}", start.elapsed());
         until("the database has freed it", || !is_held(&stand_in, "m")).await;
     }
-    soon("the backend closes", locks.close()).await;
+    with_timeout("the backend closes", locks.close()).await;
 }
 
 #[tokio::test]
@@ -126,14 +127,14 @@ async fn frozen_server_is_reported_and_blocks_nothing() {
     let locks = locks(&stand_in);
     let guard = locks.mutex("m").acquire().await.unwrap();
     stand_in.freeze();
-    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
-    soon("the backend closes", locks.close()).await;
+    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+    with_timeout("the backend closes", locks.close()).await;
     stand_in.thaw();
     until("the abandoned session has ended", || stand_in.locks().is_empty()).await;
 }
 
-/// The response to an attempt is cut or stalls at many places: a lock that it granted is released, and the next attempt
-/// works.
+/// Cuts or stalls an attempt's response at various offsets. Any lock that was granted must be released, and the next
+/// attempt must work.
 #[tokio::test]
 async fn lost_response_leaves_no_lock() {
     let stand_in = StandIn::start().unwrap();
@@ -142,7 +143,7 @@ async fn lost_response_leaves_no_lock() {
     for bytes in (0..60).step_by(3) {
         stand_in.inject(Reply::Execute, Fault::Cut(bytes));
         // The attempt may succeed with another session, or fail.
-        let guard = soon("the acquire ends", locks.mutex("m").acquire()).await;
+        let guard = with_timeout("the acquire ends", locks.mutex("m").acquire()).await;
         drop(guard);
         until("nothing is held", || stand_in.locks().is_empty()).await;
     }
@@ -156,12 +157,12 @@ async fn lost_response_leaves_no_lock() {
         stand_in.thaw();
         until("nothing is held", || stand_in.locks().is_empty()).await;
     }
-    soon("the lock is free", locks.mutex("m").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout("the lock is free", locks.mutex("m").acquire()).await.unwrap().release().await.unwrap();
     assert_eq!(stand_in.misunderstandings(), Vec::<String>::new());
 }
 
 /// Forwards the traffic between client and stand-in. When armed, it replaces the next response by a packet that is
-/// shorter than its own header, for which the driver panics.
+/// shorter than its own header, which makes the driver panic.
 struct Relay {
     port: u16,
     armed: Arc<AtomicBool>,
@@ -213,15 +214,15 @@ async fn panic_of_the_driver_closes_the_connection() {
     let relay = relay(stand_in.address());
     let oracle = Oracle::new(format!("127.0.0.1:{}/STANDIN", relay.port)).unwrap();
     let oracle = oracle.user("pilotman").password("a-password").connect_timeout(Duration::from_secs(20));
-    let locks = Locks::new(OracleBackend::new(quick(oracle)).unwrap());
+    let locks = Locks::new(OracleBackend::new(with_min_heartbeat(oracle)).unwrap());
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     for nth in 1..=3 {
         relay.armed.store(true, Ordering::SeqCst);
         // Another session gets the lock, or the attempt fails.
-        drop(soon("the acquire ends", locks.mutex("m").acquire()).await);
+        drop(with_timeout("the acquire ends", locks.mutex("m").acquire()).await);
         assert!(!relay.armed.load(Ordering::SeqCst), "no response was replaced");
         until("the connection is closed", || relay.closed.load(Ordering::SeqCst) == nth).await;
         until("nothing is held", || stand_in.locks().is_empty()).await;
     }
-    soon("the backend closes", locks.close()).await;
+    with_timeout("the backend closes", locks.close()).await;
 }

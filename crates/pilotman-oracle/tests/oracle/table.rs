@@ -1,4 +1,4 @@
-//! Tests of the fake database itself: the queue, timeouts, deadlocks, ends of sessions, handles, parameters, PL/SQL.
+//! Tests the fake database itself: queueing, timeouts, deadlocks, session termination, handles, parameters and PL/SQL.
 
 use std::sync::Arc;
 use std::thread::{JoinHandle, sleep};
@@ -16,7 +16,7 @@ const SS: i64 = 2;
 const SSX: i64 = 5;
 const X: i64 = 6;
 
-fn waiting(locks: &Arc<Locks>, session: u64, mode: i64, timeout: i64) -> JoinHandle<Result<i64, Ended>> {
+fn spawn_waiter(locks: &Arc<Locks>, session: u64, mode: i64, timeout: i64) -> JoinHandle<Result<i64, Ended>> {
     let shared = locks.clone();
     let waiting = std::thread::spawn(move || shared.request(session, LOCK, mode, timeout));
     let start = Instant::now();
@@ -31,9 +31,9 @@ fn waiting(locks: &Arc<Locks>, session: u64, mode: i64, timeout: i64) -> JoinHan
 fn queue_is_in_order_of_arrival() {
     let locks = Arc::new(Locks::default());
     assert_eq!(locks.request(1, LOCK, SS, 0), Ok(SUCCESS));
-    let writer = waiting(&locks, 2, X, MAXWAIT);
+    let writer = spawn_waiter(&locks, 2, X, MAXWAIT);
     assert_eq!(locks.request(3, LOCK, SS, 0), Ok(TIMEOUT), "a writer waits");
-    let reader = waiting(&locks, 4, SS, MAXWAIT);
+    let reader = spawn_waiter(&locks, 4, SS, MAXWAIT);
     assert_eq!(locks.release(1, LOCK), SUCCESS);
     assert_eq!(writer.join().unwrap(), Ok(SUCCESS));
     assert!(!reader.is_finished());
@@ -45,8 +45,8 @@ fn queue_is_in_order_of_arrival() {
 fn waiter_that_leaves_lets_the_next_in() {
     let locks = Arc::new(Locks::default());
     assert_eq!(locks.request(1, LOCK, SS, 0), Ok(SUCCESS));
-    let writer = waiting(&locks, 2, X, 1);
-    let reader = waiting(&locks, 3, SS, MAXWAIT);
+    let writer = spawn_waiter(&locks, 2, X, 1);
+    let reader = spawn_waiter(&locks, 3, SS, MAXWAIT);
     assert_eq!(writer.join().unwrap(), Ok(TIMEOUT));
     assert_eq!(reader.join().unwrap(), Ok(SUCCESS));
 }
@@ -65,7 +65,7 @@ fn conversions_precede_requests() {
     let locks = Arc::new(Locks::default());
     assert_eq!(locks.request(1, LOCK, SSX, 0), Ok(SUCCESS));
     assert_eq!(locks.request(2, LOCK, SS, 0), Ok(SUCCESS));
-    let writer = waiting(&locks, 3, X, MAXWAIT);
+    let writer = spawn_waiter(&locks, 3, X, MAXWAIT);
     let shared = locks.clone();
     let upgrade = std::thread::spawn(move || shared.convert(1, LOCK, X, MAXWAIT));
     while !locks.seen().iter().any(|seen| seen.session == 1 && seen.asked.is_some()) {
@@ -86,7 +86,7 @@ fn mutual_waits_are_a_deadlock() {
     let locks = Arc::new(Locks::default());
     assert_eq!(locks.request(1, LOCK, X, 0), Ok(SUCCESS));
     assert_eq!(locks.request(2, 8, X, 0), Ok(SUCCESS));
-    let first = waiting(&locks, 2, X, MAXWAIT);
+    let first = spawn_waiter(&locks, 2, X, MAXWAIT);
     assert_eq!(locks.request(1, 8, X, MAXWAIT), Ok(DEADLOCK));
     assert_eq!(locks.release(1, LOCK), SUCCESS);
     assert_eq!(first.join().unwrap(), Ok(SUCCESS));
@@ -111,8 +111,8 @@ fn concurrent_upgrades_are_a_deadlock() {
 fn end_of_session_releases_locks_and_ends_waits() {
     let locks = Arc::new(Locks::default());
     assert_eq!(locks.request(1, LOCK, X, 0), Ok(SUCCESS));
-    let waits = waiting(&locks, 2, X, MAXWAIT);
-    let next = waiting(&locks, 3, X, MAXWAIT);
+    let waits = spawn_waiter(&locks, 2, X, MAXWAIT);
+    let next = spawn_waiter(&locks, 3, X, MAXWAIT);
     locks.end(2);
     assert_eq!(waits.join().unwrap(), Err(Ended));
     locks.end(1);
@@ -183,7 +183,7 @@ fn naming_a_lock_commits() {
 fn invalid_blocks_are_errors() {
     let database = Database::start();
     let mut session = session(&database);
-    for (call, says) in [
+    for (call, expected) in [
         (Call::new("BEGIN x := 1; END;"), "PLS-00201"),
         (Call::new("BEGIN NULLIFY(1); END;"), "PLS-00201"),
         (Call::new("BEGIN :a := 1; END;"), "ORA-01008"),
@@ -196,7 +196,7 @@ fn invalid_blocks_are_errors() {
         (Call::new("BEGIN EXECUTE IMMEDIATE 'DROP TABLE t'; END;"), "ORA-00900"),
     ] {
         let failure = session.run(&call, TEST_TIMEOUT).unwrap_err();
-        assert!(failure.message.contains(says), "{}: {failure:?}", call.text);
+        assert!(failure.message.contains(expected), "{}: {failure:?}", call.text);
     }
     let call = Call::new("BEGIN :a := 'it''s'; END;").out_text("a");
     assert_eq!(session.run(&call, TEST_TIMEOUT).unwrap(), [Value::Text("it's".into())]);

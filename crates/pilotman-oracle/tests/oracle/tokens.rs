@@ -1,8 +1,8 @@
-//! Fencing tokens: the sequence, and the permission to create it.
+//! Tests the fencing token sequence and the permission to create it.
 
 use pilotman_core::{ErrorKind, FenceGate};
 
-use crate::common::{holder, locks, locks_of, options, soon};
+use crate::common::{holder, locks, locks_with, options, with_timeout};
 use crate::fake::Database;
 
 #[tokio::test]
@@ -60,7 +60,7 @@ async fn sequence_is_not_created_without_need() {
 async fn missing_sequence_error_has_the_statement_and_holds_nothing() {
     let database = Database::start();
     database.rights(|rights| rights.create_sequence = false);
-    let locks = locks_of(&database, options().token_sequence("LOCKS.TOKEN").unwrap());
+    let locks = locks_with(&database, options().token_sequence("LOCKS.TOKEN").unwrap());
     let error = locks.mutex("m").fenced().unwrap().acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("CREATE SEQUENCE \"LOCKS\".\"TOKEN\""), "{error}");
@@ -69,7 +69,7 @@ async fn missing_sequence_error_has_the_statement_and_holds_nothing() {
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
-/// The fake database has no tables, so a gate is the resource.
+/// The fake database has no tables, so a `FenceGate` stands in for the protected resource.
 #[tokio::test]
 async fn late_write_after_the_end_of_a_session_is_refused() {
     let database = Database::start();
@@ -77,7 +77,7 @@ async fn late_write_after_the_end_of_a_session_is_refused() {
     let old = one.mutex("m").fenced().unwrap().acquire().await.unwrap();
     gate.admit(&old.fence()).unwrap();
     database.kill(holder(&database, "m"));
-    let new = soon("the lock is free", other.mutex("m").fenced().unwrap().acquire()).await.unwrap();
+    let new = with_timeout("the lock is free", other.mutex("m").fenced().unwrap().acquire()).await.unwrap();
     gate.admit(&new.fence()).unwrap();
     assert_eq!(gate.admit(&old.fence()).unwrap_err().kind(), ErrorKind::Stale);
 }

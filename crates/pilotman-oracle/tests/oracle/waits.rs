@@ -1,11 +1,11 @@
-//! Waits, which are split into slices of a second.
+//! Tests waiting, which is split into one-second slices.
 
 use std::time::{Duration, Instant};
 
 use pilotman_core::ErrorKind;
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{holder, locks, locks_of, options, quick, soon, until};
+use crate::common::{holder, locks, locks_with, options, until, with_min_heartbeat, with_timeout};
 use crate::fake::Database;
 
 #[tokio::test]
@@ -13,15 +13,15 @@ async fn wait_lasts_over_many_slices() {
     let database = Database::start();
     let (one, other) = (locks(&database), locks(&database));
     let guard = one.mutex("m").acquire().await.unwrap();
-    let waits = tokio::spawn(async move { other.mutex("m").acquire().await });
+    let waiter = tokio::spawn(async move { other.mutex("m").acquire().await });
     let start = Instant::now();
     let requests = || database.log().iter().filter(|run| run.text.contains("DBMS_LOCK.REQUEST")).count();
-    // The request of the holder and up to two attempts before the wait return at once. The others take a second each.
+    // The holder's request and up to two initial attempts return at once. Each later request takes a second.
     until("the wait has lasted three slices", || requests() >= 7).await;
     assert!(start.elapsed() > Duration::from_millis(2900), "the requests don't wait: {:?}", start.elapsed());
-    assert!(!waits.is_finished());
+    assert!(!waiter.is_finished());
     guard.release().await.unwrap();
-    soon("the lock is acquired", waits).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout("the lock is acquired", waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
@@ -29,7 +29,7 @@ async fn milliseconds_count() {
     let database = Database::start();
     let (one, other) = (locks(&database), locks(&database));
     let guard = one.mutex("m").acquire().await.unwrap();
-    // Connecting is no part of a wait.
+    // Connect first, so that connection time isn't measured.
     other.check().await.unwrap();
     let mut times = Vec::new();
     for _ in 0..5 {
@@ -49,9 +49,9 @@ async fn abandoned_wait_leaves_queue_after_its_slice() {
     let (one, other) = (locks(&database), locks(&database));
     let guard = one.mutex("m").acquire().await.unwrap();
     let mutex = other.mutex("m");
-    let waits = tokio::spawn(async move { mutex.acquire().await });
+    let waiter = tokio::spawn(async move { mutex.acquire().await });
     until("the second session waits", || database.seen("m").len() == 2).await;
-    waits.abort();
+    waiter.abort();
     until("the wait has left the queue", || database.seen("m").len() == 1).await;
     guard.release().await.unwrap();
     until("nothing is left", || database.seen("m").is_empty()).await;
@@ -64,12 +64,12 @@ async fn grant_to_abandoned_wait_is_released() {
     for _ in 0..5 {
         let guard = one.mutex("m").acquire().await.unwrap();
         let mutex = other.mutex("m");
-        let waits = tokio::spawn(async move { mutex.acquire().await });
+        let waiter = tokio::spawn(async move { mutex.acquire().await });
         until("the second session waits", || database.seen("m").len() == 2).await;
-        waits.abort();
+        waiter.abort();
         guard.release().await.unwrap();
         // The abandoned wait is still in the queue, and gets the lock first.
-        soon("the lock is free", third.mutex("m").acquire()).await.unwrap().release().await.unwrap();
+        with_timeout("the lock is free", third.mutex("m").acquire()).await.unwrap().release().await.unwrap();
     }
     until("nothing is left", || database.seen("m").is_empty()).await;
 }
@@ -81,7 +81,7 @@ async fn wait_continues_after_its_session_ends() {
     let guard = one.mutex("m").acquire().await.unwrap();
     let session = holder(&database, "m");
     let mutex = other.mutex("m");
-    let waits = tokio::spawn(async move { mutex.acquire().await });
+    let waiter = tokio::spawn(async move { mutex.acquire().await });
     for _ in 0..2 {
         until("the second session waits", || database.seen("m").len() == 2).await;
         let waiting = database.seen("m").into_iter().find(|seen| seen.session != session).unwrap().session;
@@ -89,17 +89,17 @@ async fn wait_continues_after_its_session_ends() {
     }
     until("the wait continues", || database.seen("m").len() == 2).await;
     guard.release().await.unwrap();
-    soon("the lock is acquired", waits).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout("the lock is acquired", waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn wait_continues_after_its_session_hangs() {
     let database = Database::start();
-    let (one, other) = (locks(&database), locks_of(&database, quick(options())));
+    let (one, other) = (locks(&database), locks_with(&database, with_min_heartbeat(options())));
     let guard = one.mutex("m").acquire().await.unwrap();
     let session = holder(&database, "m");
     let mutex = other.mutex("m");
-    let waits = tokio::spawn(async move { mutex.acquire().await });
+    let waiter = tokio::spawn(async move { mutex.acquire().await });
     until("the second session waits", || database.seen("m").len() == 2).await;
     let waiting = database.seen("m").into_iter().find(|seen| seen.session != session).unwrap().session;
     database.mute(waiting);
@@ -108,24 +108,24 @@ async fn wait_continues_after_its_session_hangs() {
     })
     .await;
     guard.release().await.unwrap();
-    soon("the lock is acquired", waits).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout("the lock is acquired", waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 /// The lock is granted, but the database freezes before it returns the token.
 #[tokio::test]
 async fn wait_continues_if_token_is_lost() {
     let database = Database::start();
-    let (one, other) = (locks(&database), locks_of(&database, quick(options())));
+    let (one, other) = (locks(&database), locks_with(&database, with_min_heartbeat(options())));
     // Create the sequence.
     other.mutex("warm").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
     let guard = one.mutex("m").acquire().await.unwrap();
     let mutex = other.mutex("m").fenced().unwrap();
-    let waits = tokio::spawn(async move { mutex.acquire().await });
+    let waiter = tokio::spawn(async move { mutex.acquire().await });
     until("the second session waits", || database.seen("m").iter().any(|seen| seen.asked.is_some())).await;
     database.mute_at(".NEXTVAL");
     guard.release().await.unwrap();
     // The muted session has the lock until another session ends it.
-    let guard = soon("the lock is acquired", waits).await.unwrap().unwrap();
+    let guard = with_timeout("the lock is acquired", waiter).await.unwrap().unwrap();
     assert!(guard.token() > 0);
     assert_eq!(database.holders("m").len(), 1);
     guard.release().await.unwrap();

@@ -10,10 +10,10 @@ pub(crate) fn url() -> Option<String> {
     std::env::var(VARIABLE).ok().filter(|url| !url.is_empty())
 }
 
-/// Runs the suite on that database. The prefix of the names is the place, which is new in each run.
+/// Runs the suite on the real database. Lock names are prefixed with `place`, which is unique to each run.
 pub(crate) fn under_test() -> UnderTest {
     UnderTest::new("oracle", |place| {
-        let oracle = read(&url().expect("the variable is set")).expect(VARIABLE);
+        let oracle = parse_url(&url().expect("the variable is set")).expect(VARIABLE);
         // Each upgradeable read needs its own session, and one case holds many.
         let mut sessions = SessionOptions::default();
         sessions.max_sessions = 256;
@@ -26,7 +26,7 @@ pub(crate) fn under_test() -> UnderTest {
 }
 
 /// Parses a URL with user, password and connect string, but without options.
-fn read(url: &str) -> Option<Oracle> {
+fn parse_url(url: &str) -> Option<Oracle> {
     let (login, connect_string) = url.strip_prefix("oracle://")?.rsplit_once('@')?;
     let (user, password) = login.split_once(':')?;
     Some(Oracle::new(connect_string).ok()?.user(user).password(password))

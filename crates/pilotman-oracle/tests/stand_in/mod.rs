@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use narrow::Narrow;
+use narrow::BackendWithoutViews;
 use pilotman_conformance::{LoseHold, UnderTest};
 use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
 use pilotman_testkit_oracle::StandIn;
 
-/// The stand-ins of the running cases, by place. The child processes of the suite have none.
+/// The stand-in of each running case, keyed by its `place` string. Empty in the suite's child processes.
 static STAND_INS: Mutex<BTreeMap<String, Weak<StandIn>>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn under_test() -> UnderTest {
@@ -26,7 +26,7 @@ pub(crate) fn under_test() -> UnderTest {
         })
         .names(500)
         .waiters(300)
-        // Opening a session takes several messages and some thousand hashes.
+        // Opening a session takes several messages and a few thousand hashes.
         .settle(Duration::from_millis(700))
         .lose(kill_holder)
         .leak_check(check_leftovers)
@@ -34,7 +34,7 @@ pub(crate) fn under_test() -> UnderTest {
         .in_full_only()
 }
 
-fn connect(place: &str) -> Narrow {
+fn connect(place: &str) -> BackendWithoutViews {
     // Before the stand-in starts, the suite only reads the capabilities of the backend.
     let port = place.trim_start_matches('p').parse().unwrap_or(1u16);
     let oracle = Oracle::new(format!("127.0.0.1:{port}/STANDIN")).expect("a valid connect string");
@@ -42,7 +42,7 @@ fn connect(place: &str) -> Narrow {
     // Each upgradeable read needs its own session, and one case holds many.
     let mut sessions = SessionOptions::default();
     sessions.max_sessions = 256;
-    Narrow(OracleBackend::new(oracle.sessions(sessions)).expect("valid options"))
+    BackendWithoutViews(OracleBackend::new(oracle.sessions(sessions)).expect("valid options"))
 }
 
 fn stand_in(place: &str) -> Arc<StandIn> {

@@ -1,4 +1,4 @@
-//! The backend without the functions that need the views of the database.
+//! Adapts the backend to the stand-in, which has no system views.
 
 use std::sync::Arc;
 
@@ -6,11 +6,11 @@ use pilotman_core::backend::{Attempt, Backend, BoxFuture, Environment, Grant, Ho
 use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Primitive, Result, Target};
 use pilotman_oracle::OracleBackend;
 
-/// A backend without the functions that need the database's views.
+/// An `OracleBackend` with inspection, listing and force release disabled.
 #[derive(Debug)]
-pub(crate) struct Narrow(pub(crate) OracleBackend);
+pub(crate) struct BackendWithoutViews(pub(crate) OracleBackend);
 
-impl Backend for Narrow {
+impl Backend for BackendWithoutViews {
     fn kind(&self) -> &'static str {
         self.0.kind()
     }

@@ -1,4 +1,4 @@
-//! The packages that a block can call, and the statements that it can run.
+//! Implements the packages and dynamic SQL statements that the fake database supports.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -10,12 +10,12 @@ use super::Database;
 const MAX_LENGTH: usize = 128;
 
 /// The packages as one session sees them.
-pub(super) struct OfSession<'a> {
+pub(super) struct SessionPackages<'a> {
     pub(super) database: &'a Database,
     pub(super) sid: u64,
 }
 
-impl OfSession<'_> {
+impl SessionPackages<'_> {
     /// Each session has its own handles: the documentation forbids sharing them.
     fn handle(&self, id: i64) -> String {
         format!("{id}{:08}", self.sid)
@@ -37,7 +37,7 @@ fn ended(_: Ended) -> OraError {
     OraError(28, "ORA-00028: your session has been killed".into())
 }
 
-impl Packages for OfSession<'_> {
+impl Packages for SessionPackages<'_> {
     fn call(&mut self, name: &str, arguments: &Arguments) -> Result<(Val, Vec<(String, Val)>), OraError> {
         let locks = &self.database.locks;
         let returned = |answer: i64| Ok((Val::Number(answer), Vec::new()));
@@ -87,10 +87,10 @@ impl Packages for OfSession<'_> {
                 Ok((Val::Null, Vec::new()))
             }
             "SYS_CONTEXT" => {
-                let [Val::Text(of), Val::Text(what)] = arguments.positional.as_slice() else {
+                let [Val::Text(namespace), Val::Text(what)] = arguments.positional.as_slice() else {
                     return Err(OraError(6550, "PLS-00306: SYS_CONTEXT".into()));
                 };
-                let value = match (of.as_str(), what.as_str()) {
+                let value = match (namespace.as_str(), what.as_str()) {
                     ("USERENV", "SID") => self.sid.to_string(),
                     ("USERENV", "INSTANCE") => "1".to_owned(),
                     ("USERENV", "DATABASE_ROLE") => self.database.state().rights.role.to_owned(),
@@ -107,8 +107,8 @@ impl Packages for OfSession<'_> {
         let mut state = self.database.state();
         match words.as_slice() {
             ["ALTER", "SESSION", "SET", "NLS_COMP=BINARY", "NLS_SORT=BINARY"] => Ok(Val::Null),
-            ["SELECT", of, "FROM", "DUAL"] => {
-                let sequence = of.strip_suffix(".NEXTVAL").ok_or(OraError(904, "ORA-00904".into()))?;
+            ["SELECT", column, "FROM", "DUAL"] => {
+                let sequence = column.strip_suffix(".NEXTVAL").ok_or(OraError(904, "ORA-00904".into()))?;
                 let next = state.sequences.get_mut(sequence);
                 let next = next.ok_or(OraError(2289, "ORA-02289: sequence does not exist".into()))?;
                 next.0 += next.1;
