@@ -1,4 +1,4 @@
-//! Links the command for a fast start on Linux with glibc. The README describes the trade-off.
+//! Sets linker flags that speed up startup on Linux with glibc. The README describes the trade-off.
 
 use std::env;
 use std::path::Path;
@@ -11,14 +11,14 @@ fn main() {
     println!("cargo::rerun-if-env-changed={OPT_OUT}");
     let variable = |name| env::var(name).unwrap_or_default();
     let (target, flags) = (variable("TARGET"), variable("CARGO_ENCODED_RUSTFLAGS"));
-    // Cross builds, other linkers and the flags of distributions may conflict with these arguments.
+    // Cross builds, other linkers and distribution build flags may conflict with these arguments.
     let is_customized = !variable(OPT_OUT).is_empty()
         || !variable("RUSTC_LINKER").is_empty()
         || ["link", "relocation", "crt-static", "prefer-dynamic", "sanitizer"].iter().any(|word| flags.contains(word));
     if is_customized || target != variable("HOST") || !target.ends_with("-linux-gnu") {
         return;
     }
-    // Otherwise each start relocates the tables of all backends, which causes a third of the page faults of a short run.
+    // A PIE relocates every backend's tables at startup, which causes a third of the page faults in a short run.
     println!("cargo::rustc-link-arg-bins=-no-pie");
     // A built-in unwinder saves loading libgcc_s. `-static-libgcc` has no effect, because rustc names that library.
     let found = Command::new("cc").arg("-print-file-name=libgcc_eh.a").output();

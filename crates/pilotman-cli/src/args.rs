@@ -44,8 +44,8 @@ impl Cli {
     }
 }
 
-// Each call builds only the options of its own subcommand. So a doc comment on a group of options would replace the
-// description of the subcommand.
+// Subcommand options are built lazily, after the subcommand's description is set. A doc comment on a flattened option
+// struct would therefore overwrite that description.
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
@@ -294,7 +294,7 @@ pub(crate) struct Elect {
 
 #[cfg(unix)]
 impl Elect {
-    /// Returns the equivalent options of `run`. Processes that the command leaves behind don't keep the term.
+    /// Returns the equivalent `run` options. Background processes that outlive the command don't inherit the lock.
     pub(crate) fn as_run(&self) -> Run {
         Run {
             name: Some(self.name.clone().into()),

@@ -1,4 +1,4 @@
-//! Chooses the backend from the command line, the environment or the default, and shows it without secrets.
+//! Selects the backend from the command line, the environment or the default, and redacts its URL for display.
 
 use std::env;
 use std::ffi::OsStr;
@@ -15,14 +15,15 @@ mod secret;
 
 pub(crate) use pilotman::BACKEND_VARIABLE as VARIABLE;
 
-/// Set for a job when [`VARIABLE`] is withheld because it contains a secret.
+/// Set in the job's environment when [`VARIABLE`] is withheld because it contains a secret.
 pub(crate) const WITHHELD: &str = "PILOTMAN_BACKEND_WITHHELD";
 
 /// Whether a job inherits [`VARIABLE`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Inheritance {
     Kept,
-    /// The URL contains a secret. A nested call must not silently use other locks.
+    /// The URL contains a secret. [`WITHHELD`] is set instead, so that nested calls don't silently use the default
+    /// backend.
     Withheld,
     /// The variable doesn't name the backend in use.
     Removed,
@@ -39,7 +40,7 @@ pub(crate) enum Origin {
 pub(crate) struct Backend {
     url: String,
     pub(crate) origin: Origin,
-    /// The labels that others see beside this holder.
+    /// The labels displayed with this holder.
     labels: Labels,
 }
 
@@ -55,12 +56,12 @@ impl Backend {
 
     /// Chooses `argument`, else the environment variable, else this user's lock directory.
     pub(crate) fn choose(argument: Option<String>) -> Result<Self, Failure> {
-        let of = |url, origin| Self { url, origin, labels: Labels::new() };
+        let new_backend = |url, origin| Self { url, origin, labels: Labels::new() };
         if let Some(url) = argument {
-            return Ok(of(plain_url(&url), Origin::Argument));
+            return Ok(new_backend(plain_url(&url), Origin::Argument));
         }
         match env::var(VARIABLE).map(|value| plain_url(&value)) {
-            Ok(url) if !url.is_empty() => Ok(of(url, Origin::Environment)),
+            Ok(url) if !url.is_empty() => Ok(new_backend(url, Origin::Environment)),
             Err(env::VarError::NotUnicode(_)) => {
                 Err(Failure::new(Code::Misconfigured, format!("{VARIABLE} is not valid UTF-8; percent-encode the URL")))
             }
@@ -71,7 +72,7 @@ impl Backend {
                      URL, or put password-file=PATH into that variable instead"
                 ),
             )),
-            _ => default::url().map(|url| of(url, Origin::Default)),
+            _ => default::url().map(|url| new_backend(url, Origin::Default)),
         }
     }
 
@@ -95,7 +96,8 @@ impl Backend {
             Connection::from(Locks::from(locks.with_options(options)))
         });
         connected.map_err(|error| {
-            let Failure { code, message } = Failure::from(advise_install(error, &source(|name| env::var(name).ok())));
+            let Failure { code, message } =
+                Failure::from(advise_install(error, &install_source(|name| env::var(name).ok())));
             Failure { code, message: format!("the URL {}: {}", self.origin(), secret::scrub(&self.url, &message)) }
         })
     }
@@ -103,7 +105,7 @@ impl Backend {
     /// Returns a warning if other users can read a secret, or if no other job shares the default directory.
     pub(crate) fn warning(&self) -> Option<String> {
         match self.origin {
-            Origin::Argument if secret::is_in(&self.url) => Some(format!(
+            Origin::Argument if secret::contains_secret(&self.url) => Some(format!(
                 "the URL has a password, and other users can read command lines; put the URL into {VARIABLE} instead"
             )),
             Origin::Default if default::is_isolated(&self.url) => Some(format!(
@@ -117,7 +119,7 @@ impl Backend {
     /// Decides whether the job inherits the variable: only if it names this backend and has no secret.
     pub(crate) fn inheritance(&self) -> Inheritance {
         match self.origin {
-            Origin::Environment if secret::is_in(&self.url) => Inheritance::Withheld,
+            Origin::Environment if secret::contains_secret(&self.url) => Inheritance::Withheld,
             Origin::Environment => Inheritance::Kept,
             Origin::Argument | Origin::Default => Inheritance::Removed,
         }
@@ -149,12 +151,12 @@ impl Backend {
 
 /// Returns the command that installs `pilotman` with its default features.
 pub(crate) fn install_command() -> String {
-    format!("cargo install {}", source(|name| env::var(name).ok()))
+    format!("cargo install {}", install_source(|name| env::var(name).ok()))
 }
 
 /// Returns the source for `cargo install`. Under `cargo run` this is the checkout, which may be newer than the
 /// published package.
-fn source(variable: impl Fn(&str) -> Option<String>) -> String {
+fn install_source(variable: impl Fn(&str) -> Option<String>) -> String {
     match (variable("CARGO_PKG_NAME"), variable("CARGO_MANIFEST_DIR")) {
         (Some(name), Some(path)) if name == env!("CARGO_PKG_NAME") => format!("--path {path}"),
         _ => env!("CARGO_PKG_NAME").into(),
@@ -179,8 +181,12 @@ mod tests {
         let error = pilotman::Locks::open("oracle://app:s3cret@h/SHOP").unwrap_err();
         let message = advise_install(error, "pilotman-cli").to_string();
         assert!(message.ends_with("; `cargo install pilotman-cli --features oracle` adds it"), "{message}");
-        let of_cargo = |name: &str| Some(if name == "CARGO_PKG_NAME" { "pilotman-cli" } else { "/src/cli" }.to_owned());
-        assert_eq!((source(of_cargo), source(|_| None)), ("--path /src/cli".to_owned(), "pilotman-cli".to_owned()));
+        let cargo_env =
+            |name: &str| Some(if name == "CARGO_PKG_NAME" { "pilotman-cli" } else { "/src/cli" }.to_owned());
+        assert_eq!(
+            (install_source(cargo_env), install_source(|_| None)),
+            ("--path /src/cli".to_owned(), "pilotman-cli".to_owned())
+        );
         assert_eq!(advise_install(Error::misconfigured("else"), "pilotman-cli").to_string(), "else");
     }
 }

@@ -24,16 +24,16 @@ pub(crate) fn backends(args: &Backends) -> Result<Ending, Failure> {
 fn as_text(all: &[BackendInfo]) -> String {
     let mut table = with_header(&["BACKEND", "URL", "LOCKS", "TOKENS", "LEASE", "WAITING", "DEAD HOLDER FREED"]);
     for info in all {
-        if let Some(can) = &info.capabilities {
-            let lease = can.lease.and_then(|bounds| bounds.default);
+        if let Some(caps) = &info.capabilities {
+            let lease = caps.lease.and_then(|bounds| bounds.default);
             table.add_row([
                 info.kind.into(),
                 info.example_url.into(),
-                primitives(can).join(" "),
-                fencing(can).into(),
+                primitives(caps).join(" "),
+                fencing(caps).into(),
                 lease.map_or("-".into(), shown),
-                waiting(can).into(),
-                freed(can),
+                waiting(caps).into(),
+                dead_holder_recovery(caps),
             ]);
         } else {
             let missing = format!("not in this build; cargo feature '{}'", info.feature);
@@ -42,22 +42,22 @@ fn as_text(all: &[BackendInfo]) -> String {
     }
     let mut page = text(&table);
     for info in all {
-        if let Some(unverified) = info.capabilities.as_ref().and_then(|can| can.unverified) {
+        if let Some(unverified) = info.capabilities.as_ref().and_then(|caps| caps.unverified) {
             page += &format!("{}: not verified: {unverified}\n", info.kind);
         }
     }
     page
 }
 
-fn primitives(can: &Capabilities) -> Vec<&'static str> {
-    [("mutex", can.mutex), ("rw", can.rw_lock), ("upgradeable", can.upgradeable), ("semaphore", can.semaphore)]
+fn primitives(caps: &Capabilities) -> Vec<&'static str> {
+    [("mutex", caps.mutex), ("rw", caps.rw_lock), ("upgradeable", caps.upgradeable), ("semaphore", caps.semaphore)]
         .into_iter()
-        .filter_map(|(name, there)| there.then_some(name))
+        .filter_map(|(name, is_supported)| is_supported.then_some(name))
         .collect()
 }
 
-fn fencing(can: &Capabilities) -> &'static str {
-    match can.fencing {
+fn fencing(caps: &Capabilities) -> &'static str {
+    match caps.fencing {
         Fencing::None => "never",
         Fencing::OnRequest => "on request",
         Fencing::Free => "always",
@@ -65,8 +65,8 @@ fn fencing(can: &Capabilities) -> &'static str {
     }
 }
 
-fn waiting(can: &Capabilities) -> &'static str {
-    match can.waiting {
+fn waiting(caps: &Capabilities) -> &'static str {
+    match caps.waiting {
         Waiting::Queue => "queue",
         Waiting::Watch => "woken",
         Waiting::Poll => "polling",
@@ -74,8 +74,8 @@ fn waiting(can: &Capabilities) -> &'static str {
     }
 }
 
-fn freed(can: &Capabilities) -> String {
-    match (can.lease.and_then(|bounds| bounds.default), can.frees_dead_holder_within) {
+fn dead_holder_recovery(caps: &Capabilities) -> String {
+    match (caps.lease.and_then(|bounds| bounds.default), caps.frees_dead_holder_within) {
         (Some(_), _) => "with its lease".into(),
         (None, within) if within.is_zero() => "at once".into(),
         (None, within) => format!("within {}", shown(within)),
@@ -104,18 +104,18 @@ fn urls(format: &UrlFormat) -> Value {
     })
 }
 
-fn capabilities(can: &Capabilities) -> Value {
-    let claims = can.claims().into_iter().map(|(name, there)| (name.to_owned(), json!(there)));
+fn capabilities(caps: &Capabilities) -> Value {
+    let claims = caps.claims().into_iter().map(|(name, is_supported)| (name.to_owned(), json!(is_supported)));
     let mut all = Value::Object(claims.collect());
-    all["fencing"] = json!(fencing(can));
-    all["fencing_scope"] = json!(can.fencing_scope);
-    all["waiting"] = json!(waiting(can));
-    all["lease_ms"] = json!(can.lease.map(|bounds| json!({
+    all["fencing"] = json!(fencing(caps));
+    all["fencing_scope"] = json!(caps.fencing_scope);
+    all["waiting"] = json!(waiting(caps));
+    all["lease_ms"] = json!(caps.lease.map(|bounds| json!({
         "min": millis(bounds.min),
         "max": millis(bounds.max),
         "default": bounds.default.map(millis),
     })));
-    all["frees_dead_holder_within_ms"] = json!(millis(can.frees_dead_holder_within));
-    all["unverified"] = json!(can.unverified);
+    all["frees_dead_holder_within_ms"] = json!(millis(caps.frees_dead_holder_within));
+    all["unverified"] = json!(caps.unverified);
     all
 }

@@ -13,7 +13,7 @@ use crate::args::Kind;
 /// How long to wait for background releases, such as that of a cancelled wait.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The shortest such wait. Servers on a local network answer sooner.
+/// The lower bound for the close timeout. Servers on a local network respond within this time.
 const MIN_CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Locks that close when dropped, so that background releases finish on every exit path.
@@ -32,14 +32,14 @@ impl Connection {
         self
     }
 
-    /// Records how long the release took. At most a minority of nodes has not answered yet.
+    /// Scales the close timeout to the duration of a successful release. Only a minority of nodes can still be pending.
     pub(crate) fn released_within(&self, time: Duration) {
-        self.close_timeout.set(after_release(time));
+        self.close_timeout.set(close_timeout_after(time));
     }
 }
 
 /// Returns how long to wait for the slower nodes of a quorum. A hung node must not delay the exit.
-fn after_release(time: Duration) -> Duration {
+fn close_timeout_after(time: Duration) -> Duration {
     (2 * time).clamp(MIN_CLOSE_TIMEOUT, CLOSE_TIMEOUT)
 }
 
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn hung_node_is_not_waited_for_after_release() {
         for (took, limit) in [(1, 10), (9, 18), (40, 80), (240, 100)] {
-            assert_eq!(after_release(Duration::from_millis(took)), Duration::from_millis(limit));
+            assert_eq!(close_timeout_after(Duration::from_millis(took)), Duration::from_millis(limit));
         }
     }
 

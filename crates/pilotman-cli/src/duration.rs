@@ -1,4 +1,4 @@
-//! Formats durations for people: `2 min 5 s`.
+//! Formats durations in human-readable form: `2 min 5 s`.
 
 use std::time::Duration;
 

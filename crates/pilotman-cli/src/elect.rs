@@ -6,7 +6,7 @@ use crate::args::Elect;
 use crate::backend::Backend;
 use crate::events::{printable, say};
 use crate::exit::{Ending, Failure};
-use crate::output::print_on;
+use crate::output::try_print;
 
 /// Runs the command, or observes the leader.
 pub(crate) fn elect(args: Elect, backend: Option<String>) -> Ending {
@@ -19,7 +19,7 @@ pub(crate) fn elect(args: Elect, backend: Option<String>) -> Ending {
     crate::report(Failure::new(crate::exit::Code::Misconfigured, "commands can't run under a lock on this system yet"))
 }
 
-/// Prints each change of the leader, until the reader leaves or a signal comes.
+/// Prints each leader change, until standard output is closed or a signal arrives.
 fn observe(args: &Elect, backend: Option<String>) -> Result<Ending, Failure> {
     let locks = Backend::choose_and_warn(backend)?.connect()?;
     let mut observer = locks.election(&args.name).observe();
@@ -41,7 +41,7 @@ fn observe(args: &Elect, backend: Option<String>) -> Result<Ending, Failure> {
                 None => "nobody leads".to_owned(),
             }
         };
-        if !print_on(&(line + "\n"))? {
+        if !try_print(&(line + "\n"))? {
             return Ok(Ending::Success);
         }
     }

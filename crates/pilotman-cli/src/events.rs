@@ -1,4 +1,4 @@
-//! The events of a wait and a hold, for messages, JSON and the status descriptor.
+//! Events reported while waiting for or holding a lock, and helpers that format them as text or JSON.
 
 use std::fmt::Write as _;
 use std::io::Write;
@@ -41,7 +41,7 @@ pub(crate) enum Event<'a> {
     Unreleased { held: Duration, reason: &'a str },
     /// The lock was not acquired in time.
     NotAcquired { waited: Duration, inspection: Option<&'a Inspection> },
-    /// The job ran a short time ago.
+    /// The job was skipped because it ran recently.
     Skipped(&'a LastRun),
     /// The lock is free.
     Free { waited: Duration },
@@ -77,7 +77,7 @@ impl Event<'_> {
             Self::Free { waited } => ("free", json!({ "waited_ms": millis(*waited) })),
             Self::Failed(failure) => ("error", json!({ "code": failure.code as u8, "message": failure.message })),
             Self::Exit(ending) => {
-                let source = if ending.is_childs() { "child" } else { "pilotman" };
+                let source = if ending.is_from_child() { "child" } else { "pilotman" };
                 let mut exit = json!({ "source": source, "code": ending.status() });
                 if let Ending::ChildSignal(signal) | Ending::Signal(signal) = ending {
                     exit["signal"] = json!(signal);
@@ -122,23 +122,23 @@ pub(crate) fn age(holder: &Holder) -> Option<Duration> {
 
 /// Describes the holders: `held by pid 12 for 3 min, pid 13`.
 pub(crate) fn held_by(inspection: Option<&Inspection>) -> String {
-    held_by_these(inspection.map_or(&[], |inspection| &inspection.holders))
+    describe_holders(inspection.map_or(&[], |inspection| &inspection.holders))
 }
 
-pub(crate) fn held_by_these(holders: &[Holder]) -> String {
-    const SHOWN: usize = 3;
+pub(crate) fn describe_holders(holders: &[Holder]) -> String {
+    const MAX_SHOWN: usize = 3;
     if holders.is_empty() {
         return "held by others".into();
     }
     let mut text = String::from("held by ");
-    for (index, holder) in holders.iter().take(SHOWN).enumerate() {
+    for (index, holder) in holders.iter().take(MAX_SHOWN).enumerate() {
         let separator = if index == 0 { "" } else { ", " };
         let _ = write!(text, "{separator}{}", printable(&owner(holder)));
         if let Some(age) = age(holder) {
             let _ = write!(text, " for {}", shown(age));
         }
     }
-    if let more @ 1.. = holders.len().saturating_sub(SHOWN) {
+    if let more @ 1.. = holders.len().saturating_sub(MAX_SHOWN) {
         let _ = write!(text, " and {more} more");
     }
     text
@@ -146,13 +146,13 @@ pub(crate) fn held_by_these(holders: &[Holder]) -> String {
 
 /// Escapes untrusted text for a terminal, and shortens it to fit a line.
 pub(crate) fn printable(text: &str) -> String {
-    const LONGEST: usize = 160;
+    const MAX_CHARS: usize = 160;
     let mut shown: String = text
         .chars()
-        .take(LONGEST)
+        .take(MAX_CHARS)
         .flat_map(|c| if c.is_control() || is_invisible(c) { c.escape_default().collect() } else { vec![c] })
         .collect();
-    if text.chars().nth(LONGEST).is_some() {
+    if text.chars().nth(MAX_CHARS).is_some() {
         shown.push('…');
     }
     shown

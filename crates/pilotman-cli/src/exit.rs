@@ -34,7 +34,7 @@ statuses! {
     NotFound = 127: "COMMAND was not found",
 }
 
-/// The note below the exit statuses.
+/// The note printed below the exit status table.
 pub(crate) const NOTE: &str = "COMMAND may use the same numbers; use --status-fd to tell them apart.";
 
 /// Returns the exit statuses for `--help`. A test compares the manual pages and the README with it.
@@ -119,7 +119,7 @@ impl Ending {
         }
     }
 
-    pub(crate) const fn is_childs(self) -> bool {
+    pub(crate) const fn is_from_child(self) -> bool {
         matches!(self, Self::Child(_) | Self::ChildSignal(_))
     }
 }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use pilotman::Primitive;
 use pilotman::backend::Holder;
 
-/// The command that a backend shows for a guardian without a holder record.
+/// The command name that a backend reports for a guardian that wrote no holder record.
 #[cfg(target_os = "linux")]
 const GUARDIAN: &str = "(pilotman-guard)";
 
@@ -13,28 +13,29 @@ const GUARDIAN: &str = "(pilotman-guard)";
 /// know that pid.
 pub(crate) fn owner(holder: &Holder) -> Cow<'_, str> {
     #[cfg(target_os = "linux")]
-    if let Some(owner) = guarded(&holder.owner) {
+    if let Some(owner) = replace_guardian(&holder.owner) {
         return owner.into();
     }
     holder.owner.as_str().into()
 }
 
-/// Returns whether these holders exclude `primitive`. Some backends list the holders of all locks with one name.
+/// Returns whether these holders conflict with `primitive`. Some backends list the holders of every primitive that
+/// shares the name.
 pub(crate) fn is_excluded(primitive: Primitive, holders: &[Holder]) -> bool {
     let count = |kinds: &[&str]| holders.iter().filter(|holder| is_one_of(holder, kinds)).count();
     match primitive {
         Primitive::Read | Primitive::UpgradeableRead => count(&["write"]) > 0,
         Primitive::Permit(permits) => count(&["permit"]) >= permits.get() as usize,
-        other => count(locks_of(other)) > 0,
+        other => count(holder_kinds(other)) > 0,
     }
 }
 
 /// Returns the holders of the lock that `primitive` belongs to.
-pub(crate) fn of_lock(primitive: Primitive, holders: Vec<Holder>) -> Vec<Holder> {
-    holders.into_iter().filter(|holder| is_one_of(holder, locks_of(primitive))).collect()
+pub(crate) fn holders_of_lock(primitive: Primitive, holders: Vec<Holder>) -> Vec<Holder> {
+    holders.into_iter().filter(|holder| is_one_of(holder, holder_kinds(primitive))).collect()
 }
 
-fn locks_of(primitive: Primitive) -> &'static [&'static str] {
+fn holder_kinds(primitive: Primitive) -> &'static [&'static str] {
     match primitive {
         Primitive::Mutex => &["mutex"],
         Primitive::Permit(_) => &["permit"],
@@ -51,9 +52,10 @@ fn is_one_of(holder: &Holder, kinds: &[&str]) -> bool {
     }
 }
 
-/// Replaces the guardian in `pid 4711 on web-1 (backup.sh)`.
+/// Rewrites an owner such as `pid 4711 on web-1 (backup.sh)` to name the wrapper. Returns `None` unless the pid is a
+/// local guardian.
 #[cfg(target_os = "linux")]
-fn guarded(owner: &str) -> Option<String> {
+fn replace_guardian(owner: &str) -> Option<String> {
     let after = owner.strip_prefix("pid ")?;
     let end = after.find(|c: char| !c.is_ascii_digit()).unwrap_or(after.len());
     let (pid, rest) = after.split_at(end);
@@ -64,9 +66,10 @@ fn guarded(owner: &str) -> Option<String> {
         host.strip_prefix(here).filter(|rest| rest.is_empty() || rest.starts_with(' '))?;
     }
     let pid = pid.parse().ok()?;
-    let wrapper = crate::run::wrapper::of_guardian(pid)?;
+    let wrapper = crate::run::wrapper::wrapper_of_guardian(pid)?;
     let rest = match job_of(pid) {
-        // Readers of files write no record, so the backend knows neither their program nor their labels.
+        // With the file backend, readers write no holder record, so the backend knows neither their program nor their
+        // labels.
         Some((program, labels)) if is_file && !labels.is_empty() => {
             rest.replacen(GUARDIAN, &format!("({program}) {labels}"), 1)
         }
@@ -123,7 +126,7 @@ mod tests {
         ] {
             assert_eq!(is_excluded(primitive, &holders(kinds)), expected, "{primitive:?} {kinds:?}");
         }
-        assert_eq!(of_lock(Primitive::Write, holders(&["mutex", "read", "permit"])), holders(&["read"]));
+        assert_eq!(holders_of_lock(Primitive::Write, holders(&["mutex", "read", "permit"])), holders(&["read"]));
         assert!(is_excluded(Primitive::Mutex, &[Holder::default()]), "of an unknown kind");
     }
 

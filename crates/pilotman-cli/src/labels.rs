@@ -1,4 +1,4 @@
-//! The labels that others see beside a holder.
+//! The `--label` and `--show-command` options, which attach labels to a lock holder.
 
 use std::ffi::OsString;
 
@@ -20,20 +20,20 @@ impl LabelOptions {
     /// Returns the labels of a job. Shortens the command line if it doesn't fit.
     pub(crate) fn labels(&self, command: &[OsString]) -> Result<Labels, Error> {
         /// The length of the label without its value.
-        const AROUND: usize = " command=\"\"".len();
-        const CUT: &str = "...";
+        const OVERHEAD: usize = " command=\"\"".len();
+        const ELLIPSIS: &str = "...";
         let pairs = || self.labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));
         let labels = Labels::of(pairs())?;
-        let room = Labels::MAX_LENGTH.saturating_sub(labels.as_str().len() + AROUND);
-        if !self.show_command || room <= CUT.len() {
+        let room = Labels::MAX_LENGTH.saturating_sub(labels.as_str().len() + OVERHEAD);
+        if !self.show_command || room <= ELLIPSIS.len() {
             return Ok(labels);
         }
         let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
         let plain = |c: char| if matches!(c, ' '..='~') { c } else { '?' };
         let mut line: String = words.join(" ").chars().map(plain).collect();
         if line.len() > room {
-            line.truncate(room - CUT.len());
-            line.push_str(CUT);
+            line.truncate(room - ELLIPSIS.len());
+            line.push_str(ELLIPSIS);
         }
         Labels::of(pairs().chain([("command", line.as_str())]))
     }

@@ -17,7 +17,7 @@ pub(crate) fn list(args: &List, backend: Option<String>) -> Result<Ending, Failu
     if args.json {
         print_json(&all.iter().map(table::json).collect())?;
     } else if !all.is_empty() {
-        print(&table::of_locks(&all))?;
+        print(&table::render_locks(&all))?;
     }
     Ok(Ending::Success)
 }

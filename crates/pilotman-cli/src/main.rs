@@ -1,4 +1,4 @@
-//! The command `pilotman`. See the README for its manual.
+//! The `pilotman` command. See the README for its manual.
 
 #![cfg_attr(not(unix), allow(dead_code, reason = "most code serves run and wait, which need Unix"))]
 

@@ -1,4 +1,4 @@
-//! Standard output.
+//! Writes to standard output, tolerating a closed pipe.
 
 use std::io::{ErrorKind, Write, stdout};
 
@@ -6,11 +6,11 @@ use crate::exit::Failure;
 
 /// Prints `text`. A closed pipe (`pilotman list | head`) is not an error.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
-    print_on(text).map(drop)
+    try_print(text).map(drop)
 }
 
 /// Prints `text`. Returns `false` if the reader is gone.
-pub(crate) fn print_on(text: &str) -> Result<bool, Failure> {
+pub(crate) fn try_print(text: &str) -> Result<bool, Failure> {
     let mut out = stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),

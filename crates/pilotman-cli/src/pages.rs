@@ -1,4 +1,4 @@
-//! Generates completions and manual pages from the definition of the command line.
+//! Generates shell completions and manual pages from the clap definitions.
 
 use clap::CommandFactory;
 use clap_complete::Shell;
@@ -7,7 +7,7 @@ use crate::args::{Cli, Completions, Man};
 use crate::exit::{Ending, Failure, NOTE, STATUSES};
 use crate::output::print;
 
-/// When the texts of the manual were last revised.
+/// The revision date of the manual pages.
 const REVISED: &str = "2026-12-25";
 
 const EXAMPLES: &str = "\
@@ -110,7 +110,7 @@ fn section(title: &str, text: &str) -> String {
         if !line.starts_with(' ') {
             page += ".TP\n";
         }
-        // Prevent typographic characters, so that users can copy the examples.
+        // Stop roff from substituting typographic characters, so that users can copy the examples.
         let line = line.trim_start().replace('\\', "\\e").replace('-', "\\-").replace('\'', "\\(aq");
         page += &(line.replace('~', "\\(ti") + "\n");
     }

@@ -4,9 +4,9 @@ use std::io::{IsTerminal, Write, stderr, stdin};
 
 use crate::args::Release;
 use crate::backend::Backend;
-use crate::events::{held_by_these, printable, say};
+use crate::events::{describe_holders, printable, say};
 use crate::exit::{Code, Ending, Failure};
-use crate::holder::{of_lock, owner};
+use crate::holder::{holders_of_lock, owner};
 use crate::output::print;
 
 pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending, Failure> {
@@ -25,17 +25,20 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
         ));
     }
     let name = printable(&args.name);
-    // Some backends report the holders of all locks of a name.
+    // Some backends report the holders of every primitive that shares the name.
     let mut reported = locks.inspect(&args.name, primitive)?.holders;
     loop {
-        let shown = of_lock(primitive, reported.clone());
+        let shown = holders_of_lock(primitive, reported.clone());
         if shown.is_empty() {
             print(&format!("nobody holds '{name}'\n"))?;
             return Ok(Ending::Success);
         }
         if !args.yes {
-            say(&format!("'{name}' is {}; a holder may keep running after its lock is broken", held_by_these(&shown)));
-            if !agreed()? {
+            say(&format!(
+                "'{name}' is {}; a holder may keep running after its lock is broken",
+                describe_holders(&shown)
+            ));
+            if !confirm()? {
                 say("nothing was done");
                 return Ok(Code::NotAcquired.into());
             }
@@ -44,9 +47,9 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
         let names: Vec<_> = shown.iter().map(|holder| owner(holder).into_owned()).collect();
         let broken = locks.force_release_of(&args.name, primitive, &reported)?;
         reported = if broken.is_empty() { locks.inspect(&args.name, primitive)?.holders } else { Vec::new() };
-        if of_lock(primitive, reported.clone()).is_empty() {
-            let of_broken = shown.iter().zip(&names).filter(|(holder, _)| holder.is_among(&broken));
-            print(&summary(&name, of_broken.map(|(_, owner)| &**owner)))?;
+        if holders_of_lock(primitive, reported.clone()).is_empty() {
+            let broken_holders = shown.iter().zip(&names).filter(|(holder, _)| holder.is_among(&broken));
+            print(&summary(&name, broken_holders.map(|(_, owner)| &**owner)))?;
             return Ok(Ending::Success);
         }
         // The user didn't agree to break the hold of a new holder.
@@ -62,7 +65,7 @@ fn summary<'a>(name: &str, owners: impl Iterator<Item = &'a str>) -> String {
     if lines.is_empty() { format!("'{name}' was already free\n") } else { lines }
 }
 
-fn agreed() -> Result<bool, Failure> {
+fn confirm() -> Result<bool, Failure> {
     if !stdin().is_terminal() {
         return Err(Failure::usage("standard input is not a terminal; give --yes to break the lock without asking"));
     }

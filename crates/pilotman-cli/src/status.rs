@@ -17,7 +17,7 @@ pub(crate) fn status(args: &Status, backend: Option<String>) -> Result<Ending, F
     if args.json {
         print_json(&table::json(&inspection))?;
     } else {
-        print(&table::of_locks(std::slice::from_ref(&inspection)))?;
+        print(&table::render_locks(std::slice::from_ref(&inspection)))?;
         print(&format!("physical name: {}\n", inspection.physical))?;
     }
     Ok(Ending::Success)

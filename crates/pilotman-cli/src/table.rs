@@ -1,4 +1,4 @@
-//! Tables of locks and holders, for people and as JSON.
+//! Formats locks and their holders as text tables or JSON.
 
 use comfy_table::{Table, presets};
 use pilotman::backend::Inspection;
@@ -21,7 +21,7 @@ pub(crate) fn text(table: &Table) -> String {
 }
 
 /// Renders one line for each holder or free lock.
-pub(crate) fn of_locks(inspections: &[Inspection]) -> String {
+pub(crate) fn render_locks(inspections: &[Inspection]) -> String {
     let mut table = with_header(&["NAME", "HELD BY", "AS", "SINCE", "REMAINING", "TOKEN", "WAITING"]);
     for inspection in inspections {
         let name = printable(name(inspection));

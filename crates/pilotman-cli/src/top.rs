@@ -13,7 +13,7 @@ use crate::args::{Kind, Top};
 use crate::backend::Backend;
 use crate::events::millis;
 use crate::exit::{Code, Ending, Failure};
-use crate::output::{print, print_on};
+use crate::output::{print, try_print};
 use crate::table;
 
 mod picture;
@@ -63,7 +63,7 @@ pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure
             let shown = picture.rows(Order::Waiting, args.all || query.is_named());
             let inspections: Vec<_> = shown.into_iter().map(|lock| lock.inspection.clone()).collect();
             if !inspections.is_empty() {
-                print(&table::of_locks(&inspections))?;
+                print(&table::render_locks(&inspections))?;
             }
             Ok(Ending::Success)
         }
@@ -127,7 +127,7 @@ fn report(args: &Top, locks: &Locks, query: &Query) -> Result<Ending, Failure> {
             Ok(inspections) => {
                 picture.add(inspections, Instant::now());
                 let rows = picture.rows(Order::Waiting, args.all || query.is_named());
-                line["locks"] = rows.into_iter().map(|lock| of_lock(lock, &picture)).collect();
+                line["locks"] = rows.into_iter().map(|lock| lock_json(lock, &picture)).collect();
             }
             Err(error) if args.once || (picture.last().is_none() && is_final(&error)) => return Err(error.into()),
             Err(error) => {
@@ -135,14 +135,14 @@ fn report(args: &Top, locks: &Locks, query: &Query) -> Result<Ending, Failure> {
                 line["silent_ms"] = picture.last().map(|last| millis(last.elapsed())).into();
             }
         }
-        if !print_on(&format!("{line}\n"))? || args.once {
+        if !try_print(&format!("{line}\n"))? || args.once {
             return Ok(Ending::Success);
         }
         thread::sleep(args.interval);
     }
 }
 
-fn of_lock(lock: &picture::Lock, picture: &Picture) -> Value {
+fn lock_json(lock: &picture::Lock, picture: &Picture) -> Value {
     let mut json = table::json(&lock.inspection);
     json["hand_offs_per_s"] = picture.hand_offs_per_second(lock).into();
     json["losses"] = lock.losses.into();

@@ -1,7 +1,7 @@
 //! The default backend: files in a per-user directory that doesn't depend on the environment.
 //!
 //! `HOME` and `XDG_STATE_HOME` differ between cron, systemd and a shell. Jobs that use different directories don't
-//! exclude each other. So only the passwd database determines the directory.
+//! exclude each other, so the home directory is always read from the passwd database.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -16,7 +16,8 @@ use crate::exit::Failure;
 #[cfg(unix)]
 const IN_HOME: &str = ".local/state/pilotman/locks";
 
-/// Returns the URL of the default backend. Jobs don't inherit it, because an earlier release would refuse its option.
+/// Returns the URL of the default backend. The URL is not passed to jobs, because older pilotman versions reject the
+/// `fallback` option.
 #[cfg(unix)]
 pub(crate) fn url() -> Result<String, Failure> {
     use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -27,9 +28,10 @@ pub(crate) fn url() -> Result<String, Failure> {
     let user = User::from_uid(uid).map_err(|error| Failure::system("can't look up the user", error))?;
     let home = user.map(|user| user.dir);
     let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-    let (directory, other) = directories(home.as_deref(), uid.as_raw(), outer_id(uid.as_raw(), &map));
-    if let Some(other) = other.as_deref().filter(|_| home.as_deref().is_some_and(is_temporary)) {
-        // Other jobs may not see this home. If creating the directory fails, they can't use it either.
+    let (directory, other) = directories(home.as_deref(), uid.as_raw(), parent_namespace_uid(uid.as_raw(), &map));
+    if let Some(other) = other.as_deref().filter(|_| home.as_deref().is_some_and(is_tmpfs)) {
+        // Other jobs may not see this home, so create the fallback. Ignore a failure: those jobs couldn't use the
+        // fallback either.
         if std::fs::DirBuilder::new().mode(0o700).create(other).is_ok() {
             // The umask may have removed bits from the mode.
             let _ = std::fs::set_permissions(other, std::fs::Permissions::from_mode(0o700));
@@ -48,8 +50,9 @@ pub(crate) fn url() -> Result<String, Failure> {
 
 /// Returns the lock directory and its fallback.
 ///
-/// The lock directory is in the user's home, or in `/var/tmp` if the home is missing or hidden. Processes with another
-/// view of the system use the fallback, so both are locked once it exists. An unwritable home causes an error later.
+/// The lock directory is in the user's home, or in `/var/tmp` if the home is missing or hidden. Processes that can't
+/// see the home use the fallback. Once the fallback exists, locks are taken in both directories. An unwritable home
+/// causes an error later.
 #[cfg(unix)]
 fn directories(home: Option<&Path>, uid: u32, outer_uid: u32) -> (PathBuf, Option<PathBuf>) {
     use std::os::unix::fs::MetadataExt;
@@ -62,12 +65,12 @@ fn directories(home: Option<&Path>, uid: u32, outer_uid: u32) -> (PathBuf, Optio
     let in_tmp = |uid| PathBuf::from(format!("/var/tmp/pilotman-{uid}"));
     match home.filter(is_own) {
         Some(home) => (home.join(IN_HOME), Some(in_tmp(outer_uid))),
-        // Earlier releases use the id inside the user namespace.
+        // Older versions name the directory after the uid inside the user namespace.
         None => (in_tmp(outer_uid), (uid != outer_uid).then(|| in_tmp(uid))),
     }
 }
 
-/// Returns whether an empty read-only file system covers the home, as with systemd's `ProtectHome=`.
+/// Returns whether an empty read-only file system is mounted over the home, as with systemd's `ProtectHome=`.
 #[cfg(target_os = "linux")]
 fn is_hidden(home: &Path) -> bool {
     use nix::sys::statfs::statfs;
@@ -83,7 +86,8 @@ pub(crate) fn is_isolated(url: &str) -> bool {
         && std::fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_private_tmp(&mounts))
 }
 
-/// Parses `mountinfo`. The fourth field is the root of a mount, and the fifth is its mount point.
+/// Returns whether `mountinfo` shows a systemd-private `/var/tmp`. The fourth field is the root of a mount, and the
+/// fifth is its mount point.
 #[cfg(target_os = "linux")]
 fn is_private_tmp(mounts: &str) -> bool {
     let at_tmp = |line: &&str| line.split(' ').nth(4) == Some("/var/tmp");
@@ -96,9 +100,9 @@ pub(crate) fn is_isolated(_: &str) -> bool {
     false
 }
 
-/// Returns whether the home is on tmpfs, which may cover the real home.
+/// Returns whether the home is on tmpfs, which may be mounted over the real home.
 #[cfg(target_os = "linux")]
-fn is_temporary(home: &Path) -> bool {
+fn is_tmpfs(home: &Path) -> bool {
     use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
     statfs(home).is_ok_and(|system| system.filesystem_type() == TMPFS_MAGIC)
@@ -110,13 +114,13 @@ fn is_hidden(_: &Path) -> bool {
 }
 
 #[cfg(all(unix, not(target_os = "linux")))]
-fn is_temporary(_: &Path) -> bool {
+fn is_tmpfs(_: &Path) -> bool {
     false
 }
 
-/// Returns the user's id outside this user namespace. Root inside it may be any user.
+/// Maps `uid` to the parent user namespace. Root inside a namespace may map to any user outside.
 #[cfg(unix)]
-fn outer_id(uid: u32, map: &str) -> u32 {
+fn parent_namespace_uid(uid: u32, map: &str) -> u32 {
     let outer = |line: &str| {
         let mut numbers = line.split_whitespace().map_while(|number| number.parse::<u32>().ok());
         let (inner, outer, count) = (numbers.next()?, numbers.next()?, numbers.next()?);
@@ -140,19 +144,19 @@ fn encode_bytes(bytes: &[u8]) -> String {
 
 /// Adds the options that record `program` as the holder, unless the URL sets them. Changes only file URLs.
 pub(crate) fn with_holder(url: String, program: &OsStr) -> String {
-    const LONGEST: usize = 60;
+    const MAX_NAME_CHARS: usize = 60;
     if !url.get(..5).is_some_and(|scheme| scheme.eq_ignore_ascii_case("file:")) || url.contains('#') {
         return url;
     }
     // Omit the arguments: they may contain secrets, and others can read the record.
     let name = Path::new(program).file_name().unwrap_or(program).to_string_lossy();
-    let name: String = name.chars().filter(|c| !c.is_control()).take(LONGEST).collect();
+    let name: String = name.chars().filter(|c| !c.is_control()).take(MAX_NAME_CHARS).collect();
     let (address, query) = url.split_once('?').unwrap_or((&url, ""));
     let mut pairs: Vec<&str> = query.split('&').filter(|pair| !pair.is_empty()).collect();
-    let says = |key| pairs.iter().any(|pair| pair.split('=').next() == Some(key));
+    let has_option = |key| pairs.iter().any(|pair| pair.split('=').next() == Some(key));
     let command = format!("holder-command={}", encode_bytes(name.as_bytes()));
     let new = [("record-holder", "record-holder=true"), ("holder-command", &command)];
-    let new: Vec<&str> = new.into_iter().filter_map(|(key, pair)| (!says(key)).then_some(pair)).collect();
+    let new: Vec<&str> = new.into_iter().filter_map(|(key, pair)| (!has_option(key)).then_some(pair)).collect();
     pairs.extend(new);
     format!("{address}?{}", pairs.join("&"))
 }
@@ -189,13 +193,13 @@ mod tests {
     }
 
     #[test]
-    fn user_is_known_by_id_outside_of_namespace() {
+    fn uid_is_mapped_to_parent_namespace() {
         let map = "         0       1000          1\n         1     100000      65536\n";
         for (inner, outer) in [(0, 1000), (1, 100_000), (65536, 165_535), (65537, 65537)] {
-            assert_eq!(outer_id(inner, map), outer);
+            assert_eq!(parent_namespace_uid(inner, map), outer);
         }
-        assert_eq!(outer_id(7, "         0          0 4294967295\n"), 7);
-        assert_eq!(outer_id(7, ""), 7);
+        assert_eq!(parent_namespace_uid(7, "         0          0 4294967295\n"), 7);
+        assert_eq!(parent_namespace_uid(7, ""), 7);
     }
 
     #[test]

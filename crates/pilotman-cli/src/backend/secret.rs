@@ -1,4 +1,4 @@
-//! Finds secrets in URLs. Invalid URLs count too, because error messages quote them.
+//! Finds and redacts secrets in URLs. Invalid URLs are handled too, because error messages quote them.
 
 /// A query parameter is secret if its name contains one of these words.
 const SECRET_WORDS: [&str; 10] = [
@@ -15,7 +15,7 @@ const SECRET_WORDS: [&str; 10] = [
 ];
 
 /// Returns whether `url` contains a secret.
-pub(crate) fn is_in(url: &str) -> bool {
+pub(crate) fn contains_secret(url: &str) -> bool {
     !secrets(url).is_empty()
 }
 
@@ -40,9 +40,9 @@ pub(crate) fn scrub(url: &str, text: &str) -> String {
 }
 
 fn secrets(url: &str) -> Vec<String> {
-    let mut found: Vec<String> = direct(url).into_iter().map(str::to_owned).collect();
-    // Each node of a quorum has its own percent-encoded URL. Mask all of it if it has a secret.
-    for value in values(url) {
+    let mut found: Vec<String> = top_level_secrets(url).into_iter().map(str::to_owned).collect();
+    // Each quorum node has its own percent-encoded URL. Mask that whole URL if it contains a secret.
+    for value in nested_urls(url) {
         let inner = secrets(&decoded(value));
         if !inner.is_empty() {
             found.push(value.to_owned());
@@ -52,18 +52,18 @@ fn secrets(url: &str) -> Vec<String> {
     found
 }
 
-/// Returns the query values that are addresses.
-fn values(url: &str) -> impl Iterator<Item = &str> {
+/// Returns the query values that are themselves URLs or node addresses.
+fn nested_urls(url: &str) -> impl Iterator<Item = &str> {
     let query = url.split_once('?').map_or("", |(_, query)| query);
     query.split(['&', '#']).filter_map(|pair| {
         let (key, value) = pair.split_once('=')?;
-        // Any other value is an address only if it looks like one: a password may have an @ and a colon.
+        // Except for `node`, require a scheme: a password that contains '@' and ':' would look like an address too.
         (decoded(key.trim()).eq_ignore_ascii_case("node") || decoded(value).contains("://")).then_some(value)
     })
 }
 
 /// Returns the secrets in `url`, ignoring nested URLs.
-fn direct(url: &str) -> Vec<&str> {
+fn top_level_secrets(url: &str) -> Vec<&str> {
     let after_scheme = url.split_once("://").map_or(url, |(_, rest)| rest);
     let mut found = Vec::new();
     // In an invalid URL, a password may contain unencoded '/', '?' and '#'. So use the last '@'.
@@ -78,25 +78,25 @@ fn direct(url: &str) -> Vec<&str> {
             part.split_once(':').map(|(_, password)| password).filter(|password| !password.is_empty())
         }));
     }
-    // A connection string: host:port,password=…,ssl=True. Its password may contain any of these characters.
+    // A connection string: host:port,password=…,ssl=True. Its password may contain URL delimiters.
     let plain =
         |item: &str| item.split('=').next().is_some_and(|key| key.trim().bytes().all(|b| b.is_ascii_alphanumeric()));
-    found.extend(url.split(',').filter(|item| plain(item)).filter_map(secret_of));
+    found.extend(url.split(',').filter(|item| plain(item)).filter_map(secret_value));
     if let Some((_, query)) = after_scheme.split_once('?') {
-        found.extend(query.split(['&', '#', ';']).filter_map(secret_of));
+        found.extend(query.split(['&', '#', ';']).filter_map(secret_value));
     }
     found
 }
 
 /// Returns the value of `option=value` if it is secret.
-fn secret_of(pair: &str) -> Option<&str> {
+fn secret_value(pair: &str) -> Option<&str> {
     let (key, value) = pair.split_once('=')?;
     let key = decoded(key.trim()).to_lowercase().replace(['-', '_', '.'], "");
     let is_secret =
         SECRET_WORDS.iter().any(|part| key.contains(part)) || ["key", "pass", "sig", "sas"].contains(&key.as_str());
     // `password-file=…` and `password-env=…` say where the secret is, not what it is.
-    let elsewhere = key.ends_with("file") || key.ends_with("env");
-    (is_secret && !elsewhere && !value.trim().is_empty()).then_some(value)
+    let is_reference = key.ends_with("file") || key.ends_with("env");
+    (is_secret && !is_reference && !value.trim().is_empty()).then_some(value)
 }
 
 /// Percent-decodes the text. Keeps invalid escapes, and text that doesn't decode to UTF-8.
@@ -140,7 +140,7 @@ mod tests {
             "h:1,password=hunter2://a@hunter2?hunter2",
             "redis://h?password=a@hunter2",
         ] {
-            assert!(is_in(url), "{url}");
+            assert!(contains_secret(url), "{url}");
             let shown = scrub(url, &format!("can't parse {url}, really: {url}"));
             assert!(!shown.contains("hunter2") && !shown.contains("74er2"), "{shown}");
         }
@@ -166,7 +166,7 @@ mod tests {
             "memory://",
             "",
         ] {
-            assert!(!is_in(url), "{url}");
+            assert!(!contains_secret(url), "{url}");
             assert_eq!(scrub(url, url), url);
         }
     }

@@ -1,4 +1,4 @@
-//! Reports events to people, as JSON, and to the status descriptor, without ever waiting for a reader.
+//! Writes events to standard error (as text or JSON) and to the status descriptor, without blocking on a slow reader.
 
 use std::fs::File;
 use std::io::{IsTerminal, stderr};
@@ -13,10 +13,10 @@ use crate::args::Verbosity;
 use crate::duration::shown;
 use crate::exit::Ending;
 
-/// How long the exit waits for the last lines.
+/// How long to wait for queued lines at exit.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long the start of the job waits for earlier lines, so that they precede its output.
+/// How long to wait for queued lines before starting the job, so that they precede its output.
 const ORDER_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Sends events to the outputs that the user chose.
@@ -26,7 +26,7 @@ pub(crate) struct Reporter {
     verbosity: Verbosity,
     on_terminal: bool,
     skip_if_held: bool,
-    /// Standard error, opened for the first message.
+    /// Standard error, opened lazily.
     errors: Option<Sink>,
     status: Option<Sink>,
 }
@@ -116,7 +116,7 @@ impl Reporter {
 
     fn print(&mut self, line: String) {
         if self.errors.is_none() {
-            // Use a copy, because a blocked write would keep the standard library's handle locked.
+            // Duplicate the descriptor, because a blocked write would keep the standard library's handle locked.
             let Ok(copy) = stderr().as_fd().try_clone_to_owned() else { return };
             let notice = if self.verbosity.json { dropped_events } else { dropped_messages };
             self.errors = Some(Sink::new(copy.into(), self.name.clone(), notice));

@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How many bytes may wait for a slow reader.
+/// The maximum number of bytes buffered for a slow reader.
 const CAPACITY: usize = 64 * 1024;
 
 /// Formats the line that reports dropped lines.

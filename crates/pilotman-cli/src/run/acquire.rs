@@ -1,5 +1,5 @@
-//! Acquires the lock. The first local attempt runs on this thread. Everything else runs on another one, so that signals
-//! and the time limit work while a server hangs.
+//! Acquires the lock. With a local backend, the first attempt runs on the main thread. All other attempts run on a
+//! worker thread, so that signals and the timeout still work if a server hangs.
 
 use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
 use std::thread;
@@ -24,7 +24,8 @@ use crate::exit::{Code, Ending, Failure};
 /// How long a cancelled wait may take to clean up.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How long to wait for the backend after the limit. It knows the limit, so a later answer means that it hangs.
+/// Extra time for the backend to respond after the wait limit. The backend enforces that limit too, so it is considered
+/// hung after this.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// How long a query for the holders may delay the wait or the exit.
@@ -66,7 +67,7 @@ impl WaitLimit {
 enum Acquired {
     Held(Hold),
     /// Others held the lock until the limit. Contains the holders, if known.
-    Not(Option<Inspection>),
+    TimedOut(Option<Inspection>),
     /// This signal ended the wait. Nothing is held.
     Interrupted(Signal),
 }
@@ -78,7 +79,7 @@ pub(crate) struct Acquire<'a> {
     pub(crate) wait_options: WaitOptions,
     pub(crate) signals: &'a Signals,
     pub(crate) wrapper: &'a Wrapper,
-    /// The longest useful wait, if an outer job holds the lock and waits for this process.
+    /// Caps the wait if an outer job holds the lock, since that job is itself waiting for this process.
     pub(crate) nested_limit: Option<Duration>,
 }
 
@@ -90,7 +91,7 @@ impl Acquire<'_> {
         Ok(match self.acquire(request, start, limit, reporter)? {
             Acquired::Held(hold) => Ok(hold),
             Acquired::Interrupted(signal) => Err(Ending::Signal(signal as i32)),
-            Acquired::Not(inspection) => {
+            Acquired::TimedOut(inspection) => {
                 if self.nested_limit.is_some() {
                     reporter.warn(REFUSAL);
                 }
@@ -118,7 +119,7 @@ impl Acquire<'_> {
                 Err(error) => return Err(error.into()),
             }
             if is_contended && limit == WaitLimit::Zero {
-                return Ok(Acquired::Not(inspects.then(|| request.inspect(self.locks)).flatten()));
+                return Ok(Acquired::TimedOut(inspects.then(|| request.inspect(self.locks)).flatten()));
             }
         }
         let cancel = CancelToken::new();
@@ -140,10 +141,10 @@ impl Acquire<'_> {
             WaitLimit::Zero | WaitLimit::Endless => None,
         };
         let mut progress = Progress { seen: is_contended.then_some(None), outage: None };
-        self.follow(request, &reports, &cancel, until, &mut progress, reporter)
+        self.await_result(request, &reports, &cancel, until, &mut progress, reporter)
     }
 
-    fn follow(
+    fn await_result(
         self,
         request: &LockRequest,
         reports: &mpsc::Receiver<Report>,
@@ -173,9 +174,9 @@ impl Acquire<'_> {
                     // The holder may have changed.
                     let limit = last.map_or(INSPECT_TIMEOUT, Moment::remaining);
                     let now = reporter.asks_for_holders().then(|| inspect(request, self.locks, limit)).flatten();
-                    return Ok(Acquired::Not(now.or_else(|| progress.seen.take().flatten())));
+                    return Ok(Acquired::TimedOut(now.or_else(|| progress.seen.take().flatten())));
                 }
-                // The server fell silent. It may have reported a holder before.
+                // The server stopped responding. If it reported a holder earlier, treat this as contention.
                 Ok(Report::End(Err(failure)))
                     if failure.code == Code::Unavailable && until.is_some_and(|until| until.remaining().is_zero()) =>
                 {
@@ -202,7 +203,7 @@ impl Acquire<'_> {
                 _ => continue,
             };
             cancel.cancel();
-            give_up(reports);
+            await_cancellation(reports);
             return Ok(Acquired::Interrupted(signal));
         }
     }
@@ -213,7 +214,7 @@ impl Acquire<'_> {
     }
 }
 
-/// The answers of the backend so far.
+/// The backend's responses so far.
 #[derive(Debug)]
 struct Progress {
     /// Set once the backend reports contention. Contains the holders, if known.
@@ -223,10 +224,10 @@ struct Progress {
 }
 
 impl Progress {
-    /// Ends a wait that reached its limit while the backend was silent.
+    /// Ends a wait that reached its limit while the backend was unresponsive.
     fn without_answer(&mut self, failure: Failure) -> Result<Acquired, Failure> {
         match self.seen.take() {
-            Some(inspection) => Ok(Acquired::Not(inspection)),
+            Some(inspection) => Ok(Acquired::TimedOut(inspection)),
             None => Err(self.outage.take().unwrap_or(failure)),
         }
     }
@@ -241,8 +242,8 @@ pub(super) fn inspect(request: &LockRequest, locks: &Locks, limit: Duration) -> 
     within(limit, move || request.inspect(&locks)).flatten()
 }
 
-/// Waits for a cancelled wait to clean up. Releases a hold that it got in the meantime.
-fn give_up(reports: &mpsc::Receiver<Report>) {
+/// Waits for a cancelled wait to clean up. Releases a hold that was granted in the meantime.
+fn await_cancellation(reports: &mpsc::Receiver<Report>) {
     let until = Instant::now() + CANCEL_TIMEOUT;
     loop {
         match reports.recv_timeout(until.saturating_duration_since(Instant::now())) {

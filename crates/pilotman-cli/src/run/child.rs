@@ -86,7 +86,7 @@ impl Child {
         }
     }
 
-    /// Returns whether the child has ended or stopped. Doesn't reap it, so the id of its group can't be reused yet.
+    /// Returns whether the child has ended or stopped. Doesn't reap it, so its process group id can't be reused yet.
     pub(crate) fn change(&self) -> Result<Option<Change>, Failure> {
         let either = WaitIdOptions::EXITED | WaitIdOptions::STOPPED | WaitIdOptions::NOWAIT;
         let Some(status) = self.wait_id(either).map_err(cant_wait)? else { return Ok(None) };
@@ -134,7 +134,7 @@ fn die_with(parent: u32) {
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
     if parent_id() != parent {
-        // The parent died before the request, so another process may get the lock soon.
+        // The parent died before the death signal was set, so another process may get the lock soon.
         let _ = nix::sys::signal::kill(Pid::this(), Signal::SIGKILL);
     }
 }

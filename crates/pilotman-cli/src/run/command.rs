@@ -11,7 +11,7 @@ use nix::unistd::{AccessFlags, access};
 use crate::events::printable;
 use crate::exit::{Code, Failure};
 
-/// Finds an executable file for `program`, by the rules of the C library.
+/// Resolves `program` to an executable file, searching `PATH` like `execvp`.
 pub(crate) fn resolve(program: &OsStr) -> Result<PathBuf, Failure> {
     // This is the C library's default path.
     let path = env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
@@ -24,9 +24,9 @@ fn find(program: &OsStr, path: &OsStr) -> Result<PathBuf, Failure> {
     }
     if program.as_bytes().contains(&b'/') {
         return match probe(Path::new(program)) {
-            Found::Executable => Ok(program.into()),
-            Found::Not(why) => Err(not_executable(program, &why)),
-            Found::Nothing => Err(not_found(program)),
+            ProbeResult::Executable => Ok(program.into()),
+            ProbeResult::NotExecutable(why) => Err(not_executable(program, &why)),
+            ProbeResult::Missing => Err(not_found(program)),
         };
     }
     let mut why_not = None;
@@ -34,29 +34,29 @@ fn find(program: &OsStr, path: &OsStr) -> Result<PathBuf, Failure> {
         let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { &directory };
         let candidate = directory.join(program);
         match probe(&candidate) {
-            Found::Executable => return Ok(candidate),
-            Found::Not(why) => why_not = Some(why),
-            Found::Nothing => {}
+            ProbeResult::Executable => return Ok(candidate),
+            ProbeResult::NotExecutable(why) => why_not = Some(why),
+            ProbeResult::Missing => {}
         }
     }
     Err(why_not.map_or_else(|| not_found(program), |why| not_executable(program, &why)))
 }
 
-enum Found {
+enum ProbeResult {
     Executable,
-    Not(String),
-    Nothing,
+    NotExecutable(String),
+    Missing,
 }
 
-fn probe(path: &Path) -> Found {
+fn probe(path: &Path) -> ProbeResult {
     match path.metadata() {
-        Ok(meta) if meta.is_dir() => Found::Not("it is a directory".into()),
+        Ok(meta) if meta.is_dir() => ProbeResult::NotExecutable("it is a directory".into()),
         Ok(_) => match access(path, AccessFlags::X_OK) {
-            Ok(()) => Found::Executable,
-            Err(error) => Found::Not(error.desc().into()),
+            Ok(()) => ProbeResult::Executable,
+            Err(error) => ProbeResult::NotExecutable(error.desc().into()),
         },
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Found::Nothing,
-        Err(error) => Found::Not(error.to_string()),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => ProbeResult::Missing,
+        Err(error) => ProbeResult::NotExecutable(error.to_string()),
     }
 }
 

@@ -13,14 +13,14 @@ use super::nested;
 use super::spawn::Variables;
 use crate::backend::{Inheritance, VARIABLE, WITHHELD};
 
-/// These variables name the process that gets a service's sockets or must feed its watchdog. The service manager names
-/// the wrapper, but the job needs them.
+/// systemd variables that hold the pid expected to receive the service's sockets or feed its watchdog. systemd sets
+/// them to the wrapper's pid, so they are rewritten to the job's.
 const PID_VARIABLES: [&str; 2] = ["LISTEN_PID", "WATCHDOG_PID"];
 
-/// A unique id of the same process. The job's id is unknown here, so the variable is removed.
+/// The pidfd id that accompanies `LISTEN_PID`. The job's pidfd id is unknown here, so the variable is removed.
 const PIDFD_VARIABLE: &str = "LISTEN_PIDFDID";
 
-/// Room for a process id and the zero after it.
+/// Space for a pid and its NUL terminator.
 const PID_LENGTH: usize = 12;
 
 /// The values that describe the lock to the job.
@@ -55,10 +55,10 @@ impl LockVariables {
     }
 }
 
-/// The job's variables, in the form that `exec` takes. The new process must fill in its id without allocating.
+/// The job's variables, in the form that `exec` takes. The new process must fill in its pid without allocating.
 #[derive(Debug)]
 pub(super) struct Environment {
-    /// `NAME=value`, with a zero at the end.
+    /// NUL-terminated `NAME=value` strings.
     entries: Vec<Vec<u8>>,
     pointers: Vec<AtomicPtr<c_char>>,
 }
@@ -83,7 +83,7 @@ impl Environment {
         Self { entries, pointers }
     }
 
-    /// Fills in the id of the calling process, and returns the variables. Async-signal-safe.
+    /// Fills in the pid of the calling process, and returns the variables. Async-signal-safe.
     pub(super) fn complete(&mut self) -> Variables {
         let own_id = getpid();
         for entry in self.entries.iter_mut().filter(|entry| entry.ends_with(&[0; PID_LENGTH])) {

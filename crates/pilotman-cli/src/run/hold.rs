@@ -1,4 +1,4 @@
-//! One interface for the hold of one lock or several.
+//! Wraps single-lock, fenced and multi-lock guards in one type.
 
 use std::os::fd::OwnedFd;
 use std::pin::pin;
@@ -16,7 +16,7 @@ use crate::connection::{Connection, is_local, within};
 /// How long a release may take. After that, the hold ends with its lease or connection.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How often the loss thread checks the hold itself. The library may have no thread to notify it.
+/// How often the loss thread polls the hold, in case the library couldn't start the thread that reports losses.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 fn loss_of(held: Result<()>) -> Option<LossReason> {
@@ -74,7 +74,7 @@ impl Hold {
         self.guards().iter().map(|guard| guard.owner_id()).collect::<Vec<_>>().join(",")
     }
 
-    /// Returns the fencing token. Several locks have no common one.
+    /// Returns the fencing token, or `None` if there is none or several locks are held.
     pub(crate) fn token(&self) -> Option<u64> {
         match self.guards() {
             [guard] => guard.token(),

@@ -10,19 +10,19 @@ use pilotman::{Primitive, Result};
 use super::clock::Moment;
 use super::hold::Hold;
 use super::waiting::{is_outage, retries};
-use crate::holder::{is_excluded, of_lock};
+use crate::holder::{holders_of_lock, is_excluded};
 
-/// The pause between checks for a free lock doubles from the first value to the last.
-const FIRST_CHECK: Duration = Duration::from_millis(10);
-const LAST_CHECK: Duration = Duration::from_millis(250);
+/// The interval for polling a held lock starts here and doubles up to [`MAX_POLL_INTERVAL`].
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How many checks in a row may fail.
-const FAILED_CHECKS: u32 = 3;
+const MAX_FAILED_CHECKS: u32 = 3;
 
 /// The locks to acquire, and their options.
 #[derive(Debug, Clone)]
 pub(crate) struct LockRequest {
-    what: What,
+    lock_set: LockSet,
     lease: Option<Duration>,
     token: bool,
     cancel: Option<CancelToken>,
@@ -31,18 +31,18 @@ pub(crate) struct LockRequest {
 }
 
 #[derive(Debug, Clone)]
-enum What {
+enum LockSet {
     One { name: String, primitive: Primitive },
     All(Vec<String>),
 }
 
 impl LockRequest {
     pub(crate) fn one(name: String, primitive: Primitive) -> Self {
-        Self { what: What::One { name, primitive }, lease: None, token: false, cancel: None, only_free: false }
+        Self { lock_set: LockSet::One { name, primitive }, lease: None, token: false, cancel: None, only_free: false }
     }
 
     pub(crate) fn all(names: Vec<String>) -> Self {
-        Self { what: What::All(names), lease: None, token: false, cancel: None, only_free: false }
+        Self { lock_set: LockSet::All(names), lease: None, token: false, cancel: None, only_free: false }
     }
 
     /// Creates a request that waits for a free lock without acquiring it, so it never blocks others.
@@ -58,24 +58,24 @@ impl LockRequest {
         Self { token, ..self }
     }
 
-    /// Returns a copy whose waits `cancel` can end.
+    /// Returns a copy of the request that can be cancelled through `cancel`.
     pub(crate) fn with_cancel(&self, cancel: &CancelToken) -> Self {
         Self { cancel: Some(cancel.clone()), ..self.clone() }
     }
 
     /// Returns the names, for messages.
     pub(crate) fn shown(&self) -> String {
-        match &self.what {
-            What::One { name, .. } => name.clone(),
-            What::All(names) => names.join(","),
+        match &self.lock_set {
+            LockSet::One { name, .. } => name.clone(),
+            LockSet::All(names) => names.join(","),
         }
     }
 
     /// Returns the name and primitive of each lock.
     pub(crate) fn locks(&self) -> Vec<(&str, Primitive)> {
-        match &self.what {
-            What::One { name, primitive } => vec![(name, *primitive)],
-            What::All(names) => names.iter().map(|name| (name.as_str(), Primitive::Mutex)).collect(),
+        match &self.lock_set {
+            LockSet::One { name, primitive } => vec![(name, *primitive)],
+            LockSet::All(names) => names.iter().map(|name| (name.as_str(), Primitive::Mutex)).collect(),
         }
     }
 
@@ -90,7 +90,7 @@ impl LockRequest {
     /// Waits for the lock, up to `limit`.
     pub(crate) fn wait(&self, locks: &Locks, limit: Duration) -> Result<Option<Hold>> {
         let until = Moment::now().checked_add(limit);
-        let (mut pause, mut failed) = (FIRST_CHECK, 0);
+        let (mut pause, mut failed) = (MIN_POLL_INTERVAL, 0);
         loop {
             let outage = match self.is_free(locks) {
                 Ok(None) => return self.get(locks, Some(limit)),
@@ -99,7 +99,7 @@ impl LockRequest {
                     failed = 0;
                     None
                 }
-                Err(error) if is_outage(&error) && (failed < FAILED_CHECKS || retries(locks)) => {
+                Err(error) if is_outage(&error) && (failed < MAX_FAILED_CHECKS || retries(locks)) => {
                     failed += 1;
                     Some(error)
                 }
@@ -110,14 +110,14 @@ impl LockRequest {
                 return outage.map_or(Ok(None), Err);
             }
             thread::sleep(pause.min(left));
-            pause = (pause * 2).min(LAST_CHECK);
+            pause = (pause * 2).min(MAX_POLL_INTERVAL);
         }
     }
 
-    /// Returns whether the lock is free. `None` means that the caller must acquire it: it needs a hold, or it can't
-    /// query the holders.
+    /// Returns whether the lock is free. Returns `None` if the caller must acquire the lock instead, either because it
+    /// needs a hold or because the holders can't be queried.
     fn is_free(&self, locks: &Locks) -> Result<Option<bool>> {
-        let What::One { name, primitive } = &self.what else { return Ok(None) };
+        let LockSet::One { name, primitive } = &self.lock_set else { return Ok(None) };
         if !self.only_free || !locks.capabilities().inspect {
             return Ok(None);
         }
@@ -130,9 +130,9 @@ impl LockRequest {
 
     fn get(&self, locks: &Locks, limit: Option<Duration>) -> Result<Option<Hold>> {
         let cancel = self.cancel.as_ref();
-        let (name, primitive) = match &self.what {
-            What::One { name, primitive } => (name, *primitive),
-            What::All(names) => {
+        let (name, primitive) = match &self.lock_set {
+            LockSet::One { name, primitive } => (name, *primitive),
+            LockSet::All(names) => {
                 return Ok(match limit {
                     Some(limit) => locks.try_acquire_all_for(names, limit, cancel)?,
                     None => locks.try_acquire_all(names)?,
@@ -164,15 +164,15 @@ impl LockRequest {
 
     /// Returns the holders, if known. For several locks, returns those of the first held one.
     pub(crate) fn inspect(&self, locks: &Locks) -> Option<Inspection> {
-        // Only a message needs this. The attempt itself reports an unreachable backend.
+        // Ignore errors: the result is only used in a message, and the attempt itself reports an unreachable backend.
         let inspect = |name: &str, primitive| {
             let mut inspection = locks.inspect(name, primitive).ok()?;
-            inspection.holders = of_lock(primitive, inspection.holders);
+            inspection.holders = holders_of_lock(primitive, inspection.holders);
             Some(inspection)
         };
-        match &self.what {
-            What::One { name, primitive } => inspect(name, *primitive),
-            What::All(names) => names
+        match &self.lock_set {
+            LockSet::One { name, primitive } => inspect(name, *primitive),
+            LockSet::All(names) => names
                 .iter()
                 .filter_map(|name| inspect(name, Primitive::Mutex))
                 .find(|inspection| !inspection.holders.is_empty()),

@@ -1,5 +1,5 @@
-//! Decides when to signal and kill the child as its hold ends. This module uses no clock and no process: it maps times
-//! to actions.
+//! Decides when to signal and kill the child as its hold ends. This is a pure state machine: the caller supplies the
+//! times and performs the actions.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -56,7 +56,7 @@ pub(crate) fn grace(asked: Option<Duration>, lease: Option<Duration>, at_most: O
 pub(crate) struct View {
     /// The time since the acquire.
     pub(crate) held: Duration,
-    /// The rest of the lease, if there is one. A loss doesn't change it.
+    /// The time left on the lease, if there is one. A loss doesn't change it.
     pub(crate) remaining: Option<Duration>,
     /// Set once the backend or the engine reports a loss.
     pub(crate) lost: Option<LossReason>,
@@ -76,7 +76,7 @@ pub(crate) enum Action {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Holding,
-    /// The child was notified. It is killed when the hold reaches the age `kill_at`.
+    /// The child was notified. It is killed once the lock has been held for `kill_at`.
     Notified {
         kill_at: Option<Duration>,
     },
@@ -84,7 +84,7 @@ enum Stage {
     Done,
 }
 
-/// Follows one hold to its end.
+/// Tracks one hold and decides when to signal or kill the child.
 #[derive(Debug)]
 pub(crate) struct Watchdog {
     on_lost: OnLost,
@@ -98,17 +98,18 @@ impl Watchdog {
         Self { on_lost, grace, at_most, stage: Stage::Holding }
     }
 
-    /// Returns the action that is due. Call it again after each action, and after [`Self::pause`] at the latest.
+    /// Returns the action that is due. Call it again after each action, and no later than the delay that
+    /// [`Self::next_action_in`] returns.
     pub(crate) fn step(&mut self, view: &View) -> Option<Action> {
         match self.stage {
-            Stage::Holding => self.watch(view),
-            Stage::Notified { kill_at } => self.follow(view, kill_at),
+            Stage::Holding => self.step_holding(view),
+            Stage::Notified { kill_at } => self.step_notified(view, kill_at),
             Stage::Done => None,
         }
     }
 
-    fn watch(&mut self, view: &View) -> Option<Action> {
-        let (left, reason) = self.left(view)?;
+    fn step_holding(&mut self, view: &View) -> Option<Action> {
+        let (left, reason) = self.time_left(view)?;
         if view.lost.is_none() && left > self.grace {
             return None;
         }
@@ -126,7 +127,7 @@ impl Watchdog {
         Some(Action::Notify { signal, reason })
     }
 
-    fn follow(&mut self, view: &View, kill_at: Option<Duration>) -> Option<Action> {
+    fn step_notified(&mut self, view: &View, kill_at: Option<Duration>) -> Option<Action> {
         match kill_at {
             Some(kill_at) if view.held >= kill_at => {
                 self.stage = Stage::Done;
@@ -148,8 +149,8 @@ impl Watchdog {
         }
     }
 
-    /// Returns the time left and why the hold will end, or `None` if it has no end.
-    fn left(&self, view: &View) -> Option<(Duration, LossReason)> {
+    /// Returns the time left and why the hold will end, or `None` if it has no deadline.
+    fn time_left(&self, view: &View) -> Option<(Duration, LossReason)> {
         let lease = view.remaining.map(|left| (left, LossReason::Expired));
         let limit = self.at_most.map(|limit| (limit.saturating_sub(view.held), LossReason::HoldLimit));
         let lost = view.lost.clone().map(|reason| {
@@ -165,9 +166,9 @@ impl Watchdog {
     }
 
     /// Returns the time until the next action, if the state doesn't change.
-    pub(crate) fn pause(&self, view: &View) -> Option<Duration> {
+    pub(crate) fn next_action_in(&self, view: &View) -> Option<Duration> {
         match self.stage {
-            Stage::Holding => self.left(view).map(|(left, _)| left.saturating_sub(self.grace)),
+            Stage::Holding => self.time_left(view).map(|(left, _)| left.saturating_sub(self.grace)),
             Stage::Notified { kill_at: Some(kill_at) } => Some(kill_at.saturating_sub(view.held)),
             Stage::Notified { kill_at: None } => self.at_most.map(|limit| limit.saturating_sub(view.held)),
             Stage::Done => None,
@@ -218,77 +219,77 @@ mod tests {
 
     #[test]
     fn renewed_lease_causes_no_action() {
-        let mut dog = Watchdog::new(OnLost::Kill, ms(5_000), None);
-        assert_eq!(dog.step(&lease(100, 29_900)), None);
-        assert_eq!(dog.pause(&lease(100, 29_900)), Some(ms(24_900)));
-        assert_eq!(dog.step(&lease(20_000, 30_000)), None);
+        let mut watchdog = Watchdog::new(OnLost::Kill, ms(5_000), None);
+        assert_eq!(watchdog.step(&lease(100, 29_900)), None);
+        assert_eq!(watchdog.next_action_in(&lease(100, 29_900)), Some(ms(24_900)));
+        assert_eq!(watchdog.step(&lease(20_000, 30_000)), None);
     }
 
     #[test]
-    fn term_comes_with_the_grace_and_kill_before_the_end() {
-        let mut dog = Watchdog::new(OnLost::Kill, ms(5_000), None);
-        assert_eq!(dog.step(&lease(25_000, 5_000)), report(Signal::SIGTERM, LossReason::Expired));
-        assert_eq!(dog.step(&lease(25_100, 4_900)), None);
-        assert_eq!(dog.pause(&lease(25_100, 4_900)), Some(ms(4_650)));
-        assert_eq!(dog.step(&lease(29_749, 251)), None);
-        assert_eq!(dog.step(&lease(29_750, 250)), Some(Action::Kill));
-        assert_eq!(dog.step(&lease(29_750, 250)), None);
+    fn sigterm_starts_grace_period_and_sigkill_precedes_expiry() {
+        let mut watchdog = Watchdog::new(OnLost::Kill, ms(5_000), None);
+        assert_eq!(watchdog.step(&lease(25_000, 5_000)), report(Signal::SIGTERM, LossReason::Expired));
+        assert_eq!(watchdog.step(&lease(25_100, 4_900)), None);
+        assert_eq!(watchdog.next_action_in(&lease(25_100, 4_900)), Some(ms(4_650)));
+        assert_eq!(watchdog.step(&lease(29_749, 251)), None);
+        assert_eq!(watchdog.step(&lease(29_750, 250)), Some(Action::Kill));
+        assert_eq!(watchdog.step(&lease(29_750, 250)), None);
     }
 
     #[test]
     fn late_renewal_does_not_call_off_the_kill() {
-        let mut dog = Watchdog::new(OnLost::Kill, ms(400), None);
-        assert!(dog.step(&lease(600, 400)).is_some());
-        assert_eq!(dog.step(&lease(900, 1_000)), Some(Action::Kill));
+        let mut watchdog = Watchdog::new(OnLost::Kill, ms(400), None);
+        assert!(watchdog.step(&lease(600, 400)).is_some());
+        assert_eq!(watchdog.step(&lease(900, 1_000)), Some(Action::Kill));
     }
 
     #[test]
     fn reported_loss_kills_after_grace_or_rest_of_lease() {
-        let mut dog = Watchdog::new(OnLost::Kill, ms(5_000), None);
-        assert_eq!(dog.step(&lost(100, None)), report(Signal::SIGTERM, LossReason::Gone));
-        assert_eq!(dog.pause(&lost(100, None)), Some(ms(5_000)));
-        assert_eq!(dog.step(&lost(5_100, None)), Some(Action::Kill));
+        let mut watchdog = Watchdog::new(OnLost::Kill, ms(5_000), None);
+        assert_eq!(watchdog.step(&lost(100, None)), report(Signal::SIGTERM, LossReason::Gone));
+        assert_eq!(watchdog.next_action_in(&lost(100, None)), Some(ms(5_000)));
+        assert_eq!(watchdog.step(&lost(5_100, None)), Some(Action::Kill));
 
-        let mut dog = Watchdog::new(OnLost::Kill, ms(5_000), None);
-        assert!(dog.step(&lost(100, Some(2_000))).is_some());
-        assert_eq!(dog.pause(&lost(100, Some(2_000))), Some(ms(2_000)));
+        let mut watchdog = Watchdog::new(OnLost::Kill, ms(5_000), None);
+        assert!(watchdog.step(&lost(100, Some(2_000))).is_some());
+        assert_eq!(watchdog.next_action_in(&lost(100, Some(2_000))), Some(ms(2_000)));
 
-        let mut dog = Watchdog::new(OnLost::Kill, ms(5_000), None);
-        assert!(dog.step(&lost(100, Some(0))).is_some());
-        assert_eq!(dog.step(&lost(100, Some(0))), Some(Action::Kill));
+        let mut watchdog = Watchdog::new(OnLost::Kill, ms(5_000), None);
+        assert!(watchdog.step(&lost(100, Some(0))).is_some());
+        assert_eq!(watchdog.step(&lost(100, Some(0))), Some(Action::Kill));
     }
 
     #[test]
     fn loss_during_the_grace_shortens_it() {
-        let mut dog = Watchdog::new(OnLost::Kill, ms(5_000), None);
-        assert!(dog.step(&lease(25_000, 5_000)).is_some());
-        assert_eq!(dog.step(&lost(26_000, Some(1_000))), None);
-        assert_eq!(dog.pause(&lost(26_000, Some(1_000))), Some(ms(1_000)));
-        assert_eq!(dog.step(&lost(27_000, None)), Some(Action::Kill));
+        let mut watchdog = Watchdog::new(OnLost::Kill, ms(5_000), None);
+        assert!(watchdog.step(&lease(25_000, 5_000)).is_some());
+        assert_eq!(watchdog.step(&lost(26_000, Some(1_000))), None);
+        assert_eq!(watchdog.next_action_in(&lost(26_000, Some(1_000))), Some(ms(1_000)));
+        assert_eq!(watchdog.step(&lost(27_000, None)), Some(Action::Kill));
     }
 
     #[test]
     fn limit_ends_a_hold_without_a_lease() {
-        let mut dog = Watchdog::new(OnLost::Kill, ms(100), Some(ms(600)));
+        let mut watchdog = Watchdog::new(OnLost::Kill, ms(100), Some(ms(600)));
         let at = |held| View { held: ms(held), ..View::default() };
-        assert_eq!(dog.step(&at(499)), None);
-        assert_eq!(dog.pause(&at(499)), Some(ms(1)));
-        assert_eq!(dog.step(&at(500)), report(Signal::SIGTERM, LossReason::HoldLimit));
-        assert_eq!(dog.step(&at(574)), None);
-        assert_eq!(dog.step(&at(575)), Some(Action::Kill));
+        assert_eq!(watchdog.step(&at(499)), None);
+        assert_eq!(watchdog.next_action_in(&at(499)), Some(ms(1)));
+        assert_eq!(watchdog.step(&at(500)), report(Signal::SIGTERM, LossReason::HoldLimit));
+        assert_eq!(watchdog.step(&at(574)), None);
+        assert_eq!(watchdog.step(&at(575)), Some(Action::Kill));
     }
 
     #[test]
     fn job_that_is_not_killed_continues_without_lock() {
         let at = |held| View { held: ms(held), ..View::default() };
-        let mut dog = Watchdog::new(OnLost::Signal(Signal::SIGUSR1), ms(100), Some(ms(600)));
-        assert_eq!(dog.step(&at(500)), report(Signal::SIGUSR1, LossReason::HoldLimit));
-        assert_eq!(dog.step(&at(599)), None);
-        assert_eq!(dog.step(&at(600)), Some(Action::Release));
-        assert_eq!(dog.step(&at(700)), None);
+        let mut watchdog = Watchdog::new(OnLost::Signal(Signal::SIGUSR1), ms(100), Some(ms(600)));
+        assert_eq!(watchdog.step(&at(500)), report(Signal::SIGUSR1, LossReason::HoldLimit));
+        assert_eq!(watchdog.step(&at(599)), None);
+        assert_eq!(watchdog.step(&at(600)), Some(Action::Release));
+        assert_eq!(watchdog.step(&at(700)), None);
 
-        let mut dog = Watchdog::new(OnLost::Ignore, ms(100), None);
-        assert_eq!(dog.step(&lost(5, None)), Some(Action::Notify { signal: None, reason: LossReason::Gone }));
-        assert_eq!((dog.step(&lost(9_000, None)), dog.pause(&lost(9_000, None))), (None, None));
+        let mut watchdog = Watchdog::new(OnLost::Ignore, ms(100), None);
+        assert_eq!(watchdog.step(&lost(5, None)), Some(Action::Notify { signal: None, reason: LossReason::Gone }));
+        assert_eq!((watchdog.step(&lost(9_000, None)), watchdog.next_action_in(&lost(9_000, None))), (None, None));
     }
 }

@@ -47,13 +47,13 @@ use supervise::{Outcome, Progress, Supervisor};
 use terminal::Terminal;
 use wrapper::{Role, Scope, Wrapper};
 
-/// The pause between two terms of a leader that campaigns again.
+/// The delay before campaigning again with `--restart`.
 const TERM_PAUSE: Duration = Duration::from_secs(1);
 
 /// The options of an election.
 #[derive(Debug)]
 struct Campaign {
-    /// The value that the leader proclaims.
+    /// The value that the leader publishes.
     value: String,
     /// Whether to campaign again after the command ends.
     restart: bool,
@@ -82,7 +82,7 @@ fn split(args: Run, campaign: Option<Campaign>, backend: Option<String>) -> Endi
         Ok((.., Role::Wrapper(relay))) => relay.run(),
         Ok((request, status, blocked, Role::Guardian(wrapper))) => {
             let reporter = Reporter::new(request.shown(), args.verbosity, status).skip_if_held(args.skip_if_held);
-            guard(Job { args, campaign, request, wrapper: &wrapper }, backend, blocked, reporter)
+            run_guardian(Job { args, campaign, request, wrapper: &wrapper }, backend, blocked, reporter)
         }
         Err(failure) => crate::report(failure),
     }
@@ -101,7 +101,7 @@ fn request(args: &Run) -> Result<LockRequest, Failure> {
 }
 
 /// Does the guardian's work, from checking the options to reporting the exit.
-fn guard(job: Job<'_>, backend: Option<String>, blocked: Blocked, mut reporter: Reporter) -> Ending {
+fn run_guardian(job: Job<'_>, backend: Option<String>, blocked: Blocked, mut reporter: Reporter) -> Ending {
     let ending = panics::catch(|| job.run(backend, blocked, &mut reporter)).flatten().unwrap_or_else(|failure| {
         reporter.report(&Event::Failed(&failure));
         failure.code.into()
@@ -134,7 +134,7 @@ impl Job<'_> {
                 "the system refuses prctl ({refusal}): processes that leave the command's process group can outlive the lock"
             ));
         }
-        if !tree::can_find() {
+        if !tree::can_find_descendants() {
             reporter.warn(
                 "/proc is not mounted: processes that leave the command's process group can't be killed, \
                  so pilotman waits for them before it releases a lost lock",
@@ -148,22 +148,22 @@ impl Job<'_> {
         let restarts = self.campaign.as_ref().is_some_and(|campaign| campaign.restart);
         loop {
             let start = Moment::now();
-            match self.run_on(&locks, &backend, &file, &signals, reporter) {
+            match self.run_once(&locks, &backend, &file, &signals, reporter) {
                 Ok((_, false)) if restarts => {}
-                // A fault between the grant and the proclamation costs only this term.
+                // A failure between acquiring the lock and publishing the value ends only this term.
                 Err(failure) if restarts && matches!(failure.code, Code::Unavailable | Code::Lost) => {
                     reporter.report(&Event::Unreachable(&failure));
                 }
                 result => return result.map(|(ending, _)| ending),
             }
-            // Others can lead meanwhile.
-            if let Some(signal) = self.rest(start.elapsed() + TERM_PAUSE, start, &signals)? {
+            // Pause, so that other candidates get a chance to lead.
+            if let Some(signal) = self.sleep_until_elapsed(start.elapsed() + TERM_PAUSE, start, &signals)? {
                 return Ok(Ending::Signal(signal as i32));
             }
         }
     }
 
-    /// Returns the options of the wait.
+    /// Returns the wait options, adjusted for `--skip-if-held`.
     fn wait_options(&self) -> WaitOptions {
         match (self.args.wait_options, self.args.skip_if_held) {
             (wait_options, false) => wait_options,
@@ -174,7 +174,7 @@ impl Job<'_> {
     }
 
     /// Runs the command once. Returns how it ended, and whether that rules out a restart.
-    fn run_on(
+    fn run_once(
         &self,
         locks: &Connection,
         backend: &Backend,
@@ -182,7 +182,7 @@ impl Job<'_> {
         signals: &Signals,
         reporter: &mut Reporter,
     ) -> Result<(Ending, bool), Failure> {
-        // The library enforces a limit in the URL, so the child must be dead by then.
+        // The library enforces a hold limit set in the URL, so the child must be dead by that limit too.
         let at_most = self.args.hold_at_most.into_iter().chain(locks.as_async().default_options().hold_at_most).min();
         let grace = self.grace(locks, at_most)?;
 
@@ -210,8 +210,8 @@ impl Job<'_> {
             }
         };
         let (acquired, waited) = (Moment::now(), start.elapsed());
-        // The library counts the URL's limit from the first grant, which may be long ago with several locks. The
-        // supervisor doesn't check the deadlines of local holds.
+        // The library measures the URL's hold limit from the first grant, which may be long ago with `--all`. The
+        // supervisor doesn't poll the deadlines of local holds, so shorten its limit here.
         let at_most = match at_most {
             Some(most) if is_local(locks) && locks.capabilities().lease.is_none() => {
                 Some(hold.remaining().map_or(most, |left| left.min(most)))
@@ -312,7 +312,7 @@ impl Job<'_> {
         let asked = self.args.lease.or(locks.as_async().default_options().lease);
         let lease = locks.capabilities().lease.and_then(|bounds| asked.or(bounds.default));
         let grace = loss::grace(self.args.grace, lease, at_most);
-        // Two thirds of a lease are left at its renewal, and less after a delay.
+        // A lease is renewed with two thirds left, or less if the renewal is delayed.
         if let Some(lease) = lease
             && grace > lease / 2
         {
@@ -336,12 +336,12 @@ impl Job<'_> {
     ) -> Result<Ending, Failure> {
         let Outcome { status, mut lost, orphaned, hold, .. } = outcome;
         let mut interrupted = None;
-        let mut lost_at_rest = false;
+        let mut lost_after_exit = false;
         if let (Some(least), false) = (self.args.hold_at_least, lost || orphaned) {
-            interrupted = self.rest(least, acquired, signals)?;
+            interrupted = self.sleep_until_elapsed(least, acquired, signals)?;
             // The command ended before this loss, so its status stands.
             if let Some(reason) = hold.as_ref().and_then(hold::Hold::loss) {
-                lost_at_rest = true;
+                lost_after_exit = true;
                 reporter.report(&Event::Lost { reason: &reason, held: acquired.elapsed() });
             }
         }
@@ -354,7 +354,7 @@ impl Job<'_> {
             }
             Some(hold) => match (hold.lease_left(), hold.release(locks)) {
                 // `lost` is the last event of a hold.
-                (_, Some(_)) if lost_at_rest => {}
+                (_, Some(_)) if lost_after_exit => {}
                 (_, Some(Ok(Release::Released))) if lost => {}
                 (_, Some(Ok(Release::Released))) => reporter.report(&Event::Released { held: acquired.elapsed() }),
                 (_, Some(Ok(Release::AlreadyLost(reason)))) => {
@@ -387,7 +387,12 @@ impl Job<'_> {
     }
 
     /// Waits until the lock has been held for `least`, or until a signal arrives.
-    fn rest(&self, least: Duration, acquired: Moment, signals: &Signals) -> Result<Option<Signal>, Failure> {
+    fn sleep_until_elapsed(
+        &self,
+        least: Duration,
+        acquired: Moment,
+        signals: &Signals,
+    ) -> Result<Option<Signal>, Failure> {
         loop {
             let left = least.saturating_sub(acquired.elapsed());
             if left.is_zero() {
@@ -403,7 +408,7 @@ impl Job<'_> {
     }
 }
 
-/// Ends the process, by a signal if the caller must see one. All output must be flushed.
+/// Ends the process, by a signal if the caller must see one. All output must already be flushed.
 pub(crate) fn leave(ending: Ending) -> ! {
     let signal = match ending {
         Ending::Signal(signal) => Signal::try_from(signal).ok(),

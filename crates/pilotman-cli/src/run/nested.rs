@@ -18,14 +18,14 @@ use crate::connection::is_local;
 /// Lists the locks of outer jobs as `guardian:kind:lock`. The last part is a hash, which hides the server and the name.
 pub(crate) const VARIABLE: &str = "PILOTMAN_HELD";
 
-/// How long a read waits inside a job that reads the same lock. This is enough for a slow server.
+/// The wait limit for a read nested in a job that holds a read on the same lock. It allows for a slow server.
 const SHARED_LIMIT: Duration = Duration::from_secs(2);
 
 /// The message for a refused nested call.
 pub(crate) const REFUSAL: &str = "an outer job holds the lock and waits for this command";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Held {
+struct OuterHold {
     guardian: i32,
     kind: char,
     lock: u64,
@@ -33,18 +33,18 @@ struct Held {
 
 /// The locks that outer jobs hold.
 #[derive(Debug)]
-pub(crate) struct OuterHolds(Vec<Held>);
+pub(crate) struct OuterHolds(Vec<OuterHold>);
 
 impl OuterHolds {
     pub(crate) fn from_env() -> Self {
         let variable = env::var(VARIABLE).unwrap_or_default();
         // A process that outlives its job keeps the variable, but no longer descends from the guardian.
-        let mut all: Vec<Held> = variable.split(' ').filter_map(parse).collect();
-        all.retain(|held| tree::is_below(Pid::from_raw(held.guardian)));
+        let mut all: Vec<OuterHold> = variable.split(' ').filter_map(parse).collect();
+        all.retain(|held| tree::is_descendant_of(Pid::from_raw(held.guardian)));
         Self(all)
     }
 
-    /// Returns the longest useful wait, if an outer job may block the request.
+    /// Returns a cap on the wait if an outer job may block the request.
     pub(crate) fn limit(&self, request: &LockRequest, locks: &Locks, backend: &Backend) -> Result<Option<Duration>> {
         let mut limits = Vec::new();
         if !self.0.is_empty() {
@@ -60,7 +60,7 @@ impl OuterHolds {
         let holds = |kinds: &str| self.0.iter().filter(|held| held.lock == lock && kinds.contains(held.kind)).count();
         let is_excluded = match primitive {
             Primitive::Mutex => holds("m") > 0,
-            // Only a writer can be ahead, and it waits for the outer job.
+            // Only a queued writer can block this read, and that writer is waiting for the outer job.
             Primitive::Read | Primitive::UpgradeableRead if holds("r") > 0 => return Some(SHARED_LIMIT),
             Primitive::Read | Primitive::UpgradeableRead => holds("w") > 0,
             Primitive::Write => holds("rw") > 0,
@@ -69,22 +69,22 @@ impl OuterHolds {
         is_excluded.then_some(Duration::ZERO)
     }
 
-    /// Returns the variable's value for this process's job.
+    /// Returns the value of [`VARIABLE`] for the new job: the outer holds plus the requested locks.
     pub(crate) fn with(mut self, request: &LockRequest, locks: &Locks, backend: &Backend) -> Result<String> {
         for (name, primitive) in request.locks() {
-            let held = |lock| Held { guardian: Pid::this().as_raw(), kind: letter(primitive), lock };
+            let held = |lock| OuterHold { guardian: Pid::this().as_raw(), kind: letter(primitive), lock };
             self.0.extend(identities(locks, backend, name, primitive)?.into_iter().map(held));
         }
         let all: Vec<_> =
-            self.0.iter().map(|Held { guardian, kind, lock }| format!("{guardian}:{kind}:{lock:016x}")).collect();
+            self.0.iter().map(|OuterHold { guardian, kind, lock }| format!("{guardian}:{kind}:{lock:016x}")).collect();
         Ok(all.join(" "))
     }
 }
 
-fn parse(entry: &str) -> Option<Held> {
+fn parse(entry: &str) -> Option<OuterHold> {
     let mut parts = entry.split(':');
     let (guardian, kind, lock) = (parts.next()?, parts.next()?, parts.next()?);
-    Some(Held {
+    Some(OuterHold {
         guardian: guardian.parse().ok()?,
         kind: kind.chars().next()?,
         lock: u64::from_str_radix(lock, 16).ok()?,
@@ -100,7 +100,8 @@ const fn letter(primitive: Primitive) -> char {
     }
 }
 
-/// Returns hashes that identify a lock. Two calls share one if they spell the server in the same way.
+/// Returns hashes that identify a lock. Two invocations get a matching hash if they write the server address
+/// identically.
 fn identities(locks: &Locks, backend: &Backend, name: &str, primitive: Primitive) -> Result<Vec<u64>> {
     let mut hasher = DefaultHasher::new();
     locks.backend_kind().hash(&mut hasher);

@@ -14,7 +14,7 @@ use crate::exit::{Code, Failure};
 /// How long recording the end of a job or term may take.
 const END_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// See the [module](self).
+/// The job run or leadership term recorded while the command runs, if any.
 #[derive(Debug)]
 pub(super) enum Record {
     Nothing,

@@ -138,8 +138,8 @@ pub(crate) fn wake_main_thread() {
     let _ = kill(Pid::this(), Signal::SIGCHLD);
 }
 
-/// Ends this process by `signal`, so that its parent sees the signal. Returns if the signal has no effect, as for PID
-/// 1.
+/// Terminates this process with `signal`, so that its parent sees the signal. This function returns only if the signal
+/// has no effect, as for PID 1.
 pub(crate) fn die_by(signal: Signal) {
     // If this fails, the caller exits with 128 + the signal's number.
     let _ = raise(signal);

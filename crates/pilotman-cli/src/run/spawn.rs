@@ -1,4 +1,4 @@
-//! Creates the process of the job.
+//! Spawns the job's process, with a hook that runs before `exec`.
 
 use std::ffi::{OsString, c_char};
 use std::io;
@@ -33,7 +33,7 @@ pub(super) unsafe fn spawn(
     const STACK_BYTES: usize = 64 * 1024;
 
     extern "C" fn enter(child: *mut c_void) -> c_int {
-        // SAFETY: `spawn` passes a pointer of this type, and is suspended until this process has left its memory.
+        // SAFETY: `spawn` passes a pointer of this type, and is suspended until this process execs or exits.
         unsafe { (*child.cast::<&mut dyn FnMut()>())() };
         crate::exit::Code::NotFound as c_int
     }

@@ -7,8 +7,8 @@ use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
 use crate::exit::Failure;
 
-/// Takes over descriptor `number`. The child inherits it only if it is a standard stream, so its reader sees the end
-/// when `pilotman` exits.
+/// Takes over descriptor `number`. The child inherits it only if it is a standard stream, so the reader sees EOF when
+/// `pilotman` exits.
 pub(crate) fn open(number: i32) -> Result<File, Failure> {
     let failed = |error: std::io::Error| Failure::usage(format!("--status-fd {number}: {error}"));
     #[expect(unsafe_code, reason = "a number from the command line becomes a descriptor")]

@@ -25,10 +25,10 @@ const LOSS_WATCH_DELAY: Duration = Duration::from_millis(100);
 /// How often a lease is checked, to report that it is at risk.
 const RISK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often to kill the tree until the child is dead. The tree may grow in between.
+/// How often to resend `SIGKILL` to the process tree until the child is dead. New processes may appear in between.
 const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A child that survives this long is reported as overdue, and then killed less often.
+/// A child that survives this long is reported as overdue, and `SIGKILL` is then resent less often.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of supervising a child.
@@ -45,7 +45,7 @@ pub(crate) struct Outcome {
     pub(crate) hold: Option<Hold>,
 }
 
-/// Follows a child to its end.
+/// Supervises a child until it exits.
 #[derive(Debug)]
 pub(crate) struct Supervisor<'a> {
     pub(crate) child: &'a Child,
@@ -83,10 +83,10 @@ pub(crate) struct Progress {
     has_orphans: bool,
 }
 
-/// A stop of the child that the wrapper shares.
+/// A job-control stop of the child, mirrored by the wrapper.
 #[derive(Debug, Clone, Copy)]
 struct Stop {
-    /// The child wanted to use the terminal.
+    /// The child was stopped for using the terminal from the background.
     by_terminal: bool,
     had_terminal: bool,
 }
@@ -95,8 +95,8 @@ impl Supervisor<'_> {
     pub(crate) fn run(mut self, hold: Hold) -> Result<Outcome, Failure> {
         let mut hold = Some(hold);
         // On a panic, this kills the tree before the hold is dropped.
-        let _fuse = tree::KillOnPanic;
-        let status = match self.follow(&mut hold) {
+        let _kill_on_panic = tree::KillOnPanic;
+        let status = match self.event_loop(&mut hold) {
             Ok(status) => status,
             Err(failure) => {
                 // An unsupervised job could outlive the lock.
@@ -120,13 +120,13 @@ impl Supervisor<'_> {
         Ok(Outcome { status, lost, orphaned, was_asked_to_end, hold })
     }
 
-    fn follow(&mut self, hold: &mut Option<Hold>) -> Result<Status, Failure> {
+    fn event_loop(&mut self, hold: &mut Option<Hold>) -> Result<Status, Failure> {
         let mut watch = LossWatch { listening: !self.can_be_lost, is_local: self.is_local, ..LossWatch::default() };
         loop {
             match self.child.change()? {
-                Some(Change::Ended) => return self.ended(hold.as_ref()),
+                Some(Change::Ended) => return self.handle_exit(hold.as_ref()),
                 Some(Change::Stopped(signal)) => {
-                    self.stopped(signal)?;
+                    self.handle_stop(signal)?;
                     continue;
                 }
                 None => {}
@@ -140,7 +140,7 @@ impl Supervisor<'_> {
             }
             match self.signals.next(self.wrapper, pause)? {
                 Some(Notice::Signal(signal)) => self.forward(signal)?,
-                Some(Notice::Resumed { stopped }) => self.resumed(stopped, &watch)?,
+                Some(Notice::Resumed { stopped }) => self.handle_resume(stopped, &watch)?,
                 Some(Notice::Orphaned) => {
                     self.progress.orphaned = true;
                     self.progress.killing.get_or_insert_with(Moment::now);
@@ -150,7 +150,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Kills the whole tree, and returns when to repeat that.
+    /// Kills the whole tree, and returns the delay until the next round.
     fn kill(&mut self, since: Moment) -> Result<Duration, Failure> {
         self.child.signal(Signal::SIGKILL)?;
         tree::signal_all(Signal::SIGKILL, Some(self.child.pid()));
@@ -185,16 +185,16 @@ impl Supervisor<'_> {
         self.child.signal(Signal::SIGCONT)
     }
 
-    /// Reaps the ended child. Until then, the id of its group can't be reused.
-    fn ended(&mut self, hold: Option<&Hold>) -> Result<Status, Failure> {
+    /// Reaps the exited child. Its process group id can't be reused before that, so the group is signalled first.
+    fn handle_exit(&mut self, hold: Option<&Hold>) -> Result<Status, Failure> {
         let loss = hold.filter(|_| !self.progress.lost).and_then(Hold::loss);
         self.progress.lost |= loss.is_some();
-        let takes_all = self.progress.killing.is_some() || self.progress.lost && self.on_lost == OnLost::Kill;
-        if takes_all {
+        let kills_tree = self.progress.killing.is_some() || self.progress.lost && self.on_lost == OnLost::Kill;
+        if kills_tree {
             self.child.signal(Signal::SIGKILL)?;
         }
         let status = self.child.reap()?;
-        if takes_all {
+        if kills_tree {
             tree::kill_all();
         }
         if let Some(reason) = loss {
@@ -251,11 +251,11 @@ impl Supervisor<'_> {
             let polls = watch.polls || view.remaining.is_some();
             (polls && view.lost.is_none()).then_some(RISK_INTERVAL)
         };
-        Ok(self.watchdog.pause(&view).into_iter().chain(check).min())
+        Ok(self.watchdog.next_action_in(&view).into_iter().chain(check).min())
     }
 
     /// Handles a stop of the child.
-    fn stopped(&mut self, signal: i32) -> Result<(), Failure> {
+    fn handle_stop(&mut self, signal: i32) -> Result<(), Failure> {
         self.progress.paused = true;
         let signal = Signal::try_from(signal).unwrap_or(Signal::SIGSTOP);
         let by_terminal = matches!(signal, Signal::SIGTTIN | Signal::SIGTTOU);
@@ -278,7 +278,7 @@ impl Supervisor<'_> {
     }
 
     /// Continues the child after the wrapper has continued.
-    fn resumed(&mut self, stopped: bool, watch: &LossWatch) -> Result<(), Failure> {
+    fn handle_resume(&mut self, stopped: bool, watch: &LossWatch) -> Result<(), Failure> {
         let Some(Stop { by_terminal, had_terminal }) = self.progress.stop.take() else { return Ok(()) };
         if !stopped {
             // The wrapper's group is orphaned, so it didn't stop. Hang up if the child needs the terminal, as the
@@ -304,12 +304,12 @@ struct LossWatch {
     listening: bool,
     /// The thread couldn't start, so the supervisor polls the hold.
     polls: bool,
-    /// Checking a local lock is a system call, which hangs if the file system does.
+    /// Local locks are polled only as a last resort: the check is a system call, which hangs if the file system does.
     is_local: bool,
     /// Why the hold was lost.
     reported: Arc<OnceLock<LossReason>>,
     at_risk: bool,
-    /// The age of the hold at which its lease ends, as of the last successful check.
+    /// When the lease expires, measured from the acquire, as of the last successful check.
     expires: Option<Duration>,
 }
 

@@ -4,8 +4,8 @@
 //!
 //! If the wrapper leads its group and is not in a pipeline, the child gets the foreground from the start.
 //!
-//! In a script or a pipeline, the wrapper's group keeps it. Ctrl-C then ends the script, and the wrapper forwards it.
-//! If the child reads the terminal, the kernel stops it, and it then gets the foreground.
+//! In a script or a pipeline, the wrapper's group keeps the foreground. Ctrl-C then ends the script, and the wrapper
+//! forwards the signal. If the child reads the terminal, the kernel stops it, and it then gets the foreground.
 
 use std::fs::File;
 use std::io::{IsTerminal, stdin, stdout};
@@ -34,8 +34,10 @@ pub(crate) struct Terminal {
 impl Terminal {
     pub(crate) fn new(wrapper: &Wrapper) -> Self {
         let mut terminal = Self { group: wrapper.group(), tty: None, eager: false, lent: false, modes: None };
-        terminal.eager =
-            stdin().is_terminal() && wrapper.leads_group() && !is_pipe(stdout().as_fd()) && terminal.is_ours();
+        terminal.eager = stdin().is_terminal()
+            && wrapper.leads_group()
+            && !is_pipe(stdout().as_fd())
+            && terminal.wrapper_has_foreground();
         if terminal.eager {
             terminal.remember_modes();
             terminal.lent = true;
@@ -60,7 +62,7 @@ impl Terminal {
 
     /// Lends the foreground to the child's group if the wrapper has it. Returns whether it did.
     pub(crate) fn lend(&mut self, child: Pid) -> bool {
-        if self.lent || !self.is_ours() {
+        if self.lent || !self.wrapper_has_foreground() {
             return false;
         }
         self.remember_modes();
@@ -108,7 +110,7 @@ impl Terminal {
         }
     }
 
-    fn is_ours(&mut self) -> bool {
+    fn wrapper_has_foreground(&mut self) -> bool {
         if self.tty.is_none() {
             // Most jobs have no controlling terminal.
             self.tty = File::options().read(true).write(true).open("/dev/tty").ok();

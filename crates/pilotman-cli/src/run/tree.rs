@@ -35,11 +35,11 @@ pub(super) fn adopt_orphans() -> Result<(), Errno> {
 }
 
 /// Returns whether descendants outside the job's process group can be found.
-pub(super) fn can_find() -> bool {
+pub(super) fn can_find_descendants() -> bool {
     !cfg!(target_os = "linux") || Path::new("/proc/self/task").exists()
 }
 
-/// Kills all descendants and waits for their end. Skips processes that this user may not signal.
+/// Kills all descendants and waits for them to exit. Skips processes that this user may not signal.
 pub(super) fn kill_all() {
     let mut pause = FIRST_PAUSE;
     let mut empty_searches = 0;
@@ -50,8 +50,8 @@ pub(super) fn kill_all() {
             Err(_) => return,
             Ok(None) => {}
         }
-        // Wait for descendants that can't be found.
-        let is_empty = signal_all(Signal::SIGKILL, None) == 0 && can_find();
+        // Without /proc, descendants can't be found, so keep waiting until they exit.
+        let is_empty = signal_all(Signal::SIGKILL, None) == 0 && can_find_descendants();
         empty_searches = if is_empty { empty_searches + 1 } else { 0 };
         thread::sleep(pause);
         pause = (pause * 2).min(LONGEST_PAUSE);
@@ -74,13 +74,13 @@ impl Drop for KillOnPanic {
 #[cfg(target_os = "linux")]
 pub(super) fn signal_all(signal: Signal, except: Option<Pid>) -> usize {
     let mut found = Vec::new();
-    find_below(Pid::this(), &mut found);
+    find_descendants(Pid::this(), &mut found);
     // Signal parents first, or a shell would start its next command. Signal nested guardians last, because their death
     // frees their locks.
     found.sort_by_key(|process| process.stat.is_guardian);
-    let is_meant =
+    let is_target =
         |process: &&Descendant| except.is_none_or(|group| nix::unistd::getpgid(Some(process.pid)) != Ok(group));
-    found.iter().filter(is_meant).filter(|process| process.signal(signal).is_ok()).count()
+    found.iter().filter(is_target).filter(|process| process.signal(signal).is_ok()).count()
 }
 
 /// Does nothing: on this system, only the job's process group is reachable.
@@ -89,26 +89,26 @@ pub(super) fn signal_all(_: Signal, _: Option<Pid>) -> usize {
     0
 }
 
-/// A process below this one.
+/// A descendant of this process.
 #[cfg(target_os = "linux")]
 struct Descendant {
     pid: Pid,
     stat: Stat,
 }
 
-/// Finds the living processes below `parent`, each after its own parent.
+/// Collects the live descendants of `parent`, parents before their children.
 #[cfg(target_os = "linux")]
-fn find_below(parent: Pid, found: &mut Vec<Descendant>) {
+fn find_descendants(parent: Pid, found: &mut Vec<Descendant>) {
     for pid in children(parent) {
         let this = Pid::this();
         // The system may hide processes of other users, but a direct child is certainly a descendant.
         let hidden = || (parent == this).then_some(Stat { parent, started: 0, is_alive: true, is_guardian: false });
-        // This process may have just adopted it. Any other parent means that the pid was reused.
+        // This process may have just adopted the descendant. Any other parent means that the pid was reused.
         if let Some(stat) = stat(pid).or_else(hidden).filter(|stat| stat.parent == parent || stat.parent == this) {
             if stat.is_alive {
                 found.push(Descendant { pid, stat });
             }
-            find_below(pid, found);
+            find_descendants(pid, found);
         }
     }
 }
@@ -172,7 +172,7 @@ fn search(parent: Pid) -> Vec<Pid> {
 
 /// Returns whether this process descends from `ancestor`.
 #[cfg(target_os = "linux")]
-pub(super) fn is_below(ancestor: Pid) -> bool {
+pub(super) fn is_descendant_of(ancestor: Pid) -> bool {
     let mut above = Some(Pid::this());
     while let Some(pid) = above.filter(|pid| pid.as_raw() > 1) {
         above = parent_of(pid);
@@ -185,7 +185,7 @@ pub(super) fn is_below(ancestor: Pid) -> bool {
 
 /// Returns whether `ancestor` is alive. This system doesn't show ancestry.
 #[cfg(not(target_os = "linux"))]
-pub(super) fn is_below(ancestor: Pid) -> bool {
+pub(super) fn is_descendant_of(ancestor: Pid) -> bool {
     kill(ancestor, None) != Err(Errno::ESRCH)
 }
 

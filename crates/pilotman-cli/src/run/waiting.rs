@@ -1,4 +1,4 @@
-//! The thread that waits for the lock. A hung server can block it.
+//! Waits for the lock on a worker thread, so that a hung server can't block the main thread.
 
 use std::sync::mpsc::Sender;
 use std::time::Duration;
@@ -34,7 +34,7 @@ pub(super) fn retries(locks: &Locks) -> bool {
     locks.default_options().retry_unreachable
 }
 
-/// One wait.
+/// The state of the waiting thread.
 pub(super) struct Waiting {
     pub(super) locks: Locks,
     pub(super) request: LockRequest,
@@ -46,7 +46,7 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    /// Waits and reports the result. `is_contended`: an attempt has just found the lock held.
+    /// Waits and reports the result. `is_contended` means that an attempt has just found the lock held.
     pub(super) fn run(self, is_contended: bool) {
         let end = panics::catch(|| self.wait(is_contended).map_err(Failure::from));
         self.report(Report::End(end.flatten()));

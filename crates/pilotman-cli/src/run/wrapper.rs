@@ -88,7 +88,7 @@ pub(crate) fn split(blocked: Blocked) -> Result<Role, Failure> {
 
 /// Returns the wrapper of `pid`, if that is a guardian with a living wrapper.
 #[cfg(target_os = "linux")]
-pub(crate) fn of_guardian(pid: i32) -> Option<Pid> {
+pub(crate) fn wrapper_of_guardian(pid: i32) -> Option<Pid> {
     let read = |pid: Pid, file| std::fs::read(format!("/proc/{pid}/{file}")).ok();
     let guardian = Pid::from_raw(pid);
     if read(guardian, "comm")?.trim_ascii_end() != GUARDIAN.to_bytes() {
@@ -169,7 +169,8 @@ pub(crate) struct Relay {
 impl Relay {
     /// Waits for the guardian, and returns how it ended.
     pub(crate) fn run(mut self) -> Ending {
-        // This matters if the guardian is killed. The guardian makes the same call and reports a failure.
+        // Adopt the job's processes if the guardian is killed. Ignore errors: the guardian makes the same call and
+        // reports them.
         let _ = tree::adopt_orphans();
         loop {
             if let Some(ending) = self.ended() {
@@ -201,7 +202,7 @@ impl Relay {
                 return Some(Ending::Own(status.exit_status().unwrap_or(Code::Internal as i32) as u8));
             };
             if !Signal::try_from(signal).is_ok_and(Signals::is_ending) {
-                // The guardian was killed: it only raises forwarded signals on purpose.
+                // The guardian was killed, since the only signals it raises deliberately are the forwarded ones.
                 tree::kill_all();
             }
             return Some(Ending::Signal(signal));

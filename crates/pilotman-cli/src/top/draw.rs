@@ -18,10 +18,10 @@ use crate::events::{age, printable};
 use crate::holder::owner;
 use crate::table;
 
-/// The most holders that are listed for one lock.
-const HOLDERS: usize = 4;
+/// The maximum number of holders listed per lock.
+const MAX_HOLDERS: usize = 4;
 
-/// From this width on, empty columns are shown too.
+/// The minimum terminal width at which empty columns are shown too.
 const WIDE: u16 = 120;
 
 /// The titles and widths of the columns after the name and the holder.
@@ -114,11 +114,11 @@ impl View {
     /// Returns the visible locks in display order.
     fn rows<'a>(&self, picture: &'a Picture) -> Vec<&'a Lock> {
         let filter = self.filter.to_lowercase();
-        let has = |text: &str| text.to_lowercase().contains(&filter);
+        let matches_filter = |text: &str| text.to_lowercase().contains(&filter);
         let mut rows = picture.rows(self.order, self.shows_free);
         rows.retain(|lock| {
             let holders = &lock.inspection.holders;
-            has(table::name(&lock.inspection)) || holders.iter().any(|holder| has(&owner(holder)))
+            matches_filter(table::name(&lock.inspection)) || holders.iter().any(|holder| matches_filter(&owner(holder)))
         });
         if self.is_reversed {
             rows.reverse();
@@ -215,10 +215,11 @@ impl View {
     }
 
     fn table(&self, rows: &[&Lock], picture: &Picture, area: Rect, is_old: bool) -> Table<'static> {
-        let passed = picture.last().map(|last| last.elapsed()).unwrap_or_default();
-        let cells: Vec<[Vec<String>; COLUMNS.len()]> = rows.iter().map(|lock| figures(lock, picture, passed)).collect();
+        let snapshot_age = picture.last().map(|last| last.elapsed()).unwrap_or_default();
+        let cells: Vec<[Vec<String>; COLUMNS.len()]> =
+            rows.iter().map(|lock| column_cells(lock, picture, snapshot_age)).collect();
         let has_content = |column: usize| {
-            area.width >= WIDE || cells.iter().any(|row| row[column].iter().any(|text| !is_nothing(text)))
+            area.width >= WIDE || cells.iter().any(|row| row[column].iter().any(|text| !is_default_value(text)))
         };
         let columns: Vec<usize> = (0..COLUMNS.len()).filter(|column| has_content(*column)).collect();
 
@@ -235,14 +236,14 @@ impl View {
             let (height, mut row) = (holders.len(), vec![Cell::from(name), Cell::from(Text::from_iter(holders))]);
             for column in &columns {
                 let cell = Cell::from(align(*column, Text::from_iter(cells[*column].iter().cloned())));
-                let is_striking = match COLUMNS[*column].0 {
+                let is_highlighted = match COLUMNS[*column].0 {
                     "LEFT" => lock.inspection.holders.iter().enumerate().any(|(at, holder)| {
-                        holder.remaining.is_some_and(|left| lock.is_at_risk(at, left.saturating_sub(passed)))
+                        holder.remaining.is_some_and(|left| lock.is_at_risk(at, left.saturating_sub(snapshot_age)))
                     }),
                     "LOST" => lock.losses > 0,
                     _ => false,
                 };
-                row.push(if is_striking { cell.style(self.color(Color::Red)) } else { cell });
+                row.push(if is_highlighted { cell.style(self.color(Color::Red)) } else { cell });
             }
             let style = match lock.inspection.waiters {
                 _ if is_old || !lock.is_held() => Style::new().add_modifier(Modifier::DIM),
@@ -285,16 +286,16 @@ fn longest(texts: &[String]) -> u16 {
     u16::try_from(longest).unwrap_or(u16::MAX)
 }
 
-fn is_nothing(text: &str) -> bool {
+fn is_default_value(text: &str) -> bool {
     matches!(text, "-" | "0" | "mutex")
 }
 
-/// Returns a line for each holder, up to [`HOLDERS`].
+/// Returns a line for each holder, up to [`MAX_HOLDERS`].
 fn holders(lock: &Lock) -> Vec<String> {
     let holders = &lock.inspection.holders;
     let mut lines: Vec<String> =
-        holders.iter().take(HOLDERS).map(|holder| printable(without_id(&owner(holder)))).collect();
-    if let Some(more) = holders.len().checked_sub(HOLDERS).filter(|more| *more > 0) {
+        holders.iter().take(MAX_HOLDERS).map(|holder| printable(without_id(&owner(holder)))).collect();
+    if let Some(more) = holders.len().checked_sub(MAX_HOLDERS).filter(|more| *more > 0) {
         lines.push(format!("and {more} more"));
     }
     if lines.is_empty() {
@@ -303,7 +304,7 @@ fn holders(lock: &Lock) -> Vec<String> {
     lines
 }
 
-/// Removes the owner id that some backends append. Only the details have room for it.
+/// Removes the owner id that some backends append. Only the details pane has room for it.
 fn without_id(owner: &str) -> &str {
     let id = owner.strip_suffix(')').and_then(|rest| rest.rsplit_once(" ("));
     id.filter(|(_, id)| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
@@ -311,17 +312,17 @@ fn without_id(owner: &str) -> &str {
 }
 
 /// Returns the cells of the [`COLUMNS`]: a line for each holder, or one for the lock.
-fn figures(lock: &Lock, picture: &Picture, passed: Duration) -> [Vec<String>; COLUMNS.len()] {
+fn column_cells(lock: &Lock, picture: &Picture, snapshot_age: Duration) -> [Vec<String>; COLUMNS.len()] {
     let inspection = &lock.inspection;
     let each = |text: &dyn Fn(&Holder) -> Option<String>| {
-        let holders = inspection.holders.iter().take(HOLDERS);
+        let holders = inspection.holders.iter().take(MAX_HOLDERS);
         holders.map(|holder| text(holder).unwrap_or_else(|| "-".into())).collect()
     };
     let or_dash = |text: Option<String>| vec![text.unwrap_or_else(|| "-".into())];
     [
         each(&|holder| holder.primitive.map(str::to_owned)),
         each(&|holder| age(holder).map(short)),
-        each(&|holder| holder.remaining.map(|left| short(left.saturating_sub(passed)))),
+        each(&|holder| holder.remaining.map(|left| short(left.saturating_sub(snapshot_age)))),
         or_dash(inspection.waiters.map(|waiters| waiters.to_string())),
         or_dash(
             picture

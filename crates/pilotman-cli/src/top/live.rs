@@ -17,7 +17,7 @@ use super::{Query, is_final};
 use crate::args::Top;
 use crate::exit::{Ending, Failure};
 
-/// The longest delay of a redraw, an answer or a signal.
+/// How often the main loop redraws and checks for query results and signals.
 const TICK: Duration = Duration::from_millis(200);
 
 /// A query that takes longer counts as an outage.
@@ -60,13 +60,13 @@ pub(super) fn watch(
             },
             Err(mpsc::RecvTimeoutError::Timeout) => {}
             Err(mpsc::RecvTimeoutError::Disconnected) => {
-                return Err(defect("the thread that reads the keys has ended"));
+                return Err(internal_error("the thread that reads the keys has ended"));
             }
         }
     }
 }
 
-fn defect(what: &str) -> Failure {
+fn internal_error(what: &str) -> Failure {
     Failure::internal("internal error, please report this bug", what)
 }
 
@@ -129,7 +129,7 @@ impl QueryThread {
                 Ok(Some(answer))
             }
             Err(mpsc::TryRecvError::Empty) => Ok(None),
-            Err(mpsc::TryRecvError::Disconnected) => Err(defect("the query thread has ended")),
+            Err(mpsc::TryRecvError::Disconnected) => Err(internal_error("the query thread has ended")),
         }
     }
 

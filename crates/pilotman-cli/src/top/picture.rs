@@ -8,7 +8,7 @@ use pilotman::backend::{Holder, Inspection};
 
 use crate::table;
 
-/// Hand-offs are counted over this time.
+/// The sliding window for the hand-off rate.
 const WINDOW: Duration = Duration::from_secs(30);
 
 /// Some backends report the start of a hold only to about a second.
@@ -105,15 +105,15 @@ impl Lock {
         let longest = |holder: &Holder| holder.remaining.max(known(holder).and_then(|at| self.longest[at]));
         let longest: Vec<_> = holders.iter().map(longest).collect();
         if let Some(passed) = passed {
-            let came = holders.iter().filter(|holder| known(holder).is_none()).count();
+            let new_holders = holders.iter().filter(|holder| known(holder).is_none()).count();
             let gone = |(holder, _): &(&Holder, _)| !holders.iter().any(|other| is_same(holder, other));
             let gone: Vec<_> = before.holders.iter().zip(&self.longest).filter(gone).collect();
-            // A renewed lease never gets this short.
+            // A lease only gets this close to expiry if its renewals have stopped.
             let ended = |holder: &Holder, longest: Option<Duration>| {
                 holder.remaining.is_some_and(|left| left <= passed && is_at_risk(left, longest))
             };
             self.losses += gone.iter().filter(|(holder, longest)| ended(holder, **longest)).count() as u64;
-            self.hand_offs.extend(std::iter::repeat_n(now, came.min(gone.len())));
+            self.hand_offs.extend(std::iter::repeat_n(now, new_holders.min(gone.len())));
         }
         while self.hand_offs.front().is_some_and(|at| now.duration_since(*at) > WINDOW) {
             self.hand_offs.pop_front();

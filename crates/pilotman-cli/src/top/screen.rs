@@ -11,7 +11,7 @@ use ratatui::backend::CrosstermBackend;
 
 use crate::exit::Failure;
 
-/// The whole terminal, until this is dropped.
+/// Keeps the terminal in raw mode on the alternate screen until dropped.
 pub(super) struct Screen {
     pub(super) terminal: Terminal<CrosstermBackend<Stdout>>,
     _taken: RestoreGuard,

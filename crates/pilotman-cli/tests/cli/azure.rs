@@ -1,16 +1,16 @@
-//! Tests the sources of an account's secret on Azurite.
+//! Tests the command against Azurite, mainly the ways to supply account credentials.
 
 use crate::common::*;
 use pilotman_testkit::servers::azurite::{ACCOUNT, KEY, endpoint_of};
 use pilotman_testkit::servers::shared;
 
 #[test]
-fn account_is_in_the_environment() {
+fn credentials_are_read_from_environment() {
     let server = shared("azurite").unwrap();
     let endpoint = endpoint_of(server.url()).unwrap();
     let container = format!("cli-{}", std::process::id());
     let run = |url: &str, arguments: &[&str]| {
-        let mut command = bare(arguments);
+        let mut command = pilotman_command(arguments);
         let secret = format!("AccountName={ACCOUNT};AccountKey={KEY};BlobEndpoint={endpoint}");
         command.env("PILOTMAN_BACKEND", url).env("AZURE_STORAGE_CONNECTION_STRING", secret);
         command.output().unwrap()
@@ -34,7 +34,7 @@ fn account_is_in_the_environment() {
 fn key_in_an_argument_is_warned_about_and_not_shown() {
     let key = "aHVudGVyMg==";
     let url = format!("azblob://locks?endpoint=http://127.0.0.1:1/acc&account-key={key}");
-    let output = bare(&["--backend", &url, "run", "-n", "x", "--", "true"]).output().unwrap();
+    let output = pilotman_command(&["--backend", &url, "run", "-n", "x", "--", "true"]).output().unwrap();
     assert_eq!(output.status.code(), Some(69), "{output:?}");
     assert!(!err(&output).contains(key), "{output:?}");
     assert!(err(&output).contains("secret") || err(&output).contains("password"), "{output:?}");
@@ -47,7 +47,7 @@ fn two_names_of_one_lock_are_acquired_once() {
     let secret = format!("AccountName={ACCOUNT};AccountKey={KEY};BlobEndpoint={endpoint}");
     let url = format!("azblob://cli-alias-{}?create-container=true", std::process::id());
     let pilotman = |arguments: &[&str]| {
-        let mut command = bare(arguments);
+        let mut command = pilotman_command(arguments);
         command.env("PILOTMAN_BACKEND", &url).env("AZURE_STORAGE_CONNECTION_STRING", &secret);
         command
     };

@@ -111,7 +111,7 @@ fn status_reader_that_comes_back_gets_whole_lines() {
 }
 
 #[test]
-fn status_reader_that_leaves_costs_one_warning() {
+fn closed_status_pipe_warns_once() {
     let scratch = Scratch::new();
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
@@ -130,13 +130,17 @@ pub(crate) fn full_stderr_does_not_delay_loss() {
     let mut server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
     let (url, (_reader, writer)) = (format!("{}?lease=2s", server.url()), full_pipe());
     for freezes in [false, true] {
-        let mut command = bare(&["--backend", &url, "run", "-v", "x", "sh", "-c", "echo held $$; exec sleep 30"]);
+        let mut command =
+            pilotman_command(&["--backend", &url, "run", "-v", "x", "sh", "-c", "echo held $$; exec sleep 30"]);
         command.stderr(copy(&writer));
         let holder = Running::start(command, "held ");
         match freezes {
             true => server.freeze().unwrap(),
             false => {
-                assert_eq!(code(&bare(&["--backend", &url, "release", "--force", "-y", "x"]).output().unwrap()), 0)
+                assert_eq!(
+                    code(&pilotman_command(&["--backend", &url, "release", "--force", "-y", "x"]).output().unwrap()),
+                    0
+                )
             }
         }
         let job = nix::unistd::Pid::from_raw(holder.child_pid());

@@ -29,7 +29,7 @@ fn command_runs_while_its_process_leads() {
     let mut leader = Running::start(command, "");
     let seen = next();
     assert_eq!((&seen["value"], seen["token"].to_string()), (&"one".into(), leader.said.trim().to_owned()));
-    // A plain lock of the same name is the same lock.
+    // An election uses the mutex of the same name.
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 75);
 
     let second = scratch.pilotman(&["elect", "--value", "two", "x", "--", "sh", "-c", "echo leads; sleep 30"]);

@@ -17,7 +17,7 @@ use crate::common::*;
 
 /// The lease, the session timeout, or two heartbeats.
 const TERM: Duration = Duration::from_secs(3);
-/// The time to start or end a job, before stalls of the machine are added.
+/// The time to start or end a job, before scheduling stalls are added.
 const REACTION: Duration = Duration::from_millis(500);
 /// How long a candidate may pause after its last term or outage.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -25,7 +25,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 struct Backend {
     url: String,
     ports: Vec<u16>,
-    /// When the next term begins after a crash. Zero: the term ends with its connection, and has no lease.
+    /// The longest time from a crash to the next term. Zero if the backend has no lease, so that a term ends with its
+    /// connection.
     failover: Duration,
 }
 
@@ -34,7 +35,7 @@ enum Fault {
     /// Kills all processes of a candidate, so that none resigns.
     Crash,
     Freeze,
-    /// Makes the network silent.
+    /// Stalls all network traffic.
     Partition,
     /// Resets all connections and refuses new ones.
     Reset,
@@ -43,7 +44,7 @@ enum Fault {
 
 const FAULTS: [Fault; 5] = [Fault::Crash, Fault::Freeze, Fault::Partition, Fault::Reset, Fault::KillWrapper];
 
-/// A candidate or an observer, with its own network.
+/// A candidate or an observer, with its own proxies.
 struct Client {
     process: Child,
     proxies: Vec<Proxy>,
@@ -63,10 +64,10 @@ impl Client {
         Self { process: command.spawn().unwrap(), proxies, frozen: Vec::new() }
     }
 
-    fn suffer(&mut self, fault: Fault) {
+    fn inject(&mut self, fault: Fault) {
         match fault {
             Fault::Crash => {
-                self.suffer(Fault::Freeze);
+                self.inject(Fault::Freeze);
                 self.frozen.drain(..).rev().for_each(|pid| send(pid, Signal::SIGKILL));
             }
             Fault::Freeze => {
@@ -170,9 +171,9 @@ fn run(backend: &Backend, mut seed: u64) {
         let ends_term = round < FAULTS.len() || random(2) == 0;
         let victim = if ends_term { leader.candidate } else { random(candidates.len()) };
         if round % 2 == 1 {
-            observer.suffer([Fault::Freeze, Fault::Partition, Fault::Reset][random(3)]);
+            observer.inject([Fault::Freeze, Fault::Partition, Fault::Reset][random(3)]);
         }
-        candidates[victim].suffer(fault);
+        candidates[victim].inject(fault);
         if ends_term {
             if !has_lease && matches!(fault, Fault::Freeze | Fault::Partition) {
                 // The connection stays open. End the session, as the server does when it notices a lost machine.

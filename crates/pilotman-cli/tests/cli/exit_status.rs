@@ -101,7 +101,7 @@ fn child_does_not_hold_the_status_descriptor_open() {
 }
 
 #[test]
-fn missing_command_is_127_and_one_that_is_not_executable_126() {
+fn missing_command_exits_with_127_and_non_executable_with_126() {
     let scratch = Scratch::new();
     let script = scratch.write("script", "#!/bin/sh\n");
     let script = script.to_str().unwrap();
@@ -174,7 +174,7 @@ fn usage_errors_are_64_and_lock_nothing() {
 #[test]
 fn help_manual_and_pages_have_same_exit_statuses() {
     let print = |arguments: &[&str]| {
-        let output = bare(arguments).env_remove("COLUMNS").output().unwrap();
+        let output = pilotman_command(arguments).env_remove("COLUMNS").output().unwrap();
         assert_eq!(code(&output), 0, "{arguments:?}");
         out(&output)
     };
@@ -202,9 +202,9 @@ fn help_manual_and_pages_have_same_exit_statuses() {
 
 #[test]
 fn subcommand_help_starts_with_its_summary() {
-    let help = out(&bare(&["-h"]).output().unwrap());
+    let help = out(&pilotman_command(&["-h"]).output().unwrap());
     for subcommand in ["run", "elect", "status", "top", "name", "wait", "release"] {
-        let own = out(&bare(&[subcommand, "-h"]).output().unwrap());
+        let own = out(&pilotman_command(&[subcommand, "-h"]).output().unwrap());
         assert!(help.contains(own.lines().next().unwrap()) && own.contains("--backend"), "{own}");
     }
 }
@@ -224,7 +224,7 @@ fn misconfiguration_exits_with_78() {
         ("host:6379,colour=blue".into(), "abortConnect"),
         ("nonsense".into(), "file://"),
     ] {
-        let output = bare(&["run", "--backend", &url, "x", "--", "true"]).output().unwrap();
+        let output = pilotman_command(&["run", "--backend", &url, "x", "--", "true"]).output().unwrap();
         assert_eq!(code(&output), 78, "{url}: {output:?}");
         assert!(err(&output).contains(expect), "{url}: {output:?}");
     }
@@ -266,8 +266,8 @@ fn secrets_are_never_echoed_and_warned_about_in_arguments() {
         "memory://?sharedkey=hunter2",
     ] {
         for command in [&["run", "-v", "x", "--", "true"][..], &["status", "x"], &["name", "x"], &["wait", "-v", "x"]] {
-            let from_environment = bare(command).env("PILOTMAN_BACKEND", url).output().unwrap();
-            let with_argument = bare(&[&["--backend", url], command].concat()).output().unwrap();
+            let from_environment = pilotman_command(command).env("PILOTMAN_BACKEND", url).output().unwrap();
+            let with_argument = pilotman_command(&[&["--backend", url], command].concat()).output().unwrap();
             for output in [&from_environment, &with_argument] {
                 assert!(!err(output).contains("hunter2"), "{url}: {}", err(output));
                 assert!(!out(output).contains("hunter2"), "{url}: {}", out(output));
@@ -290,7 +290,7 @@ fn name_of_ten_thousand_characters_is_fine() {
     assert_eq!(code(&scratch.run(&["run", &name, "--", "true"])), 0);
 }
 
-/// Oracle's thin driver panics during both of these logins.
+/// Oracle's thin driver panics on login with either of these server settings.
 #[cfg(feature = "oracle")]
 #[test]
 fn panic_of_a_driver_is_not_printed() {
@@ -302,7 +302,7 @@ fn panic_of_a_driver_is_not_printed() {
     ] {
         let server = StandIn::start_with(settings).unwrap();
         for arguments in [&["run", "x", "--", "true"][..], &["status", "x"]] {
-            let output = bare(arguments).env("PILOTMAN_BACKEND", server.url()).output().unwrap();
+            let output = pilotman_command(arguments).env("PILOTMAN_BACKEND", server.url()).output().unwrap();
             assert_eq!(code(&output), 78, "{output:?}");
             assert!(err(&output).contains(reason) && !err(&output).contains("panicked"), "{output:?}");
         }

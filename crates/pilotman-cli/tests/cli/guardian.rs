@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpgid};
 
 /// A job with three processes that keep writing. One is in the job's group, and one has its own session. The third is
-/// an orphan that has closed its descriptors, like a child of Python.
+/// an orphan that has closed its descriptors, like a Python subprocess.
 const TREE: &str = r#"
 cat >beat <<'END'
 trap "" TERM HUP
@@ -57,8 +57,9 @@ impl Jobs {
         Running::start(self.pilotman(options, TREE), "held ")
     }
 
-    /// Queues the next job, and calls `end` to end the holder. Returns the time until the next job has finished.
-    fn next_is_alone(&self, end: impl FnOnce()) -> Duration {
+    /// Queues the next job, calls `end` to end the holder, and asserts that the next job runs alone. Returns the time
+    /// until the next job has finished.
+    fn assert_next_runs_alone(&self, end: impl FnOnce()) -> Duration {
         let mut next = self.pilotman(&["-v"], IS_QUIET).stderr(Stdio::piped()).spawn().unwrap();
         let mut errors = std::io::BufReader::new(next.stderr.take().unwrap());
         let mut lines = String::new();
@@ -85,7 +86,7 @@ pub(crate) fn killed_wrapper_ends_whole_tree_before_next_holder() {
     jobs.push((Jobs::on(|scratch| format!("os://?directory={}", scratch.path("").display())), &[]));
     for (jobs, options) in jobs {
         let holder = jobs.start_tree(options);
-        jobs.next_is_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
+        jobs.assert_next_runs_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
     }
 }
 
@@ -95,7 +96,7 @@ pub(crate) fn killed_wrapper_ends_whole_tree_before_its_lease_ends() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     let jobs = Jobs::on(|_| format!("{}?lease=3s&prefix=guardian-{}:", server.url(), std::process::id()));
     let holder = jobs.start_tree(&[]);
-    let took = jobs.next_is_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
+    let took = jobs.assert_next_runs_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
     assert!(took < Duration::from_secs(3), "the lock was released, not left to its lease: {took:?}");
 }
 
@@ -111,7 +112,7 @@ fn killed_process_group_ends_whole_tree_before_next_holder() {
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
     let holder = Running::start(command, "held ");
     let group = Pid::from_raw(holder.wrapper_pid());
-    jobs.next_is_alone(|| nix::sys::signal::killpg(group, Signal::SIGKILL).unwrap());
+    jobs.assert_next_runs_alone(|| nix::sys::signal::killpg(group, Signal::SIGKILL).unwrap());
 }
 
 #[cfg(target_os = "linux")]
@@ -122,7 +123,7 @@ fn killed_guardian_ends_whole_tree() {
     let job = std::fs::read_to_string(format!("/proc/{}/stat", holder.child_pid())).unwrap();
     let guardian: i32 = job.rsplit_once(") ").unwrap().1.split(' ').nth(1).unwrap().parse().unwrap();
     assert_ne!(guardian, holder.wrapper_pid());
-    jobs.next_is_alone(|| signal(guardian, Signal::SIGKILL));
+    jobs.assert_next_runs_alone(|| signal(guardian, Signal::SIGKILL));
     assert!(!holder.finish().0.success());
 }
 
@@ -131,7 +132,7 @@ fn killed_guardian_ends_whole_tree() {
 fn time_limit_ends_whole_tree_before_next_holder() {
     let jobs = files();
     let _holder = jobs.start_tree(&["--close", "--hold-at-most", "3s"]);
-    jobs.next_is_alone(|| {});
+    jobs.assert_next_runs_alone(|| {});
 }
 
 #[cfg(all(target_os = "linux", feature = "redis"))]
@@ -140,7 +141,7 @@ fn broken_lock_ends_whole_tree_within_grace() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     let jobs = Jobs::on(|_| format!("{}?lease=3s&prefix=broken-{}:", server.url(), std::process::id()));
     let holder = jobs.start_tree(&["--grace", "500ms"]);
-    let mut release = bare(&["release", "--force", "--yes", "x"]);
+    let mut release = pilotman_command(&["release", "--force", "--yes", "x"]);
     assert!(release.env("PILOTMAN_BACKEND", &jobs.url).status().unwrap().success());
     assert_eq!(holder.finish().0.code(), Some(76));
     let quiet = Command::new("sh").args(["-c", IS_QUIET]).current_dir(jobs.scratch.path("")).status().unwrap();
@@ -256,7 +257,7 @@ fn first_process_of_a_container_reaps_orphans() {
     assert_eq!((code(&output), out(&output).as_str()), (7, ""), "{output:?}");
 }
 
-/// Only root can set up a job that runs as another user than `pilotman`.
+/// Only root can set up a job that runs as a different user from `pilotman`.
 #[cfg(target_os = "linux")]
 #[test]
 fn command_that_cannot_be_killed_is_reported() {
@@ -291,10 +292,10 @@ fn killed_wrapper_ends_whole_tree_before_its_session() {
     let server = pilotman_testkit::servers::shared("postgres").unwrap();
     let jobs = Jobs::on(|_| server.url().to_owned());
     let holder = jobs.start_tree(&[]);
-    jobs.next_is_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
+    jobs.assert_next_runs_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
 }
 
-/// The kernel clears the parent-death signal when a process changes its group.
+/// The kernel clears the parent-death signal when a process changes its group id.
 #[cfg(target_os = "linux")]
 #[test]
 fn killed_wrapper_ends_job_that_changed_its_credentials() {
@@ -305,5 +306,5 @@ fn killed_wrapper_ends_job_that_changed_its_credentials() {
     jobs.scratch.write("tree", TREE);
     let holder =
         Running::start(jobs.pilotman(&["--close"], "exec setpriv --regid=65534 --clear-groups sh tree"), "held ");
-    jobs.next_is_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
+    jobs.assert_next_runs_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
 }

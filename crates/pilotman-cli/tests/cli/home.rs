@@ -47,24 +47,24 @@ const HIDDEN: &str = r#"
 #[test]
 fn jobs_that_cannot_see_home_exclude_those_that_can() {
     let script = format!("{HIDDEN}\nhidden '-o ro'\nhidden ''\n$PILOTMAN run x true");
-    if let Some(said) = run_in_namespace(&script) {
-        assert_eq!(said, "75\n75\n");
+    if let Some(stdout) = run_in_namespace(&script) {
+        assert_eq!(stdout, "75\n75\n");
     }
 }
 
 #[test]
-fn nested_call_without_home_is_refused_outer_lock() {
+fn nested_call_detects_outer_lock_when_home_is_hidden() {
     let script = r#"$PILOTMAN run x unshare --mount sh -c '
         mount -t tmpfs -o ro none /root; timeout 60 $PILOTMAN run x true 2>/dev/null; echo $?'"#;
-    if let Some(said) = run_in_namespace(script) {
-        assert_eq!(said, "75\n");
+    if let Some(stdout) = run_in_namespace(script) {
+        assert_eq!(stdout, "75\n");
     }
 }
 
 #[test]
 fn nested_call_gets_no_option_that_earlier_releases_refuse() {
     let script = "$PILOTMAN run x sh -c 'echo ${PILOTMAN_BACKEND-none}; $PILOTMAN run y true'";
-    if let Some(said) = run_in_namespace(script) {
-        assert_eq!(said, "none\n");
+    if let Some(stdout) = run_in_namespace(script) {
+        assert_eq!(stdout, "none\n");
     }
 }

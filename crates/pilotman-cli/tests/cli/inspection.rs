@@ -37,7 +37,7 @@ fn holders_are_shown_with_pid_of_wrapper() {
     }
     let name = format!("owner-{}", std::process::id());
     let on_os = |arguments: &[&str]| {
-        let mut command = bare(arguments);
+        let mut command = pilotman_command(arguments);
         command.env("PILOTMAN_BACKEND", "os://");
         command
     };
@@ -113,9 +113,9 @@ fn lock_can_be_broken_on_request() {
 
 #[test]
 fn backends_lists_built_backends() {
-    let output = bare(&["backends"]).output().unwrap();
+    let output = pilotman_command(&["backends"]).output().unwrap();
     assert!(out(&output).contains("file") && out(&output).contains("memory"), "{output:?}");
-    let all = json(&out(&bare(&["backends", "--json"]).output().unwrap()));
+    let all = json(&out(&pilotman_command(&["backends", "--json"]).output().unwrap()));
     let file = all.as_array().unwrap().iter().find(|backend| backend["kind"] == "file").unwrap();
     assert_eq!((&file["built"], &file["capabilities"]["mutex"]), (&true.into(), &true.into()));
 }
@@ -123,14 +123,14 @@ fn backends_lists_built_backends() {
 #[test]
 fn completions_and_pages_are_generated() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let output = bare(&["completions", shell]).output().unwrap();
+        let output = pilotman_command(&["completions", shell]).output().unwrap();
         assert!(out(&output).contains("hold-at-most"), "{shell}");
     }
-    let page = out(&bare(&["man"]).output().unwrap());
+    let page = out(&pilotman_command(&["man"]).output().unwrap());
     assert!(page.starts_with(".ie") || page.contains(".TH pilotman"), "{page}");
-    let page = out(&bare(&["man", "run"]).output().unwrap());
+    let page = out(&pilotman_command(&["man", "run"]).output().unwrap());
     assert!(page.contains(".TH pilotman-run") && page.contains("128+n"), "{page}");
-    assert_eq!(code(&bare(&["man", "no-such-command"]).output().unwrap()), 64);
+    assert_eq!(code(&pilotman_command(&["man", "no-such-command"]).output().unwrap()), 64);
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn doctor_checks_that_files_can_be_locked() {
     assert_eq!(lock_files(&scratch.path("locks")), 0, "it has left something");
 
     let file = scratch.write("no-directory", "");
-    let output = bare(&["--backend", &format!("file://{}", file.display()), "doctor"]).output().unwrap();
+    let output = pilotman_command(&["--backend", &format!("file://{}", file.display()), "doctor"]).output().unwrap();
     assert_eq!(code(&output), 78, "{output:?}");
     assert_eq!(out(&output), "");
     assert!(err(&output).contains("no-directory"), "{output:?}");
@@ -169,7 +169,7 @@ fn inspection_never_blocks_an_acquire() {
 
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     let url = format!("{}?prefix=looks-{}:", server.url(), std::process::id());
-    let run = |arguments: &[&str]| code(&bare(arguments).env("PILOTMAN_BACKEND", &url).output().unwrap());
+    let run = |arguments: &[&str]| code(&pilotman_command(arguments).env("PILOTMAN_BACKEND", &url).output().unwrap());
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for command in [&["wait", "x"][..], &["list"], &["status", "x"]] {
@@ -189,7 +189,7 @@ fn inspection_never_blocks_an_acquire() {
 #[test]
 fn manual_pages_have_examples_files_and_a_date() {
     for arguments in [&["man"][..], &["man", "run"]] {
-        let page = out(&bare(arguments).output().unwrap());
+        let page = out(&pilotman_command(arguments).output().unwrap());
         let title = page.lines().find(|line| line.starts_with(".TH ")).unwrap();
         let date = title.split(' ').nth(3).unwrap().replace(['"', '\\'], "");
         let numbers: Vec<u32> = date.split('-').map(|part| part.parse().unwrap()).collect();

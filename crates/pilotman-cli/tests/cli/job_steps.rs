@@ -27,7 +27,7 @@ const STEPS: [c_long; 8] = [
 
 #[expect(unsafe_code, reason = "a system call without a safe wrapper")]
 fn ptrace(request: impl Into<i64>, thread: Pid, data: i32) -> Result<(), Errno> {
-    // SAFETY: the requests of this file pass no pointers.
+    // SAFETY: the ptrace requests in this file pass no pointers.
     let result = unsafe { libc::ptrace(request.into() as _, thread.as_raw(), 0 as c_long, c_long::from(data)) };
     match Errno::result(result) {
         // The thread was just killed.
@@ -36,8 +36,8 @@ fn ptrace(request: impl Into<i64>, thread: Pid, data: i32) -> Result<(), Errno> 
     }
 }
 
-/// Runs the command, and calls `interrupt` while its guardian is stopped before the step with this number. Returns whether
-/// the command succeeded, or `None` if it has fewer steps.
+/// Runs the command, and calls `interrupt` while its guardian is stopped before step number `step`. Returns whether the
+/// command succeeded, or `None` if it has fewer steps.
 fn run_interrupted(mut command: Command, step: usize, interrupt: impl Fn(Pid) + Send) -> Option<bool> {
     #[expect(unsafe_code, reason = "tracing must begin before exec")]
     // SAFETY: the closure makes one system call.
@@ -101,7 +101,7 @@ fn check_each_step(test: &str, url: &str, interrupt: impl Fn(Pid) + Sync, recove
     for step in 0..first_runs.len() {
         let output = job(step, "--wait=30s").output().unwrap();
         match events(&err(&output)).iter().find(|event| event["event"] == "skipped") {
-            // A job that was interrupted just after its record never ran, and must not count as a success.
+            // A job that was interrupted just after recording its start never ran, and must not count as a success.
             Some(skipped) if runs(step) == 0 => assert_ne!(skipped["succeeded"], true, "step {step}"),
             Some(_) => assert_eq!((code(&output), runs(step)), (75, 1), "step {step}: {output:?}"),
             None => assert_eq!((code(&output), runs(step)), (0, 1), "step {step}: {output:?}"),

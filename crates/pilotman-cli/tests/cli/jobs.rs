@@ -21,7 +21,8 @@ fn job_is_skipped_while_held() {
 
 #[test]
 fn outage_does_not_skip_a_job() {
-    let output = bare(&["--backend", "redis://127.0.0.1:1", "run", "--skip-if-held", "x", "--", "true"]).output();
+    let output =
+        pilotman_command(&["--backend", "redis://127.0.0.1:1", "run", "--skip-if-held", "x", "--", "true"]).output();
     let expected = if cfg!(feature = "redis") { 69 } else { 78 };
     assert_eq!(code(&output.unwrap()), expected);
 }
@@ -44,7 +45,7 @@ fn job_runs_once_in_its_interval() {
     let events = events(&err(&output));
     let skipped = events.iter().find(|event| event["event"] == "skipped").expect("it says so");
     assert_eq!(skipped["succeeded"], true);
-    // The lock is free, and other commands under it are not jobs.
+    // The lock itself is free: only runs with --at-least are skipped.
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0);
 }
 

@@ -5,21 +5,21 @@ use std::process::Command;
 use crate::common::*;
 use pilotman_testkit::servers::shared_or_skip;
 
-fn on(url: &str, arguments: &[&str]) -> Command {
-    let mut command = bare(arguments);
+fn command_for(url: &str, arguments: &[&str]) -> Command {
+    let mut command = pilotman_command(arguments);
     command.env("PILOTMAN_BACKEND", url);
     command
 }
 
 fn run(url: &str, arguments: &[&str]) -> std::process::Output {
-    on(url, arguments).output().unwrap()
+    command_for(url, arguments).output().unwrap()
 }
 
 /// Holds `name`. The label contains a bar and a colon, which are separators in Redis values.
 fn hold(url: &str, name: &str, options: &[&str]) -> Running {
     let label = ["run", "--label", "deploy=blue", "--label", "at=a:b|c"];
     let command = ["--", "sh", "-c", "echo held | cat; exec sleep 600"];
-    Running::start(on(url, &[&label, options, &[name], &command].concat()), "held")
+    Running::start(command_for(url, &[&label, options, &[name], &command].concat()), "held")
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn labels_are_shown_beside_holder() {
 }
 
 #[test]
-fn hand_off_and_breaking_reach_labelled_process() {
+fn hand_off_and_force_release_work_with_labels() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     let (url, name) = (server.url(), format!("cli-{}-labelled", std::process::id()));
     let first = hold(url, &name, &[]);
@@ -91,7 +91,7 @@ fn command_line_is_shown_on_request() {
 fn bad_labels_are_refused_with_advice() {
     let scratch = Scratch::new();
     let long = format!("a={}", "x".repeat(100));
-    for (labels, said) in [
+    for (labels, expected) in [
         (&["deploy"][..], "KEY=VALUE"),
         (&["=blue"], "KEY=VALUE"),
         (&["a b=c"], "letters, digits"),
@@ -101,6 +101,6 @@ fn bad_labels_are_refused_with_advice() {
         let labels: Vec<&str> = labels.iter().flat_map(|label| ["--label", label]).collect();
         let refused = scratch.run(&[&["run"], &labels[..], &["x", "--", "true"]].concat());
         assert_eq!(code(&refused), 64, "{refused:?}");
-        assert!(err(&refused).contains(said) && !err(&refused).contains('\u{1b}'), "{refused:?}");
+        assert!(err(&refused).contains(expected) && !err(&refused).contains('\u{1b}'), "{refused:?}");
     }
 }

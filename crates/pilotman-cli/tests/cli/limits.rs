@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::common::*;
 use nix::sys::signal::Signal;
 
-/// Enough for an unoptimized build, and less than any timeout of a backend.
+/// Enough for an unoptimized build, and less than any backend timeout.
 const SLACK: Duration = Duration::from_millis(1_500);
 
 /// A server that accepts connections and never answers.
@@ -19,7 +19,7 @@ impl Silent {
     }
 
     pub(crate) fn pilotman(&self, arguments: &[&str]) -> Command {
-        let mut command = bare(arguments);
+        let mut command = pilotman_command(arguments);
         let address = self.0.local_addr().unwrap();
         command.env("PILOTMAN_BACKEND", format!("redis://{address}?connect-timeout=20s"));
         command.stdout(Stdio::null()).stderr(Stdio::piped());
@@ -54,7 +54,7 @@ fn waiter_at_silent_server_ends_soon_after_term() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn frozen_server_does_not_keep_wrapper_after_its_job() {
+fn frozen_server_does_not_delay_exit_after_job() {
     check_exit_after_job(SLACK);
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn check_exit_after_job(limit: Duration) {
         return;
     }
     let mut server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
-    let mut command = bare(&["run", "x", "--", "sh", "-c", "echo held; read line; exit 0"]);
+    let mut command = pilotman_command(&["run", "x", "--", "sh", "-c", "echo held; read line; exit 0"]);
     command.env("PILOTMAN_BACKEND", server.url()).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut holder = Running::start(command, "held");
     server.freeze().unwrap();
@@ -88,11 +88,11 @@ fn unreachable_backend_is_tried_again_on_request() {
     let socket = scratch.path("redis.sock");
     let url = format!("redis+unix://{}", socket.display());
     let run = |options: &[&str]| {
-        let mut command = bare(&[&["run", "--json"], options, &["x", "--", "true"]].concat());
+        let mut command = pilotman_command(&[&["run", "--json"], options, &["x", "--", "true"]].concat());
         command.env("PILOTMAN_BACKEND", &url).stderr(Stdio::piped());
         command
     };
-    // Without a limit it would try for ever.
+    // If the command retried by default, this call would never return.
     assert_eq!(code(&run(&[]).output().unwrap()), 69, "it is not tried again by default");
 
     let output = run(&["-w", "600ms", "--retry-unreachable"]).output().unwrap();
@@ -128,7 +128,7 @@ pub(crate) fn check_wait_behind_holder(slack: Duration) {
     }
     let mut server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
     let run = |arguments: &[&str]| {
-        let mut command = bare(&[&["run"], arguments].concat());
+        let mut command = pilotman_command(&[&["run"], arguments].concat());
         command.env("PILOTMAN_BACKEND", server.url());
         command
     };
@@ -186,7 +186,7 @@ pub(crate) fn check_outages(slack: Duration) {
     ];
     for url in urls.iter().flatten().flat_map(|url| ports.map(|port| url.replace("HOST", &format!("127.0.0.1:{port}"))))
     {
-        let mut job = bare(&["--backend", &url, "run", "--skip-if-held", "-w", "100ms", "x", "--", "true"]);
+        let mut job = pilotman_command(&["--backend", &url, "run", "--skip-if-held", "-w", "100ms", "x", "--", "true"]);
         let (output, took) = time_of(|| job.output().unwrap());
         assert_eq!(code(&output), 69, "{url}: {output:?}");
         assert!(took < Duration::from_millis(100) + slack, "{url}: {took:?}");

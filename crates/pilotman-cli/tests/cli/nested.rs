@@ -1,4 +1,4 @@
-//! Tests `pilotman run` inside a job of `pilotman run`.
+//! Tests nested `pilotman run` calls.
 
 use crate::common::*;
 
@@ -36,7 +36,7 @@ fn lock_of_outer_job_is_refused_at_once() {
 
 /// For example, `/var/lock` is a link to `/run/lock`.
 #[test]
-fn directory_with_two_paths_has_one_lock_of_each_name() {
+fn symlinked_directory_has_same_locks() {
     let scratch = Scratch::new();
     std::os::unix::fs::symlink(scratch.path(""), scratch.path("link")).unwrap();
     let link = scratch.url().replace("/locks", "/link/locks");
@@ -46,16 +46,17 @@ fn directory_with_two_paths_has_one_lock_of_each_name() {
     let directory = scratch.path("");
     let names = format!("{0}/x,{0}/link/x", directory.display());
     let exact = format!("file://{}?names=exact", directory.display());
-    let output = bare(&["--backend", &exact, "run", "-w", "20s", "--all", &names, "--", "true"]).output().unwrap();
+    let output =
+        pilotman_command(&["--backend", &exact, "run", "-w", "20s", "--all", &names, "--", "true"]).output().unwrap();
     assert_eq!(code(&output), 0, "{output:?}");
 }
 
 #[test]
-fn reader_in_reader_does_not_wait_for_writer_that_waits_for_both() {
+fn nested_reader_does_not_deadlock_with_queued_writer() {
     let scratch = Scratch::new();
     let inner = "(PILOTMAN_HELD= ME run -v -x x true 2>writer &); until grep -q waiting writer; do sleep 0.01; done
                  timeout 20 ME run -s x true";
-    // Otherwise the writer inherits the very lock that it waits for.
+    // Without --close, the writer would inherit the lock that it waits for.
     let output = nested(&scratch, &["--close", "-s", "x"], inner);
     // The inner reader succeeds if it arrives before the writer has queued.
     assert!([0, 75].contains(&code(&output)), "{output:?}");

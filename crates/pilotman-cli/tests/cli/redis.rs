@@ -26,7 +26,7 @@ impl Redis {
     }
 
     fn pilotman(&self, arguments: &[&str]) -> Command {
-        on(&self.url(), arguments)
+        command_for(&self.url(), arguments)
     }
 
     fn run(&self, arguments: &[&str]) -> Output {
@@ -39,8 +39,8 @@ impl Redis {
     }
 }
 
-fn on(url: &str, arguments: &[&str]) -> Command {
-    let mut command = bare(arguments);
+fn command_for(url: &str, arguments: &[&str]) -> Command {
+    let mut command = pilotman_command(arguments);
     command.env("PILOTMAN_BACKEND", url);
     command
 }
@@ -68,7 +68,7 @@ impl Drop for Waiting {
 }
 
 /// Returns a port without a listener.
-fn nowhere() -> u16 {
+fn unused_port() -> u16 {
     pilotman_testkit::net::free_ports(1).unwrap()[0]
 }
 
@@ -99,7 +99,8 @@ fn refused_release_is_not_reported_as_release() {
     let server = Node::start(&[]).unwrap();
     let refuse = |writes: &str| server.cli(&["CONFIG", "SET", "min-replicas-to-write", writes]).unwrap();
     for verbosity in ["-v", "--json"] {
-        let mut command = on(&server.url(), &["run", verbosity, "x", "--", "sh", "-c", "echo held; read line; exit 0"]);
+        let mut command =
+            command_for(&server.url(), &["run", verbosity, "x", "--", "sh", "-c", "echo held; read line; exit 0"]);
         command.stdin(Stdio::piped()).stderr(Stdio::piped());
         let mut holder = Running::start(command, "held");
         refuse("1");
@@ -172,7 +173,7 @@ fn all_primitives_work() {
 
 #[test]
 fn server_that_is_down_is_69() {
-    let url = format!("127.0.0.1:{}", nowhere());
+    let url = format!("127.0.0.1:{}", unused_port());
     for arguments in [
         &["run", "x", "--", "echo", "ran"][..],
         &["run", "-n", "x", "--", "echo", "ran"],
@@ -183,14 +184,14 @@ fn server_that_is_down_is_69() {
         &["wait", "x"],
         &["release", "--force", "--yes", "x"],
     ] {
-        let output = on(&url, arguments).output().unwrap();
+        let output = command_for(&url, arguments).output().unwrap();
         assert_eq!(code(&output), 69, "{arguments:?}: {output:?}");
         assert!(err(&output).contains("can't connect to the Redis at 127.0.0.1"), "{output:?}");
         assert_eq!(out(&output), "", "{arguments:?}");
     }
-    let output = on(&url, &["name", "x"]).output().unwrap();
+    let output = command_for(&url, &["name", "x"]).output().unwrap();
     assert_eq!((code(&output), out(&output).as_str()), (0, "x\n"), "a name needs no server");
-    let output = on(&url, &["run", "--json", "x", "--", "true"]).output().unwrap();
+    let output = command_for(&url, &["run", "--json", "x", "--", "true"]).output().unwrap();
     let events = events(&err(&output));
     assert_eq!(kinds(&events), ["error", "exit"]);
     assert_eq!((&events[0]["code"], &events[1]["source"]), (&69.into(), &"pilotman".into()));
@@ -198,14 +199,14 @@ fn server_that_is_down_is_69() {
 
 /// A hung server renews nothing, so the command must be dead before the lease ends.
 #[test]
-fn frozen_server_ends_the_command_before_the_lease() {
+fn frozen_server_ends_command_before_lease_expires() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
     const LEASE: Duration = Duration::from_secs(6);
     let mut server = Node::start(&[]).unwrap();
     let stubborn = "trap 'echo term' TERM; echo held $$; while :; do sleep 0.02; done";
-    let mut command = on(&server.url(), &["run", "--json", "--lease", "6s", "x", "--", "sh", "-c", stubborn]);
+    let mut command = command_for(&server.url(), &["run", "--json", "--lease", "6s", "x", "--", "sh", "-c", stubborn]);
     command.stderr(Stdio::piped());
     let mut holder = Running::start(command, "held ");
     let child = Pid::from_raw(holder.child_pid());
@@ -222,7 +223,7 @@ fn frozen_server_ends_the_command_before_the_lease() {
     assert_eq!(kinds, ["acquired", "at-risk", "lost", "exit"]);
     assert_eq!(events[2]["reason"], "expired");
     server.thaw().unwrap();
-    let next = on(&server.url(), &["run", "-w", "20s", "x", "--", "true"]).output().unwrap();
+    let next = command_for(&server.url(), &["run", "-w", "20s", "x", "--", "true"]).output().unwrap();
     assert_eq!(code(&next), 0, "{next:?}");
 }
 
@@ -233,9 +234,12 @@ fn server_that_goes_away_ends_the_wait_with_69() {
     }
     let mut server = Node::start(&[]).unwrap();
     let url = format!("{}?connect-timeout=1s", server.url());
-    let _holder = Running::start(on(&url, &["run", "x", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
-    let waiter = Waiting::start(on(&url, &["run", "x", "--", "true"]));
-    until("a waiter", || out(&on(&url, &["status", "--json", "x"]).output().unwrap()).contains("\"waiters\": 1"));
+    let _holder =
+        Running::start(command_for(&url, &["run", "x", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
+    let waiter = Waiting::start(command_for(&url, &["run", "x", "--", "true"]));
+    until("a waiter", || {
+        out(&command_for(&url, &["status", "--json", "x"]).output().unwrap()).contains("\"waiters\": 1")
+    });
     server.kill().unwrap();
     let ended = waiter.finish();
     assert_eq!(code(&ended), 69, "{ended:?}");
@@ -255,11 +259,12 @@ fn secrets_are_used_and_never_shown() {
     for url in [
         format!("redis://job:hunter2@127.0.0.1:{port}"),
         format!("redis://job@127.0.0.1:{port}?password=hunter2"),
-        format!("redis://job:hunter2@127.0.0.1:{port},127.0.0.1:{}?connect-timeout=5s", nowhere()),
+        format!("redis://job:hunter2@127.0.0.1:{port},127.0.0.1:{}?connect-timeout=5s", unused_port()),
         format!("127.0.0.1:{port},user=job,password=hunter2,abortConnect=False"),
     ] {
-        let from_environment = on(&url, &["run", "-v", "x", "--", "sh", "-c", show]).output().unwrap();
-        let with_argument = bare(&["--backend", &url, "run", "-v", "x", "--", "sh", "-c", show]).output().unwrap();
+        let from_environment = command_for(&url, &["run", "-v", "x", "--", "sh", "-c", show]).output().unwrap();
+        let with_argument =
+            pilotman_command(&["--backend", &url, "run", "-v", "x", "--", "sh", "-c", show]).output().unwrap();
         for output in [&from_environment, &with_argument] {
             assert_eq!(code(output), 0, "{url}: {output:?}");
             assert!(!err(output).contains("hunter2") && !out(output).contains("hunter2"), "{url}: {output:?}");
@@ -269,13 +274,13 @@ fn secrets_are_used_and_never_shown() {
         assert!(err(&with_argument).contains("warning: the URL has a password"), "{url}: {with_argument:?}");
     }
     let url = format!("redis://job@127.0.0.1:{port}?password-env=SECRET_OF_REDIS");
-    let mut command = bare(&["--backend", &url, "run", "-v", "x", "--", "true"]);
+    let mut command = pilotman_command(&["--backend", &url, "run", "-v", "x", "--", "true"]);
     let output = command.env("SECRET_OF_REDIS", "hunter2").output().unwrap();
     assert_eq!(code(&output), 0, "{output:?}");
     assert!(!err(&output).contains("warning") && err(&output).contains(&url), "{output:?}");
 
     for wrong in ["redis://job:hunter3@127.0.0.1", "redis://127.0.0.1"] {
-        let output = on(&format!("{wrong}:{port}"), &["run", "x", "--", "true"]).output().unwrap();
+        let output = command_for(&format!("{wrong}:{port}"), &["run", "x", "--", "true"]).output().unwrap();
         assert_eq!(code(&output), 78, "{output:?}");
         assert!(!err(&output).contains("hunter3"), "{output:?}");
     }
@@ -287,7 +292,7 @@ fn doctor_reports_problems_with_advice() {
         return;
     }
     let server = Node::start(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]).unwrap();
-    let doctor = |arguments: &[&str]| on(&server.url(), &[&["doctor"], arguments].concat()).output().unwrap();
+    let doctor = |arguments: &[&str]| command_for(&server.url(), &[&["doctor"], arguments].concat()).output().unwrap();
     let address = format!("127.0.0.1:{}", server.port());
     let output = doctor(&[]);
     assert_eq!(code(&output), 78, "{output:?}");
@@ -317,7 +322,7 @@ fn failed_acquire_of_several_locks_releases_them_before_exit() {
     let server = Node::start(&[]).unwrap();
     server.cli(&["RPUSH", "c", "not a lock"]).unwrap();
     for _ in 0..10 {
-        assert_eq!(code(&on(&server.url(), &["run", "--all", "a,c", "--", "true"]).output().unwrap()), 78);
-        assert_eq!(code(&on(&server.url(), &["run", "-n", "a", "--", "true"]).output().unwrap()), 0);
+        assert_eq!(code(&command_for(&server.url(), &["run", "--all", "a,c", "--", "true"]).output().unwrap()), 78);
+        assert_eq!(code(&command_for(&server.url(), &["run", "-n", "a", "--", "true"]).output().unwrap()), 0);
     }
 }

@@ -18,8 +18,8 @@ fn url(nodes: &[Node]) -> String {
     format!("redlock://{}?lease=5s&connect-timeout=2s", hosts.join(","))
 }
 
-fn on(url: &str, arguments: &[&str]) -> Command {
-    let mut command = bare(arguments);
+fn command_for(url: &str, arguments: &[&str]) -> Command {
+    let mut command = pilotman_command(arguments);
     command.env("PILOTMAN_BACKEND", url);
     command
 }
@@ -33,7 +33,7 @@ fn job_runs_while_majority_is_up() {
     let url = url(&nodes);
     let token = || -> u64 {
         let script = "echo $PILOTMAN_TOKEN $PILOTMAN_NAME $PILOTMAN_BACKEND_KIND; env | grep -c PILOTMAN_BACKEND=";
-        let output = on(&url, &["run", "x", "--", "sh", "-c", script]).output().unwrap();
+        let output = command_for(&url, &["run", "x", "--", "sh", "-c", script]).output().unwrap();
         assert_eq!(code(&output), 0, "{output:?}");
         let text = out(&output);
         let (token, rest) = text.split_once(' ').unwrap();
@@ -42,9 +42,10 @@ fn job_runs_while_majority_is_up() {
     };
     // The first use needs all nodes.
     let mut tokens = vec![token(), token()];
-    let holder = Running::start(on(&url, &["run", "y", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
-    assert_eq!(code(&on(&url, &["run", "-n", "y", "--", "true"]).output().unwrap()), 75);
-    let status = out(&on(&url, &["status", "y"]).output().unwrap());
+    let holder =
+        Running::start(command_for(&url, &["run", "y", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
+    assert_eq!(code(&command_for(&url, &["run", "-n", "y", "--", "true"]).output().unwrap()), 75);
+    let status = out(&command_for(&url, &["status", "y"]).output().unwrap());
     assert!(status.contains(&format!("pid {}", holder.wrapper_pid())), "{status}");
     drop(holder);
 
@@ -59,13 +60,13 @@ fn job_runs_while_majority_is_up() {
         &["status", "x"],
         &["wait", "x"],
     ] {
-        let output = on(&url, arguments).output().unwrap();
+        let output = command_for(&url, arguments).output().unwrap();
         assert_eq!(code(&output), 69, "{arguments:?}: {output:?}");
         assert_eq!(out(&output), "", "{arguments:?}");
         let down = format!("127.0.0.1:{}", nodes[2].port());
         assert!(err(&output).contains(&down), "the nodes that are away are named: {output:?}");
     }
-    let output = on(&url, &["name", "x"]).output().unwrap();
+    let output = command_for(&url, &["name", "x"]).output().unwrap();
     assert_eq!((code(&output), out(&output).as_str()), (0, "x\n"), "a name needs no server");
 }
 
@@ -76,26 +77,26 @@ fn hung_node_does_not_delay_a_job() {
     }
     let mut nodes: Vec<_> = (0..5).map(|_| Node::start(&[]).unwrap()).collect();
     let url = url(&nodes);
-    assert_eq!(code(&on(&url, &["run", "x", "--", "true"]).output().unwrap()), 0);
+    assert_eq!(code(&command_for(&url, &["run", "x", "--", "true"]).output().unwrap()), 0);
     for node in &mut nodes {
         node.freeze().unwrap();
-        let (output, took) = time_of(|| on(&url, &["run", "x", "--", "true"]).output().unwrap());
+        let (output, took) = time_of(|| command_for(&url, &["run", "x", "--", "true"]).output().unwrap());
         node.thaw().unwrap();
         assert_eq!(code(&output), 0, "{output:?}");
         assert!(took < Duration::from_secs(1), "no timeout of a node is waited for: {took:?}");
     }
 }
 
-/// A minority can't renew the lease, so the command must be dead before it ends.
+/// A minority can't renew the lease, so the command must be dead before the lease ends.
 #[test]
-fn losing_the_majority_ends_the_command_before_the_lease() {
+fn losing_majority_ends_command_before_lease_expires() {
     if is_skipped("redis") {
         return;
     }
     let mut nodes = nodes();
     let url = url(&nodes);
     let stubborn = "trap 'echo term' TERM; echo held $$; while :; do sleep 0.02; done";
-    let mut holder = Running::start(on(&url, &["run", "x", "--", "sh", "-c", stubborn]), "held ");
+    let mut holder = Running::start(command_for(&url, &["run", "x", "--", "sh", "-c", stubborn]), "held ");
     let child = Pid::from_raw(holder.child_pid());
     nodes[0].freeze().unwrap();
     nodes[1].kill().unwrap();
@@ -123,8 +124,8 @@ fn secrets_of_nodes_are_used_and_never_shown() {
     let by_node = ports.iter().map(node).collect::<Vec<_>>().join("&");
     for url in [format!("redlock://job:hunter2@{hosts}"), format!("redlock://?{by_node}")] {
         let show = ["run", "-v", "x", "--", "sh", "-c", "env | sort"];
-        let from_environment = on(&url, &show).output().unwrap();
-        let with_argument = bare(&[&["--backend", url.as_str()], &show[..]].concat()).output().unwrap();
+        let from_environment = command_for(&url, &show).output().unwrap();
+        let with_argument = pilotman_command(&[&["--backend", url.as_str()], &show[..]].concat()).output().unwrap();
         for output in [&from_environment, &with_argument] {
             assert_eq!(code(output), 0, "{url}: {output:?}");
             assert!(!err(output).contains("hunter2") && !out(output).contains("hunter2"), "{url}: {output:?}");
@@ -134,7 +135,7 @@ fn secrets_of_nodes_are_used_and_never_shown() {
         assert!(err(&with_argument).contains("warning: the URL has a password"), "{url}: {with_argument:?}");
     }
     let wrong = by_node.replace("hunter2", "hunter3");
-    let output = on(&format!("redlock://?{wrong}"), &["run", "x", "--", "true"]).output().unwrap();
+    let output = command_for(&format!("redlock://?{wrong}"), &["run", "x", "--", "true"]).output().unwrap();
     assert_eq!(code(&output), 78, "{output:?}");
     assert!(!err(&output).contains("hunter3"), "{output:?}");
 }

@@ -1,4 +1,4 @@
-//! Tests the command where the system refuses calls, file events or disk space.
+//! Tests the command when system calls are blocked, inotify is unavailable or the disk is full.
 
 use std::os::unix::process::CommandExt;
 use std::process::Output;

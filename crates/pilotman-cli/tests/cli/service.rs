@@ -1,4 +1,4 @@
-//! Tests jobs under a service manager, and the unit in the guide.
+//! Tests jobs under a service manager, and the systemd unit in `docs/deployment.md`.
 
 use std::collections::HashMap;
 use std::process::{Command, Stdio};
@@ -18,7 +18,7 @@ fn unit() -> HashMap<&'static str, &'static str> {
 /// Imitates `systemctl stop`. `KillMode=mixed` signals only the main process, and `SuccessExitStatus` lists the clean
 /// exits.
 #[test]
-fn stopped_unit_signals_job_once_and_has_not_failed() {
+fn stopping_unit_signals_job_once_and_exits_cleanly() {
     let unit = unit();
     assert_eq!(unit["KillMode"], "mixed", "the default signals the job too, which then gets each signal twice");
     let scratch = Scratch::new();
@@ -50,17 +50,17 @@ fn job_gets_variables_that_name_the_service_process() {
     let main = service.id().to_string();
     let output = service.wait_with_output().unwrap();
     let text = out(&output);
-    let [listen, watchdog, other, job, of_other] = text.split_whitespace().collect::<Vec<_>>()[..] else {
+    let [listen, watchdog, other, job, pidfd_id] = text.split_whitespace().collect::<Vec<_>>()[..] else {
         panic!("{output:?}")
     };
     assert_eq!((listen, watchdog, other), (job, "7", &*main));
     assert_ne!(job, main);
-    assert_eq!(of_other, "none", "it is the number of the process that systemd has started");
+    assert_eq!(pidfd_id, "none", "it is the number of the process that systemd has started");
 }
 
 /// The watchdog signals only the main process, but needs a core dump of the job.
 #[test]
-fn abort_of_the_watchdog_reaches_the_job() {
+fn watchdog_sigabrt_reaches_job() {
     let scratch = Scratch::new();
     let script = "trap 'echo aborted; exit 9' ABRT; echo ready; while :; do sleep 0.01; done";
     let mut job = Running::start(scratch.pilotman(&["run", "x", "--", "sh", "-c", script]), "ready");

@@ -68,10 +68,10 @@ fn signal_ends_the_wait_and_leaves_nothing_locked() {
         let holder = scratch.hold("x", &[]);
         let mut waiter = scratch.pilotman(&["run", "-v", "x", "--", "sh", "-c", "echo ran"]);
         let mut waiter = waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let mut heard = std::io::BufReader::new(waiter.stderr.take().unwrap());
+        let mut stderr_reader = std::io::BufReader::new(waiter.stderr.take().unwrap());
         let mut lines = String::new();
         while !lines.contains("waiting for") {
-            assert_ne!(std::io::BufRead::read_line(&mut heard, &mut lines).unwrap(), 0, "{lines}");
+            assert_ne!(std::io::BufRead::read_line(&mut stderr_reader, &mut lines).unwrap(), 0, "{lines}");
         }
         signal(waiter.id() as i32, ending);
         let output = waiter.wait_with_output().unwrap();
@@ -118,8 +118,8 @@ fn job_inherits_original_signal_state() {
     assert_eq!(out(&under), out(&bare));
 }
 
-/// Kills a wrapper while a waiter waits. The child must be dead before the waiter's command runs, and that must run
-/// within a second.
+/// Kills a wrapper while a waiter waits. The child must be dead before the waiter's command runs, and that command must
+/// start within a second.
 #[cfg(target_os = "linux")]
 #[test]
 fn job_of_killed_wrapper_dies_before_next_holder() {
@@ -133,10 +133,10 @@ fn job_of_killed_wrapper_dies_before_next_holder() {
         let script = format!("a=$({size}); echo in; sleep 0.1; b=$({size}); [ $a = $b ] && [ $a != 0 ]");
         let mut waiter = scratch.pilotman(&["run", "-v", "x", "--", "sh", "-c", &script]);
         let mut waiter = waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let mut heard = std::io::BufReader::new(waiter.stderr.take().unwrap());
+        let mut stderr_reader = std::io::BufReader::new(waiter.stderr.take().unwrap());
         let mut lines = String::new();
         while !lines.contains("waiting for") {
-            assert_ne!(std::io::BufRead::read_line(&mut heard, &mut lines).unwrap(), 0, "{lines}");
+            assert_ne!(std::io::BufRead::read_line(&mut stderr_reader, &mut lines).unwrap(), 0, "{lines}");
         }
         until("the child writes", || !scratch.read("beat").is_empty());
 
@@ -153,7 +153,7 @@ fn job_of_killed_wrapper_dies_before_next_holder() {
 }
 
 #[test]
-fn signal_during_the_rest_of_hold_at_least_ends_it() {
+fn signal_interrupts_hold_at_least() {
     let scratch = Scratch::new();
     let command = scratch.pilotman(&["run", "--hold-at-least", "600s", "x", "--", "sh", "-c", "echo over"]);
     let holder = Running::start(command, "over");

@@ -28,7 +28,7 @@ impl Server {
     }
 
     fn pilotman(&self, arguments: &[&str]) -> Command {
-        on(&self.url(), arguments)
+        command_for(&self.url(), arguments)
     }
 
     fn run(&self, arguments: &[&str]) -> Output {
@@ -46,8 +46,8 @@ impl Server {
     }
 }
 
-fn on(url: &str, arguments: &[&str]) -> Command {
-    let mut command = bare(arguments);
+fn command_for(url: &str, arguments: &[&str]) -> Command {
+    let mut command = pilotman_command(arguments);
     command.env("PILOTMAN_BACKEND", url);
     command
 }
@@ -137,24 +137,24 @@ fn name_is_shown_as_the_server_sees_it() {
         ("mysql://host/db", "ABC", "abczj4qr6tvn4a3kmgq4bukhowqyfrlxsb3"),
         ("mariadb://host/db", "plain", "plain"),
     ] {
-        let output = on(url, &["name", name]).output().unwrap();
+        let output = command_for(url, &["name", name]).output().unwrap();
         assert_eq!((code(&output), out(&output)), (0, format!("{physical}\n")), "{url} {name}: {output:?}");
     }
 }
 
 #[test]
-fn server_that_is_down_is_69_and_a_wrong_password_78() {
+fn outage_exits_with_69_and_wrong_password_with_78() {
     for server in Server::all("down") {
         let nowhere = pilotman_testkit::net::free_ports(1).unwrap()[0];
         let port = server.shared.ports()[0].to_string();
         let down = server.url().replace(&port, &nowhere.to_string());
         for arguments in [&["run", "x", "--", "echo", "ran"][..], &["status", "x"], &["doctor"]] {
-            let output = on(&down, arguments).output().unwrap();
+            let output = command_for(&down, arguments).output().unwrap();
             assert_eq!((code(&output), out(&output).as_str()), (69, ""), "{arguments:?}: {output:?}");
             assert!(err(&output).contains(&nowhere.to_string()), "{output:?}");
         }
         let wrong = server.url().replace("pw-locker", "hunter2");
-        let output = on(&wrong, &["run", "x", "--", "echo", "ran"]).output().unwrap();
+        let output = command_for(&wrong, &["run", "x", "--", "echo", "ran"]).output().unwrap();
         assert_eq!((code(&output), out(&output).as_str()), (78, ""), "{output:?}");
         assert!(!err(&output).contains("hunter2") && !err(&output).contains("pw-locker"), "{output:?}");
     }
@@ -190,9 +190,11 @@ fn wait_ends_in_time_on_account_with_one_connection() {
     use pilotman_testkit::servers::mysql::{Flavour, MySql};
 
     let server = MySql::start(Flavour::MariaDb, &["--max-user-connections=1"]).unwrap();
-    let _holder =
-        Running::start(on(&server.admin_url(), &["run", "x", "sh", "-c", "echo held; exec sleep 600"]), "held");
-    let (output, took) = time_of(|| on(&server.url(), &["run", "-w", "2s", "x", "true"]).output().unwrap());
+    let _holder = Running::start(
+        command_for(&server.admin_url(), &["run", "x", "sh", "-c", "echo held; exec sleep 600"]),
+        "held",
+    );
+    let (output, took) = time_of(|| command_for(&server.url(), &["run", "-w", "2s", "x", "true"]).output().unwrap());
     assert_eq!(code(&output), 75, "{output:?}");
     assert!(took < std::time::Duration::from_secs(3), "{took:?}");
 }
@@ -233,9 +235,10 @@ fn stopped_waiter_is_shown_as_holder_and_can_be_broken() {
     for url in [postgres.url().to_owned(), mariadb.url()] {
         let locks = pilotman::blocking::Locks::connect(&url).unwrap();
         let inspect = || locks.inspect(&name, Mutex).unwrap();
-        let holder = Running::start(on(&url, &["run", &name, "sh", "-c", "echo held; exec sleep 600"]), "held");
+        let holder =
+            Running::start(command_for(&url, &["run", &name, "sh", "-c", "echo held; exec sleep 600"]), "held");
         let first = inspect().holders;
-        let mut waiter = on(&url, &["run", "-w", "60s", &name, "true"]).spawn().unwrap();
+        let mut waiter = command_for(&url, &["run", "-w", "60s", &name, "true"]).spawn().unwrap();
         until("a waiter", || match url == postgres.url() {
             true => inspect().waiters == Some(1),
             false => mariadb.sql("SHOW PROCESSLIST").unwrap().contains("User lock"),
@@ -246,7 +249,7 @@ fn stopped_waiter_is_shown_as_holder_and_can_be_broken() {
         signal(stopped.0, Signal::SIGSTOP);
         drop(holder);
         until("the grant", || inspect().holders.iter().any(|holder| !holder.is_among(&first)));
-        let run = |arguments: &[&str]| code(&on(&url, arguments).output().unwrap());
+        let run = |arguments: &[&str]| code(&command_for(&url, arguments).output().unwrap());
         assert_eq!(run(&["run", "-n", &name, "true"]), 75);
         assert_eq!(run(&["release", "--force", "--yes", &name]), 0);
         assert_eq!(run(&["run", "-w", "20s", &name, "true"]), 0);

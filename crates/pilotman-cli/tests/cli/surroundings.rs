@@ -45,9 +45,9 @@ fn url_is_inherited_only_from_environment() {
     let scratch = Scratch::new();
     let kept = scratch.run(&["run", "x", "--", "sh", "-c", SHOW]);
     assert!(out(&kept).contains("PILOTMAN_BACKEND=file://"), "a nested call has to find the same locks");
-    // The variable names another backend than the argument, so the job must not inherit it.
+    // The variable names a different backend from the argument, so the job must not inherit it.
     let url = scratch.url();
-    let mut command = bare(&["run", "--backend", &url, "x", "--", "sh", "-c", SHOW]);
+    let mut command = pilotman_command(&["run", "--backend", &url, "x", "--", "sh", "-c", SHOW]);
     let replaced = command.env("PILOTMAN_BACKEND", "memory://").output().unwrap();
     assert_eq!(code(&replaced), 0);
     assert!(!out(&replaced).contains("PILOTMAN_BACKEND="), "{replaced:?}");
@@ -125,8 +125,11 @@ fn with_close_the_lock_ends_with_the_child() {
 fn default_backend_does_not_depend_on_the_environment() {
     // Don't lock anything: this is the user's real directory.
     let show = |home: &str| {
-        let output =
-            bare(&["name", "some name of a test"]).env("HOME", home).env("XDG_STATE_HOME", home).output().unwrap();
+        let output = pilotman_command(&["name", "some name of a test"])
+            .env("HOME", home)
+            .env("XDG_STATE_HOME", home)
+            .output()
+            .unwrap();
         assert_eq!(code(&output), 0, "{output:?}");
         out(&output)
     };
@@ -163,7 +166,7 @@ fn listed_names_are_trimmed() {
 }
 
 #[test]
-fn directories_of_locks_can_be_used_whatever_the_umask() {
+fn lock_directories_work_with_any_umask() {
     let scratch = Scratch::new();
     for backend in ["file://DIR/new/locks", "os://?directory=DIR/os/table"] {
         let backend = backend.replace("DIR", scratch.path("").to_str().unwrap());
@@ -182,13 +185,13 @@ fn doctor_creates_no_directory() {
     let scratch = Scratch::new();
     let directory = scratch.path("none/locks");
     let url = format!("file://{}", directory.display());
-    let output = bare(&["--backend", &url, "doctor"]).output().unwrap();
+    let output = pilotman_command(&["--backend", &url, "doctor"]).output().unwrap();
     assert_eq!(code(&output), 0, "{output:?}");
     assert!(out(&output).contains("the first lock creates it"), "{output:?}");
     assert!(!directory.exists());
 }
 
-/// Threads count towards the limit on processes. A failed start is reported, and never ends a running job.
+/// Threads count towards the process limit. A failed start is reported, and never ends a running job.
 #[cfg(target_os = "linux")]
 #[test]
 fn process_limit_never_ends_running_job() {
@@ -221,7 +224,7 @@ fn process_limit_never_ends_running_job() {
             .unwrap();
         let ran = out(&output) == "ran\n";
         assert_eq!(code(&output) == 0, ran, "{limit}: {output:?}");
-        // 2: the job couldn't start `sleep`.
+        // Status 2 means that the job couldn't start `sleep`.
         assert!([0, 2, 69].contains(&code(&output)), "{limit}: {output:?}");
         assert!(ran || !err(&output).is_empty(), "{limit}: it says nothing");
         codes.push(code(&output));

@@ -21,10 +21,10 @@ use serde_json::Value;
 struct Screen {
     top: Child,
     keyboard: File,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<TerminalState>>,
 }
 
-struct Seen {
+struct TerminalState {
     terminal: vt100::Parser,
     /// All bytes that the terminal received.
     sent: Vec<u8>,
@@ -32,10 +32,13 @@ struct Seen {
 
 impl Screen {
     fn start(url: &str, arguments: &[&str]) -> Self {
-        let mut command = on(url, &[&["top", "--interval", "200ms"], arguments].concat());
+        let mut command = command_for(url, &[&["top", "--interval", "200ms"], arguments].concat());
         command.env("TERM", "xterm-256color").env_remove("NO_COLOR");
         let (top, keyboard) = on_terminal(command, Some((24, 80)));
-        let seen = Arc::new(Mutex::new(Seen { terminal: vt100::Parser::new(size(24), size(80), 0), sent: Vec::new() }));
+        let seen = Arc::new(Mutex::new(TerminalState {
+            terminal: vt100::Parser::new(size(24), size(80), 0),
+            sent: Vec::new(),
+        }));
         let (mut from, to) = (keyboard.try_clone().unwrap(), seen.clone());
         thread::spawn(move || {
             let mut buffer = [0; 4096];
@@ -53,11 +56,11 @@ impl Screen {
     }
 
     /// Waits until the screen meets a condition, and returns its text.
-    fn expect(&self, what: &str, is_so: impl Fn(&str) -> bool) -> String {
+    fn expect(&self, what: &str, condition: impl Fn(&str) -> bool) -> String {
         let start = Instant::now();
         loop {
             let text = self.text();
-            if is_so(&text) {
+            if condition(&text) {
                 return text;
             }
             assert!(start.elapsed() < LONG, "{what} did not appear:\n{text}");
@@ -107,15 +110,15 @@ fn size(number: u16) -> NonZero<u16> {
     NonZero::new(number).unwrap()
 }
 
-fn on(url: &str, arguments: &[&str]) -> Command {
-    let mut command = bare(arguments);
+fn command_for(url: &str, arguments: &[&str]) -> Command {
+    let mut command = pilotman_command(arguments);
     command.env("PILOTMAN_BACKEND", url);
     command
 }
 
 fn hold(url: &str, name: &str) -> Running {
     let command = ["run", "--label", "deploy=blue", name, "--", "sh", "-c", "echo held; exec sleep 600"];
-    Running::start(on(url, &command), "held")
+    Running::start(command_for(url, &command), "held")
 }
 
 /// Checks that the view keeps its content during an outage, handles keys, and recovers.
@@ -158,7 +161,7 @@ fn view_survives_restart_of_postgres() {
 }
 
 #[test]
-fn hanging_server_blocks_no_key() {
+fn hung_server_does_not_block_keyboard_input() {
     let mut server = Node::start(&[]).unwrap();
     let _holder = hold(&server.url(), "nightly");
     let mut screen = Screen::start(&server.url(), &[]);
@@ -173,7 +176,7 @@ fn hanging_server_blocks_no_key() {
 }
 
 #[test]
-fn files_are_shown_in_every_size() {
+fn file_locks_are_shown_at_any_terminal_size() {
     let scratch = Scratch::new();
     let _holder = hold(&scratch.url(), "nightly");
     scratch.run(&["run", "free one", "--", "true"]);
@@ -221,7 +224,7 @@ fn colours_are_left_out_on_request() {
     let server = shared("redis").unwrap();
     let name = format!("cli-{}-colours", std::process::id());
     let _holder = hold(server.url(), &name);
-    let mut waiter = on(server.url(), &["run", "-q", &name, "--", "true"]).spawn().unwrap();
+    let mut waiter = command_for(server.url(), &["run", "-q", &name, "--", "true"]).spawn().unwrap();
     for (arguments, has_color) in [(&[][..], true), (&["--no-color"], false)] {
         let mut screen = Screen::start(server.url(), &[arguments, &[&name]].concat());
         screen.expect_text("1 waiting");
@@ -240,20 +243,20 @@ fn json_has_one_object_per_snapshot() {
     let mut server = Node::start(&[]).unwrap();
     let url = server.url();
     let _holder = hold(&url, "nightly");
-    let output = on(&url, &["top", "--once", "--json"]).output().unwrap();
+    let output = command_for(&url, &["top", "--once", "--json"]).output().unwrap();
     let snapshot: Value = serde_json::from_str(out(&output).trim_end()).unwrap();
     assert_eq!((&snapshot["backend"], &snapshot["locks"][0]["name"]), (&"redis".into(), &"nightly".into()));
     assert!(snapshot["locks"][0]["holders"][0]["owner"].as_str().unwrap().contains("deploy=blue"), "{snapshot}");
-    assert!(out(&on(&url, &["top", "--once"]).output().unwrap()).contains("nightly"));
+    assert!(out(&command_for(&url, &["top", "--once"]).output().unwrap()).contains("nightly"));
 
-    let mut snapshots = Running::start(on(&url, &["top", "--json", "--interval", "100ms"]), "{");
+    let mut snapshots = Running::start(command_for(&url, &["top", "--json", "--interval", "100ms"]), "{");
     server.kill().unwrap();
     let mut next = || serde_json::from_str::<Value>(&snapshots.next_line().unwrap()).unwrap();
     until("an outage", || next()["error"].is_string());
     server.restart().unwrap();
     until("a recovery", || next()["locks"].is_array());
     server.kill().unwrap();
-    assert_eq!(code(&on(&url, &["top", "--once"]).output().unwrap()), 69);
+    assert_eq!(code(&command_for(&url, &["top", "--once"]).output().unwrap()), 69);
 }
 
 #[test]
@@ -261,7 +264,7 @@ fn backend_without_list_requires_names() {
     let server = shared("mariadb").unwrap();
     let name = format!("cli-{}-top", std::process::id());
     let _holder = hold(server.url(), &name);
-    let refused = on(server.url(), &["top", "--once"]).output().unwrap();
+    let refused = command_for(server.url(), &["top", "--once"]).output().unwrap();
     assert_eq!(code(&refused), 64);
     assert!(err(&refused).contains("pilotman top NAME..."), "{refused:?}");
     let mut screen = Screen::start(server.url(), &[&name, "free"]);
@@ -274,13 +277,13 @@ fn backend_without_list_requires_names() {
 #[test]
 fn invalid_options_are_refused() {
     let scratch = Scratch::new();
-    for (arguments, said) in [
+    for (arguments, expected) in [
         (&["top"][..], "not a terminal; use --once"),
         (&["top", "--once", "--interval", "1ms"], "at least 100ms"),
         (&["top", "--once", "-s"], "require a name"),
     ] {
         let refused = scratch.run(arguments);
         assert_eq!(code(&refused), 64, "{refused:?}");
-        assert!(err(&refused).contains(said), "{refused:?}");
+        assert!(err(&refused).contains(expected), "{refused:?}");
     }
 }

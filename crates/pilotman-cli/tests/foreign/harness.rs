@@ -14,7 +14,7 @@ use std::time::Duration;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a waiter must stay blocked.
 const BLOCKED_TIME: Duration = Duration::from_millis(300);
-/// The increments of each client.
+/// How many times each client increments the counter.
 const ROUNDS: usize = 25;
 
 /// A process that locks on request. Dropping it kills the process.
@@ -83,7 +83,7 @@ pub(crate) fn assert_sharing(one: &mut Client, other: &mut Client) {
     shares([other, one]);
 }
 
-/// Checks exclusion, and that two processes of each kind lose no update of a counter.
+/// Checks exclusion, and that two processes of each kind lose no counter updates.
 pub(crate) fn assert_same_lock(ours: impl Fn() -> Client, theirs: impl Fn() -> Client) {
     let mut pairs = [[ours(), theirs()], [ours(), theirs()]];
     // This also waits until all four have started, so that they compete from the first round.

@@ -1,4 +1,4 @@
-//! The command beside real lock clients in other languages. `cargo xtask test --full --install` installs them.
+//! Tests interoperability with real lock clients in other languages. `cargo xtask test --full --install` installs them.
 #![cfg(all(target_os = "linux", feature = "file", feature = "redis", feature = "zookeeper"))]
 
 mod harness;

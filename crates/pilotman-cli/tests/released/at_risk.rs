@@ -14,7 +14,7 @@ fn frozen_server_puts_holds_at_risk() {
         return;
     }
     let mut server = Node::start(&[]).unwrap();
-    // Long enough for a busy machine to see the report before the end.
+    // Long enough for a busy machine to see the report before the lease expires.
     let url = format!("{}?lease=12s", server.url());
     let [released, today] = releases();
     let mut holders = [released.hold(&url, &["--json", "released"]), today.hold(&url, &["--json", "today"])];

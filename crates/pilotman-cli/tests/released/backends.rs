@@ -1,4 +1,4 @@
-//! The backends, each on a server or a directory of its own.
+//! Runs the cross-version checks on each backend.
 
 use pilotman_testkit::servers::{Shared, is_skipped, shared};
 use pilotman_testkit_mssql::StandIn as MsSql;
@@ -6,7 +6,7 @@ use pilotman_testkit_oracle::StandIn as Oracle;
 
 use crate::checks::{Inspection, check};
 
-/// Checks a backend on a server of the test kit, unless its tests are left out.
+/// Checks a backend on a testkit server, unless that server is skipped.
 fn on_server(server: &str, kind: &str, inspection: Inspection, url: impl FnOnce(&Shared) -> String) {
     if is_skipped(server) {
         eprintln!("{server} is not installed, and its tests may be left out");
@@ -46,7 +46,7 @@ fn redis_sentinel() {
     on_server("redis-sentinel", "redis", Inspection::All, with_long_lease);
 }
 
-/// A cluster has no list of its locks.
+/// Locks can't be listed on a cluster.
 #[test]
 fn redis_cluster() {
     on_server("redis-cluster", "redis", Inspection::OneLock, with_long_lease);

@@ -1,4 +1,4 @@
-//! The checks for two releases on one backend.
+//! Checks that two pilotman versions interoperate on one backend.
 
 use std::fs;
 use std::thread;
@@ -12,7 +12,7 @@ use crate::tokens;
 struct Capabilities(Value);
 
 impl Capabilities {
-    fn of(kind: &str, release: &Release) -> Self {
+    fn for_backend(kind: &str, release: &Release) -> Self {
         let all = release.json("memory://", &["backends", "--json"]);
         let found = all.as_array().unwrap().iter().find(|backend| backend["kind"] == kind);
         Self(found.unwrap_or_else(|| panic!("no backend {kind}"))["capabilities"].clone())
@@ -22,7 +22,7 @@ impl Capabilities {
         self.0[capability] == true
     }
 
-    /// The option for a short lease, where holds are leases.
+    /// Returns a `--lease` option for a short lease, if the backend has leases.
     fn short_lease(&self) -> Option<String> {
         const SHORT_MS: f64 = 6_000.0;
         let bounds = &self.0["lease_ms"];
@@ -43,37 +43,37 @@ pub(crate) enum Inspection {
 /// Runs all checks on a backend, in both directions.
 pub(crate) fn check(kind: &str, url: &str, inspection: Inspection) {
     let [released, today] = releases();
-    let can = Capabilities::of(kind, &released);
+    let capabilities = Capabilities::for_backend(kind, &released);
     let name = |what: &str| format!("released-{}-{what}", std::process::id());
     for (first, second) in [(&released, &today), (&today, &released)] {
         eprintln!("{kind}: the {} command holds, the {} one waits", first.name, second.name);
-        hand_over(first, second, url, &[&name("mutex")], &[&name("mutex")]);
-        if can.has("rw_lock") {
+        check_hand_off(first, second, url, &[&name("mutex")], &[&name("mutex")]);
+        if capabilities.has("rw_lock") {
             readers_share(first, second, url, &name("rw"));
-            hand_over(first, second, url, &["-x", &name("rw")], &["-s", &name("rw")]);
-            hand_over(first, second, url, &["-s", &name("rw")], &["-x", &name("rw")]);
+            check_hand_off(first, second, url, &["-x", &name("rw")], &["-s", &name("rw")]);
+            check_hand_off(first, second, url, &["-s", &name("rw")], &["-x", &name("rw")]);
         }
-        if can.has("semaphore") {
+        if capabilities.has("semaphore") {
             permits_are_counted_together(first, second, url, &name("semaphore"));
         }
         if inspection != Inspection::Nothing {
-            let has_list = can.has("list") && inspection == Inspection::All;
+            let has_list = capabilities.has("list") && inspection == Inspection::All;
             status_shows_the_hold(first, second, url, &name("status"), has_list);
-            if can.has("force_release") {
-                forced_release_breaks_the_hold(first, second, url, &name("forced"), can.short_lease());
+            if capabilities.has("force_release") {
+                forced_release_breaks_the_hold(first, second, url, &name("forced"), capabilities.short_lease());
             }
         }
     }
     no_update_is_lost([&released, &today], url, &name("counter"));
-    tokens::assert_rising(&tokens::of_alternating_holders([&released, &today], url, &[&name("token")], || ()));
-    if can.has("rw_lock") {
+    tokens::assert_rising(&tokens::collect_alternating([&released, &today], url, &[&name("token")], || ()));
+    if capabilities.has("rw_lock") {
         let writer = name("token-of-writer");
-        tokens::assert_rising(&tokens::of_alternating_holders([&released, &today], url, &["-x", &writer], || ()));
+        tokens::assert_rising(&tokens::collect_alternating([&released, &today], url, &["-x", &writer], || ()));
     }
 }
 
-/// Checks that the second release is excluded, waits, and acquires after the first one.
-fn hand_over(first: &Release, second: &Release, url: &str, held: &[&str], request: &[&str]) {
+/// Checks that `second` is blocked while `first` holds the lock, and acquires it afterwards.
+fn check_hand_off(first: &Release, second: &Release, url: &str, held: &[&str], request: &[&str]) {
     let holder = first.hold(url, held);
     let is_excluded = !second.acquires(url, request);
     assert!(is_excluded, "the {} command holds {held:?}, and the {} one acquires {request:?}", first.name, second.name);
@@ -95,10 +95,10 @@ fn permits_are_counted_together(first: &Release, second: &Release, url: &str, na
     assert!(!first.acquires(url, &lock) && !second.acquires(url, &lock), "two permits are held");
     let mut waiter = second.start(url, &[&["run", "--json"], &lock[..], &["--", "true"]].concat());
     waiter.wait_for("the wait", |_, events| events.contains("\"waiting\""));
-    let [of_first, of_second] = holders;
-    of_first.wait().expect(0);
+    let [first_holder, second_holder] = holders;
+    first_holder.wait().expect(0);
     waiter.wait().expect(0);
-    of_second.wait().expect(0);
+    second_holder.wait().expect(0);
 }
 
 fn status_shows_the_hold(first: &Release, second: &Release, url: &str, name: &str, has_list: bool) {
@@ -108,7 +108,7 @@ fn status_shows_the_hold(first: &Release, second: &Release, url: &str, name: &st
     for field in ["physical", "token"] {
         assert_eq!(own[field], other[field], "{field} of {own} and {other}");
     }
-    // Only today's command knows that a guardian holds the lock for the command that users see.
+    // Only the current version maps a guardian's pid to its wrapper's, so the two versions may show different owners.
     let is_known_to_both =
         first.name == "released" && ["file:", "os:", "redis:", "redlock:"].iter().any(|kind| url.starts_with(kind));
     let owner = is_known_to_both.then_some("owner");

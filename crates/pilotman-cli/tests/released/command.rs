@@ -1,4 +1,4 @@
-//! Starts the commands of both releases.
+//! Runs the released and current `pilotman` binaries.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// Longer than any step takes on a busy machine. No lease of these tests lasts as long as a wait may.
+/// Longer than any step takes on a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The command of one release.
+/// The `pilotman` binary of one version.
 #[derive(Debug)]
 pub(crate) struct Release {
     pub name: &'static str,
     program: PathBuf,
 }
 
-/// The first release and today's command.
+/// Returns the binaries of the first release and the current build.
 pub(crate) fn releases() -> [Release; 2] {
     let released = std::env::var_os("PILOTMAN_RELEASED")
         .expect("PILOTMAN_RELEASED names the released command: run `cargo xtask compat --full`");
@@ -62,13 +62,13 @@ impl Release {
         Running { stdin: process.stdin.take(), process, stdout, stderr }
     }
 
-    /// Runs the command on a backend to its end.
+    /// Runs the command on a backend and waits for it to exit.
     #[track_caller]
     pub(crate) fn run(&self, url: &str, arguments: &[&str]) -> Ended {
         self.start(url, arguments).wait()
     }
 
-    /// Starts a job that holds a lock until it is released, and returns when it holds.
+    /// Starts a job that holds a lock until its input is closed. Returns once the lock is held.
     #[track_caller]
     pub(crate) fn hold(&self, url: &str, lock: &[&str]) -> Running {
         let mut running = self.start(url, &[&["run"], lock, &["--", "sh", "-c", "echo held; exec cat"]].concat());
@@ -110,13 +110,13 @@ impl Running {
         read(&self.stderr)
     }
 
-    /// Waits until `is_there` returns true for its standard output and error.
+    /// Waits until `condition` returns true for the command's standard output and error.
     #[track_caller]
-    pub(crate) fn wait_for(&mut self, what: &str, is_there: impl Fn(&str, &str) -> bool) {
+    pub(crate) fn wait_for(&mut self, what: &str, condition: impl Fn(&str, &str) -> bool) {
         until(what, || {
             let has_ended = self.process.try_wait().unwrap().is_some();
             let (stdout, stderr) = (read(&self.stdout), read(&self.stderr));
-            let found = is_there(&stdout, &stderr);
+            let found = condition(&stdout, &stderr);
             assert!(found || !has_ended, "it ended without {what}: {stdout}{stderr}");
             found
         });

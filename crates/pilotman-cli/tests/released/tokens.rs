@@ -7,7 +7,7 @@ use crate::command::{Release, releases};
 const TURNS: usize = 3;
 
 /// Returns the tokens of holders from alternating releases. Calls `between` after each one.
-pub(crate) fn of_alternating_holders(
+pub(crate) fn collect_alternating(
     releases: [&Release; 2],
     url: &str,
     lock: &[&str],
@@ -40,8 +40,8 @@ fn restarted_counter_is_found() {
     let [released, today] = releases();
     let lock_file = released.run(&url, &["name", "x"]).expect(0);
     let counter = format!("{}.token", lock_file.trim_end());
-    let kept = of_alternating_holders([&released, &today], &url, &["x"], || ());
+    let kept = collect_alternating([&released, &today], &url, &["x"], || ());
     assert!(is_rising(&kept), "{kept:?}");
-    let lost = of_alternating_holders([&released, &today], &url, &["x"], || fs::remove_file(&counter).unwrap());
+    let lost = collect_alternating([&released, &today], &url, &["x"], || fs::remove_file(&counter).unwrap());
     assert!(!is_rising(&lost), "{lost:?}");
 }

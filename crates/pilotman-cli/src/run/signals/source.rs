@@ -22,7 +22,7 @@ mod with_signalfd {
     use super::super::{Notice, Wrapper};
     use crate::run::clock::Moment;
 
-    /// Longer waits use a timer that counts a suspend.
+    /// Waits longer than this use a timer that keeps running during a system suspend.
     const SHORT: Duration = Duration::from_secs(1);
 
     #[derive(Debug)]
@@ -58,7 +58,7 @@ mod with_signalfd {
                 };
                 let readable = |fd| PollFd::new(fd, PollFlags::POLLIN);
                 let signals = self.signals.as_fd();
-                // The signal descriptor stands in for missing ones.
+                // If there is no timer or wrapper link, poll the signal descriptor in its place.
                 let timer = timer.map_or(signals, AsFd::as_fd);
                 let mut all = [readable(wrapper.link().unwrap_or(signals)), readable(signals), readable(timer)];
                 match poll(&mut all, timeout) {

@@ -1,4 +1,4 @@
-//! Helpers for the tests of the command.
+//! Shared helpers for the CLI tests.
 
 #![allow(dead_code, unreachable_pub, reason = "each test file uses a part of it")]
 
@@ -33,12 +33,12 @@ impl Scratch {
 
     /// Returns the command, with `PILOTMAN_BACKEND` set to this directory.
     pub fn pilotman(&self, arguments: &[&str]) -> Command {
-        let mut command = bare(arguments);
+        let mut command = pilotman_command(arguments);
         command.env("PILOTMAN_BACKEND", self.url()).current_dir(self.0.path());
         command
     }
 
-    /// Runs the command to its end.
+    /// Runs the command to completion.
     pub fn run(&self, arguments: &[&str]) -> Output {
         self.pilotman(arguments).output().unwrap()
     }
@@ -68,7 +68,7 @@ impl Scratch {
     }
 }
 
-pub fn bare(arguments: &[&str]) -> Command {
+pub fn pilotman_command(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pilotman"));
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("PILOTMAN") {
@@ -79,7 +79,7 @@ pub fn bare(arguments: &[&str]) -> Command {
     command
 }
 
-/// Starts a command as session leader on a new terminal, and returns the master side. `size`: rows and columns.
+/// Starts a command as session leader on a new terminal, and returns the master side. `size` is (rows, columns).
 #[cfg(unix)]
 pub fn on_terminal(mut command: Command, size: Option<(u16, u16)>) -> (Child, std::fs::File) {
     use std::os::unix::process::CommandExt;

@@ -14,7 +14,7 @@ const { default: Redlock, ExecutionError, ResourceLockedError } = require("redlo
  */
 async function serve(name, urls) {
   const servers = urls.map((url) => new Redis(url));
-  // Its own retries keep the keys of a split vote, which blocks all clients until they expire.
+  // Disable node-redlock's retries: they keep the keys after a split vote, blocking all clients until the keys expire.
   const redlock = new Redlock(servers, { retryCount: 0 });
   const attempt = () => redlock.acquire([name], 60_000).catch(ignoreContention);
   const lines = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
