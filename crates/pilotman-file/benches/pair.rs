@@ -1,4 +1,4 @@
-//! An uncontended acquire and release through the backend's interface, beside the bare calls, in one run.
+//! Benchmarks an uncontended acquire and release through the backend, compared with calling `flock` directly.
 
 #[cfg(unix)]
 #[path = "../tests/file/common/mod.rs"]

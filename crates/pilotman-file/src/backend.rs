@@ -1,4 +1,4 @@
-//! The backend: connects the engine's interface to lock files.
+//! Implements the `Backend` trait on top of lock files.
 
 use std::fmt;
 use std::os::fd::OwnedFd;
@@ -24,7 +24,7 @@ use crate::shared::Shared;
 use crate::slot::{self, FileSlot};
 use crate::watch::FileWatch;
 
-/// Locks in files, for all processes that use the same directory.
+/// A backend that uses file locks to coordinate processes sharing a directory.
 pub struct FileBackend {
     pub(crate) shared: Arc<Shared>,
 }
@@ -42,7 +42,7 @@ impl FileBackend {
             refuse(format!("'{}' is not a valid lock directory", options.directory.display())).with_source(error)
         })?;
         FreeTurns::with_share(options.leave_free).map_err(|error| error.with_backend("file"))?;
-        // Remove a slash at the end and '.' components, so that names built from the path have none.
+        // Normalize away a trailing slash and '.' components, so that they don't appear in physical names.
         options.directory = absolute.components().collect();
         if options.directory.as_os_str().as_encoded_bytes().contains(&0) {
             return Err(refuse("the path of the lock directory contains a NUL".into()));
@@ -55,9 +55,9 @@ impl FileBackend {
         &self.shared.options
     }
 
-    /// Returns whether the directory exists and is safe. Another user may have created it first, with bad intentions.
+    /// Returns whether the directory exists and is safe. A malicious user may have created it first.
     pub(crate) fn exists(&self) -> bool {
-        // Processes that need the directory get an error.
+        // Only log the error. Processes that use this directory as their main one report it themselves.
         self.check_exists().unwrap_or_else(|error| {
             tracing::debug!(%error, "the fallback directory is not used");
             false
@@ -74,17 +74,17 @@ impl FileBackend {
         slot_of(hold).undo(&self.shared, hold)
     }
 
-    /// Makes the next token of the lock greater than this one.
+    /// Ensures that the lock's next token is greater than `token`.
     pub(crate) fn raise_token(&self, spec: &Spec, token: u64) -> Result<()> {
         spec.prepared::<FileSlot>().raise_token(&self.shared, token)
     }
 
-    /// Implements [`Backend::observe`] for holds that are not shared.
+    /// Implements [`Backend::observe`] for holds that are not in an `Arc`.
     pub(crate) fn observe_hold(&self, hold: &Holding) {
         slot_of(hold).observe(&self.shared, hold);
     }
 
-    /// Implements [`Backend::watch`]. Without `queues`, the waiter ignores the order of the others.
+    /// Implements [`Backend::watch`]. The waiter joins the lock's queue only if `queues` is set.
     pub(crate) fn start_watch(&self, attempt: &Attempt, queues: bool) -> Result<Box<dyn Watch>> {
         let slot = attempt.spec.prepared.clone().downcast::<FileSlot>().map_err(|_| foreign_spec())?;
         Ok(Box::new(FileWatch::new(&self.shared, slot, attempt, queues)?))
@@ -150,7 +150,7 @@ impl Backend for FileBackend {
 
     fn physical_name(&self, target: &Target) -> Result<String> {
         let options = &self.shared.options;
-        let base = names::of_target(&options.directory, options.names, target)?;
+        let base = names::for_target(&options.directory, options.names, target)?;
         let path = slot::lock_path(&base, target.primitive)?.path;
         // The same directory may have several paths.
         let real = path.parent().and_then(|directory| directory.canonicalize().ok());

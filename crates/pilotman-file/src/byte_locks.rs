@@ -1,4 +1,4 @@
-//! Locks on ranges of bytes that belong to an open file description. They are independent of `flock`.
+//! Byte-range locks owned by an open file description (OFD locks). They are independent of `flock`.
 
 use std::ops::Range;
 
@@ -6,7 +6,7 @@ use rustix::io::{Errno, Result};
 
 use crate::file::LockFile;
 
-/// Whether this system has such locks, with offsets of 64 bits.
+/// Whether this system has OFD locks with 64-bit offsets.
 pub(crate) const IS_SUPPORTED: bool = cfg!(all(target_os = "linux", target_pointer_width = "64"));
 
 enum Request {
@@ -25,7 +25,8 @@ pub(crate) fn unlock_from(file: &LockFile, start: u64) -> Result<()> {
     call(file, Request::Unlock, start..start).map(drop)
 }
 
-/// Returns any lock of another description that overlaps `bytes`. An empty range stands for a lock without an end.
+/// Returns a lock that overlaps `bytes` and is held through another file description. An empty range means that the
+/// lock is unbounded.
 pub(crate) fn find(file: &LockFile, bytes: Range<u64>) -> Result<Option<Range<u64>>> {
     call(file, Request::Find, bytes)
 }

@@ -16,10 +16,10 @@ const PRIVATE_MODE: u32 = 0o700;
 /// The mode of a directory for all users: everybody can create files, and only their owners can remove them.
 const SHARED_MODE: u32 = 0o1777;
 
-/// The mode of new directories above a shared one.
+/// The mode of newly created parents of a shared directory.
 const PARENT_MODE: u32 = 0o755;
 
-/// How often a call is repeated if somebody keeps removing or replacing its files.
+/// The maximum number of tries when another process keeps removing or replacing a file.
 pub(crate) const MAX_RACES: usize = 64;
 
 /// Which users may own lock files.
@@ -32,7 +32,7 @@ pub(crate) struct Trust {
 }
 
 impl Trust {
-    /// Returns whether files of this user are safe to use. Root's are.
+    /// Returns whether files owned by `user` are trusted. Root is always trusted.
     pub(crate) fn includes(self, user: u32) -> bool {
         user == self.user || user == 0
     }

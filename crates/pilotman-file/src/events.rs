@@ -2,7 +2,7 @@
 //!
 //! A thread is needed because `observe` is called outside of any runtime, and a caller's runtime may have no I/O
 //! driver. Most changes cause an event at once. But a moved directory, a changed link and a remounted file system cause
-//! no event of the file, and some systems refuse events. So listeners for a loss are also called every second.
+//! no event on the file, and some systems refuse events. So loss listeners are also called every second.
 //!
 
 use std::collections::HashMap;
@@ -23,14 +23,13 @@ mod source;
 
 use source::{Report, Source};
 
-/// How often listeners for a loss are called without an event.
+/// How often loss listeners are called without an event.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A change to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// A file description was closed, and with it a lock may become free a moment later. A status check causes this
-    /// event too.
+    /// A file description was closed, so its lock may become free a moment later. A status check causes this event too.
     Closed,
     /// The lock is free already, or the file was replaced.
     Other,
@@ -50,7 +49,7 @@ pub(crate) enum Interest {
 /// A subscription to the events of a file, until it is dropped.
 pub(crate) struct Subscription {
     watcher: Arc<Watcher>,
-    /// `None` if the system refused events, so that only the check every second remains.
+    /// `None` if the system refused events, so that only the periodic check remains.
     watch: Option<i32>,
     number: u64,
 }
@@ -61,8 +60,8 @@ impl fmt::Debug for Subscription {
     }
 }
 
-/// Calls `listener` for each event of the open file. It runs on the event thread and must not block. Fails if the
-/// system refuses events, unless the interest is a loss.
+/// Calls `listener` for each event of the open file. The listener runs on the event thread and must not block. Fails if
+/// the system refuses events, unless `interest` is [`Interest::Loss`].
 pub(crate) fn subscribe(file: BorrowedFd<'_>, interest: Interest, listener: Listener) -> Result<Subscription, Errno> {
     let watcher = Watcher::get();
     let mut registry = watcher.registry();
@@ -93,7 +92,7 @@ pub(crate) fn subscribe(file: BorrowedFd<'_>, interest: Interest, listener: List
     Ok(subscription)
 }
 
-/// Checks that this process can get events of a file.
+/// Checks that this process can watch a file for events.
 pub(crate) fn check(file: BorrowedFd<'_>) -> Result<(), Errno> {
     let source = Source::new()?;
     let watch = source.add(file, Interest::Loss)?;
@@ -112,7 +111,7 @@ fn warn_once(errno: Errno) {
 impl Drop for Subscription {
     fn drop(&mut self) {
         let mut registry = self.watcher.registry();
-        // The watch may have ended with its file.
+        // If the file was deleted, its watch has ended and a loss listener has moved to the `None` key.
         let removed = [self.watch, None].into_iter().find_map(|watch| registry.remove(watch, self.number));
         if let Some(Some(watch)) = removed
             && let Some(source) = self.watcher.source.get()
@@ -130,7 +129,7 @@ struct Watcher {
 
 #[derive(Default)]
 struct Registry {
-    /// The key is the watch.
+    /// The listeners, keyed by watch descriptor.
     listeners: HashMap<Option<i32>, Vec<(u64, Interest, Listener)>>,
     number: u64,
     is_running: bool,
@@ -149,13 +148,13 @@ impl Registry {
         Some(watch)
     }
 
-    /// Removes a watch that ended with its file. Listeners for a loss are still called every second.
+    /// Removes a watch whose file was deleted. Loss listeners are still called every second.
     fn end(&mut self, watch: i32) -> Vec<Listener> {
         let ended = self.listeners.remove(&Some(watch)).unwrap_or_default();
         let listeners = ended.iter().map(|(.., listener)| listener.clone()).collect();
-        let stay: Vec<_> = ended.into_iter().filter(|(_, interest, _)| *interest == Interest::Loss).collect();
-        if !stay.is_empty() {
-            self.listeners.entry(None).or_default().extend(stay);
+        let loss_listeners: Vec<_> = ended.into_iter().filter(|(_, interest, _)| *interest == Interest::Loss).collect();
+        if !loss_listeners.is_empty() {
+            self.listeners.entry(None).or_default().extend(loss_listeners);
         }
         listeners
     }
@@ -171,7 +170,7 @@ impl Watcher {
         static CURRENT: Mutex<Option<Arc<Watcher>>> = Mutex::new(None);
         let mut current = CURRENT.lock().unwrap_or_else(PoisonError::into_inner);
         let process = std::process::id();
-        // After a fork, the child has the parent's events but not its thread.
+        // After a fork, the child has the parent's event source but not its thread.
         if let Some(watcher) = current.as_ref().filter(|watcher| watcher.process == process) {
             return watcher.clone();
         }
@@ -180,7 +179,7 @@ impl Watcher {
         watcher
     }
 
-    /// Failures are not cached: the system may allow events later.
+    /// Returns the event source, creating it on first use. Failures are not cached: the system may allow events later.
     fn source(&self) -> Result<&Source, Errno> {
         match self.source.get() {
             Some(source) => Ok(source),
@@ -219,13 +218,13 @@ impl Watcher {
 
     fn dispatch(&self, watch: i32, report: Report) {
         let mut registry = self.registry();
-        let of_watch = |registry: &Registry| {
+        let watch_listeners = |registry: &Registry| {
             let listeners = registry.listeners.get(&Some(watch)).into_iter().flatten();
             listeners.map(|(.., listener)| listener.clone()).collect()
         };
         let (listeners, event) = match report {
-            Report::Closed => (of_watch(&registry), Event::Closed),
-            Report::Other => (of_watch(&registry), Event::Other),
+            Report::Closed => (watch_listeners(&registry), Event::Closed),
+            Report::Other => (watch_listeners(&registry), Event::Other),
             Report::Ended => (registry.end(watch), Event::Other),
             // Events were lost, so every listener has to check.
             Report::Missed => (registry.listeners(|_| true), Event::Other),
@@ -237,7 +236,7 @@ impl Watcher {
 
 fn call(listeners: Vec<Listener>, event: Event) {
     for listener in listeners {
-        // A listener wakes foreign code. Its panic must not end the event thread.
+        // Listeners call user-supplied wakers, whose panics must not end the event thread.
         if std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| listener(event))).is_err() {
             tracing::error!("a listener of file events panicked");
         }

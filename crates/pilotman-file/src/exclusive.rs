@@ -1,4 +1,4 @@
-//! A lock file with one holder at a time: a mutex, or the writer's part of a reader-writer lock.
+//! A lock file with one holder at a time: a mutex, or the write side of a reader-writer lock.
 
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
@@ -52,8 +52,8 @@ impl Exclusive {
         Self { key: lock_path.key(), lock_path, note, has_readers, turns, state: Mutex::new(state) }
     }
 
-    /// Makes one attempt. `once`: the caller won't try again. `waits`: the caller is a waiter, which gets nothing while
-    /// the lock is left free.
+    /// Makes one attempt. `once` means that the caller won't retry. `waits` means that the caller is a waiter, and so
+    /// can't acquire the lock during a free turn.
     pub(crate) fn acquire(&self, shared: &Shared, id: AttemptId, once: bool, waits: bool) -> Result<bool> {
         let fail = |errno: Errno| failed("can't lock", &self.lock_path.path, errno);
         let state = &mut *lock(&self.state);
@@ -76,7 +76,7 @@ impl Exclusive {
             }
             .map_err(fail)?;
             let (now, recheck) = (shared.now(), !locked || std::mem::take(&mut state.recheck));
-            // Check for a free turn as often as the path.
+            // Check for a free turn only when the path is checked too.
             let checks_turn = waits && locked && (recheck || file.is_stale(now));
             match file.is_in_place(&self.lock_path.raw, now, recheck) {
                 Ok(true) => {
@@ -129,7 +129,7 @@ impl Exclusive {
             return Err(failed("can't unlock", &self.lock_path.path, errno).no_effect(false));
         }
         let others_wait = shared.unlocked(file, &open.waiters, self.key);
-        // That process may have left the lock free, and the next waiter must respect it.
+        // The next holder may start a free turn, so this process must check for one on its next attempt.
         state.recheck |= others_wait;
         if !file.is_private() {
             // A child may have inherited this file description. It must not share the next hold.
@@ -168,7 +168,8 @@ impl Exclusive {
     pub(crate) fn is_left_free(&self) -> bool {
         let Some(turns) = &self.turns else { return false };
         let is_held = lock(&self.state).holder.is_some();
-        // Only the first waiter of the queue learns of a free turn by its attempts.
+        // Only the first waiter in the queue makes attempts and so notices a free turn. Others must read the marker
+        // file.
         turns.remaining().is_some() || if is_held { turns.end_hand_offs() } else { turns.refresh() }
     }
 
@@ -190,7 +191,7 @@ impl Exclusive {
         state.open.as_ref().filter(|_| state.holder == Some(id)).map(|open| open.file.clone())
     }
 
-    /// Returns the file that attempts use, and the table of its waiters.
+    /// Returns the file that attempts use, and its waiter table.
     pub(crate) fn current(&self, shared: &Shared) -> Result<(Arc<LockFile>, Arc<Waiters>)> {
         let state = &mut *lock(&self.state);
         let file = match &state.open {
@@ -208,7 +209,7 @@ impl Exclusive {
         lock(&self.state).recheck = true;
     }
 
-    /// Wakes waiters after something other than this file was unlocked.
+    /// Wakes waiters after a related file, such as the gate, was unlocked.
     pub(crate) fn wake(&self, shared: &Shared) {
         if let Some(open) = &lock(&self.state).open {
             shared.unlocked(&open.file, &open.waiters, self.key);

@@ -1,4 +1,4 @@
-//! Locks in two directories, for setups in which some jobs can't see the first.
+//! Takes each lock in a main and a fallback directory, for setups in which some jobs can't see the main one.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use pilotman_core::{Capabilities, LockOptions, LossReason, Name, Result, Target}
 
 use crate::FileBackend;
 
-/// Locks in files of one directory and, once it exists, of a second one. Processes that can't see the first directory
-/// use only the second. Created by [`FileBackend::with_fallback`].
+/// A file backend that takes each lock in a main directory, and also in a fallback directory once that exists.
+/// Processes that can't see the main directory use only the fallback. Created by [`FileBackend::with_fallback`].
 #[derive(Debug)]
 pub struct FallbackBackend {
     main: FileBackend,
@@ -37,8 +37,8 @@ struct Holds {
 impl FileBackend {
     /// Also acquires each lock in `directory`, once that exists and belongs to this user. The backend never creates it.
     ///
-    /// Use it if some jobs can't see the lock directory, such as services without access to home directories. Those use
-    /// `directory` alone.
+    /// Use it if some jobs can't see the lock directory, such as services without access to home directories. Those
+    /// jobs use `directory` alone.
     ///
     /// # Errors
     ///
@@ -50,7 +50,7 @@ impl FileBackend {
     }
 }
 
-fn part(attempt: &Attempt, spec: &Arc<Spec>) -> Attempt {
+fn sub_attempt(attempt: &Attempt, spec: &Arc<Spec>) -> Attempt {
     Attempt { id: attempt.id, spec: spec.clone(), waits: attempt.waits }
 }
 
@@ -107,9 +107,9 @@ impl Backend for FallbackBackend {
             let specs = specs(attempt);
             let fallback = specs.fallback.as_ref().filter(|_| self.fallback.exists());
             // Join one queue only. With two, each of two waiters could be first in one and wait for the other.
-            let main = self.main.start_watch(&part(attempt, &specs.main), fallback.is_none())?;
+            let main = self.main.start_watch(&sub_attempt(attempt, &specs.main), fallback.is_none())?;
             let Some(spec) = fallback else { return Ok(main) };
-            let fallback = self.fallback.watch(&part(attempt, spec)).await?;
+            let fallback = self.fallback.watch(&sub_attempt(attempt, spec)).await?;
             Ok(Box::new(Either(main, fallback)) as Box<dyn Watch>)
         })
     }
@@ -119,9 +119,9 @@ impl Backend for FallbackBackend {
             let mut results = Vec::new();
             for attempt in attempts {
                 let specs = specs(attempt);
-                let main = self.main.abandon(&[part(attempt, &specs.main)]).await;
+                let main = self.main.abandon(&[sub_attempt(attempt, &specs.main)]).await;
                 let fallback = match &specs.fallback {
-                    Some(spec) => self.fallback.abandon(&[part(attempt, spec)]).await,
+                    Some(spec) => self.fallback.abandon(&[sub_attempt(attempt, spec)]).await,
                     None => Vec::new(),
                 };
                 results.push(main.into_iter().chain(fallback).collect());
@@ -165,7 +165,8 @@ impl Backend for FallbackBackend {
     fn descriptor(&self, hold: &Holding) -> Option<Arc<std::os::fd::OwnedFd>> {
         let holds = hold.state::<Holds>()?;
         if let Some(other) = holds.fallback.as_ref().and_then(|hold| self.fallback.descriptor(hold)) {
-            // Only one descriptor can be returned. Let all programs that start from now on inherit the other one.
+            // Only one descriptor can be returned. Clear close-on-exec on the other, so that all future children
+            // inherit it.
             rustix::io::fcntl_setfd(&other, rustix::io::FdFlags::empty()).ok()?;
         }
         self.main.descriptor(&holds.main)
@@ -176,7 +177,7 @@ impl Backend for FallbackBackend {
             let (target, is_in_both) = self.target_in_both(target);
             let mut inspection = self.main.inspect(&target).await?;
             if is_in_both && self.fallback.exists() {
-                add(&mut inspection, self.fallback.inspect(&target).await?);
+                merge_inspection(&mut inspection, self.fallback.inspect(&target).await?);
             }
             Ok(inspection)
         })
@@ -188,7 +189,7 @@ impl Backend for FallbackBackend {
             if self.fallback.exists() {
                 for other in self.fallback.list().await? {
                     match list.iter_mut().find(|known| known.name.is_some() && known.name == other.name) {
-                        Some(known) => add(known, other),
+                        Some(known) => merge_inspection(known, other),
                         None => list.push(other),
                     }
                 }
@@ -298,20 +299,20 @@ impl FallbackBackend {
         let specs = specs(attempt);
         // Start with the directory in which all processes compete, so that a failure rarely needs an undo.
         let fallback = match specs.fallback.as_ref().filter(|_| self.fallback.exists()) {
-            Some(spec) => match acquire(&self.fallback, &part(attempt, spec))? {
-                Outcome::Granted(grant) => Some(holding(part(attempt, spec), grant)),
+            Some(spec) => match acquire(&self.fallback, &sub_attempt(attempt, spec))? {
+                Outcome::Granted(grant) => Some(holding(sub_attempt(attempt, spec), grant)),
                 contended => return Ok(contended),
             },
             None => None,
         };
-        // The next token in the main directory must be at least as great.
+        // The next token in the main directory must be at least as high as the fallback's.
         let raised = match &fallback {
             Some((_, Some(token))) => self.main.raise_token(&specs.main, token - 1),
             _ => Ok(()),
         };
-        let tried = raised.and_then(|()| acquire(&self.main, &part(attempt, &specs.main)));
+        let tried = raised.and_then(|()| acquire(&self.main, &sub_attempt(attempt, &specs.main)));
         let (main, token) = match tried {
-            Ok(Outcome::Granted(grant)) => holding(part(attempt, &specs.main), grant),
+            Ok(Outcome::Granted(grant)) => holding(sub_attempt(attempt, &specs.main), grant),
             other => {
                 if let Some((hold, _)) = fallback {
                     self.fallback.undo(&hold)?;
@@ -334,8 +335,8 @@ impl FallbackBackend {
         Ok(Outcome::Granted(Grant { token, state: Some(Box::new(holds)), ..Grant::default() }))
     }
 
-    /// Returns the target for both directories, and whether the lock is in both. The path of a file in one of them
-    /// means the file of that name in each.
+    /// Returns the target for both directories, and whether the lock is in both. A physical path inside either
+    /// directory refers to the same file name in both.
     fn target_in_both(&self, target: &Target) -> (Target, bool) {
         let name = target.name.as_str();
         if !target.name.is_physical() || !name.starts_with('/') {
@@ -379,12 +380,12 @@ impl FallbackBackend {
 }
 
 /// Adds the state of the same lock in another directory.
-fn add(inspection: &mut Inspection, other: Inspection) {
+fn merge_inspection(inspection: &mut Inspection, other: Inspection) {
     inspection.token = inspection.token.max(other.token);
     add_holders(&mut inspection.holders, other.holders);
 }
 
-/// Adds holders, but only once if they hold the lock in both directories.
+/// Merges holder lists. A holder that appears in both directories is listed once.
 fn add_holders(holders: &mut Vec<Holder>, others: Vec<Holder>) {
     let mut known: Vec<_> = holders.iter().map(|holder| (holder.owner.clone(), holder.primitive)).collect();
     for holder in others {
@@ -423,7 +424,7 @@ mod tests {
         Locks::new(FileBackend::new(FileOptions::new(directory)).unwrap())
     }
 
-    fn seeing(home: &Path, fallback: &Path) -> Locks {
+    fn with_home(home: &Path, fallback: &Path) -> Locks {
         Locks::new(FileBackend::new(FileOptions::new(home)).unwrap().with_fallback(fallback).unwrap())
     }
 
@@ -431,21 +432,21 @@ mod tests {
     fn physical_name_is_same_lock_in_both_directories() {
         let root = tempfile::tempdir().unwrap();
         let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
-        let (seeing, hidden) = (seeing(&home, &fallback), hidden(&fallback));
+        let (with_home, hidden) = (with_home(&home, &fallback), hidden(&fallback));
         drop(block_on(hidden.mutex("a").acquire()).unwrap());
-        for locks in [&seeing, &hidden] {
+        for locks in [&with_home, &hidden] {
             let path = locks.physical_name("a", Primitive::Mutex).unwrap();
-            let guard = block_on(seeing.with_physical_names().mutex(&path).try_acquire()).unwrap().unwrap();
+            let guard = block_on(with_home.with_physical_names().mutex(&path).try_acquire()).unwrap().unwrap();
             assert!(block_on(hidden.mutex("a").try_acquire()).unwrap().is_none());
             assert_eq!(
-                block_on(seeing.with_physical_names().inspect(&path, Primitive::Mutex)).unwrap().holders.len(),
+                block_on(with_home.with_physical_names().inspect(&path, Primitive::Mutex)).unwrap().holders.len(),
                 1
             );
             drop(guard);
         }
         let path = root.path().join("job.pid");
         std::fs::write(&path, "").unwrap();
-        let elsewhere = seeing.with_physical_names().mutex(path.to_str().unwrap());
+        let elsewhere = with_home.with_physical_names().mutex(path.to_str().unwrap());
         assert!(block_on(elsewhere.try_acquire()).unwrap().is_some());
     }
 
@@ -455,13 +456,13 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
         drop(block_on(hidden(&fallback).mutex("a").acquire()).unwrap());
-        let guard = block_on(seeing(&home, &fallback).mutex("a").acquire()).unwrap();
+        let guard = block_on(with_home(&home, &fallback).mutex("a").acquire()).unwrap();
         let inherited = || {
             let listed = std::process::Command::new("ls").args(["-l", "/proc/self/fd"]).output().unwrap();
             String::from_utf8(listed.stdout).unwrap().contains(fallback.to_str().unwrap())
         };
         assert!(!inherited());
-        // A program that gets this descriptor passes it on.
+        // Requesting the descriptor also makes the fallback's descriptor inheritable.
         let _descriptor = guard.descriptor().unwrap();
         assert!(inherited());
     }
@@ -471,7 +472,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
         let warnings = || {
-            let mut findings = block_on(seeing(&home, &fallback).diagnose()).unwrap();
+            let mut findings = block_on(with_home(&home, &fallback).diagnose()).unwrap();
             findings.retain(|finding| finding.about == "fallback");
             findings.len()
         };
@@ -484,9 +485,9 @@ mod tests {
     fn locks_in_both_directories_exclude_locks_in_either() {
         let root = tempfile::tempdir().unwrap();
         let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
-        let (seeing, other, hidden) = (seeing(&home, &fallback), seeing(&home, &fallback), hidden(&fallback));
+        let (with_home, other, hidden) = (with_home(&home, &fallback), with_home(&home, &fallback), hidden(&fallback));
         let released = self::hidden(&home);
-        drop(block_on(seeing.mutex("a").acquire()).unwrap());
+        drop(block_on(with_home.mutex("a").acquire()).unwrap());
         assert!(!fallback.exists(), "it was created without need");
         let mut last = 0;
         let mut rises = |token: Option<u64>| {
@@ -494,34 +495,34 @@ mod tests {
             last = token.unwrap();
         };
         for _ in 0..3 {
-            for locks in [&hidden, &seeing, &hidden, &other, &seeing] {
+            for locks in [&hidden, &with_home, &hidden, &other, &with_home] {
                 let guard = block_on(locks.mutex("a").fenced().unwrap().acquire()).unwrap();
                 rises(Some(guard.token()));
-                for locks in [&hidden, &seeing, &other] {
+                for locks in [&hidden, &with_home, &other] {
                     assert!(block_on(locks.mutex("a").try_acquire()).unwrap().is_none());
                 }
-                let found = block_on(seeing.inspect("a", Primitive::Mutex)).unwrap();
+                let found = block_on(with_home.inspect("a", Primitive::Mutex)).unwrap();
                 assert_eq!(found.holders.len(), 1, "{found:?}");
                 block_on(guard.release()).unwrap();
             }
         }
-        // An earlier release uses only the first directory.
+        // Older versions use only the main directory.
         let guard = block_on(released.mutex("a").acquire()).unwrap();
-        assert!(block_on(seeing.mutex("a").try_acquire()).unwrap().is_none());
+        assert!(block_on(with_home.mutex("a").try_acquire()).unwrap().is_none());
         assert!(block_on(hidden.mutex("a").try_acquire()).unwrap().is_some(), "a failed attempt left a hold there");
         drop(guard);
         for locks in [&released, &hidden] {
             let guard = block_on(locks.rw_lock("a").read()).unwrap();
-            assert!(block_on(seeing.rw_lock("a").try_write()).unwrap().is_none());
-            drop(block_on(seeing.rw_lock("a").read()).unwrap());
+            assert!(block_on(with_home.rw_lock("a").try_write()).unwrap().is_none());
+            drop(block_on(with_home.rw_lock("a").read()).unwrap());
             std::thread::scope(|scope| {
-                let waiting = scope.spawn(|| block_on(seeing.rw_lock("a").write()).map(drop));
+                let waiting = scope.spawn(|| block_on(with_home.rw_lock("a").write()).map(drop));
                 std::thread::sleep(std::time::Duration::from_millis(20));
                 drop(guard);
                 waiting.join().unwrap().unwrap();
             });
         }
-        let guard = block_on(seeing.mutex("a").acquire()).unwrap();
+        let guard = block_on(with_home.mutex("a").acquire()).unwrap();
         assert_eq!(block_on(other.force_release("a", Primitive::Mutex)).unwrap().len(), 1);
         assert!(guard.ensure_held().is_err());
         assert!(block_on(hidden.mutex("a").try_acquire()).unwrap().is_some());

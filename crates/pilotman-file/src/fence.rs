@@ -1,4 +1,4 @@
-//! Writes to files that are refused after a newer holder of the lock has written.
+//! Fenced file writes: a write is rejected once a newer lock holder has written the file.
 //!
 //! [`write()`] replaces a whole file, unless a newer [`Fence`] has written it.
 //!
@@ -16,10 +16,11 @@
 //! # assert_eq!(std::fs::read(directory.path().join("invoice-42.json")).unwrap(), b"{}");
 //! ```
 //!
-//! The newest fence of each lock is in a second file, `invoice-42.json.fence`, which also serializes the writers. Keep
-//! it next to the data. Readers don't need it: they see the old content or the new one.
+//! The newest fence of each lock is stored in a sidecar file, `invoice-42.json.fence`, which also serializes the
+//! writers. Keep it next to the data. Readers don't need it: they see the old content or the new one.
 //!
-//! **Call [`admit`] before you read what the write depends on.** Until then, an earlier holder can still write.
+//! **Call [`admit`] before you read any data that the write depends on.** Until then, an earlier holder can still
+//! write.
 //!
 //! The functions block while they write to the disk. In async code, call them with `spawn_blocking`.
 
@@ -51,24 +52,26 @@ const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// if another process writes the file for longer than 10 s, or the disk is full. `Misconfigured` if this user may not
 /// write there.
 pub fn write(path: impl AsRef<Path>, fence: &Fence, contents: impl AsRef<[u8]>) -> Result<()> {
-    Files::of(path.as_ref()).and_then(|files| files.update(fence, Some(contents.as_ref()))).map_err(with_lock(fence))
+    Files::for_path(path.as_ref())
+        .and_then(|files| files.update(fence, Some(contents.as_ref())))
+        .map_err(with_lock(fence))
 }
 
-/// Stops earlier holders of the lock from writing a file, and leaves its content unchanged. Call it before you read
-/// what the next [`write()`] depends on.
+/// Stops earlier holders of the lock from writing a file, and leaves its content unchanged. Call it before you read any
+/// data that the next [`write()`] depends on.
 ///
 /// # Errors
 ///
 /// Returns the same errors as [`write()`].
 pub fn admit(path: impl AsRef<Path>, fence: &Fence) -> Result<()> {
-    Files::of(path.as_ref()).and_then(|files| files.update(fence, None)).map_err(with_lock(fence))
+    Files::for_path(path.as_ref()).and_then(|files| files.update(fence, None)).map_err(with_lock(fence))
 }
 
 fn with_lock(fence: &Fence) -> impl Fn(Error) -> Error {
     |error| error.with_lock(fence.lock())
 }
 
-/// A fenced file and the files next to it.
+/// The paths of a fenced file and its sidecar files.
 struct Files {
     directory: PathBuf,
     data: PathBuf,
@@ -80,11 +83,11 @@ struct Files {
 }
 
 impl Files {
-    fn of(path: &Path) -> Result<Self> {
+    fn for_path(path: &Path) -> Result<Self> {
         // All paths of the file must lead to the same record.
         let data = match fs::canonicalize(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => path.to_owned(),
-            found => found.map_err(refused("can't find", path))?,
+            found => found.map_err(io_error("can't find", path))?,
         };
         let Some(name) = data.file_name() else {
             return Err(unusable(path, "has no file name", "give the path of a file"));
@@ -109,7 +112,7 @@ impl Files {
     fn update(&self, fence: &Fence, contents: Option<&[u8]>) -> Result<()> {
         let mut record = self.lock()?;
         let mut text = String::new();
-        record.read_to_string(&mut text).map_err(refused("can't read", &self.record))?;
+        record.read_to_string(&mut text).map_err(io_error("can't read", &self.record))?;
         let mut fences = text.lines().map(str::parse).collect::<Result<Vec<Fence>>>().map_err(|_| {
             unusable(
                 &self.record,
@@ -117,8 +120,8 @@ impl Files {
                 "remove it if no earlier holder can still write",
             )
         })?;
-        let of_lock = |known: &Fence| known.lock() == fence.lock() && known.source() == fence.source();
-        let known = fences.iter().find(|known| of_lock(known));
+        let is_same_lock = |known: &Fence| known.lock() == fence.lock() && known.source() == fence.source();
+        let known = fences.iter().find(|known| is_same_lock(known));
         if let Some(known) = known {
             fence.ensure_current(known.epoch(), known.token())?;
         }
@@ -134,10 +137,10 @@ impl Files {
         }
         let _new_record;
         if is_new {
-            fences.retain(|known| !of_lock(known));
+            fences.retain(|known| !is_same_lock(known));
             fences.push(fence.clone());
             let text: String = fences.iter().map(|fence| format!("{fence}\n")).collect();
-            // Lock it before others can see it: they must wait for the data.
+            // Lock the new record before it becomes visible, so that other writers wait until the data is in place.
             let fill = |file: &mut File| file.lock().and_then(|()| file.write_all(text.as_bytes()));
             _new_record = create(&self.new_record, fill)?;
             // Write the record first. In the other order, a crash could let an earlier holder write again.
@@ -148,17 +151,17 @@ impl Files {
 
     /// Opens and locks the record. Another writer may replace it meanwhile.
     fn lock(&self) -> Result<File> {
-        let fail = refused("can't lock", &self.record);
+        let fail = io_error("can't lock", &self.record);
         let (start, mut pause) = (Instant::now(), Duration::from_millis(1));
         loop {
             let mut options = OpenOptions::new();
             options.read(true).write(true).create(true).truncate(false).custom_flags(OFlags::NOFOLLOW.bits() as _);
-            let record = options.open(&self.record).map_err(refused("can't open", &self.record))?;
+            let record = options.open(&self.record).map_err(io_error("can't open", &self.record))?;
             match record.try_lock() {
                 Ok(()) => {
-                    let of_path = fs::symlink_metadata(&self.record).map(|found| (found.dev(), found.ino()));
+                    let id_at_path = fs::symlink_metadata(&self.record).map(|found| (found.dev(), found.ino()));
                     let locked = record.metadata().map_err(&fail)?;
-                    if of_path.is_ok_and(|id| id == (locked.dev(), locked.ino())) {
+                    if id_at_path.is_ok_and(|id| id == (locked.dev(), locked.ino())) {
                         return Ok(record);
                     }
                     continue;
@@ -180,7 +183,7 @@ impl Files {
     fn replace(&self, new: &Path, old: &Path) -> Result<()> {
         fs::rename(new, old)
             .and_then(|()| File::open(&self.directory)?.sync_all())
-            .map_err(refused("can't replace", old))
+            .map_err(io_error("can't replace", old))
             .map_err(|error| error.no_effect(false))
     }
 }
@@ -202,9 +205,9 @@ fn create(path: &Path, fill: impl FnOnce(&mut File) -> io::Result<()>) -> Result
         // Free the space of the partial file.
         let _ = fs::remove_file(path);
     }
-    made.map_err(refused("can't write", path))
+    made.map_err(io_error("can't write", path))
 }
 
-fn refused(what: &'static str, path: &Path) -> impl Fn(io::Error) -> Error {
+fn io_error(what: &'static str, path: &Path) -> impl Fn(io::Error) -> Error {
     move |error| failed(what, path, Errno::from_io_error(&error).unwrap_or(Errno::IO))
 }

@@ -1,4 +1,4 @@
-//! An open lock file.
+//! An open lock file: locking it with `flock`, and detecting that it was removed or replaced.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -35,20 +35,21 @@ impl FileId {
     }
 }
 
-/// Writes all bytes, or fails. Without the check, a write beyond the limit on file sizes (`ulimit -f`) would kill the
+/// Writes all bytes, or fails. Without the size check, a write beyond the file size limit (`ulimit -f`) would kill the
 /// process with a signal.
 pub(crate) fn write_at(file: impl AsFd, bytes: &[u8], offset: u64) -> Result<()> {
     check_size(offset + bytes.len() as u64)?;
     if rustix::io::pwrite(file, bytes, offset)? == bytes.len() { Ok(()) } else { Err(Errno::NOSPC) }
 }
 
-/// Fails if the limit on file sizes is smaller.
+/// Fails if `size` exceeds the process's file size limit.
 pub(crate) fn check_size(size: u64) -> Result<()> {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Fsize).current;
     if limit.is_some_and(|limit| size > limit) { Err(Errno::FBIG) } else { Ok(()) }
 }
 
-/// How often the path of an open file is checked. In between, only its link count is checked, which costs a third.
+/// How often the path of an open file is checked. In between, only its link count is checked, which costs a third as
+/// much.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When a check last succeeded.
@@ -67,7 +68,7 @@ impl LastCheck {
     }
 }
 
-/// How long a single attempt waits for a status check that has the lock.
+/// How long a single attempt waits for a status check to release the lock.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(10);
 const PROBE_INTERVAL: Duration = Duration::from_micros(50);
 
@@ -78,17 +79,17 @@ pub(crate) enum LockMode {
     Exclusive,
 }
 
-/// An open file description, which is what `flock` gives locks to.
+/// An open lock file. `flock` locks belong to its open file description.
 #[derive(Debug)]
 pub(crate) struct LockFile {
     fd: Arc<OwnedFd>,
     pub(crate) id: FileId,
-    /// Whether the descriptor was shared. A child may have inherited it, and would share every later lock of this
-    /// description.
+    /// Whether the descriptor was shared. A child may have inherited it, and would share every later lock taken through
+    /// this file description.
     is_shared: AtomicBool,
     /// When the file was last seen at its path.
     last_check: LastCheck,
-    /// Whether a file server keeps its locks.
+    /// Whether the file is on a network file system, where the server manages its locks.
     pub(crate) is_remote: bool,
 }
 
@@ -130,18 +131,18 @@ impl LockFile {
     }
 
     /// Acquires the lock if it is free, for a caller that won't try again. Unlike [`Self::try_lock`], it doesn't fail
-    /// because of a status check, which has the lock for an instant.
+    /// because of a status check, which holds the lock briefly.
     pub(crate) fn try_lock_once(&self, mode: LockMode, has_readers: bool) -> Result<bool> {
         if self.try_lock(mode)? {
             return Ok(true);
         }
         if has_readers {
-            // Readers look like status checks, but a check ends in a moment.
+            // A reader is indistinguishable from a status check. Checks are brief, so retry once.
             std::thread::yield_now();
             return self.try_lock(mode);
         }
         let start = Instant::now();
-        // A status check has a shared lock. The holder of a mutex or a permit doesn't.
+        // A status check takes a shared lock, whereas a mutex or permit holder takes an exclusive one.
         while self.try_lock(LockMode::Shared)? {
             if self.try_lock(mode)? {
                 return Ok(true);
@@ -175,7 +176,7 @@ impl LockFile {
     /// Returns why a hold on this file is lost, if it is.
     pub(crate) fn loss(&self, path: &CStr) -> Option<LossReason> {
         match self.id.is_at(path) {
-            Ok(true) if self.is_remote && self.is_forgotten() => Some(LossReason::Gone),
+            Ok(true) if self.is_remote && self.is_dropped_by_server() => Some(LossReason::Gone),
             Ok(true) => None,
             Ok(false) => Some(LossReason::Replaced),
             Err(errno) => {
@@ -186,7 +187,7 @@ impl LockFile {
     }
 
     /// Returns whether the server has dropped the lock. Linux then refuses to read the file.
-    fn is_forgotten(&self) -> bool {
+    fn is_dropped_by_server(&self) -> bool {
         // Drop the cached page, or the read wouldn't reach the server.
         #[cfg(target_os = "linux")]
         let _ = rustix::fs::fadvise(&self.fd, 0, None, rustix::fs::Advice::DontNeed);

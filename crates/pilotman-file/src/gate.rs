@@ -33,7 +33,7 @@ pub(crate) struct Gate {
 #[derive(Debug, Default)]
 struct State {
     file: Option<LockFile>,
-    /// The waiting writer that closed it.
+    /// The waiting writer that closed the gate.
     writer: Option<AttemptId>,
 }
 
@@ -75,7 +75,7 @@ impl Gate {
         if let Some(file) = &state.file
             && matches!(GateRecord::of(file), GateRecord::LastAttempt(_))
         {
-            // An earlier release writes no time, and must not be judged by this one.
+            // Clear the timestamp. Older versions write none, so a stale one would make their writers look stopped.
             let _ = rustix::fs::ftruncate(file.fd(), 0);
         }
         self.unlock(&mut state);

@@ -24,7 +24,7 @@ use crate::{
 #[cfg(not(target_os = "linux"))]
 use unlisted::{LiveHolders, Lock, Locks};
 
-/// Stands in for the list of locks on systems without one.
+/// A stub for systems without `/proc/locks`.
 #[cfg(not(target_os = "linux"))]
 mod unlisted {
     use crate::file::FileId;
@@ -71,14 +71,14 @@ pub(crate) struct Holders<'a> {
 }
 
 impl<'a> Holders<'a> {
-    /// Reads the locks of these files, or of all.
+    /// Reads the locks on `files`, or on all files if it is `None`.
     pub(crate) fn read(shared: &'a Shared, files: Option<&[LockPath]>) -> Self {
         let ids: Option<HashSet<FileId>> = files.map(|files| files.iter().filter_map(|file| id(file).ok()?).collect());
         let locks = Locks::read(|file| ids.as_ref().is_none_or(|ids| ids.contains(&file)));
         Self { shared, locks, live_holders: LiveHolders::default() }
     }
 
-    /// Returns the holders of a file. `primitive` is that of the lock; for a reader-writer lock, a read or a write.
+    /// Returns the holders of a file. `primitive` gives the kind of lock; `Read` and `Write` are equivalent here.
     pub(crate) fn of(&self, lock_path: &LockPath, primitive: Primitive) -> Result<Vec<Holder>> {
         let Some(id) = id(lock_path).map_err(|errno| failed("can't check", &lock_path.path, errno))? else {
             return Ok(Vec::new());
@@ -120,9 +120,9 @@ impl<'a> Holders<'a> {
         self.locks.of(id).iter().map(found).collect()
     }
 
-    /// Checks by trying to lock, if the kernel lists no holder: it hides those of other containers, and some file
-    /// systems report other device numbers. The check has the lock for an instant, and only if it is free; see
-    /// [`LockFile::try_lock_once`].
+    /// Detects a holder by trying to lock the file. This is needed when the kernel lists none: it hides holders in
+    /// other containers, and some file systems report different device numbers. The probe briefly takes the lock if it
+    /// is free; see [`LockFile::try_lock_once`].
     ///
     /// [`LockFile::try_lock_once`]: crate::file::LockFile::try_lock_once
     fn probe(&self, lock_path: &LockPath, can_be_shared: bool) -> Result<Option<FoundLock>> {
@@ -136,7 +136,7 @@ impl<'a> Holders<'a> {
 
     fn describe(&self, id: FileId, found: &FoundLock, record: Option<&Owner>) -> Holder {
         let mut holder = Holder::default();
-        // A record that a dead holder left names another process.
+        // Ignore a record with a different pid: a dead holder left it behind.
         let record = record.filter(|record| found.taker.is_none_or(|taker| taker == record.pid));
         let live_pid = found.taker.and_then(|taker| self.live_holders.holder(id, taker));
         let host = record.map_or_else(owner::host, |record| record.host.clone());

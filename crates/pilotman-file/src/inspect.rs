@@ -25,30 +25,30 @@ const PERMIT: Primitive = Primitive::Permit(NonZeroU32::MIN);
 
 /// Returns the holders of a name, for all primitives.
 pub(crate) fn inspect(shared: &Shared, target: &Target) -> Result<Inspection> {
-    let base = names::of_target(&shared.options.directory, shared.options.names, target)?;
+    let base = names::for_target(&shared.options.directory, shared.options.names, target)?;
     let lock_path = slot::lock_path(&base, target.primitive)?;
     let mut files = vec![slot::lock_path(&base, Primitive::Mutex)?, slot::lock_path(&base, Primitive::Read)?];
     files.extend(permit_files(shared, &LockPath::new(&base.directory, base.with(names::PERMITS))?)?);
     files.push(LockPath::new(&base.directory, base.with(names::GATE))?);
-    let mut inspection = of_base(shared, &base, &Holders::read(shared, Some(&files)))?;
+    let mut inspection = inspect_base(shared, &base, &Holders::read(shared, Some(&files)))?;
     inspection.name = Some(target.name.as_str().to_owned());
     inspection.physical = lock_path.path.display().to_string();
     inspection.token = Counter::new(lock_path.beside(names::TOKEN)?).last(shared)?;
     Ok(inspection)
 }
 
-fn of_base(shared: &Shared, base: &Base, holders: &Holders<'_>) -> Result<Inspection> {
+fn inspect_base(shared: &Shared, base: &Base, holders: &Holders<'_>) -> Result<Inspection> {
     let mut inspection = Inspection::default();
     let mutex = slot::lock_path(base, Primitive::Mutex)?;
     inspection.physical = mutex.path.display().to_string();
     inspection.token = Counter::new(mutex.beside(names::TOKEN)?).last(shared)?;
     inspection.holders = holders.of(&mutex, Primitive::Mutex)?;
-    let of_rw = holders.of(&slot::lock_path(base, Primitive::Read)?, Primitive::Read)?;
-    if of_rw.is_empty() {
+    let rw_holders = holders.of(&slot::lock_path(base, Primitive::Read)?, Primitive::Read)?;
+    if rw_holders.is_empty() {
         let gate = LockPath::new(&base.directory, base.with(names::GATE))?;
         inspection.holders.extend(holders.waiting_writer(&gate)?);
     }
-    inspection.holders.extend(of_rw);
+    inspection.holders.extend(rw_holders);
     let permits = LockPath::new(&base.directory, base.with(names::PERMITS))?;
     for permit in permit_files(shared, &permits)? {
         match holders.of(&permit, PERMIT) {
@@ -97,7 +97,7 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
     let mut bases: BTreeMap<OsString, Vec<LockPath>> = BTreeMap::new();
     for entry in entries(directory)? {
         let Some(name) = entry.to_str() else { continue };
-        let (base, noted) = if let Some(base) = name.strip_suffix(names::PERMITS) {
+        let (base, name_files) = if let Some(base) = name.strip_suffix(names::PERMITS) {
             (
                 base,
                 permit_files(shared, &LockPath::new(directory, entry.clone())?).unwrap_or_default().into_iter().next(),
@@ -112,17 +112,17 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
         if base.is_empty() || base.starts_with(".pilotman-") || sibling || !ours {
             continue;
         }
-        bases.entry(base.into()).or_default().extend(noted);
+        bases.entry(base.into()).or_default().extend(name_files);
     }
     let holders = Holders::read(shared, None);
     let mut list = Vec::new();
-    for (file, noted) in bases {
+    for (file, name_files) in bases {
         if !is_file_or_gone(&directory.join(&file)) {
             continue;
         }
         let exact = file.to_str().filter(|_| shared.options.names == NameRule::Exact).map(str::to_owned);
         let base = Base { directory: directory.clone(), file, is_exact: shared.options.names == NameRule::Exact };
-        let mut inspection = match of_base(shared, &base, &holders) {
+        let mut inspection = match inspect_base(shared, &base, &holders) {
             Ok(inspection) => inspection,
             Err(error) => {
                 tracing::warn!(%error, "can't check a lock; omitting it from the list");
@@ -130,9 +130,9 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
             }
         };
         inspection.name = exact;
-        for lock_path in noted {
+        for lock_path in name_files {
             if inspection.name.is_none() {
-                inspection.name = noted_name(shared, &lock_path);
+                inspection.name = stored_name(shared, &lock_path);
             }
         }
         list.push(inspection);
@@ -145,7 +145,7 @@ fn is_file_or_gone(path: &Path) -> bool {
 }
 
 /// Returns the logical name in a lock file, if it can be read. On SMB, only the holder can read it.
-fn noted_name(shared: &Shared, lock_path: &LockPath) -> Option<String> {
+fn stored_name(shared: &Shared, lock_path: &LockPath) -> Option<String> {
     let file = open::open_existing(lock_path, shared.trust, Access::Lock).ok()??;
     let mut content = vec![0; 8192];
     let length = rustix::io::pread(file.fd(), &mut content, 0).ok()?;
@@ -161,7 +161,7 @@ fn parse_note(content: &[u8]) -> Option<String> {
 /// Removes the lock files of current holders, so that the next holder creates new ones. Returns the broken holds. With
 /// `shown`, only breaks holds that are in this list.
 pub(crate) fn force_release(shared: &Shared, target: &Target, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
-    let base = names::of_target(&shared.options.directory, shared.options.names, target)?;
+    let base = names::for_target(&shared.options.directory, shared.options.names, target)?;
     let lock_path = slot::lock_path(&base, target.primitive)?;
     let files = match target.primitive {
         Primitive::Permit(_) => permit_files(shared, &lock_path)?,

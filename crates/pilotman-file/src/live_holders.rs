@@ -1,5 +1,5 @@
-//! Finds the running process that has a lock. The kernel lists the process that acquired it. That process may have
-//! ended, and its pid may belong to another one, while a descendant has inherited the lock.
+//! Finds the live process that holds a lock. The kernel lists only the process that acquired it, which may have exited
+//! (and had its pid reused) after a descendant inherited the lock.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -13,7 +13,7 @@ use crate::proc_locks::parse_line;
 pub(crate) struct LiveHolders(OnceCell<HashMap<(FileId, u32), u32>>);
 
 impl LiveHolders {
-    /// Returns the process that now has the lock that `taker` acquired, or `None` if none is visible.
+    /// Returns the current holder of the lock acquired by `taker`, or `None` if none is visible.
     pub(crate) fn holder(&self, id: FileId, taker: u32) -> Option<u32> {
         match locks_of(taker) {
             Ok(locks) if locks.contains(&(id, taker)) => return Some(taker),
@@ -25,7 +25,7 @@ impl LiveHolders {
     }
 }
 
-/// Returns the first process that has each lock.
+/// Maps each lock to the lowest pid that holds it.
 fn find_all() -> HashMap<(FileId, u32), u32> {
     let mut found = HashMap::new();
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -42,8 +42,8 @@ fn locks_of(pid: u32) -> std::io::Result<Vec<(FileId, u32)>> {
     let mut locks = Vec::new();
     for entry in std::fs::read_dir(format!("/proc/{pid}/fdinfo"))?.flatten() {
         // The file may have been closed meanwhile.
-        let Ok(about) = std::fs::read_to_string(entry.path()) else { continue };
-        let lines = about.lines().filter_map(|about| parse_line(about.strip_prefix("lock:")?));
+        let Ok(info) = std::fs::read_to_string(entry.path()) else { continue };
+        let lines = info.lines().filter_map(|info| parse_line(info.strip_prefix("lock:")?));
         locks.extend(lines.map(|(id, lock)| (id, lock.pid)));
     }
     Ok(locks)

@@ -15,7 +15,7 @@ pub(crate) struct LockPath {
     /// The path as a C string, so that a check needs no allocation.
     pub(crate) raw: CString,
     /// Whether the user chose the path. Then the file may be a program or contain data, so it is never changed.
-    pub(crate) is_users: bool,
+    pub(crate) is_user_chosen: bool,
 }
 
 impl LockPath {
@@ -23,17 +23,17 @@ impl LockPath {
         let path = directory.join(&name);
         let raw = CString::new(path.as_os_str().as_bytes())
             .map_err(|_| Error::misconfigured("the path of the lock directory contains a NUL"))?;
-        Ok(Self { directory: directory.to_owned(), name, path, raw, is_users: false })
+        Ok(Self { directory: directory.to_owned(), name, path, raw, is_user_chosen: false })
     }
 
-    /// Returns the path of the file with this name and `ending`.
+    /// Returns this path with `ending` appended to the file name.
     pub(crate) fn beside(&self, ending: &str) -> Result<Self> {
         let mut name = self.name.clone();
         name.push(ending);
         Self::new(&self.directory, name)
     }
 
-    /// Returns the file's key in the table of waiters. It is never 0, and differs between files of a directory.
+    /// Returns the file's key in the waiter table. It is never 0, and differs between files of a directory.
     pub(crate) fn key(&self) -> u64 {
         key(&self.name)
     }

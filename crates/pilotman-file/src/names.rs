@@ -44,7 +44,7 @@ impl Base {
 }
 
 /// Returns the files of a target in `directory`, which is absolute.
-pub(crate) fn of_target(directory: &Path, rule: NameRule, target: &Target) -> Result<Base> {
+pub(crate) fn for_target(directory: &Path, rule: NameRule, target: &Target) -> Result<Base> {
     let name = target.name.as_str();
     if !target.name.is_physical() {
         return map(directory, rule, name);
@@ -97,7 +97,8 @@ fn too_long(directory: &Path) -> Error {
     .with_advice("use a directory with a shorter path")
 }
 
-/// A readable part, then 256 bits of SHA-512, which make it unique. The .NET rule never produces this ending.
+/// Builds a file name from a readable prefix and a SHA-512 hash, truncated to 260 bits. The .NET rule never produces
+/// the `.lck` extension.
 fn strict(name: &str) -> String {
     format!("{}-{}.lck", dotnet::readable(name), dotnet::hash(name, 52))
 }

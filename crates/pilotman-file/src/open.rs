@@ -17,7 +17,7 @@ use crate::lock_path::LockPath;
 
 /// The longest lock name that is written into a lock file.
 const MAX_NOTE_BYTES: usize = 4096;
-/// Programs that clean temporary directories (systemd-tmpfiles) keep files with the sticky bit. It has no other effect.
+/// Temp directory cleaners (systemd-tmpfiles) skip files with the sticky bit. The bit has no other effect.
 const STICKY: u32 = if cfg!(target_os = "linux") { 0o1000 } else { 0 };
 
 /// How to open a file.
@@ -82,9 +82,9 @@ fn open_in(
     let remote = is_remote(directory);
     let opened = match access {
         Access::Write => open(OFlags::RDWR),
-        // Don't open programs for writing: they couldn't be started meanwhile. But file servers give exclusive locks
-        // only to descriptors that can write.
-        Access::Lock if lock_path.is_users && !remote => open(OFlags::RDONLY),
+        // A user-chosen file may be a program, which can't be executed while it is open for writing. Remote files are
+        // the exception: file servers grant exclusive locks only on writable descriptors.
+        Access::Lock if lock_path.is_user_chosen && !remote => open(OFlags::RDONLY),
         // Read-only files and running programs can be locked too.
         Access::Lock => open(OFlags::RDWR).or_else(|errno| match errno {
             Errno::ACCESS | Errno::PERM | Errno::ROFS | Errno::TXTBSY => open(OFlags::RDONLY),
@@ -94,12 +94,12 @@ fn open_in(
     let fd = match opened {
         Ok(fd) => fd,
         Err(Errno::NOENT) => return Ok(None),
-        Err(errno) => return Err(refused(directory, lock_path, errno)),
+        Err(errno) => return Err(open_error(directory, lock_path, errno)),
     };
-    let stat = rustix::fs::fstat(&fd).map_err(|errno| refused(directory, lock_path, errno))?;
+    let stat = rustix::fs::fstat(&fd).map_err(|errno| open_error(directory, lock_path, errno))?;
     check_file(&lock_path.path, &stat, trust)?;
-    if !lock_path.is_users && stat.st_uid == trust.user && mode(&stat) & STICKY != STICKY {
-        // An earlier release created the file without the bit. If it can't be set, the lock still works.
+    if !lock_path.is_user_chosen && stat.st_uid == trust.user && mode(&stat) & STICKY != STICKY {
+        // An older version created the file without the sticky bit. If it can't be set, the lock still works.
         let _ = rustix::fs::fchmod(&fd, Mode::from_raw_mode((mode(&stat) | STICKY) as _));
     }
     // The disk may have been full when this backend created the file.
@@ -110,7 +110,7 @@ fn open_in(
 }
 
 /// Returns the error for a file that can't be opened. If a permission is missing, it names the owner and mode.
-fn refused(directory: &OwnedFd, lock_path: &LockPath, errno: Errno) -> Error {
+fn open_error(directory: &OwnedFd, lock_path: &LockPath, errno: Errno) -> Error {
     let error = failed("can't open", &lock_path.path, errno);
     if !matches!(errno, Errno::ACCESS | Errno::PERM) {
         return error;
@@ -130,7 +130,7 @@ fn refused(directory: &OwnedFd, lock_path: &LockPath, errno: Errno) -> Error {
 }
 
 /// Creates a file that becomes visible after `fill` has run. Its mode doesn't depend on the umask. Succeeds if another
-/// process was faster.
+/// process created the file first.
 pub(crate) fn create(
     directory: &OwnedFd,
     lock_path: &LockPath,
@@ -151,7 +151,7 @@ pub(crate) fn create(
     let wanted = STICKY | if trust.shared { 0o666 } else { 0o600 };
     let made = rustix::fs::fchmod(&file, Mode::from_raw_mode(wanted as _))
         .and_then(|()| fill(&file))
-        .and_then(|()| name(directory, &temporary, &lock_path.name));
+        .and_then(|()| rename_no_replace(directory, &temporary, &lock_path.name));
     if made.is_err() {
         // If this fails, an unused file remains.
         let _ = rustix::fs::unlinkat(directory, &temporary, AtFlags::empty());
@@ -162,8 +162,8 @@ pub(crate) fn create(
     }
 }
 
-/// Gives a file its name, unless that exists.
-fn name(directory: &OwnedFd, temporary: &str, name: &OsStr) -> rustix::io::Result<()> {
+/// Renames the temporary file to `name`, failing if `name` exists.
+fn rename_no_replace(directory: &OwnedFd, temporary: &str, name: &OsStr) -> rustix::io::Result<()> {
     #[cfg(target_os = "linux")]
     match rustix::fs::renameat_with(directory, temporary, directory, name, rustix::fs::RenameFlags::NOREPLACE) {
         // Some file systems don't support this, but have hard links.
@@ -174,7 +174,7 @@ fn name(directory: &OwnedFd, temporary: &str, name: &OsStr) -> rustix::io::Resul
     rustix::fs::unlinkat(directory, temporary, AtFlags::empty())
 }
 
-/// Returns whether the files are on a file server, which keeps the locks.
+/// Returns whether the directory is on NFS or SMB, where the server manages the locks.
 #[cfg(target_os = "linux")]
 fn is_remote(directory: &OwnedFd) -> bool {
     const NFS: u64 = 0x6969;

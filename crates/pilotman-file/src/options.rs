@@ -21,20 +21,20 @@ pub struct FileOptions {
     pub directory: PathBuf,
     /// How names are mapped to file names. Default: [`NameRule::DotNet`].
     pub names: NameRule,
-    /// Whether several users share the directory. Otherwise, a directory that others can write and lock files of other
-    /// users are refused. Default: `false`.
+    /// Whether several users share the directory. If not, the backend rejects a directory that others can write to, and
+    /// lock files that other users own. Default: `false`.
     pub shared: bool,
     /// Whether holders of a mutex, a write lock or a permit record who they are in a file next to the lock. This costs
     /// a few writes for each hold. Default: `false`.
     pub record_holder: bool,
-    /// The command in that record. `None` means the name of this program. Everybody who can read the directory can read
-    /// it, so leave out secrets.
+    /// The command stored in the holder record. `None` means the name of this program. Everybody who can read the
+    /// directory can read it, so leave out secrets.
     pub holder_command: Option<String>,
     /// Whether each fencing token is flushed to the disk before its guard is returned, so that tokens keep increasing
     /// after a power failure. Default: `false`.
     pub durable_tokens: bool,
-    /// The share of time, in percent, for which a mutex with waiters is left free, so that programs that poll can get
-    /// it. 1 to 90; default: 0, which means never.
+    /// The percentage of time that a contended mutex is left free, so that polling programs can acquire it. 1 to 90;
+    /// default: 0, which means never.
     pub leave_free: u32,
 }
 

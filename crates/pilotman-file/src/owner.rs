@@ -79,7 +79,7 @@ pub(crate) fn clear(lock_path: &LockPath, shared: &Shared, id: AttemptId) -> Res
     Ok(())
 }
 
-/// Returns whether a file with this start is a holder's record, possibly damaged by a power failure.
+/// Returns whether a file that begins with these bytes is a holder's record, possibly damaged by a power failure.
 fn is_record(start: &[u8]) -> bool {
     let fields = [&b"{\"pid\":"[..], b"{\"command\":"];
     start.iter().all(|byte| *byte == 0)

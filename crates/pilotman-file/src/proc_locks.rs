@@ -1,4 +1,4 @@
-//! Reads the kernel's list of locks.
+//! Parses `/proc/locks`, the kernel's list of file locks.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -6,7 +6,7 @@ use std::io::Read;
 
 use crate::file::FileId;
 
-/// The most times that the list is read.
+/// How many times to read the list while waiting for a consistent result.
 const MAX_READS: usize = 8;
 
 /// The `flock` locks of each file, as far as the kernel shows them to this process.
@@ -15,7 +15,7 @@ pub(crate) struct Locks(HashMap<FileId, Vec<Lock>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Lock {
-    /// The process that acquired it. It may have ended and left the lock to a child.
+    /// The process that acquired the lock. It may have ended and left the lock to a child.
     pub(crate) pid: u32,
     pub(crate) exclusive: bool,
 }

@@ -1,8 +1,8 @@
-//! The order of the processes that wait for a lock.
+//! A first-in, first-out queue of the processes that wait for a lock.
 //!
-//! Each waiter has a ticket: a locked range of bytes in an empty file. The start of the range is the number of the
-//! ticket, and its length is the time of the waiter's last attempt. So the queue needs no writes, the kernel removes the
-//! tickets of dead waiters, and others recognize those of stopped ones.
+//! Each waiter has a ticket: a locked byte range in an empty file. The start of the range encodes the ticket number,
+//! and its length encodes the time of the waiter's last attempt. As a result the queue needs no writes, the kernel
+//! removes dead waiters' tickets, and a stopped waiter can be recognized by its stale timestamp.
 //!
 //! The queue only decides which waiter tries next. Exclusion depends on `flock` alone, so a waiter that can't use the
 //! queue competes without it, as other programs do.
@@ -24,7 +24,7 @@ use crate::shared::{Shared, lock, unix_millis};
 /// The number of bytes that belong to one ticket. Times are in milliseconds, modulo this number.
 const TICKET_BYTES: u64 = 1 << 24;
 const MAX_TICKETS: u64 = i64::MAX as u64 / TICKET_BYTES;
-/// Others pass a waiter that has made no attempt for this time. A running waiter makes one every 250 ms.
+/// A waiter is skipped if it has made no attempt for this long. A running waiter makes one every 250 ms.
 const TURN_TIMEOUT_MS: u64 = 500;
 
 /// The queue of one lock.
@@ -38,7 +38,7 @@ pub(crate) struct Queue {
     tickets: Mutex<Vec<(AttemptId, Weak<Ticket>)>>,
 }
 
-/// A position in a queue, until it is dropped. Then its file closes, and that event wakes the other waiters.
+/// A position in a queue. Dropping the ticket closes its file, which wakes the other waiters.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     pub(crate) file: LockFile,
@@ -48,9 +48,11 @@ pub(crate) struct Ticket {
 }
 
 impl Queue {
-    /// Each number of permits has its own queue: a full semaphore may have room for callers with a larger number.
-    pub(crate) fn new(of: &LockPath, permits: u32) -> Result<Self> {
-        let lock_path = LockPath::new(&of.directory, format!(".pilotman-queue-{:016x}-{permits}", of.key()).into())?;
+    /// Each permit count has its own queue: a semaphore that is full for one caller may admit callers with a higher
+    /// count.
+    pub(crate) fn new(lock_file: &LockPath, permits: u32) -> Result<Self> {
+        let lock_path =
+            LockPath::new(&lock_file.directory, format!(".pilotman-queue-{:016x}-{permits}", lock_file.key()).into())?;
         Ok(Self { lock_path, is_contended: AtomicBool::new(true), file: Mutex::default(), tickets: Mutex::default() })
     }
 
@@ -62,7 +64,7 @@ impl Queue {
     /// Adds a waiter at the end. Returns `None` on a file server, whose clients have different clocks.
     pub(crate) fn join(&self, shared: &Shared, id: AttemptId) -> Result<Option<Arc<Ticket>>> {
         let fail = |errno| failed("can't join the queue", &self.lock_path.path, errno);
-        // Reuse the file of the first attempt, so that a wait needs one descriptor and leaves none.
+        // Reuse the file of the first attempt, so that a wait needs one descriptor and leaves none open afterwards.
         let kept = lock(&self.file).take();
         let file = kept.map_or_else(|| open::open_or_create(&self.lock_path, shared.trust, Access::Lock, None), Ok)?;
         if file.is_remote {
@@ -95,7 +97,7 @@ impl Queue {
     fn has_ticket_before(&self, id: AttemptId) -> Result<bool> {
         let ticket = lock(&self.tickets).iter().find(|(known, _)| *known == id).and_then(|(_, own)| own.upgrade());
         let Some(ticket) = ticket else { return Ok(false) };
-        let found = ticket.renew().and_then(|()| has_running(&ticket.file, 0..ticket.number));
+        let found = ticket.renew().and_then(|()| has_active_waiter(&ticket.file, 0..ticket.number));
         ticket.is_behind.store(found == Ok(true), Ordering::SeqCst);
         found.map_err(|errno| failed("can't read the queue", &self.lock_path.path, errno))
     }
@@ -109,7 +111,7 @@ impl Queue {
             file => file,
         };
         let Some(file) = file else { return Ok(false) };
-        let found = has_running(&file, 0..MAX_TICKETS);
+        let found = has_active_waiter(&file, 0..MAX_TICKETS);
         if found == Ok(true) {
             *kept = Some(file);
             self.note_contention();
@@ -119,7 +121,7 @@ impl Queue {
 }
 
 impl Ticket {
-    /// Shows that the waiter still runs.
+    /// Updates the ticket's timestamp, to show that the waiter is still running.
     fn renew(&self) -> rustix::io::Result<()> {
         let start = self.number * TICKET_BYTES;
         let end = start + 1 + unix_millis() % TICKET_BYTES;
@@ -131,7 +133,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        // Closing the file would cause the event first, and remove the ticket afterwards.
+        // Unlock explicitly. Closing the file alone would wake the waiters before the ticket is removed.
         if let Err(errno) = byte_locks::unlock_from(&self.file, 0) {
             tracing::debug!(%errno, "can't remove a ticket; closing its file instead");
         }
@@ -165,7 +167,7 @@ fn next_number(file: &LockFile) -> rustix::io::Result<u64> {
 }
 
 /// Returns whether a waiter with one of these numbers still makes attempts.
-fn has_running(file: &LockFile, numbers: Range<u64>) -> rustix::io::Result<bool> {
+fn has_active_waiter(file: &LockFile, numbers: Range<u64>) -> rustix::io::Result<bool> {
     let mut unread = vec![numbers];
     while let Some(numbers) = unread.pop() {
         let Some(bytes) = find(file, numbers.clone())? else { continue };

@@ -1,4 +1,4 @@
-//! The readers' part of a reader-writer lock.
+//! The read side of a reader-writer lock.
 
 use std::sync::{Arc, Mutex};
 
@@ -15,7 +15,7 @@ use crate::open::{self, Access};
 use crate::shared::{Shared, lock};
 use crate::waiters::Waiters;
 
-/// The most open files that are kept for later reads of the same lock.
+/// The maximum number of open files cached for later reads of the same lock.
 const MAX_SPARE_FILES: usize = 4;
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl Readers {
         Self { lock_path: Arc::new(lock_path), key, note, gate: Gate::new(gate), state: Mutex::default() }
     }
 
-    /// Makes one attempt. `once`: the caller won't try again.
+    /// Makes one attempt. `once` means that the caller won't try again.
     pub(crate) fn acquire(&self, shared: &Shared, once: bool) -> Result<Option<OwnHold>> {
         Ok(self.gate.pass(shared, || self.lock_file(shared, once))?.flatten())
     }
@@ -109,7 +109,7 @@ impl Readers {
         Ok(lost.map_or(Released::Free { others_wait }, Released::Gone))
     }
 
-    /// Returns a file that attempts use, and the table of its waiters.
+    /// Returns a file that attempts use, and its waiter table.
     pub(crate) fn current(&self, shared: &Shared) -> Result<(Arc<LockFile>, Arc<Waiters>)> {
         let file = self.take_spare(shared)?;
         self.keep_spare(file.clone());

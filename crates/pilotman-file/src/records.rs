@@ -16,8 +16,8 @@ use crate::token::lock_briefly;
 
 /// The length of the first line: token, revision, microseconds since 1970, and the length of the text.
 const HEAD: usize = 20 + 1 + 10 + 1 + 20 + 1 + 4 + 1;
-/// If the clock was set back by more than this, a record counts as old, not new. Otherwise a job might not run for
-/// years.
+/// If the clock was set back by more than this many microseconds, a record counts as old, not new. Otherwise a job
+/// might not run for years.
 const CLOCK_ERROR: u64 = 60_000_000;
 
 /// The content of a record's file.
@@ -28,7 +28,7 @@ struct Content {
 }
 
 impl Content {
-    /// Returns the file's content. One write replaces everything that a reader reads.
+    /// Serializes the record. The header gives the length, so one write replaces a record without truncating the file.
     fn bytes(&self) -> Vec<u8> {
         let Self { version: RecordVersion { token, revision }, since, value } = self;
         format!("{token:020} {revision:010} {since:020} {:04}\n{value}", value.len()).into_bytes()

@@ -17,8 +17,8 @@ use crate::shared::{Shared, lock};
 use crate::sizes::Sizes;
 use crate::waiters::Waiters;
 
-/// The most open files of permits that are kept. Checking a semaphore of this size opens and closes no files; closing
-/// one would wake waiters.
+/// The maximum number of permit files kept open. A semaphore up to this size can be searched without closing a file,
+/// which would wake waiters.
 pub(crate) const MAX_SPARE_FILES: usize = 64;
 /// A larger semaphore first tries random permits from a growing range, so a mostly free one needs few files.
 const FIRST_WINDOW: u32 = 16;
@@ -42,7 +42,7 @@ struct State {
     spare: Vec<(u32, Arc<LockFile>)>,
     sizes: Sizes,
     /// Whether the last full search skipped a file that this process can't open.
-    has_refusals: bool,
+    has_inaccessible_permits: bool,
     waiters: Option<Arc<Waiters>>,
 }
 
@@ -57,11 +57,11 @@ impl Permits {
     }
 
     /// Returns whether this process can't use some of the permits.
-    pub(crate) fn has_refusals(&self) -> bool {
-        lock(&self.state).has_refusals
+    pub(crate) fn has_inaccessible_permits(&self) -> bool {
+        lock(&self.state).has_inaccessible_permits
     }
 
-    /// Makes one attempt. `once`: the caller won't try again.
+    /// Makes one attempt. `once` means that the caller won't try again.
     pub(crate) fn acquire(&self, shared: &Shared, once: bool) -> Result<Option<OwnHold>> {
         let state = &mut *lock(&self.state);
         let Some(hold) = self.find_permit(state, shared, once)? else { return Ok(None) };
@@ -124,7 +124,7 @@ impl Permits {
                 granted => return granted,
             }
         }
-        state.has_refusals = refusals > 0;
+        state.has_inaccessible_permits = refusals > 0;
         Ok(None)
     }
 
@@ -141,7 +141,7 @@ impl Permits {
                 }
                 continue;
             }
-            // Others hold it, unless its file was removed and replaced.
+            // Someone else holds this permit, unless its file was removed and replaced.
             let in_place = file.is_in_place(&self.permit(index)?.raw, shared.now(), false);
             if in_place.map_err(|errno| failed("can't check", &self.lock_path.path, errno))? {
                 at += 1;
@@ -213,7 +213,7 @@ impl Permits {
         Ok(lost.map_or(Released::Free { others_wait }, Released::Gone))
     }
 
-    /// Returns the directory to watch, and the table of waiters.
+    /// Returns the directory to watch, and the waiter table.
     pub(crate) fn current(&self, shared: &Shared) -> Result<(OwnedFd, Arc<Waiters>)> {
         directory::open_or_create(&self.lock_path.directory, shared.trust)?;
         let directory = directory::open_or_create(&self.lock_path.path, shared.trust)?;

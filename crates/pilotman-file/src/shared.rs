@@ -18,7 +18,7 @@ use crate::file::LockFile;
 use crate::lock_path::LockPath;
 use crate::waiters::{OtherWaiters, Waiters};
 
-/// If waiters are unknown, one of this many releases assumes that others wait.
+/// Without a waiter table, every Nth release assumes that others are waiting.
 const RELEASES_PER_ASSUMED_WAITER: u32 = 16;
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl Shared {
         }
     }
 
-    /// Returns the labels of this program, or an empty text.
+    /// Returns the labels of this program, or an empty string.
     pub(crate) fn labels(&self) -> &str {
         self.environment.get().map_or("", Environment::labels)
     }
@@ -58,7 +58,8 @@ impl Shared {
         self.options.record_holder || !self.labels().is_empty()
     }
 
-    /// Returns the time that schedules checks of paths. Each acquire and release reads it, so it is the cheapest clock.
+    /// Returns the time used to schedule path checks. Every acquire and release calls this, so it uses the cheapest
+    /// clock.
     pub(crate) fn now(&self) -> Time {
         #[cfg(target_os = "linux")]
         let now = rustix::time::clock_gettime(rustix::time::ClockId::MonotonicCoarse);
@@ -77,7 +78,7 @@ impl Shared {
         self.environment.get().map_or_else(|| SystemRandom::new().next(), |environment| environment.random.next())
     }
 
-    /// Returns the table of waiters for a directory.
+    /// Returns the waiter table for a directory.
     pub(crate) fn waiters(&self, directory: &Path) -> Arc<Waiters> {
         let now = self.now();
         let mut waiters = lock(&self.waiters);
@@ -137,12 +138,12 @@ pub(crate) fn observe(
     subscription
 }
 
-/// Locks a mutex. A panic elsewhere leaves no inconsistent state here.
+/// Locks a mutex, ignoring poisoning. A panic elsewhere leaves no inconsistent state here.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the milliseconds since 1970, on which processes of different time namespaces agree.
+/// Returns the Unix time in milliseconds. Unlike the monotonic clock, it is the same in all time namespaces.
 pub(crate) fn unix_millis() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)

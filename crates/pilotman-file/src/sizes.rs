@@ -1,7 +1,7 @@
-//! Compares the sizes of semaphores that share a name.
+//! Enforces a caller's permit count when callers open the same semaphore with different counts.
 //!
-//! Callers may give different numbers of permits. A caller gets a permit only while fewer permits are held than its own
-//! number. A caller with a small number only tries the first lock files, so the other ones must be counted.
+//! A caller gets a permit only while the number of held permits is below its own count. It only tries to lock the first
+//! `count` files, so permits held beyond those must be counted separately.
 //!
 
 use std::collections::HashSet;
@@ -19,12 +19,12 @@ use crate::open::{self, Access};
 /// Two changes of a directory within this time may have the same timestamp.
 const RESOLUTION: Duration = Duration::from_millis(50);
 
-/// The lock files beyond the caller's own number of permits.
+/// Caches the permit files, if some lie beyond the caller's own permit count.
 #[derive(Debug, Default)]
 pub(crate) struct Sizes {
     /// When the directory last changed.
     changed: Option<SystemTime>,
-    /// All permits, open but not locked. Empty if there are no more than the caller knows.
+    /// All permit files, open but not locked. Empty if none lies beyond the caller's count.
     files: Vec<(u32, LockFile)>,
 }
 
@@ -70,8 +70,8 @@ fn files(permits: &LockPath, trust: Trust, count: u32) -> Result<Vec<(u32, LockF
     Ok(files)
 }
 
-/// Checks a permit in the way that [`LockFile::try_lock_once`] expects. It keeps the file open, because closing it
-/// would wake waiters.
+/// Probes a permit with a shared lock, as [`LockFile::try_lock_once`] expects. It keeps the file open, because closing
+/// it would wake waiters.
 fn is_held(file: &LockFile) -> rustix::io::Result<bool> {
     let free = file.try_lock(LockMode::Shared)?;
     if free {

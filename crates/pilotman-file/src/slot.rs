@@ -46,14 +46,14 @@ pub(crate) fn lock_path(base: &Base, primitive: Primitive) -> Result<LockPath> {
         Primitive::Read | Primitive::Write | Primitive::UpgradeableRead => base.with(names::RW),
     };
     let mut lock_path = LockPath::new(&base.directory, name)?;
-    lock_path.is_users = base.is_exact && primitive == Primitive::Mutex;
+    lock_path.is_user_chosen = base.is_exact && primitive == Primitive::Mutex;
     Ok(lock_path)
 }
 
 impl FileSlot {
     pub(crate) fn new(shared: &Shared, target: &Target, options: &LockOptions) -> Result<Self> {
         let name = target.name.as_str();
-        let base = names::of_target(&shared.options.directory, shared.options.names, target)?;
+        let base = names::for_target(&shared.options.directory, shared.options.names, target)?;
         let lock_path = lock_path(&base, target.primitive)?;
         let gate = || LockPath::new(&base.directory, base.with(names::GATE));
         // If the caller chose the path, the file belongs to the caller and stays empty.
@@ -80,10 +80,11 @@ impl FileSlot {
         Ok(Self { files, queue, counter, token: options.token })
     }
 
-    /// Makes one attempt. `waits`: the caller is a waiter.
+    /// Makes one attempt. `waits` means that the caller is a waiter.
     pub(crate) fn try_acquire(&self, shared: &Shared, attempt: &Attempt, waits: bool) -> Result<Outcome> {
-        // A waiter that can't use every permit lets its ticket expire. Otherwise it would keep others from a free one.
-        let queues = waits && !matches!(&self.files, Files::Permit(permits) if permits.has_refusals());
+        // A waiter that can't use every permit lets its ticket expire. Otherwise it would block others from taking a
+        // free permit.
+        let queues = waits && !matches!(&self.files, Files::Permit(permits) if permits.has_inaccessible_permits());
         if queues && self.queue.as_ref().is_some_and(|queue| queue.has_earlier(shared, attempt)) {
             return Ok(Outcome::Contended { retry_after: None });
         }
@@ -189,8 +190,8 @@ impl FileSlot {
         self.counter.raise(shared, token)
     }
 
-    /// Releases what an attempt was granted, and the gate that it closed. A grant with a state was released when the
-    /// state was dropped.
+    /// Releases an attempt's hold and reopens the gate if the attempt closed it. Reads and permits need no action:
+    /// dropping their [`OwnHold`] has already released them.
     pub(crate) fn abandon(&self, shared: &Shared, id: AttemptId) -> Result<()> {
         if let Files::Write { file, gate } = &self.files
             && gate.open(id)

@@ -16,7 +16,7 @@ use crate::shared::{Shared, lock};
 
 /// Twenty digits and a newline. The length never changes, so each write replaces the whole content.
 const COUNTER_BYTES: usize = 21;
-/// A counter or record is locked for some microseconds. Only a stopped process takes longer.
+/// A counter or record is locked for a few microseconds. Only a stopped process takes longer.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_micros(100);
 const MAX_LOCK_RETRIES: usize = 2_500;
 
@@ -36,7 +36,7 @@ impl Counter {
         self.update(shared, |last| last.checked_add(1))
     }
 
-    /// Makes the next token greater than this one.
+    /// Ensures that the next token is greater than `token`.
     pub(crate) fn raise(&self, shared: &Shared, token: u64) -> Result<()> {
         self.update(shared, |last| Some(last.max(token))).map(drop)
     }
@@ -112,8 +112,8 @@ impl Counter {
         Err(Error::unavailable(format!("{} keeps being removed", self.lock_path.path.display())).no_effect(true))
     }
 
-    /// Creates the counter at zero. The file gets its name only after its content: an empty counter is a damaged one
-    /// and must not restart.
+    /// Creates the counter at zero. The file is written before it is renamed into place, because an empty counter file
+    /// is treated as corrupt.
     fn create(&self, shared: &Shared) -> Result<()> {
         let directory = directory::open_or_create(&self.lock_path.directory, shared.trust)?;
         let durable = shared.options.durable_tokens;
@@ -130,7 +130,7 @@ impl Counter {
     }
 }
 
-/// Locks a file that others lock for only some microseconds.
+/// Locks a file that others lock for only a few microseconds.
 pub(crate) fn lock_briefly(file: &LockFile, lock_path: &LockPath, mode: LockMode) -> Result<()> {
     for _ in 0..MAX_LOCK_RETRIES {
         match file.try_lock(mode) {
@@ -146,8 +146,8 @@ pub(crate) fn lock_briefly(file: &LockFile, lock_path: &LockPath, mode: LockMode
 
 fn parse(content: &[u8]) -> Option<u64> {
     let (newline, digits) = content.split_last()?;
-    let sound = content.len() == COUNTER_BYTES && *newline == b'\n' && digits.iter().all(u8::is_ascii_digit);
-    std::str::from_utf8(digits).ok().filter(|_| sound)?.parse().ok()
+    let is_valid = content.len() == COUNTER_BYTES && *newline == b'\n' && digits.iter().all(u8::is_ascii_digit);
+    std::str::from_utf8(digits).ok().filter(|_| is_valid)?.parse().ok()
 }
 
 #[cfg(test)]

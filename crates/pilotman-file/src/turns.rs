@@ -1,5 +1,5 @@
-//! Free turns: times when a mutex is left free for programs that poll. A file next to the lock file shows them: its
-//! modification time is the start of the last one.
+//! Free turns: intervals in which a mutex is left free so that polling programs can acquire it. The modification time
+//! of a marker file next to the lock file gives the start of the latest turn.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::shared::{Shared, unix_millis};
 
 const TURN_MS: u64 = FreeTurns::LENGTH.as_millis() as u64;
 
-/// The free turns of one mutex. Times are in ms since 1970, on which processes of different time namespaces agree.
+/// The free turns of one mutex. Times are Unix milliseconds, which are the same in all time namespaces.
 #[derive(Debug)]
 pub(crate) struct Turns {
     lock_path: LockPath,
@@ -32,7 +32,7 @@ pub(crate) struct Turns {
 }
 
 impl Turns {
-    /// Creates the state for a mutex. `lock_path` is the file that shows free turns.
+    /// Creates the state for a mutex. `lock_path` is the marker file.
     pub(crate) fn new(lock_path: LockPath, turns: Option<FreeTurns>) -> Self {
         let period = turns.map(|turns| turns.period().as_millis() as u64);
         Self {
@@ -45,7 +45,7 @@ impl Turns {
         }
     }
 
-    /// Reads the file. Returns whether the lock is left free now.
+    /// Reads the marker file. Returns whether the lock is left free now.
     pub(crate) fn refresh(&self) -> bool {
         let Ok(stat) = rustix::fs::statat(CWD, &self.lock_path.raw, AtFlags::SYMLINK_NOFOLLOW) else { return false };
         // The types differ between systems.
@@ -57,7 +57,7 @@ impl Turns {
         is_on
     }
 
-    /// Returns the rest of the free turn, as far as this process knows.
+    /// Returns the time left in the free turn, as far as this process knows.
     pub(crate) fn remaining(&self) -> Option<Duration> {
         let until = self.free_until.load(Ordering::Relaxed);
         if until == 0 {

@@ -1,4 +1,4 @@
-//! Replaces the backend on systems without `flock`.
+//! A stub backend for systems without `flock`.
 
 use pilotman_core::backend::{Attempt, Backend, BoxFuture, Holding, Outcome, Prepared, Released};
 use pilotman_core::{Capabilities, Error, LockOptions, Result, Target};

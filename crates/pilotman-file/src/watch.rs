@@ -18,8 +18,7 @@ use crate::shared::{Shared, lock};
 use crate::slot::{FileSlot, Files};
 use crate::waiters::Waiters;
 
-/// The delays of quick attempts after a close event: a process that dies closes its files a moment before its locks are
-/// free.
+/// The retry delays after a close event. A dying process's close events arrive just before its locks are freed.
 const CLOSE_RETRY_DELAYS: [Duration; 6] = [
     Duration::from_micros(50),
     Duration::from_micros(150),
@@ -28,7 +27,8 @@ const CLOSE_RETRY_DELAYS: [Duration; 6] = [
     Duration::from_millis(1),
     Duration::from_millis(2),
 ];
-/// The interval of the timer that covers missing events, such as the release of another machine: 100 to 250 ms.
+/// The fallback timer fires every 100 to 250 ms. It covers changes that cause no event, such as a release on another
+/// machine.
 const TIMER_INTERVAL: Duration = Duration::from_millis(100);
 const TIMER_JITTER: Duration = Duration::from_millis(150);
 /// Without events, waiters poll. The pause doubles from the first to the last value.
@@ -63,7 +63,7 @@ impl Signal {
     }
 }
 
-/// The wait of one attempt.
+/// Wakes one waiting attempt when it should retry.
 #[derive(Debug)]
 pub(crate) struct FileWatch {
     shared: Arc<Shared>,
@@ -93,7 +93,7 @@ struct Watched {
 }
 
 impl FileWatch {
-    /// Begins a wait. Without `queues`, the waiter ignores the order of the others.
+    /// Begins a wait. The waiter joins the lock's queue only if `queues` is set.
     pub(crate) fn new(shared: &Arc<Shared>, slot: Arc<FileSlot>, attempt: &Attempt, queues: bool) -> Result<Self> {
         let mut watch = Self {
             shared: shared.clone(),
@@ -122,7 +122,7 @@ impl FileWatch {
         let signal = self.signal.clone();
         match subscribe(ticket.file.fd(), Interest::Wake, Arc::new(move |_| signal.notify(OTHER))) {
             Ok(events) => (self.queue_events, self.ticket) = (Some(events), Some(ticket)),
-            // With a ticket, this waiter would keep the lock unused during each of its pauses.
+            // Drop the ticket: a polling waiter at the head of the queue would leave the lock idle between polls.
             Err(errno) => tracing::debug!(%errno, "file events are not available; polling without the queue"),
         }
         Ok(())
@@ -210,7 +210,7 @@ impl FileWatch {
         } else {
             let pause = self.pause;
             self.pause = (pause * 2).min(LAST_POLL_INTERVAL);
-            // Use half of the pause to all of it, so that waiters don't poll at the same time.
+            // Add jitter (50 to 100 % of the pause), so that waiters don't poll at the same time.
             let half = pause / 2;
             half + Duration::from_nanos(self.shared.random() % (half.as_nanos() as u64).max(1))
         };

@@ -1,4 +1,4 @@
-//! File events on Linux.
+//! File events on Linux, using inotify.
 
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -13,14 +13,14 @@ use super::Interest;
 /// Events are available here, unless a limit is reached.
 pub(super) const EXPECTED: bool = true;
 
-/// An event of a watch.
+/// An event reported for a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Report {
     Closed,
     Other,
-    /// The watch ended with its file.
+    /// The kernel removed the watch, such as after the file was deleted.
     Ended,
-    /// The queue was full and events were lost. The watch is meaningless.
+    /// The queue was full and events were lost. The watch descriptor is meaningless.
     Missed,
 }
 
@@ -52,7 +52,7 @@ impl Source {
     }
 
     pub(super) fn remove(&self, watch: i32) {
-        // This fails only if the watch ended with its file.
+        // This fails only if the kernel has already removed the watch.
         let _ = inotify::remove_watch(&self.0, watch);
     }
 

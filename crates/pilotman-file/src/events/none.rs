@@ -1,4 +1,4 @@
-//! Replaces file events on systems without them: waiters poll, and holders check every second.
+//! A stub event source for systems without inotify: waiters poll, and holders check every second.
 
 use std::os::fd::BorrowedFd;
 use std::time::Duration;

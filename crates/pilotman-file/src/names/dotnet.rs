@@ -1,4 +1,4 @@
-//! The file names of the .NET library DistributedLock.
+//! Maps lock names to the same file names as the .NET DistributedLock library.
 
 use sha2::{Digest, Sha512};
 use unicode_properties::{GeneralCategory, UnicodeGeneralCategory};

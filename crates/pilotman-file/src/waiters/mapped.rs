@@ -1,4 +1,4 @@
-//! Accesses the table of waiters in memory that all processes share.
+//! Accesses the waiter table through a shared memory mapping.
 
 use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
@@ -24,12 +24,12 @@ unsafe impl Sync for MappedTable {}
 
 impl MappedTable {
     pub(super) fn new(fd: &OwnedFd, stat: &Stat) -> Result<Self, Errno> {
-        let holds = |bytes| u64::try_from(bytes).unwrap_or(0) >= BYTES as u64;
-        if !holds(stat.st_size) {
+        let fits_table = |bytes| u64::try_from(bytes).unwrap_or(0) >= BYTES as u64;
+        if !fits_table(stat.st_size) {
             check_size(BYTES as u64)?;
         }
-        // Don't allocate without need: the call may wait for the file system's journal.
-        if !holds(stat.st_size) || !holds(stat.st_blocks.saturating_mul(512)) {
+        // Allocate only if necessary: the call may wait for the file system's journal.
+        if !fits_table(stat.st_size) || !fits_table(stat.st_blocks.saturating_mul(512)) {
             // This never shrinks the file, so processes may do it at the same time.
             rustix::fs::fallocate(fd, FallocateFlags::empty(), 0, BYTES as u64)?;
         }
@@ -56,7 +56,7 @@ impl MappedTable {
         let noted = bucket.iter().any(|entry| entry.load(Ordering::SeqCst) == key)
             || bucket.iter().any(|entry| entry.compare_exchange(0, key, Ordering::SeqCst, Ordering::SeqCst).is_ok());
         if !noted {
-            // The waiter whose entry is replaced has a timer.
+            // The bucket is full, so evict an entry. Its waiter falls back on its timer.
             bucket[key as usize % ENTRIES].store(key, Ordering::SeqCst);
         }
         fence(Ordering::SeqCst);

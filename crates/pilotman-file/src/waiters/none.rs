@@ -1,4 +1,4 @@
-//! Replaces the table of waiters on systems where they poll and need no wake-up.
+//! A stub waiter table for systems where waiters poll and need no wake-up.
 
 use std::path::Path;
 

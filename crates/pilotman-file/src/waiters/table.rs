@@ -1,8 +1,8 @@
 //! A table of waiters that all processes of a user share. A release reads it to learn whether it must wake anybody.
 //!
-//! The table is a file in the lock directory. It contains only hints: a missing or old entry causes a late or needless
-//! wake-up, never a wrong lock. It is mapped into memory if that is safe, and otherwise accessed by system calls. Both
-//! methods see the same entries.
+//! The table is a file in the lock directory. It contains only hints: a missing or stale entry causes a late or
+//! needless wake-up, but never breaks mutual exclusion. It is mapped into memory if that is safe, and otherwise
+//! accessed by system calls. Both methods see the same entries.
 //!
 
 use std::os::fd::OwnedFd;
@@ -27,7 +27,7 @@ use written::FileTable;
 
 /// The name of the table's file. The number is the version of its layout.
 const FILE: &str = ".pilotman-waiters-1";
-/// Private, with the sticky bit so that programs that clean temporary directories keep it.
+/// Private, with the sticky bit so that temp directory cleaners skip the file.
 const MODE: u32 = 0o1600;
 const BUCKETS: usize = 1024;
 /// The entries of a bucket fill a cache line.
@@ -43,7 +43,7 @@ pub(crate) enum OtherWaiters {
     Unknown,
 }
 
-/// The waiters of a directory, if a table can show them.
+/// The waiter table of a directory, if one is usable.
 #[derive(Debug)]
 pub(crate) struct Waiters(Option<Table>);
 
@@ -97,7 +97,7 @@ impl Waiters {
         if found { OtherWaiters::Somebody } else { OtherWaiters::Nobody }
     }
 
-    /// Returns whether other processes still open this table. Checks it at most once a second.
+    /// Returns whether this table is still the file at its path. Checks at most once a second.
     pub(crate) fn is_current(&self, now: Time) -> bool {
         let Some(table) = &self.0 else { return true };
         if !table.last_check.is_stale(now) {
@@ -148,7 +148,8 @@ impl Table {
             return Ok(None);
         }
         if mode(&stat) & MODE != MODE {
-            // An earlier release created it without the bit. If it gets removed, that is noticed.
+            // An older version created the file without the sticky bit. Ignore a failure: `is_current` detects a
+            // removed table.
             let _ = rustix::fs::fchmod(&fd, Mode::from_raw_mode(MODE));
         }
         let entries = match method(&fd)? {

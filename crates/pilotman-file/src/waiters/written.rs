@@ -1,5 +1,5 @@
-//! Accesses the table of waiters by system calls. If the disk is full, they fail, while a write to a mapping would kill
-//! the process.
+//! Accesses the waiter table with `pread` and `pwrite`. On a full disk these calls just fail, whereas a write to a
+//! mapping would kill the process.
 //!
 //! If two processes write at the same time, an entry may be lost. That causes a late wake-up.
 //!
@@ -42,7 +42,7 @@ impl FileTable {
     pub(super) fn mark(&self, key: u64) {
         let (start, bucket) = self.bucket(key);
         if !bucket.contains(&key) {
-            // The waiter whose entry is replaced has a timer.
+            // If the bucket is full, evict an entry. Its waiter falls back on its timer.
             let free = bucket.iter().position(|entry| *entry == 0);
             self.write(start, free.unwrap_or(key as usize % ENTRIES), key);
         }

@@ -1,4 +1,4 @@
-//! Tests that need the engine: reports of losses, and its waits.
+//! Tests loss reporting and waiting through the engine.
 
 use std::path::Path;
 use std::time::Duration;
@@ -126,7 +126,7 @@ fn loss_is_reported_when_the_path_leads_to_another_directory() {
         let (mut one_lost, mut other_lost) = (Box::pin(one.lost()), Box::pin(other.lost()));
         assert!(crate::common::poll_once(one_lost.as_mut()).is_none());
         assert!(crate::common::poll_once(other_lost.as_mut()).is_none());
-        // Neither change is an event of the lock file.
+        // Neither change causes an event on the lock file.
         std::fs::rename(&directory, root.path().join("away")).unwrap();
         std::fs::create_dir(root.path().join("elsewhere")).unwrap();
         std::fs::remove_file(&link).unwrap();
@@ -138,12 +138,12 @@ fn loss_is_reported_when_the_path_leads_to_another_directory() {
 
 #[test]
 fn loss_is_reported_without_file_events() {
-    use crate::common::{child, child_directory, poll_once, role, succeed};
+    use crate::common::{assert_succeeds, child, child_directory, poll_once, role};
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     const TEST: &str = "engine::loss_is_reported_without_file_events";
     if role().is_none() {
         let directory = tempfile::tempdir().unwrap();
-        return succeed(child(TEST, "poor", directory.path()).spawn().unwrap());
+        return assert_succeeds(child(TEST, "poor", directory.path()).spawn().unwrap());
     }
     let locks = locks(&child_directory());
     let guard = block_on(acquire(&locks, Primitive::Mutex));

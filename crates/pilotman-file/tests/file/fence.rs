@@ -11,7 +11,7 @@ fn token(token: u64) -> Fence {
 }
 
 #[track_caller]
-fn is_misconfigured(error: Error, words: &str) {
+fn assert_misconfigured(error: Error, words: &str) {
     assert!(error.kind() == ErrorKind::Misconfigured && error.advice().is_some(), "{error}");
     assert!(error.to_string().contains(words) && error.lock() == Some("invoice:42"), "{error}");
 }
@@ -60,10 +60,10 @@ fn files_left_by_a_crash_are_replaced() {
 fn invalid_paths_are_refused_without_a_write() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data");
-    is_misconfigured(fence::write(directory.path(), &token(7), "").unwrap_err(), "is a directory");
-    is_misconfigured(fence::write("/", &token(7), "").unwrap_err(), "has no file name");
-    is_misconfigured(fence::write(path.join("x"), &token(7), "").unwrap_err(), "is not a directory");
+    assert_misconfigured(fence::write(directory.path(), &token(7), "").unwrap_err(), "is a directory");
+    assert_misconfigured(fence::write("/", &token(7), "").unwrap_err(), "has no file name");
+    assert_misconfigured(fence::write(path.join("x"), &token(7), "").unwrap_err(), "is not a directory");
     fs::write(directory.path().join("data.fence"), "not a fence\n").unwrap();
-    is_misconfigured(fence::write(&path, &token(7), "").unwrap_err(), "something other than fences");
+    assert_misconfigured(fence::write(&path, &token(7), "").unwrap_err(), "something other than fences");
     assert!(!path.exists());
 }

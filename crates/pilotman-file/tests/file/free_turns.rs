@@ -22,7 +22,8 @@ fn period() -> Duration {
     FreeTurns::with_share(SHARE).unwrap().unwrap().period()
 }
 
-/// Starts a thread that waits for the lock and returns when it got it. Returns once the wait has begun.
+/// Starts a thread that waits for the lock and yields the time at which it acquired it. This function returns once the
+/// wait has begun.
 fn waiter(locks: &Locks) -> std::thread::JoinHandle<Instant> {
     let mutex = locks.mutex("m");
     let waits = spawn(move || {

@@ -1,4 +1,4 @@
-//! Tests limits of the process, programs that clean up, and permissions of other users.
+//! Tests resource limits, temp directory cleaners, and multi-user permissions.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
@@ -15,7 +15,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const MUTEX: Primitive = Primitive::Mutex;
 const NOBODY: u32 = 65534;
 
-fn sharing(directory: &Path) -> Arc<FileBackend> {
+fn shared_backend(directory: &Path) -> Arc<FileBackend> {
     Arc::new(FileBackend::new(FileOptions::new(directory).shared(true).record_holder(true)).unwrap())
 }
 
@@ -43,7 +43,7 @@ fn all_files_have_the_sticky_bit() {
     assert!(files.len() > 8, "{files:?}");
     for file in &files {
         assert!(is_sticky(file), "{}", file.display());
-        // An earlier release created them without the bit.
+        // Simulate an older version, which didn't set the sticky bit.
         std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600)).unwrap();
     }
     assert!(fenced(directory.path(), "a", MUTEX).is_free());
@@ -56,7 +56,7 @@ fn file_size_limit_causes_an_error_not_a_signal() {
     const TEST: &str = "limits::file_size_limit_causes_an_error_not_a_signal";
     if role().is_none() {
         let directory = tempfile::tempdir().unwrap();
-        return succeed(child(TEST, "poor", directory.path()).spawn().unwrap());
+        return assert_succeeds(child(TEST, "poor", directory.path()).spawn().unwrap());
     }
     let directory = child_directory();
     let before = getrlimit(Resource::Fsize);
@@ -80,7 +80,7 @@ fn process_without_free_descriptors_gets_errors() {
     const TEST: &str = "limits::process_without_free_descriptors_gets_errors";
     if role().is_none() {
         let directory = tempfile::tempdir().unwrap();
-        return succeed(child(TEST, "poor", directory.path()).spawn().unwrap());
+        return assert_succeeds(child(TEST, "poor", directory.path()).spawn().unwrap());
     }
     let directory = child_directory();
     let before = getrlimit(Resource::Nofile);
@@ -122,7 +122,7 @@ fn users_share_locks_with_any_umask() {
     let mut options = pilotman_core::LockOptions::default();
     options.token = true;
     let use_all = |directory: &Path, expected: u64| {
-        let backend = sharing(directory);
+        let backend = shared_backend(directory);
         for primitive in every {
             let lock = lock_with(&backend, "a", primitive, options.clone());
             let held = lock.take();
@@ -142,10 +142,10 @@ fn users_share_locks_with_any_umask() {
     let root = tempfile::tempdir().unwrap();
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
     let directory = root.path().join("on the way/locks");
-    succeed(child(TEST, "first", &directory).spawn().unwrap());
+    assert_succeeds(child(TEST, "first", &directory).spawn().unwrap());
     if rustix::process::geteuid().is_root() {
         std::fs::copy(std::env::current_exe().unwrap(), root.path().join("on the way/test")).unwrap();
-        succeed(as_nobody(TEST, "second", &directory));
+        assert_succeeds(as_nobody(TEST, "second", &directory));
     }
 }
 
@@ -153,7 +153,7 @@ fn users_share_locks_with_any_umask() {
 fn file_without_permission_is_named_and_skipped() {
     const TEST: &str = "limits::file_without_permission_is_named_and_skipped";
     if role().is_some() {
-        let backend = sharing(&child_directory());
+        let backend = shared_backend(&child_directory());
         let error = lock_of(&backend, "closed", MUTEX).refusal();
         assert_eq!(error.kind(), ErrorKind::Misconfigured);
         assert!(error.to_string().contains("user 0 and has mode 600"), "{error}");
@@ -174,7 +174,7 @@ fn file_without_permission_is_named_and_skipped() {
     let root = tempfile::tempdir().unwrap();
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
     let directory = root.path().join("locks");
-    let backend = sharing(&directory);
+    let backend = shared_backend(&directory);
     let close = |path: PathBuf, mode| std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap();
     let closed = lock_of(&backend, "closed", MUTEX);
     assert!(closed.is_free());
@@ -189,7 +189,7 @@ fn file_without_permission_is_named_and_skipped() {
     half.release(&held.0);
     half.release(&held.1);
     close(path_of(&half).join("0"), 0o600);
-    succeed(as_nobody(TEST, "other", &directory));
+    assert_succeeds(as_nobody(TEST, "other", &directory));
 }
 
 #[test]

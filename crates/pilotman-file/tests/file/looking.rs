@@ -7,7 +7,7 @@ use pilotman_core::backend::{Backend, Inspection};
 use pilotman_core::{LossReason, NameRule, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
 
-fn recording(directory: &std::path::Path) -> Arc<FileBackend> {
+fn recording_backend(directory: &std::path::Path) -> Arc<FileBackend> {
     let options = FileOptions::new(directory).record_holder(true).holder_command("backup.sh");
     Arc::new(FileBackend::new(options).unwrap())
 }
@@ -19,7 +19,7 @@ fn inspect(lock: &Lock) -> Inspection {
 #[test]
 fn status_shows_holders_of_all_primitives() {
     let directory = tempfile::tempdir().unwrap();
-    let backend = recording(directory.path());
+    let backend = recording_backend(directory.path());
     let mutex = lock_of(&backend, "a", Primitive::Mutex);
     assert!(inspect(&mutex).holders.is_empty(), "the lock was never acquired");
     let (read, permit) = (lock_of(&backend, "a", Primitive::Read), lock_of(&backend, "a", permits(3)));
@@ -66,7 +66,7 @@ fn status_shows_the_last_token() {
 #[test]
 fn list_shows_logical_names() {
     let directory = tempfile::tempdir().unwrap();
-    let backend = recording(directory.path());
+    let backend = recording_backend(directory.path());
     assert!(pollster::block_on(backend.list()).unwrap().is_empty());
     let names = ["nightly job", "ärger/\n\"quoted\"", "only readers", "only permits"];
     let held = lock_of(&backend, names[0], Primitive::Mutex).take();
@@ -84,9 +84,9 @@ fn list_shows_logical_names() {
     let mut expected: Vec<_> = names.iter().copied().map(Some).chain([None]).collect();
     expected.sort_unstable();
     assert_eq!(found, expected);
-    let of = |name| list.iter().find(|found| found.name.as_deref() == Some(name)).unwrap();
-    assert_eq!(of(names[0]).holders.len(), 1);
-    assert_eq!(of(names[1]).token, Some(1));
+    let by_name = |name| list.iter().find(|found| found.name.as_deref() == Some(name)).unwrap();
+    assert_eq!(by_name(names[0]).holders.len(), 1);
+    assert_eq!(by_name(names[1]).token, Some(1));
     drop(held);
 }
 
@@ -127,7 +127,7 @@ fn force_release_frees_the_lock_and_reports_the_loss() {
 #[test]
 fn late_release_keeps_the_record_of_the_next_holder() {
     let directory = tempfile::tempdir().unwrap();
-    let (one, two) = (recording(directory.path()), recording(directory.path()));
+    let (one, two) = (recording_backend(directory.path()), recording_backend(directory.path()));
     let (one, two) = (lock_of(&one, "a", Primitive::Mutex), lock_of(&two, "a", Primitive::Mutex));
     let first = one.take();
     pollster::block_on(two.backend.force_release(&two.spec.target)).unwrap();
@@ -166,11 +166,11 @@ fn status_checks_do_not_fail_single_attempts() {
 fn record_of_a_dead_holder_is_not_shown_for_the_next() {
     const TEST: &str = "looking::record_of_a_dead_holder_is_not_shown_for_the_next";
     if role().is_some() {
-        std::mem::forget(lock_of(&recording(&child_directory()), "a", Primitive::Mutex).take());
+        std::mem::forget(lock_of(&recording_backend(&child_directory()), "a", Primitive::Mutex).take());
         std::process::exit(0);
     }
     let directory = tempfile::tempdir().unwrap();
-    succeed(child(TEST, "dies", directory.path()).spawn().unwrap());
+    assert_succeeds(child(TEST, "dies", directory.path()).spawn().unwrap());
     let lock = lock(directory.path(), "a", Primitive::Mutex);
     let path = lock.backend.physical_name(&lock.spec.target).unwrap();
     let record = std::fs::read_to_string(format!("{path}.owner")).unwrap();
@@ -195,7 +195,7 @@ fn force_release_keeps_files_with_content() {
         let exact = FileOptions::new(directory.path()).names(NameRule::Exact);
         let lock = lock_of(&Arc::new(FileBackend::new(exact).unwrap()), "job.sh", primitive);
         let path = directory.path().join(file);
-        // This creates the directory of the permits.
+        // This creates the permit directory.
         assert!(lock.is_free());
         std::fs::write(&path, "gold").unwrap();
         let held = lock.take();
@@ -231,14 +231,14 @@ fn waiting_writer_does_not_change_files_of_other_programs() {
 fn force_release_spares_holders_that_were_not_shown() {
     let directory = tempfile::tempdir().unwrap();
     for primitive in [Primitive::Mutex, Primitive::Write, permits(1)] {
-        let backend = recording(directory.path());
+        let backend = recording_backend(directory.path());
         let lock = lock_of(&backend, "a", primitive);
         let first = lock.take();
         let shown = inspect(&lock).holders;
         let force = |shown| pollster::block_on(backend.force_release_of(&lock.spec.target, shown)).unwrap();
         lock.release(&first);
         assert_eq!(force(&shown), [], "nobody holds the lock");
-        // Two holds of one process differ only in their time.
+        // Two holds of one process differ only in their timestamp.
         std::thread::sleep(std::time::Duration::from_millis(2));
         let second = lock.take();
         assert_eq!(force(&shown), []);

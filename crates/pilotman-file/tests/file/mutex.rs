@@ -141,7 +141,7 @@ fn descriptor_shares_only_the_current_hold() {
     one.release(&next);
 }
 
-/// A lock of .NET's `FileStream` with `FileShare.None` and `DeleteOnClose`.
+/// Simulates the lock taken by .NET's `FileStream` with `FileShare.None` and `DeleteOnClose`.
 struct DotNetHolder(std::fs::File, std::path::PathBuf);
 
 impl DotNetHolder {
@@ -263,7 +263,7 @@ fn tokens_increase_across_processes() {
     let directory = tempfile::tempdir().unwrap();
     let run = || child("mutex::tokens_increase_across_processes", "worker", directory.path()).spawn().unwrap();
     let workers = [run(), run(), run()];
-    workers.into_iter().for_each(succeed);
+    workers.into_iter().for_each(assert_succeeds);
     let last: u64 = std::fs::read_to_string(directory.path().join("last")).unwrap().parse().unwrap();
     assert_eq!(last, 3 * 50 * 2);
     let lock = fenced(directory.path(), "a", MUTEX);

@@ -1,4 +1,4 @@
-//! Tests physical names: those of the .NET library, and files of other programs.
+//! Tests physical names: compatibility with the .NET library, and locking other programs' files.
 
 use std::fs::File;
 

@@ -1,4 +1,4 @@
-//! Tests the order of waiters. Each waiter has its own backend, and the test makes its attempts.
+//! Tests the order of waiters. Each waiter has its own backend, and the test drives its attempts manually.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use pilotman_core::{Locks, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
 use pollster::block_on;
 
-/// After this time without an attempt, a waiter may be passed. A busy machine can stall a test for that long.
+/// After this time without an attempt, a waiter may be skipped. A busy machine can stall a test for that long.
 const TURN_TIMEOUT: Duration = Duration::from_millis(500);
 
 struct Waiter {
@@ -58,7 +58,7 @@ fn new_wait_queues_but_single_attempt_does_not() {
 }
 
 #[test]
-fn ended_wait_keeps_no_descriptor_of_the_queue() {
+fn finished_wait_closes_queue_file() {
     let directory = tempfile::tempdir().unwrap();
     let first = Waiter::new(directory.path(), Primitive::Mutex);
     let late = lock(directory.path(), "a", Primitive::Mutex);
@@ -71,7 +71,7 @@ fn ended_wait_keeps_no_descriptor_of_the_queue() {
 }
 
 #[test]
-fn stopped_waiters_are_passed_until_they_continue() {
+fn stopped_waiters_are_skipped_until_they_resume() {
     let directory = tempfile::tempdir().unwrap();
     let [_stopped, resumed, _also_stopped, last] = [(); 4].map(|()| Waiter::new(directory.path(), Primitive::Mutex));
     std::thread::sleep(TURN_TIMEOUT + Duration::from_millis(10));
@@ -102,7 +102,7 @@ fn waiter_of_small_semaphore_does_not_delay_larger_one() {
 }
 
 #[test]
-fn waiter_that_cannot_open_a_permit_is_passed() {
+fn waiter_that_cannot_open_a_permit_is_skipped() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second] = [(); 2].map(|()| Waiter::new(directory.path(), permits(2)));
     let holder = lock(directory.path(), "a", permits(2));

@@ -21,7 +21,7 @@ fn path_of(lock: &Lock) -> std::path::PathBuf {
     lock.backend.physical_name(&lock.spec.target).unwrap().into()
 }
 
-fn refused(lock: &Lock, word: &str) {
+fn assert_refused(lock: &Lock, word: &str) {
     let error = lock.refusal();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains(word), "{error}");
@@ -31,8 +31,8 @@ fn refused(lock: &Lock, word: &str) {
 #[test]
 fn file_as_directory_is_refused() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    refused(&lock(file.path(), "a", MUTEX), "is a file");
-    refused(&lock(&file.path().join("below"), "a", MUTEX), "is a file");
+    assert_refused(&lock(file.path(), "a", MUTEX), "is a file");
+    assert_refused(&lock(&file.path().join("below"), "a", MUTEX), "is a file");
     let backend = backend(file.path());
     assert_eq!(pollster::block_on(backend.check()).unwrap_err().kind(), ErrorKind::Misconfigured);
     assert_eq!(pollster::block_on(backend.list()).unwrap_err().kind(), ErrorKind::Misconfigured);
@@ -64,14 +64,14 @@ fn directory_without_write_permission_is_refused() {
         other.current_dir("/").uid(NOBODY).gid(NOBODY);
         command = other;
     }
-    succeed(command.spawn().unwrap());
+    assert_succeeds(command.spawn().unwrap());
 }
 
 #[test]
 fn directory_that_others_can_write_is_refused() {
     let root = tempfile::tempdir().unwrap();
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o1777)).unwrap();
-    refused(&lock(root.path(), "a", MUTEX), "written by other users");
+    assert_refused(&lock(root.path(), "a", MUTEX), "written by other users");
     let sharing = Arc::new(FileBackend::new(FileOptions::new(root.path()).shared(true)).unwrap());
     assert!(lock_of(&sharing, "a", MUTEX).is_free());
     assert!(lock_of(&sharing, "a", Primitive::Write).is_free());
@@ -86,17 +86,17 @@ fn directory_fifo_and_socket_are_refused_as_lock_files() {
     let directory = tempfile::tempdir().unwrap();
     let lock = |name| lock(directory.path(), name, MUTEX);
     std::fs::create_dir(path_of(&lock("directory"))).unwrap();
-    refused(&lock("directory"), "directory");
+    assert_refused(&lock("directory"), "directory");
     // Apple's systems don't support this call.
     #[cfg(not(target_vendor = "apple"))]
     {
         let fifo = path_of(&lock("fifo"));
         rustix::fs::mknodat(rustix::fs::CWD, &fifo, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
-        refused(&lock("fifo"), "not a regular file");
+        assert_refused(&lock("fifo"), "not a regular file");
     }
     let socket = directory.path().join(path_of(&lock("socket")).file_name().unwrap());
     let _listener = std::os::unix::net::UnixListener::bind(socket).unwrap();
-    refused(&lock("socket"), "not a regular file");
+    assert_refused(&lock("socket"), "not a regular file");
 }
 
 #[test]
@@ -114,10 +114,10 @@ fn symbolic_links_are_refused() {
         };
         // Following a dangling link would create the file that it names.
         symlink(&value, &path).unwrap();
-        refused(&lock, "symbolic link");
+        assert_refused(&lock, "symbolic link");
         assert!(!value.exists());
         std::fs::write(&value, "gold").unwrap();
-        refused(&lock, "symbolic link");
+        assert_refused(&lock, "symbolic link");
         assert_eq!(std::fs::read_to_string(&value).unwrap(), "gold");
         std::fs::remove_file(&path).unwrap();
         std::fs::remove_file(&value).unwrap();
@@ -125,7 +125,7 @@ fn symbolic_links_are_refused() {
     for (primitive, ending) in [(MUTEX, ".token"), (Primitive::Read, ".token"), (permits(1), ".token")] {
         let lock = fenced(directory.path(), "b", primitive);
         symlink(&value, format!("{}{ending}", path_of(&lock).display())).unwrap();
-        refused(&lock, "symbolic link");
+        assert_refused(&lock, "symbolic link");
         assert!(!value.exists());
     }
 }
@@ -133,18 +133,18 @@ fn symbolic_links_are_refused() {
 #[test]
 fn file_of_another_user_is_refused() {
     if !is_root() {
-        // Only root can create this file. The unit tests of directories cover the check itself.
+        // Only root can create this file. The unit tests in `directory.rs` cover the check itself.
         return;
     }
     let directory = tempfile::tempdir().unwrap();
     let foreign = lock(directory.path(), "a", MUTEX);
     std::fs::write(path_of(&foreign), "").unwrap();
     chown(path_of(&foreign), Some(NOBODY), None).unwrap();
-    refused(&foreign, "another user");
+    assert_refused(&foreign, "another user");
     let sharing = Arc::new(FileBackend::new(FileOptions::new(directory.path()).shared(true)).unwrap());
     assert!(lock_of(&sharing, "a", MUTEX).is_free());
     chown(directory.path(), Some(NOBODY), None).unwrap();
-    refused(&lock(directory.path(), "b", MUTEX), "another user");
+    assert_refused(&lock(directory.path(), "b", MUTEX), "another user");
 }
 
 #[test]

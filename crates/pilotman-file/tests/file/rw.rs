@@ -79,7 +79,7 @@ fn abandoned_wait_of_a_writer_lets_readers_in() {
     let reading = reader.take();
     assert!(writer.wait_for(Duration::from_millis(50)).is_none());
     assert!(late.is_free());
-    // The same after an explicit abandon and a second wait.
+    // Check the same for an explicit abandon, and then for a wait that succeeds.
     let attempt = writer.attempt(true);
     let watch = pollster::block_on(writer.backend.watch(&attempt)).unwrap();
     assert!(late.try_acquire().unwrap().is_none());
@@ -240,7 +240,7 @@ fn stopped_writer_blocks_readers_only_briefly() {
     kill_process(pid, Signal::CONT).unwrap();
     eventually("the resumed writer let readers in", || !late.is_free());
     reader.release(&reading);
-    succeed(writer);
+    assert_succeeds(writer);
 }
 
 #[test]

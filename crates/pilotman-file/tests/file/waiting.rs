@@ -58,7 +58,7 @@ fn release_wakes_a_waiter() {
         }
         delays.sort();
         println!("{}: woken after {:?} (median), {:?} (most)", kind(), delays[7], delays[14]);
-        // The timer behind the events takes at least 100 ms, so the median comes from events.
+        // The fallback timer takes at least 100 ms, so a lower median shows that events woke the waiter.
         assert!(delays[7] < Duration::from_millis(80), "{}: {delays:?}", kind());
     }
 }

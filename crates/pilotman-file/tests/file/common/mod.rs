@@ -1,5 +1,5 @@
-//! Uses a file backend in the way that the engine does.
-// Each test program uses only a part.
+//! Test helpers that drive a file backend directly, as the engine would.
+// Each test binary uses only some of these helpers.
 #![allow(dead_code)]
 
 use std::path::Path;
@@ -47,7 +47,7 @@ pub(crate) fn lock_with(backend: &Arc<FileBackend>, name: &str, primitive: Primi
     Lock { backend: backend.clone(), spec: Arc::new(Spec { target, options, lease: None, prepared }) }
 }
 
-/// Returns a lock of a new backend, as another process would use it.
+/// Returns a lock on a fresh backend, to simulate another process.
 pub(crate) fn lock(directory: &Path, name: &str, primitive: Primitive) -> Lock {
     lock_of(&backend(directory), name, primitive)
 }
@@ -174,7 +174,7 @@ pub(crate) fn child_directory() -> std::path::PathBuf {
     std::env::var_os("PILOTMAN_FILE_TEST_DIRECTORY").unwrap().into()
 }
 
-pub(crate) fn succeed(mut child: Child) {
+pub(crate) fn assert_succeeds(mut child: Child) {
     assert!(child.wait().unwrap().success());
 }
 
