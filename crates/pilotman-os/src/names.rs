@@ -1,9 +1,9 @@
-//! The names of the .NET DistributedLock library's wait handles.
+//! Maps lock names to the same wait handle names as the .NET DistributedLock library.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use sha2::{Digest, Sha512};
 
-/// The maximum length of the name of a kernel object with its prefix, in UTF-16 units.
+/// The maximum length of a kernel object name, including its prefix, in UTF-16 units.
 pub(crate) const MAX_UNITS: usize = 260;
 /// The prefix of the objects that all sessions share.
 pub(crate) const GLOBAL: &str = r"Global\";
@@ -31,8 +31,8 @@ pub(crate) fn units(text: &str) -> usize {
     text.encode_utf16().count()
 }
 
-/// Returns the first `units` UTF-16 units. If the limit falls into a surrogate pair, .NET keeps half of the pair and
-/// this function none, so the two names differ.
+/// Returns the first `units` UTF-16 units. If the limit splits a surrogate pair, .NET keeps half of the pair and this
+/// function drops it, so the two names differ.
 fn cut(text: &str, units: usize) -> &str {
     let mut used = 0;
     let end = text.char_indices().find(|(_, c)| {

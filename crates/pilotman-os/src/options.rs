@@ -26,8 +26,8 @@ pub struct OsOptions {
     /// Windows: whether all sessions share the locks (`Global\`) or only this one (`Local\`). Default: all sessions.
     pub scope: Scope,
     /// Windows: whether mutexes and semaphores use the kernel objects of the .NET DistributedLock library, so that its
-    /// holders and those of this crate exclude each other. The locks of a dead holder are then free late or never: see
-    /// the page of this crate. Default: `false`.
+    /// holders and those of this crate exclude each other. A dead holder's locks are then freed late or never: see the
+    /// crate documentation. Default: `false`.
     pub dotnet_compatible: bool,
     /// Windows: who can open the objects, as a security descriptor in Microsoft's text form (SDDL). Default: this user,
     /// or every logged-on user with [`shared`](Self::shared).

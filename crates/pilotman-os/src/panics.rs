@@ -1,9 +1,9 @@
-//! Catches panics of foreign code (wakers, listeners, log subscribers) on the threads that own the locks. If such a
-//! thread ended, so would its holds, and other waiters would not be notified.
+//! Catches panics in user code (wakers, listeners, log subscribers) on the threads that own the locks. If such a thread
+//! ended, so would its holds, and other waiters would not be notified.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Runs `work` and returns whether it finished. A panic is logged and goes no further.
+/// Runs `work` and returns whether it finished. A panic is logged and not propagated.
 pub(crate) fn catch_panic(work: impl FnOnce()) -> bool {
     let finished = catch_unwind(AssertUnwindSafe(work)).is_ok();
     if !finished {

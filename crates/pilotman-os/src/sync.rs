@@ -1,4 +1,4 @@
-//! Locks mutexes and ignores their poison: no panic leaves their contents half changed.
+//! Locks mutexes, ignoring poisoning: no panic leaves their contents inconsistent.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

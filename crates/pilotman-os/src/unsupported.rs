@@ -1,4 +1,4 @@
-//! The backend on systems other than Linux and Windows, where it can't be created.
+//! A stub backend for systems other than Linux and Windows.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The URLs of the operating system's locks.
+//! Parses `os://` URLs into backend options.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ impl OsOptions {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL, an unknown option, or an option of the locks such as `lease`.
+    /// `Misconfigured` for an invalid URL, an unknown option, or a per-lock option such as `lease`.
     pub fn from_url(url: &str) -> Result<Self> {
         URL_FORMAT.read(url, read)
     }

@@ -1,4 +1,4 @@
-//! Implements the interface of the engine.
+//! Implements the `Backend` trait on top of the shared-memory lock table.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::watch::{BUSY_RETRY_INTERVAL, OsWatch};
 use crate::OsOptions;
 use crate::sync::lock;
 
-/// Locks between the processes of one machine, kept by its operating system.
+/// A backend that uses operating system primitives to coordinate the processes on one machine.
 pub struct OsBackend {
     shared: Arc<Shared>,
 }
@@ -31,7 +31,7 @@ impl OsBackend {
     ///
     /// # Errors
     ///
-    /// Returns [`Misconfigured`](pilotman_core::ErrorKind::Misconfigured) for options of another system, and
+    /// Returns [`Misconfigured`](pilotman_core::ErrorKind::Misconfigured) for Windows-only options, and
     /// [`Unsupported`](pilotman_core::ErrorKind::Unsupported) on a system other than Linux and Windows.
     pub fn new(options: OsOptions) -> Result<Self> {
         Ok(Self { shared: Arc::new(Shared::new(options)?) })

@@ -1,4 +1,4 @@
-//! Checks that no other user can replace the lock table.
+//! Opens or creates the lock table's directory, and checks that no other user can replace the table.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -14,7 +14,7 @@ use super::failure::{failed, unusable};
 const SHARED_MODE: u32 = 0o1777;
 /// The mode of missing parent directories of a shared table.
 const PARENT_MODE: u32 = 0o755;
-/// The mode of new directories for the table of one user.
+/// The mode of new directories for a single-user table.
 const PRIVATE_MODE: u32 = 0o700;
 
 /// Opens the directory, and creates it if it is missing. Refuses a directory in which others could replace the table:
@@ -63,7 +63,7 @@ fn create_all(path: &Path, mode: u32, parent_mode: u32) -> Result<(), Errno> {
 }
 
 /// Creates one directory. It appears with its final mode, whatever the umask is, since another user may be looking for
-/// it. Succeeds if it exists by now.
+/// it. Succeeds if another process created it first.
 fn create_one(path: &Path, mode: u32) -> Result<(), Errno> {
     if mode == PRIVATE_MODE {
         return match rustix::fs::mkdir(path, Mode::RWXU) {
@@ -75,7 +75,7 @@ fn create_one(path: &Path, mode: u32) -> Result<(), Errno> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let temporary = path.with_file_name(format!(".pilotman-os-{}-{}", std::process::id(), now.as_nanos()));
     rustix::fs::mkdir(&temporary, Mode::RWXU)?;
-    // Through a descriptor: by now the name may be a link of another user.
+    // Set the mode through a descriptor: another user may have replaced the path with a symbolic link.
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let result = rustix::fs::open(&temporary, flags, Mode::empty())
         .and_then(|directory| rustix::fs::fchmod(directory, Mode::from_raw_mode(mode)))

@@ -1,4 +1,4 @@
-//! Checks that the lock table is safe where it is.
+//! The `doctor` checks for the lock table's usage, location and permissions.
 
 use std::sync::atomic::Ordering;
 
@@ -9,9 +9,9 @@ use super::layout::{ENTRIES, MEMBERS, TID};
 use super::shared::Shared;
 use super::table::copies_blocks;
 
-/// The first id of a regular user. Files of system users survive a logout.
+/// The lowest uid of a regular user. Files owned by system users survive a logout.
 const FIRST_REGULAR_USER: u32 = 1000;
-/// The ids that systemd gives to the dynamic users of services.
+/// The uid range for systemd's `DynamicUser=`.
 const DYNAMIC_USERS: std::ops::RangeInclusive<u32> = 61_184..=65_519;
 
 pub(crate) fn diagnose(shared: &Shared) -> Result<Vec<Finding>> {

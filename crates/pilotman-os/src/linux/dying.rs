@@ -1,29 +1,28 @@
 //! Finds out whether a process that the kernel reports dead has really stopped.
 //!
 //! The lock thread of a process can end a moment before its other threads. One of them may be in a long system call
-//! that writes to the protected resource. So the lock is handed on only when all of them have stopped.
+//! that writes to the protected resource. So the lock is handed off only when all of them have stopped.
 
 use std::fs;
 
 /// SIGKILL as a bit of a signal mask.
 const SIGKILL: u64 = 1 << 8;
 
-/// Returns when a process started, in ticks of the kernel. `None`: there is no such process, or it can't be seen.
+/// Returns a process's start time in clock ticks, or `None` if the process doesn't exist or is hidden.
 pub(crate) fn start_of(pid: u32) -> Option<u64> {
     parse_start(&fs::read(format!("/proc/{pid}/stat")).ok()?)
 }
 
 fn parse_start(stat: &[u8]) -> Option<u64> {
-    // The name may contain anything, even half a character where the kernel cut it. No field after it contains a
+    // The name may contain anything, even half a character where the kernel truncated it. No field after it contains a
     // parenthesis.
     let stat = String::from_utf8_lossy(stat);
     let (_, fields) = stat.rsplit_once(')')?;
     fields.split_ascii_whitespace().nth(19)?.parse().ok()
 }
 
-/// Returns whether no thread of the process can act any more. Another program that `exec` started in its place doesn't
-/// count, and neither does a process that `/proc` doesn't show. `start` is zero if it was unknown when the process
-/// joined.
+/// Returns whether all threads of the process have stopped running. A process that called `exec`, or that `/proc`
+/// doesn't show, counts as stopped. `start` is zero if the start time was unknown when the process joined.
 pub(crate) fn has_stopped(pid: u32, start: u64) -> bool {
     match start_of(pid) {
         Some(other) if start == 0 || other == start => {}

@@ -1,4 +1,4 @@
-//! Acquires and releases: reads and changes the entries of a chain.
+//! Acquires and releases locks by reading and updating the entries in a bucket's chain.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,11 +14,11 @@ use super::slot::Slot;
 use super::wait::Wait;
 use crate::sync::lock;
 
-/// The number of processes whose death a waiter listens for. The timer finds the others.
+/// The maximum number of blocking processes that a waiter watches for death. The retry timer covers the rest.
 const MAX_BLOCKERS: usize = 100;
 
-/// A waiter that has not tried for this time, in milliseconds, was stopped. It keeps nobody out until it continues. A
-/// running waiter tries again within 250 ms.
+/// A waiter that has made no attempt for this long is considered stopped, and blocks nobody until it resumes. A running
+/// waiter retries within 250 ms.
 const STALLED_WAITER_MS: u64 = 2000;
 
 /// A free lock stays reserved for a notified waiter until its last attempt is this old, in milliseconds.
@@ -32,7 +32,7 @@ struct Survey {
     writer_waits: bool,
     /// The entry of this attempt, and whether it is a hold.
     mine: Option<(u32, bool)>,
-    /// The turns of the waiters that were notified and are about to try.
+    /// The queue positions of the waiters that were notified and are about to try.
     notified: Vec<u64>,
     dead: Vec<u32>,
 }
@@ -42,7 +42,7 @@ pub(crate) enum AttemptResult {
     /// Granted, with this token.
     Granted(u64),
     Contended,
-    /// Another process has kept the latch for long. Try again soon.
+    /// Another process has held the latch for too long. Try again soon.
     Busy,
 }
 
@@ -136,7 +136,7 @@ impl Process {
     /// and `None` if there was nothing to remove. After an error, the lock thread tries again in the background.
     pub(crate) fn release(&self, slot: &Slot, id: AttemptId, holds: bool, timeout: Duration) -> Result<Option<bool>> {
         self.try_release(slot, id, holds, timeout).map_err(|error| {
-            // The caller may never call again.
+            // Queue the release for a retry, because the caller may not try again.
             let mut pending = lock(&self.pending);
             if !pending.iter().any(|(_, known, held)| (*known, *held) == (id, holds)) {
                 pending.push((slot.clone(), id, holds));
@@ -184,7 +184,7 @@ impl Process {
         Ok(was_hold.then_some(latched.has_waiters(slot.key)?))
     }
 
-    /// Returns the entry of the hold of an attempt, if it still exists.
+    /// Returns the index of an attempt's hold entry, if it still exists.
     pub(crate) fn find_hold(&self, slot: &Slot, id: AttemptId, timeout: Duration) -> Result<Option<u32>> {
         let latched = self.latch(&self.table.buckets[slot.bucket()], timeout)?;
         Ok(latched.find(slot.key, id)?.filter(|(_, state)| *state == HELD).map(|(index, _)| index))
@@ -200,8 +200,8 @@ impl Process {
         Ok(Some(token))
     }
 
-    /// Removes the entries of dead processes, and notifies those who waited for them. Returns whether nothing is left
-    /// to remove.
+    /// Removes the entries of dead processes, and notifies the waiters they blocked. Returns whether nothing is left to
+    /// remove.
     pub(super) fn sweep(&self, timeout: Duration) -> Result<bool> {
         let mut dead = Vec::new();
         let mut all = true;
@@ -248,7 +248,7 @@ impl Process {
         Ok(all)
     }
 
-    /// Records whose death the waiting attempt must notice.
+    /// Records the processes that block this waiter, so that the lock thread can watch for their death.
     fn note_blockers(&self, latched: &Latched<'_>, slot: &Slot, id: AttemptId, survey: &Survey) -> Result<()> {
         let Some((mine, false)) = survey.mine else { return Ok(()) };
         let Some(wait) = lock(&self.waits).get(&id).cloned() else { return Ok(()) };
@@ -256,7 +256,7 @@ impl Process {
         latched.each(|index, entry| {
             let owner = entry.owner.load(Ordering::Relaxed);
             // Include waiters: a notified waiter that dies before its attempt can't notify the next one.
-            if index != mine && is(entry, slot.key) && owner != self.owner && !blockers.contains(&owner) {
+            if index != mine && has_key(entry, slot.key) && owner != self.owner && !blockers.contains(&owner) {
                 blockers.push(owner);
             }
             blockers.len() < MAX_BLOCKERS
@@ -273,14 +273,14 @@ impl Process {
     }
 }
 
-/// Returns whether a waiter was stopped, so that it has not tried for long.
+/// Returns whether a waiter has gone so long without an attempt that it is considered stopped.
 pub(super) fn is_stalled(entry: &Entry) -> bool {
     entry.limit.load(Ordering::Relaxed) == LAST_TRY
         && now().abs_diff(entry.since.load(Ordering::Relaxed)) > STALLED_WAITER_MS
 }
 
 /// Returns whether an entry belongs to this key.
-pub(super) fn is(entry: &Entry, key: [u64; 2]) -> bool {
+pub(super) fn has_key(entry: &Entry, key: [u64; 2]) -> bool {
     entry.key[0].load(Ordering::Relaxed) == key[0] && entry.key[1].load(Ordering::Relaxed) == key[1]
 }
 
@@ -308,7 +308,7 @@ impl Latched<'_> {
         let mut survey =
             Survey { holds: 0, writes: false, writer_waits: false, mine: None, notified: Vec::new(), dead: Vec::new() };
         self.each(|index, entry| {
-            if !is(entry, slot.key) {
+            if !has_key(entry, slot.key) {
                 return true;
             }
             let owner = entry.owner.load(Ordering::Relaxed);
@@ -365,7 +365,10 @@ impl Latched<'_> {
     fn find(&self, key: [u64; 2], id: AttemptId) -> Result<Option<(u32, u32)>> {
         let mut found = None;
         self.each(|index, entry| {
-            if is(entry, key) && entry.owner.load(Ordering::Relaxed) == self.process.owner && attempt_of(entry) == id {
+            if has_key(entry, key)
+                && entry.owner.load(Ordering::Relaxed) == self.process.owner
+                && attempt_of(entry) == id
+            {
                 found = Some((index, entry.state.load(Ordering::Relaxed)));
             }
             found.is_none()
@@ -376,7 +379,7 @@ impl Latched<'_> {
     fn has_waiters(&self, key: [u64; 2]) -> Result<bool> {
         let mut waits = false;
         self.each(|_, entry| {
-            waits = is(entry, key) && entry.state.load(Ordering::Relaxed) != HELD;
+            waits = has_key(entry, key) && entry.state.load(Ordering::Relaxed) != HELD;
             !waits
         })?;
         Ok(waits)
@@ -387,7 +390,7 @@ impl Latched<'_> {
     pub(super) fn notify_next(&mut self, key: [u64; 2], readers: bool) -> Result<()> {
         let mut first: Option<(bool, u64, u32)> = None;
         self.each(|index, entry| {
-            if is(entry, key) && entry.state.load(Ordering::Relaxed) == WAITING {
+            if has_key(entry, key) && entry.state.load(Ordering::Relaxed) == WAITING {
                 let order = (entry.kind.load(Ordering::Relaxed) != WRITE, entry.token.load(Ordering::Relaxed), index);
                 first = Some(first.map_or(order, |first| first.min(order)));
             }
@@ -426,7 +429,7 @@ impl Latched<'_> {
     pub(super) fn break_holds(&mut self, key: [u64; 2], mut wanted: impl FnMut(&Entry) -> bool) -> Result<()> {
         for index in self.entries()? {
             let Some(entry) = self.process.entry(index) else { continue };
-            if !is(entry, key) || entry.state.load(Ordering::Relaxed) != HELD || !wanted(entry) {
+            if !has_key(entry, key) || entry.state.load(Ordering::Relaxed) != HELD || !wanted(entry) {
                 continue;
             }
             let owner = entry.owner.load(Ordering::Relaxed);

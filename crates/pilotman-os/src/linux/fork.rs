@@ -1,4 +1,4 @@
-//! Detects forks: the entry of the parent in a table doesn't belong to the child.
+//! Detects forks, so that a child doesn't use its parent's table membership.
 
 use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -33,13 +33,13 @@ pub(crate) async fn inspect(shared: &Shared, target: &Target) -> Result<Inspecti
         };
         let all = retry_while_stalled(shared, || Snapshot::all(&process, bucket(key))).await?;
         let before = inspection.holders.len();
-        for seen in all.iter().filter(|seen| seen.key == key) {
-            seen.add_to(&process, &mut inspection);
+        for snapshot in all.iter().filter(|snapshot| snapshot.key == key) {
+            snapshot.add_to(&process, &mut inspection);
         }
-        // A waiting writer keeps readers out though nobody has the lock.
-        let mut writers = all.iter().filter(|seen| seen.key == key && seen.keeps_readers_out);
+        // A waiting writer keeps readers out even if nobody holds the lock.
+        let mut writers = all.iter().filter(|snapshot| snapshot.key == key && snapshot.keeps_readers_out);
         if inspection.holders.len() == before
-            && let Some(writer) = writers.find(|seen| !seen.is_dead(&process))
+            && let Some(writer) = writers.find(|snapshot| !snapshot.is_dead(&process))
         {
             let mut holder = writer.holder(&process);
             holder.owner.push_str(", which waits to write");
@@ -58,16 +58,16 @@ pub(crate) async fn list(shared: &Shared) -> Result<Vec<Inspection>> {
         if bucket.head.load(Ordering::SeqCst) == 0 {
             continue;
         }
-        for seen in retry_while_stalled(shared, || Snapshot::all(&process, index)).await? {
-            let physical = physical(&shared.location, domain(seen.kind), seen.key);
+        for snapshot in retry_while_stalled(shared, || Snapshot::all(&process, index)).await? {
+            let physical = physical(&shared.location, domain(snapshot.kind), snapshot.key);
             let inspection = found.entry(physical).or_insert_with_key(|physical| {
                 let mut inspection = Inspection::default();
-                inspection.name.clone_from(&seen.name);
+                inspection.name.clone_from(&snapshot.name);
                 inspection.physical = physical.clone();
                 inspection.waiters = Some(0);
                 inspection
             });
-            seen.add_to(&process, inspection);
+            snapshot.add_to(&process, inspection);
         }
     }
     Ok(found.into_values().filter(|found| !found.holders.is_empty() || found.waiters != Some(0)).collect())
@@ -81,20 +81,20 @@ pub(crate) async fn force_release(shared: &Shared, target: &Target, shown: Optio
     retry_while_stalled(shared, || {
         let mut latched = process.latch(&process.table.buckets[slot.bucket()], RETRY_TIMEOUT)?;
         latched.break_holds(slot.key, |entry| {
-            let seen = Snapshot::of(entry);
+            let snapshot = Snapshot::from_entry(entry);
             // Tokens are unique.
-            let wanted = shown.is_none_or(|shown| shown.iter().any(|holder| holder.token == Some(seen.token)));
+            let wanted = shown.is_none_or(|shown| shown.iter().any(|holder| holder.token == Some(snapshot.token)));
             if wanted {
-                broken.push(seen);
+                broken.push(snapshot);
             }
             wanted
         })
     })
     .await?;
-    Ok(broken.iter().filter(|seen| !seen.is_dead(&process)).map(|seen| seen.holder(&process)).collect())
+    Ok(broken.iter().filter(|snapshot| !snapshot.is_dead(&process)).map(|snapshot| snapshot.holder(&process)).collect())
 }
 
-/// Repeats `work` while another process keeps the latch, without blocking this thread.
+/// Repeats `work` while another process holds the latch, without blocking this thread.
 async fn retry_while_stalled<T>(shared: &Shared, mut work: impl FnMut() -> Result<T>) -> Result<T> {
     let start = Instant::now();
     loop {
@@ -124,13 +124,13 @@ impl Snapshot {
     fn all(process: &Process, bucket: usize) -> Result<Vec<Self>> {
         let mut all = Vec::new();
         process.latch(&process.table.buckets[bucket], RETRY_TIMEOUT)?.each(|_, entry| {
-            all.push(Self::of(entry));
+            all.push(Self::from_entry(entry));
             true
         })?;
         Ok(all)
     }
 
-    fn of(entry: &Entry) -> Self {
+    fn from_entry(entry: &Entry) -> Self {
         Self {
             key: key_of(entry),
             owner: entry.owner.load(Ordering::Relaxed),

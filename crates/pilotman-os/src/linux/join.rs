@@ -1,4 +1,4 @@
-//! Joins a table: starts the lock thread, which claims a member for this process.
+//! Joins a table: starts the lock thread, which claims a member slot for this process.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
@@ -26,10 +26,9 @@ pub(crate) fn join(location: &TablePath) -> Result<Arc<Process>> {
     fork::count();
     let mut joined = lock(&JOINED);
     joined.retain(|process| process.strong_count() > 0);
-    let known = joined
-        .iter()
-        .filter_map(Weak::upgrade)
-        .find(|process| process.is_here() && process.table.location == *location && !process.table.is_replaced());
+    let known = joined.iter().filter_map(Weak::upgrade).find(|process| {
+        process.is_this_process() && process.table.location == *location && !process.table.is_replaced()
+    });
     if let Some(known) = known {
         return Ok(known);
     }
@@ -43,18 +42,17 @@ fn start(table: Arc<Table>) -> Result<Arc<Process>> {
     let robust: &'static Robust = Box::leak(Box::new(Robust::new()));
     let (report, reported) = mpsc::channel();
     let slot: Arc<OnceLock<Weak<Process>>> = Arc::default();
-    let (its_table, its_slot) = (table.clone(), slot.clone());
+    let (thread_table, thread_slot) = (table.clone(), slot.clone());
     let fail = |errno| failed("can't join the lock table", &table.location.path, errno);
     let started = std::thread::Builder::new().name("pilotman-os".into()).stack_size(256 * 1024).spawn(move || {
         let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
-        let claimed = robust.register().and_then(|()| claim(&its_table, robust, tid));
+        let claimed = robust.register().and_then(|()| claim(&thread_table, robust, tid));
         let index = claimed.ok().flatten();
         // The receiver waits for this.
         let _ = report.send(claimed.map(|index| (tid, index)));
         if let Some(index) = index {
-            // If this thread ended, so would all holds. The pause avoids a tight loop if the code panics again and
-            // again.
-            while !catch_panic(|| thread::run(&its_table, &its_slot, index)) {
+            // If this thread ended, so would all holds. The pause avoids a tight loop if the code panics repeatedly.
+            while !catch_panic(|| thread::run(&thread_table, &thread_slot, index)) {
                 std::thread::sleep(PANIC_PAUSE);
             }
         }
@@ -83,7 +81,7 @@ fn start(table: Arc<Table>) -> Result<Arc<Process>> {
     Ok(process)
 }
 
-/// Claims a free member. Returns `None` if there is none.
+/// Claims a free member slot. Returns `None` if there is none.
 fn claim(table: &Table, robust: &'static Robust, tid: u32) -> Result<Option<u32>, Errno> {
     for step in 0..2 * MEMBERS {
         let index = step % MEMBERS;

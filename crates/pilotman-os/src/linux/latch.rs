@@ -1,5 +1,5 @@
-//! The latch of a bucket, held for a fraction of a microsecond while a process reads or changes the chain. If its owner
-//! dies, the next owner repairs the chain.
+//! Bucket latches. A latch is a futex lock, held for a fraction of a microsecond while a process reads or changes the
+//! bucket's chain. If its owner dies, the next owner repairs the chain.
 
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,20 +15,20 @@ use super::process::Process;
 use super::stalled_owner::latch_timeout;
 use crate::sync::lock;
 
-// How long to wait for a latch. Only a process that was stopped, or has no processor, keeps one for longer than an instant.
+// Latch timeouts. A latch is held only briefly, unless its owner is stopped or starved of CPU.
 
-/// The limit for callers that try again anyway, and for threads that others need.
+/// The timeout for callers that retry anyway, and for shared threads that must not block.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_millis(2);
-/// The limit for a single attempt: small beside the delay that a timeout may have.
+/// The timeout for a single attempt. It is well below the time by which an acquire may overrun its own timeout.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(20);
-/// The limit for operations whose failure the caller must learn.
+/// The timeout for operations whose failure is reported to the caller.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How often a waiter checks that the owner still exists.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const SPINS: u32 = 100;
 
-/// A latch that this process owns until this is dropped. The drop also wakes the processes to notify.
+/// A guard for a bucket latch. Dropping it releases the latch and sends the queued notifications.
 pub(crate) struct Latched<'a> {
     pub(super) process: &'a Process,
     bucket: &'a Bucket,
@@ -43,7 +43,7 @@ pub(crate) struct Latched<'a> {
 enum LatchResult {
     /// Taken. `true` if the last owner died, perhaps in the middle of a change.
     Taken(bool),
-    /// Another process owns it, and this is its word.
+    /// Another process owns the latch. Contains the futex word.
     Owned(u32),
     /// The owner is dead, but a thread of its process may still be changing the chain.
     Dying,
@@ -70,7 +70,7 @@ impl Process {
     ) -> Result<Latched<'a>> {
         let (mut since, mut waiters) = (None, 0);
         loop {
-            let result = self.grab(&bucket.latch, waiters);
+            let result = self.try_latch(&bucket.latch, waiters);
             if let LatchResult::Taken(abandoned) = result {
                 let latched = Latched { process: self, bucket, next_free, notify: Vec::new(), added: 0 };
                 if abandoned {
@@ -95,7 +95,7 @@ impl Process {
         }
     }
 
-    fn grab(&self, latch: &AtomicU32, waiters: u32) -> LatchResult {
+    fn try_latch(&self, latch: &AtomicU32, waiters: u32) -> LatchResult {
         if latch.compare_exchange(0, self.tid | waiters, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
             return LatchResult::Taken(false);
         }
@@ -123,7 +123,7 @@ impl Process {
         }
     }
 
-    /// Sleeps until the latch is released, or for some milliseconds.
+    /// Sleeps until the latch is released, or for a few milliseconds.
     fn sleep_on(&self, latch: &AtomicU32, word: u32, limit: Duration) {
         let waited = word | WAITERS;
         if word != waited && latch.compare_exchange(word, waited, Ordering::SeqCst, Ordering::SeqCst).is_err() {
@@ -133,8 +133,8 @@ impl Process {
         let limit = Timespec { tv_sec: 0, tv_nsec: i64::from(limit.subsec_nanos()) };
         let slept = futex::wait(latch, futex::Flags::empty(), waited, Some(&limit));
         if slept == Err(Errno::TIMEDOUT) && self.is_orphan(word & TID) {
-            // A thread took it that lived a moment longer than the lock thread of its process. The kernel doesn't mark
-            // such a latch.
+            // The latch was taken by a thread that briefly outlived its process's lock thread. The kernel doesn't mark
+            // such a latch as abandoned.
             let _ = latch.compare_exchange(waited, DIED | WAITERS, Ordering::SeqCst, Ordering::SeqCst);
         }
     }
@@ -167,7 +167,7 @@ impl Latched<'_> {
                 return Ok(());
             }
         }
-        // Only foreign writes can cause a loop or a bad index.
+        // Only a write by another program can cause a cycle or a bad index.
         self.rebuild();
         Err(Error::unavailable("the lock table was damaged, and has been repaired").no_effect(true))
     }

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 /// The maximum number of processes that use a table.
 pub(crate) const MEMBERS: usize = 2048;
-/// The number of chains of entries.
+/// The number of hash buckets, each with a chain of entries.
 pub(crate) const BUCKETS: usize = 4096;
 /// The maximum number of holds and waits.
 pub(crate) const ENTRIES: usize = 32_768;
-/// The number of bytes of a name that are kept for display.
+/// The maximum length of a lock name stored for display.
 pub(crate) const NAME_BYTES: usize = 104;
 
-/// The number of bytes of a process's labels that are kept.
+/// The maximum length of a process's labels, in bytes.
 pub(crate) const LABELS: usize = 28;
 
 /// Identifies a file as a table of this layout.
@@ -29,7 +29,7 @@ pub(crate) const WAITING: u32 = 2;
 /// The waiter was notified that it can try again.
 pub(crate) const NOTIFIED: u32 = 3;
 
-/// See [`Entry::limit`].
+/// Stored in a waiter's [`Entry::limit`] to indicate that [`Entry::since`] is the time of its last attempt.
 pub(crate) const LAST_TRY: u32 = u32::MAX;
 
 /// Kinds of an entry.
@@ -49,16 +49,16 @@ pub(crate) struct Layout {
 #[repr(C, align(4096))]
 pub(crate) struct Header {
     pub(crate) magic: AtomicU64,
-    /// The boot in which the table was created or reset. After another boot, nothing in it is true.
+    /// The id of the boot in which the table was created or reset. A reboot invalidates the table's contents.
     pub(crate) boot: AtomicU64,
     /// The PID namespace of the process ids in the table.
     pub(crate) pid_namespace: AtomicU64,
     /// The last fencing token of any lock in the table.
-    pub(crate) token: Own<AtomicU64>,
-    /// The last number that a waiter got for its turn.
-    pub(crate) turn: Own<AtomicU64>,
-    /// No entry from this index on was ever used, so its memory is never read.
-    pub(crate) unused: Own<AtomicU32>,
+    pub(crate) token: CachePadded<AtomicU64>,
+    /// The last queue position assigned to a waiter.
+    pub(crate) turn: CachePadded<AtomicU64>,
+    /// The high-water mark: entries from this index on have never been used, and scans skip them.
+    pub(crate) unused: CachePadded<AtomicU32>,
 }
 
 impl Layout {
@@ -71,24 +71,25 @@ impl Layout {
 
 /// A value in its own cache line.
 #[repr(C, align(64))]
-pub(crate) struct Own<T>(pub(crate) T);
+pub(crate) struct CachePadded<T>(pub(crate) T);
 
-/// One process.
+/// The slot of one process that uses the table.
 #[repr(C, align(64))]
 pub(crate) struct Member {
-    /// The id of the lock thread of the process. The kernel sets `DIED` when the thread ends. Zero: free.
+    /// The futex word, which holds the id of the process's lock thread, or zero if the slot is free. The kernel sets
+    /// `DIED` when the thread ends.
     pub(crate) word: AtomicU32,
     /// Incremented and woken when the process has something to check.
     pub(crate) inbox: AtomicU32,
     /// The number of processes that have used this member.
     pub(crate) generation: AtomicU32,
     pub(crate) pid: AtomicU32,
-    /// When the process started, in ticks of the kernel. Tells it from a later process with the same id.
+    /// The process's start time in clock ticks, used to detect pid reuse.
     pub(crate) start: AtomicU64,
     pub(crate) user: AtomicU32,
     /// The id of the thread that claimed this member. It is set before the other fields, and cleared after them.
     pub(crate) claimed: AtomicU32,
-    /// The generation that wrote the labels. The first release neither writes nor clears them.
+    /// The generation that wrote the labels. The first pilotman version neither writes nor clears them.
     pub(crate) labelled: AtomicU32,
     /// The labels of the process, padded with zeros.
     pub(crate) labels: [AtomicU32; LABELS / 4],
@@ -120,22 +121,22 @@ impl Member {
 #[repr(C)]
 pub(crate) struct Bucket {
     pub(crate) latch: AtomicU32,
-    /// The index of the first entry plus one. Zero: none.
+    /// The index of the first entry plus one, or zero if the chain is empty.
     pub(crate) head: AtomicU32,
 }
 
 /// A hold or a wait.
 #[repr(C, align(64))]
 pub(crate) struct Entry {
-    /// The generation of the member, and its index plus one. Zero: the entry is free.
+    /// The owning member's generation (high 32 bits) and index plus one (low 32 bits), or zero if the entry is free.
     pub(crate) owner: AtomicU64,
     pub(crate) next: AtomicU32,
-    /// The index of its bucket plus one. Zero: it is in no chain.
+    /// The index of its bucket plus one, or zero if the entry is in no chain.
     pub(crate) bucket: AtomicU32,
     pub(crate) key: [AtomicU64; 2],
     pub(crate) kind: AtomicU32,
     pub(crate) state: AtomicU32,
-    /// The token of a hold, or the turn of a wait.
+    /// The token of a hold, or the queue position of a wait.
     pub(crate) token: AtomicU64,
     /// Milliseconds since 1970 at which the hold or wait began. For a wait with [`LAST_TRY`] as `limit`, when it last
     /// tried.
@@ -143,7 +144,7 @@ pub(crate) struct Entry {
     pub(crate) attempt: [AtomicU64; 2],
     pub(crate) length: AtomicU32,
     /// The number of permits of a semaphore. For a wait, [`LAST_TRY`] if `since` is the time of its last attempt. The
-    /// first release doesn't set that marker.
+    /// first pilotman version doesn't set that marker.
     pub(crate) limit: AtomicU32,
     pub(crate) name: [AtomicU64; NAME_BYTES / 8],
 }

@@ -1,4 +1,4 @@
-//! Linux: a table in shared memory, and one robust futex for each process.
+//! The Linux implementation: a lock table in shared memory, and one robust futex for each process.
 //!
 //! The main modules depend on each other in one direction: `backend`, `watch`, `shared`, `join`, `thread`, `entries`,
 //! `latch`, `process`, `table`, `layout`.

@@ -1,4 +1,4 @@
-//! This process as a member of a table.
+//! This process's membership in a lock table, and liveness checks for other members.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -26,9 +26,9 @@ pub(crate) struct Process {
     /// The id of the lock thread.
     pub(crate) tid: u32,
     index: u32,
-    /// The owner in entries of this process: the generation of its member, and its index plus one.
+    /// The [`Entry::owner`] value of this process's entries.
     pub(crate) owner: u64,
-    /// The fork generation in which it was created.
+    /// The fork generation in which this membership was created.
     generation: u32,
     /// Guards the pending entry of the robust list. The value is where the search for a free entry starts.
     pub(super) next_free: Mutex<usize>,
@@ -77,12 +77,12 @@ impl Process {
         &self.table.members[self.index as usize]
     }
 
-    /// Returns whether this process created it, and not the parent of a fork.
-    pub(crate) fn is_here(&self) -> bool {
+    /// Returns whether this membership was created by the current process, rather than inherited through a fork.
+    pub(crate) fn is_this_process(&self) -> bool {
         self.generation == fork::generation()
     }
 
-    /// Returns whether other processes still find this table. The answer is up to a second old.
+    /// Returns whether this table is still the file at its path. The answer is up to a second old.
     pub(crate) fn is_current(&self, now: u64) -> bool {
         if now.abs_diff(self.last_check.load(Ordering::Relaxed)) < TABLE_CHECK_INTERVAL_MS {
             return true;
@@ -95,7 +95,7 @@ impl Process {
         true
     }
 
-    /// Returns whether other processes use another table by now. The answer is up to a second old.
+    /// Returns whether this table was removed or replaced. The answer is up to a second old.
     pub(crate) fn is_stale(&self) -> bool {
         !self.is_current(now())
     }
@@ -114,7 +114,7 @@ impl Process {
         }
     }
 
-    /// Returns the member that owns an entry, or `None` if another process has it now.
+    /// Returns the member that owns an entry, or `None` if another process has reused the slot.
     pub(super) fn member_of(&self, owner: u64) -> Option<&Member> {
         let index = (owner as u32).checked_sub(1)?;
         let member = self.table.members.get(index as usize)?;
@@ -139,8 +139,8 @@ impl Process {
         members.filter(|member| is_dead(member.word.load(Ordering::SeqCst))).all(has_stopped)
     }
 
-    /// Marks ended processes as dead if the kernel did not. It gives up on the robust list of a process whose memory it
-    /// had to reclaim.
+    /// Marks ended processes as dead if the kernel did not. The kernel can't read the robust list of a process whose
+    /// memory it had to reclaim.
     pub(super) fn mark_dead(&self, owners: impl Iterator<Item = u64>) {
         for owner in owners {
             let Some(member) = self.member_of(owner) else { continue };
@@ -164,7 +164,7 @@ impl Process {
         self.table.entries.get(index as usize)
     }
 
-    /// Returns whether it has holds or waits. If so, a replaced table is still needed.
+    /// Returns whether this process has holds or waits. If so, a replaced table is still needed.
     pub(crate) fn is_used(&self) -> bool {
         let is_ours = |entry: &Entry| entry.owner.load(Ordering::SeqCst) == self.owner;
         self.table.used().iter().any(is_ours) || !lock(&self.waits).is_empty()
@@ -173,7 +173,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if !self.is_here() {
+        if !self.is_this_process() {
             // In a forked child, the member, the thread and the mapping belong to the parent.
             return;
         }
@@ -189,7 +189,7 @@ pub(super) fn has_stopped(member: &Member) -> bool {
     dying::has_stopped(member.pid.load(Ordering::SeqCst), member.start.load(Ordering::SeqCst))
 }
 
-/// Frees a member whose futex word is `word`. Returns whether this call freed it, and not another process.
+/// Frees a member whose futex word is `word`. Returns whether this call freed it (another process may do so first).
 pub(super) fn free_member(member: &Member, word: u32) -> bool {
     let claimed = member.claimed.load(Ordering::SeqCst);
     let vacated = member.word.compare_exchange(word, 0, Ordering::SeqCst, Ordering::SeqCst).is_ok();
@@ -200,7 +200,7 @@ pub(super) fn free_member(member: &Member, word: u32) -> bool {
     vacated
 }
 
-/// Returns the milliseconds since 1970 from a coarse clock, which is fast to read and up to some milliseconds late.
+/// Returns the milliseconds since 1970 from a coarse clock, which is fast to read and up to a few milliseconds behind.
 pub(crate) fn now() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
     now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000

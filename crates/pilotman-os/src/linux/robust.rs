@@ -1,4 +1,4 @@
-//! The robust list of a thread: when the thread ends, however that happens, the kernel marks each futex in the list as
+//! A thread's robust futex list. When the thread ends, however that happens, the kernel marks each futex in the list as
 //! left by a dead owner, and wakes one waiter. A forked child doesn't inherit the list.
 //!
 //! A guard may be dropped on any thread, and the thread that took the lock may have ended long ago. So the list belongs
@@ -41,8 +41,8 @@ impl Robust {
         let end = (&raw const self.list).cast::<Node>().cast_mut();
         self.node.next.store(end, Ordering::SeqCst);
         self.list.store((&raw const self.node).cast_mut(), Ordering::SeqCst);
-        // SAFETY: the head has the layout that the kernel expects and lives for ever. The kernel only reads it, when the
-        // thread ends, and then writes only to words that contain the thread's number.
+        // SAFETY: the head has the layout that the kernel expects and lives for ever. The kernel only reads it, when
+        // the thread ends, and then writes only to words that contain the thread's id.
         #[allow(unsafe_code)]
         let result = unsafe { libc::syscall(libc::SYS_set_robust_list, &raw const *self, HEAD_SIZE) };
         if result == 0 { Ok(()) } else { Err(last_error()) }

@@ -23,7 +23,7 @@ pub(crate) struct Shared {
     pub(crate) options: OsOptions,
     pub(crate) location: TablePath,
     environment: OnceLock<Environment>,
-    /// The current table, after the replaced ones that still contain holds.
+    /// The joined tables: first any replaced ones that still contain holds, then the current one.
     joined: Mutex<Vec<Arc<Process>>>,
 }
 
@@ -69,10 +69,10 @@ impl Shared {
     /// Returns this process as a member of the current table.
     pub(crate) fn current(&self) -> Result<Arc<Process>> {
         let mut joined = lock(&self.joined);
-        if let Some(last) = joined.last().filter(|last| last.is_here() && last.is_current(now())) {
+        if let Some(last) = joined.last().filter(|last| last.is_this_process() && last.is_current(now())) {
             return Ok(last.clone());
         }
-        joined.retain(|process| process.is_here() && process.is_used());
+        joined.retain(|process| process.is_this_process() && process.is_used());
         let process = join(&self.location)?;
         if let Some(environment) = self.environment().filter(|environment| !environment.labels().is_empty()) {
             process.member().set_labels(environment.labelled("", LABELS + 1).trim_start());
@@ -85,7 +85,7 @@ impl Shared {
     pub(crate) fn find<T>(&self, mut work: impl FnMut(&Process) -> Result<Option<T>>) -> Result<Option<T>> {
         let (last, others) = {
             let joined = lock(&self.joined);
-            let mut here = joined.iter().rev().filter(|process| process.is_here());
+            let mut here = joined.iter().rev().filter(|process| process.is_this_process());
             let last = here.next().cloned();
             // Usually there is no other table, and so no allocation.
             (last, here.cloned().collect::<Vec<_>>())

@@ -1,4 +1,4 @@
-//! A lock as the table identifies it: by the key of its name and primitive.
+//! Maps lock names and primitives to table keys and physical names.
 
 use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 use sha2::{Digest, Sha256};
@@ -65,7 +65,7 @@ pub(crate) fn bucket(key: [u64; 2]) -> usize {
     (key[0] % BUCKETS as u64) as usize
 }
 
-/// Returns half of a SHA-256. Two of n names have the same key with odds of n² in 2¹²⁹.
+/// Returns a lock's key: the first 128 bits of a SHA-256 hash. Among n names, the collision probability is n² / 2¹²⁹.
 pub(crate) fn key(rule: NameRule, domain: &str, name: &str) -> Result<[u64; 2]> {
     let (rule, physical) = match rule {
         NameRule::DotNet => ("dotnet", names::dotnet(name)),

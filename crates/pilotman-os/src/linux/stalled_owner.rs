@@ -1,4 +1,4 @@
-//! Remembers which process keeps a latch of the table, and since when.
+//! Tracks how long a process has held a latch, to distinguish a stopped process from a slow one.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,17 +10,17 @@ use pilotman_core::Error;
 
 use crate::sync::lock;
 
-/// How long the same thread may keep a latch before its process counts as stopped, and not as slow on a busy machine.
+/// How long one thread may hold a latch before its process is considered stopped rather than merely slow.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// An owner that was not seen for this time is forgotten.
 const FORGET_AFTER: Duration = Duration::from_secs(1);
 
-/// The stalled owner of each chain. A single attempt gives up early to keep its timeout, so this remembers the owner
+/// The stalled owner of each chain. A single attempt gives up early to meet its timeout, so this remembers the owner
 /// between attempts.
 #[derive(Default)]
 pub(crate) struct StalledOwners {
     known: Mutex<HashMap<usize, StalledOwner>>,
-    /// Whether there are any, so that the usual case takes no mutex.
+    /// Whether `known` has entries, so that the common case can skip the mutex.
     any: AtomicBool,
 }
 
@@ -31,7 +31,7 @@ struct StalledOwner {
 }
 
 impl StalledOwners {
-    /// Records an error at a chain. Returns whether it is a timeout of the latch that the caller should still tolerate.
+    /// Records an error for a bucket. Returns whether it is a latch timeout that the caller should still tolerate.
     pub(super) fn tolerates(&self, bucket: usize, error: &Error) -> bool {
         stalled_thread(error).is_some_and(|thread| self.record(bucket, thread, Instant::now()))
     }
@@ -58,7 +58,7 @@ impl StalledOwners {
     }
 }
 
-/// The thread that keeps the latch. Zero: a process that is about to end.
+/// A latch timeout. Contains the owning thread's id, or zero if the owner is a dying process.
 #[derive(Debug)]
 struct LatchTimeout(u32);
 
@@ -84,7 +84,7 @@ pub(super) fn latch_timeout(tid: u32) -> Error {
         .no_effect(true)
 }
 
-/// Returns the thread that kept the latch, if the error is a timeout of a latch.
+/// Returns the thread that held the latch, if the error is a latch timeout.
 pub(super) fn stalled_thread(error: &Error) -> Option<u32> {
     std::error::Error::source(error)?.downcast_ref::<LatchTimeout>().map(|timeout| timeout.0)
 }

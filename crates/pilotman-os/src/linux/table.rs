@@ -1,4 +1,4 @@
-//! The table: a file that all processes map into memory.
+//! Opens, creates and resets the lock table, a file that all processes map into memory.
 
 use std::ffi::CString;
 use std::io::ErrorKind;
@@ -22,7 +22,7 @@ use super::layout::{Header, Layout, MAGIC};
 const SIZE: usize = size_of::<Layout>();
 /// How often to retry opening while other processes replace the table.
 const MAX_OPEN_ATTEMPTS: usize = 64;
-/// How long another process may take to reset the table, after a boot and from a slow disk.
+/// How long another process may take to reset the table. This allows for a slow disk just after boot.
 const RESET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The path of a table.
@@ -139,14 +139,14 @@ impl Table {
                         return Ok(table);
                     }
                 }
-                // Reset it only if nobody uses it: then nothing in it is true any more. Don't remove it: in a sticky
-                // directory, only its owner could.
+                // Reset the table only if nobody uses it, in which case all its contents are stale. Don't remove it: in
+                // a sticky directory, only its owner could.
                 mismatch => match rustix::fs::flock(&table._file, FlockOperation::NonBlockingLockExclusive) {
                     Ok(()) if table.is_replaced() => {}
                     Ok(()) => table.reset(context),
                     Err(Errno::WOULDBLOCK) if mismatch == Fit::OtherNamespace => return Err(other_namespace(location)),
                     Err(Errno::WOULDBLOCK) => {
-                        // Other processes may try the same and block each other, so wait for different times.
+                        // Other processes may try the same and block each other, so stagger the retries.
                         drop(table);
                         std::thread::sleep(Duration::from_micros(500 + u64::from(std::process::id()) % 16 * 200));
                     }
@@ -182,21 +182,22 @@ impl Table {
         words[header..].iter().for_each(|word| word.store(0, Ordering::Relaxed));
         self.header.turn.0.store(0, Ordering::Relaxed);
         self.header.unused.0.store(0, Ordering::Relaxed);
-        // A token far ahead of any clock was never issued.
+        // A token far beyond any clock value can only be corrupt, so ignore it.
         let last = Some(self.header.token.0.load(Ordering::Relaxed)).filter(|last| *last < u64::MAX / 2);
         self.header.token.0.store(first_token().max(last.unwrap_or(0)), Ordering::Relaxed);
         self.header.pid_namespace.store(context.pid_namespace, Ordering::SeqCst);
         self.header.boot.store(context.boot, Ordering::SeqCst);
     }
 
-    /// Starts to use a table if its boot can't be compared with this one. If others use the table, it has been in use
-    /// since the last boot and stays as it is. Otherwise it is reset. Returns `false` if another process was faster.
+    /// Adopts a table when either its boot id or the current one is unknown. If others use the table, it has been in
+    /// use since the last boot and stays as it is. Otherwise it is reset. Returns `false` if another process won the
+    /// race.
     fn adopt(&self, context: &PidContext) -> Result<bool, Errno> {
         match rustix::fs::flock(&self._file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) if self.is_replaced() => return Ok(false),
             Ok(()) => self.reset(context),
             Err(Errno::WOULDBLOCK) => {
-                // From now on, processes of any release that know their boot can join.
+                // Store the boot id, so that processes that know theirs can join, including older versions.
                 let _ =
                     self.header.boot.compare_exchange(UNKNOWN_BOOT, context.boot, Ordering::SeqCst, Ordering::SeqCst);
             }
@@ -250,13 +251,13 @@ impl Drop for Table {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fit {
     Match,
-    /// The boot of the table or of this process is unknown.
+    /// The table's boot id or the current one is unknown.
     UnknownBoot,
     OtherBoot,
     OtherNamespace,
 }
 
-/// Stands for an unknown boot. A service may see nothing of `/proc` but processes.
+/// The placeholder for an unknown boot id. A sandboxed service may be unable to read `/proc/sys`.
 const UNKNOWN_BOOT: u64 = 0;
 
 /// The context within which process ids and start times are comparable.
@@ -291,7 +292,7 @@ fn other_namespace(location: &TablePath) -> Error {
     )
 }
 
-/// Creates a table, which appears when it is complete. Succeeds if another process was faster.
+/// Creates a table, which becomes visible only once it is initialized. Succeeds if another process created it first.
 fn create(location: &TablePath, directory: &OwnedFd, context: &PidContext) -> Result<()> {
     let fail = |errno| failed("can't create the lock table", &location.path, errno);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -330,7 +331,7 @@ fn fill(location: &TablePath, file: OwnedFd, context: &PidContext) -> Result<()>
     }
     // Allocate everything now: a page that can't be allocated later would kill the process that touches it.
     rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, SIZE as u64).map_err(fail)?;
-    // Don't leave the mode to the umask. Cleaners of temporary directories skip files with the sticky bit.
+    // Don't leave the mode to the umask. Temp directory cleaners skip files with the sticky bit.
     let mode = if location.shared { 0o1666 } else { 0o1600 };
     rustix::fs::fchmod(&file, Mode::from_raw_mode(mode)).map_err(fail)?;
     let table = Table::map(location, file, (0, 0)).map_err(fail)?;
@@ -347,14 +348,14 @@ fn first_token() -> u64 {
     u64::try_from(now.as_micros()).unwrap_or(0)
 }
 
-/// Returns whether all processes that map the file see the same memory, and can write allocated blocks. For exceptions,
-/// see [`copies_blocks`].
+/// Returns whether the file system keeps shared mappings coherent and lets allocated blocks be overwritten. For
+/// exceptions to the latter, see [`copies_blocks`].
 fn is_supported(file: &OwnedFd) -> Result<bool, Errno> {
     Ok([EXT, XFS, TMPFS, OVERLAY].contains(&file_system(file)?))
 }
 
-/// Returns whether a write may need space for a copy of its block. If so, a full disk kills the processes that touch
-/// the table.
+/// Returns whether the file system may copy blocks on write. If so, a full disk kills the processes that touch the
+/// table.
 pub(super) fn copies_blocks(directory: &Path) -> bool {
     let opened = rustix::fs::open(directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
     opened.and_then(|directory| file_system(&directory)).is_ok_and(|kind| [XFS, OVERLAY].contains(&kind))

@@ -1,5 +1,5 @@
-//! The lock thread of the process. It sleeps until its inbox changes, or until a process dies that blocks a waiter. One
-//! thread is enough for any number of waiters.
+//! The lock thread of the process. It sleeps until its inbox changes, or until a process that blocks one of its waiters
+//! dies. One thread is enough for any number of waiters.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
@@ -21,12 +21,12 @@ use super::wait::Wait;
 use crate::panics::catch_panic;
 use crate::sync::lock;
 
-/// How many processes are watched at once. The kernel takes 128 words, and one is the inbox.
+/// How many processes are watched at once. `futex_waitv` accepts 128 words, and one is the inbox.
 const MAX_WATCHED: usize = 120;
-/// The shortest pause before a dying process is checked again. It doubles up to the longest.
+/// The initial delay before a dying process is checked again. It doubles up to [`MAX_SWEEP_PAUSE`].
 const MIN_SWEEP_PAUSE: Duration = Duration::from_micros(100);
 const MAX_SWEEP_PAUSE: Duration = Duration::from_millis(5);
-/// How often to check for deaths where the kernel can't wait for many words.
+/// How often to poll for dead processes if `futex_waitv` is unavailable.
 const DEATH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often to check that the table still exists while a hold is watched.
 const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ pub(super) fn run(table: &Arc<Table>, slot: &OnceLock<Weak<Process>>, index: u32
         let inbox = member.inbox.load(Ordering::SeqCst);
         let mut limit = None;
         let mut words = Vec::new();
-        // Until the process is set, only wait for it.
+        // Until the joining thread fills `slot`, there is nothing to do but sleep.
         if let Some(process) = slot.get() {
             let Some(process) = process.upgrade() else { return leave(table, member) };
             process.deliver();
@@ -126,7 +126,7 @@ fn leave(table: &Table, member: &Member) {
             tracing::debug!(%errno, "can't wake the processes that wait for this one");
         }
     } else {
-        // Another process may start to watch this one at any moment.
+        // Retry, because another process may set the `WAITERS` bit at any moment.
         loop {
             let word = member.word.load(Ordering::SeqCst);
             if word & TID == 0 || free_member(member, word) {
@@ -142,13 +142,13 @@ fn member_index(table: &Table, member: &Member) -> u32 {
 }
 
 impl Process {
-    /// Notifies waiters and reports losses of this process, as the table shows them.
+    /// Wakes this process's notified waiters and reports its lost holds.
     fn deliver(&self) {
         let notified = |(id, wait): &(&AttemptId, &Arc<Wait>)| {
             self.entry(wait.entry)
                 .is_some_and(|entry| entry.state.load(Ordering::SeqCst) == NOTIFIED && attempt_of(entry) == **id)
         };
-        // Wakers are foreign code, so don't call them under the mutex.
+        // Wakers are user code, so don't call them under the mutex.
         let waits: Vec<_> = lock(&self.waits).iter().filter(notified).map(|(_, wait)| wait.clone()).collect();
         for wait in waits {
             catch_panic(|| wait.notify());

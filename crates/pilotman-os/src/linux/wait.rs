@@ -1,4 +1,4 @@
-//! A waiter, as the lock thread knows it.
+//! The state that a waiter shares with the lock thread.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 
 use crate::sync::lock;
 
-/// The state of a waiter on the lock thread.
+/// A waiter's table entry, waker and blockers.
 #[derive(Debug)]
 pub(crate) struct Wait {
     /// The index of its entry in the table.

@@ -21,10 +21,10 @@ use crate::sync::lock;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_JITTER: Duration = Duration::from_millis(150);
 
-/// How soon to try again when another process keeps the latch.
+/// How soon to try again when another process holds the latch.
 pub(super) const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The wait of one attempt.
+/// Wakes one waiting attempt when it should retry.
 pub(crate) struct OsWatch {
     shared: Arc<Shared>,
     slot: Arc<Slot>,
@@ -44,7 +44,7 @@ impl OsWatch {
         Ok(watch)
     }
 
-    /// Joins the queue of the current table. Returns whether that is a new one.
+    /// Joins the queue of the current table. Returns whether the waiter was newly added.
     fn join_queue(&mut self) -> Result<bool> {
         let current = self.shared.current()?;
         if self.entry.as_ref().is_some_and(|(process, _)| Arc::ptr_eq(process, &current)) {
@@ -58,7 +58,7 @@ impl OsWatch {
 
     fn leave(&mut self) {
         let Some((process, _)) = self.entry.take() else { return };
-        if !process.is_here() {
+        if !process.is_this_process() {
             // In a forked child, the entry belongs to the parent.
             return std::mem::forget(process);
         }

@@ -1,4 +1,4 @@
-//! Implements the interface of the engine.
+//! Implements the `Backend` trait on top of named kernel objects.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -21,7 +21,7 @@ use super::token::Counter;
 use crate::options::{OsOptions, Scope};
 use crate::sync::lock;
 
-/// Locks between the processes of one machine, kept by its operating system.
+/// A backend that uses operating system primitives to coordinate the processes on one machine.
 pub struct OsBackend {
     options: OsOptions,
     security: Arc<Security>,
@@ -34,8 +34,8 @@ impl OsBackend {
     ///
     /// # Errors
     ///
-    /// Returns [`Misconfigured`](pilotman_core::ErrorKind::Misconfigured) for options of another system, and for an
-    /// invalid security descriptor.
+    /// Returns [`Misconfigured`](pilotman_core::ErrorKind::Misconfigured) for Linux-only options, and for an invalid
+    /// security descriptor.
     pub fn new(options: OsOptions) -> Result<Self> {
         let refuse = |why: &str| Err(Error::misconfigured(why.to_owned()).with_backend("os"));
         if options.directory.is_some() {
@@ -144,7 +144,7 @@ impl Backend for OsBackend {
         Box::pin(async move {
             let (lock_thread, cell) = LockThread::wait(attempt.id, attempt.spec.prepared::<Arc<Physical>>())?;
             lock(&self.lock_threads).insert(attempt.id, lock_thread);
-            // If this is dropped, the engine abandons the attempt.
+            // If this future is dropped, the engine abandons the attempt.
             std::future::poll_fn(|cx| cell.poll(cx)).await.inspect_err(|_| {
                 lock(&self.lock_threads).remove(&attempt.id);
             })?;

@@ -1,4 +1,4 @@
-//! Lists the mutexes in a namespace, from the kernel's directory of objects.
+//! Lists the mutexes in a namespace, from the kernel's object directory.
 
 use std::ffi::c_void;
 use std::ptr;
@@ -15,7 +15,7 @@ use super::object::{code_of, last_error};
 const LIST_ACCESS: u32 = 1;
 /// The kernel's name for mutexes.
 const MUTEX_KIND: &str = "Mutant";
-/// The maximum number of objects to read. Systems have some thousands.
+/// The maximum number of objects to read. A typical system has a few thousand.
 const MAX_OBJECTS: usize = 1 << 20;
 /// The size of the buffer in words: two names of the maximum length.
 const BUFFER_WORDS: usize = 2 * 65_536 / 8 + 64;
@@ -98,7 +98,7 @@ fn open(path: &str) -> Result<Directory, NTSTATUS> {
     if status == 0 { Ok(Directory(handle)) } else { Err(status) }
 }
 
-/// Returns a text from the buffer. `None`: it lies outside, or is not Unicode.
+/// Reads a string from the buffer. Returns `None` if it is out of bounds or not valid UTF-16.
 fn text(buffer: &[u64], entry: UNICODE_STRING) -> Option<String> {
     let units = usize::from(entry.Length) / 2;
     let start = (entry.Buffer as *const c_void as usize).checked_sub(buffer.as_ptr() as usize)?;

@@ -41,8 +41,7 @@ fn is_owned(name: &str) -> Result<bool, super::object::Code> {
     Object::open_existing(name)?.map_or(Ok(false), |object| object.is_owned())
 }
 
-/// Returns the held mutexes, and the semaphores with a taken permit, that can be locks of these options. Mutexes of
-/// other programs are included.
+/// Lists the held mutexes and semaphores whose names match these options. Other programs' mutexes are included.
 pub(crate) fn list(options: &OsOptions) -> Result<Vec<Inspection>> {
     if options.dotnet_compatible {
         return Err(Error::unsupported("Windows can't tell which events and semaphores are locks")
@@ -60,7 +59,7 @@ pub(crate) fn list(options: &OsOptions) -> Result<Vec<Inspection>> {
     for (prefix, directory_path) in directories {
         for object in directory::mutexes(&directory_path)? {
             let Some((name, physical, primitive)) = lock_of(options.names, prefix, &object) else { continue };
-            // Omit what was closed since, or can't be opened.
+            // Skip objects that are free, were closed in the meantime, or can't be opened.
             if !is_owned(&format!("{prefix}{object}")).unwrap_or(false) {
                 continue;
             }

@@ -34,7 +34,7 @@ pub(super) enum Command {
     Wait(AttemptId, Arc<Physical>, Arc<Cell>),
     /// Ends a hold or a wait. Replies whether there was a hold.
     Release(AttemptId, Sender<Result<bool>>),
-    /// Counts the holders of an object of .NET.
+    /// Counts the holders of a .NET-compatible object.
     Probe(Arc<Physical>, Sender<Result<u32>>),
     #[cfg(test)]
     Panic,
@@ -86,7 +86,7 @@ impl LockThread {
         let mut commands = lock(&self.commands);
         commands.push_back(command);
         self.wake_event.release().map_err(|code| {
-            // The thread has not seen the command, since this holds the mutex.
+            // The thread has not seen the command, since the queue is still locked.
             commands.pop_back();
             failed("can't wake", "a lock thread", code)
         })

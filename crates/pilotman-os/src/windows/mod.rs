@@ -1,4 +1,4 @@
-//! Windows: named kernel objects.
+//! The Windows implementation, based on named kernel objects.
 
 mod backend;
 mod cell;

@@ -1,4 +1,4 @@
-//! Safe wrappers of kernel objects.
+//! Safe wrappers for kernel objects.
 
 use std::ffi::c_void;
 use std::ptr;
@@ -20,17 +20,17 @@ use super::security::Security;
 /// The maximum number of objects that a thread can wait for.
 pub(crate) const MAX_WAIT_OBJECTS: usize = 64;
 
-/// An error code of the system.
+/// A Win32 error code.
 pub(crate) type Code = u32;
 
 /// The type of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Class {
-    /// Owned by a thread, and freed when that ends.
+    /// Owned by a thread, and freed when that thread ends.
     Mutex,
-    /// Signalled while free. One wait takes it.
+    /// Signalled while the lock is free. A successful wait resets it.
     Event,
-    /// With this number of permits.
+    /// A semaphore with this many permits.
     Semaphore(i32),
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Object {
     class: Class,
 }
 
-// SAFETY: any thread can use a handle. Lock threads do what must happen on the owner of a mutex.
+// SAFETY: any thread can use a handle. Calls that depend on mutex ownership run on lock threads.
 #[allow(unsafe_code)]
 unsafe impl Send for Object {}
 // SAFETY: as above.
@@ -57,7 +57,7 @@ pub(crate) enum Waited {
 }
 
 impl Object {
-    /// Opens the object of this name, and creates it if there is none. `None` as the name: creates an unnamed object.
+    /// Opens or creates the named object. Creates an unnamed object if `name` is `None`.
     pub(crate) fn open(class: Class, name: Option<&str>, security: &Security) -> Result<Self, Code> {
         let wide: Option<Vec<u16>> = name.map(|name| name.encode_utf16().chain([0]).collect());
         let name = wide.as_ref().map_or(ptr::null(), |wide| wide.as_ptr());
@@ -70,7 +70,7 @@ impl Object {
         if refused != ERROR_ACCESS_DENIED || wide.is_none() {
             return Err(refused);
         }
-        // Creating an object requests all rights. The necessary ones may still be granted.
+        // Creating an object requests full access. Opening it with only the required rights may still succeed.
         let handle = open(class, name);
         if handle.is_null() { Err(last_error()) } else { Ok(Self { handle, class }) }
     }
@@ -93,12 +93,12 @@ impl Object {
     /// Returns whether a thread owns this mutex, without taking it.
     pub(crate) fn is_owned(&self) -> Result<bool, Code> {
         let mut state = MutantState::default();
-        // SAFETY: the handle is open as long as `self`, and the state is as long as it says.
+        // SAFETY: the handle is open as long as `self`, and the length passed is the size of `state`.
         #[allow(unsafe_code)]
         let status = unsafe {
             NtQueryMutant(self.handle, 0, (&raw mut state).cast(), size_of::<MutantState>() as u32, ptr::null_mut())
         };
-        // One: free. Less: its owner has taken it one or more times.
+        // The count is 1 while the mutex is free, and decreases each time its owner takes it.
         if status == 0 { Ok(state.count <= 0) } else { Err(code_of(status)) }
     }
 
@@ -106,7 +106,7 @@ impl Object {
         self.class
     }
 
-    /// Takes the object if it is free. This thread then owns a mutex.
+    /// Takes the object if it is free. For a mutex, the calling thread becomes the owner.
     pub(crate) fn try_take(&self) -> Result<bool, Code> {
         // SAFETY: the handle is open as long as `self`.
         #[allow(unsafe_code)]
@@ -114,7 +114,7 @@ impl Object {
         outcome(result, 1).map(|waited| waited == Waited::Taken(0))
     }
 
-    /// Releases the object. This thread must own a mutex.
+    /// Releases the object. For a mutex, the calling thread must be the owner.
     pub(crate) fn release(&self) -> Result<(), Code> {
         // SAFETY: the handle is open as long as `self`.
         #[allow(unsafe_code)]
@@ -138,7 +138,7 @@ impl Object {
     }
 }
 
-/// `MUTANT_BASIC_INFORMATION` of the system.
+/// The NT `MUTANT_BASIC_INFORMATION` structure.
 #[repr(C)]
 #[derive(Default)]
 struct MutantState {
@@ -158,7 +158,7 @@ unsafe extern "system" {
     fn NtQueryMutant(handle: HANDLE, class: i32, state: *mut c_void, length: u32, used: *mut u32) -> NTSTATUS;
 }
 
-/// Converts a status of the kernel to an error code.
+/// Converts an `NTSTATUS` to a Win32 error code.
 pub(crate) fn code_of(status: NTSTATUS) -> Code {
     // SAFETY: has no precondition.
     #[allow(unsafe_code)]
@@ -202,7 +202,7 @@ fn open(class: Class, name: *const u16) -> HANDLE {
     }
 }
 
-/// Waits for the first of these objects, 64 at most, and takes it. `None` as the limit: waits forever.
+/// Waits until one of these objects (at most 64) is free, and takes it. Waits forever if `limit` is `None`.
 pub(crate) fn wait(objects: &[&Object], limit: Option<Duration>) -> Result<Waited, Code> {
     let handles: Vec<HANDLE> = objects.iter().map(|object| object.handle).collect();
     let milliseconds = limit.map_or(INFINITE, |limit| {
@@ -237,5 +237,5 @@ pub(crate) fn last_error() -> Code {
     }
 }
 
-/// Memory that the system allocates, such as for `LocalFree`.
+/// A pointer to system-allocated memory, to be freed with `LocalFree`.
 pub(crate) type Memory = *mut c_void;

@@ -15,11 +15,11 @@ use crate::names::{self, GLOBAL};
 use crate::options::{OsOptions, Scope};
 use crate::sync::lock;
 
-/// The prefix of the objects of this session.
+/// The namespace prefix for session-local objects.
 pub(crate) const LOCAL: &str = r"Local\";
-/// The start of object names that contain only a hash of the lock's name, after their prefix.
+/// The prefix, after the namespace, of object names hashed by the strict rule.
 pub(crate) const STRICT: &str = "pilotman-strict.";
-/// The start of object names that are a part of a lock, such as a permit.
+/// The prefix, after the namespace, of a lock's auxiliary objects, such as permits.
 pub(crate) const PART: &str = "pilotman.";
 /// Separates the hash from the number of the permit.
 pub(crate) const PERMIT: &str = ".permit";
@@ -124,8 +124,8 @@ impl Physical {
         }
     }
 
-    /// Opens one of the objects. Handles of .NET objects are not kept: what a dead holder left disappears only when no
-    /// process has the object open.
+    /// Opens one of the objects. Handles to .NET-compatible objects are not cached: a dead holder's lock is freed only
+    /// when no process has the object open.
     pub(crate) fn open(&self, index: u32) -> Result<Arc<Object>> {
         let keeps_open = self.class() == Class::Mutex;
         if keeps_open && let Some(object) = lock(&self.open).get(&index) {
@@ -150,7 +150,7 @@ pub(crate) fn session() -> u32 {
     static SESSION: OnceLock<u32> = OnceLock::new();
     *SESSION.get_or_init(|| {
         let mut session = 0;
-        // SAFETY: the number outlives the call.
+        // SAFETY: `session` outlives the call.
         #[allow(unsafe_code)]
         let known = unsafe { ProcessIdToSessionId(std::process::id(), &raw mut session) };
         if known == 0 {
@@ -161,8 +161,8 @@ pub(crate) fn session() -> u32 {
     })
 }
 
-/// Returns the prefix of the objects of a session. Session 0, that of services, uses the namespace of all sessions, so
-/// an object there has two names. A single prefix lets the thread that owns the object recognise it.
+/// Returns the namespace prefix for a session. Session 0, where services run, uses the global namespace, so `Local\x`
+/// and `Global\x` are the same object there. Using one prefix lets a lock thread recognize objects it already owns.
 pub(crate) fn local(session: u32) -> &'static str {
     if session == 0 { GLOBAL } else { LOCAL }
 }

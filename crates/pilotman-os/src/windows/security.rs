@@ -14,7 +14,7 @@ use super::object::{Memory, last_error};
 /// Full access for logged-on users and the system.
 const SHARED: &str = "D:(A;;GA;;;AU)(A;;GA;;;SY)";
 
-/// A security descriptor. `None`: the default of the system, which gives access to the user and the system.
+/// A security descriptor, or `None` for the system default, which gives access to the user and the system.
 #[derive(Debug)]
 pub(crate) struct Security(Option<Memory>);
 

@@ -23,8 +23,8 @@ const RESCAN_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const MAX_TRIED_PERMITS: u32 = 4096;
 /// How long a thread pauses after a panic.
 const PANIC_PAUSE: Duration = Duration::from_millis(10);
-/// How often waiters on objects of .NET close and reopen them, as .NET does: what a dead holder left disappears only
-/// when no process has the object open. All processes do so at the same time, when the clock shows a multiple of this.
+/// How often waiters close and reopen .NET-compatible objects, as .NET does: a dead holder's lock is freed only when no
+/// process has the object open. All processes reopen together, at wall-clock multiples of this interval.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the objects stay closed.
 const REOPEN_PAUSE: Duration = Duration::from_millis(10);
@@ -38,7 +38,7 @@ pub(super) fn objects(physical: &Physical) -> u32 {
 pub(super) struct LockLoop {
     lock_thread: Arc<LockThread>,
     holds: HashMap<AttemptId, Hold>,
-    /// In the order of their start.
+    /// The pending waits, oldest first.
     waits: Vec<Waiting>,
     /// The names of the mutexes that this thread owns. Windows would let it take them again.
     owned: HashSet<String>,
@@ -108,7 +108,7 @@ impl LockLoop {
 
     fn execute(&mut self, command: Command) {
         match command {
-            // If the caller is gone, it releases under this id whatever it got.
+            // Ignore a failed reply: any hold is still released later by its attempt id.
             Command::Try(id, physical, reply) => drop(reply.send(self.attempt(id, &physical))),
             Command::Wait(id, physical, cell) => self.start_wait(id, physical, cell),
             Command::Release(id, reply) => drop(reply.send(self.release(id))),
@@ -123,7 +123,7 @@ impl LockLoop {
             return Ok(true);
         }
         let count = physical.count();
-        // A random start soon finds one of many free permits.
+        // Starting at a random permit finds a free one quickly when most are free.
         let first = if count > 1 { self.random(count) } else { 0 };
         let name = physical.object_name(first);
         if !self.owned.contains(&name) {
@@ -145,7 +145,7 @@ impl LockLoop {
             for step in steps.by_ref() {
                 let index = nth(first, step, count);
                 let name = physical.object_name(index);
-                // Skip what this thread owns: it would be taken again.
+                // Skip mutexes that this thread owns, because Windows mutexes are recursive.
                 if !self.owned.contains(&name) {
                     some.push((name, physical.open(index)?));
                     if some.len() == MAX_WAIT_OBJECTS {
@@ -252,14 +252,14 @@ impl LockLoop {
     fn sleep(&mut self) {
         let lock_thread = self.lock_thread.clone();
         let mut objects: Vec<&Object> = vec![&lock_thread.wake_event];
-        // The wait, and the index in its objects, of each object.
+        // For each object: the index of its wait, and its index within that wait.
         let mut whose = vec![(0, 0)];
         let mut names = HashSet::new();
         for (number, waiting) in self.waits.iter().enumerate() {
             for (place, (index, object)) in waiting.objects.iter().enumerate() {
                 if object.class() == Class::Mutex {
-                    // Skip what this thread owns, since it would be taken again at once. Skip duplicates, since both
-                    // would be taken.
+                    // Skip mutexes that this thread owns, since they would be taken again at once. Skip duplicates,
+                    // since both would be taken.
                     let name = waiting.physical.object_name(*index);
                     if self.owned.contains(&name) || !names.insert(name) {
                         continue;
@@ -307,7 +307,7 @@ fn nth(first: u32, step: u32, count: u32) -> u32 {
     ((u64::from(first) + u64::from(step)) % u64::from(count)) as u32
 }
 
-/// Returns the number of holders of an object of .NET. Takes the object for an instant if it is free.
+/// Returns the number of holders of a .NET-compatible object. Takes the object for an instant if it is free.
 fn probe(physical: &Physical) -> Result<u32> {
     let fail = |code| failed("can't probe", &physical.name, code);
     let object = physical.open(0)?;
@@ -322,7 +322,7 @@ fn probe(physical: &Physical) -> Result<u32> {
     }
 }
 
-/// Returns the time until the clock shows a multiple of the interval.
+/// Returns the time until the next wall-clock multiple of [`REOPEN_INTERVAL`].
 fn until_reopen() -> Duration {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let interval = REOPEN_INTERVAL.as_millis();

@@ -14,7 +14,8 @@ use super::failure::failed;
 use super::object::last_error;
 use super::security::Security;
 
-/// The counter of one lock. It exists while a process has it open. A new one starts with the clock.
+/// The counter of one lock. It exists while a process has it open. A new one starts at the current Unix time in
+/// microseconds.
 pub(crate) struct Counter {
     mapping: HANDLE,
     view: MEMORY_MAPPED_VIEW_ADDRESS,

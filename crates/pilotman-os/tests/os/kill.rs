@@ -46,8 +46,8 @@ fn name(directory: &Path) -> String {
 /// Numbers in a file, which the processes of a test share.
 struct Board(File);
 
-/// For each worker: its role and its run while it holds the lock; the last of its runs that was killed; its number of
-/// turns.
+/// Offsets of the per-worker values: its role and run number while it holds the lock, its last killed run, and its
+/// number of completed holds.
 const HOLDING: usize = 0;
 const KILLED: usize = WORKERS;
 const TURNS: usize = 2 * WORKERS;
@@ -83,7 +83,7 @@ impl Board {
     /// Returns the roles of the living workers that hold the lock, all at one moment. Returns nothing if they change
     /// meanwhile.
     fn holders(&self) -> Vec<u64> {
-        // Read the turns first: a worker that released and acquired again between the two reads has one more.
+        // Read the turns first: a worker that released and acquired again between the two reads has a higher count.
         let look = || {
             [TURNS, HOLDING, KILLED].map(|kind| (0..WORKERS).map(|worker| self.get(kind + worker)).collect::<Vec<_>>())
         };
@@ -108,9 +108,9 @@ impl Board {
         number < WORKERS && self.get(KILLED + number) >= run
     }
 
-    /// Counts an overlap. On Windows, a killed process may run for a moment after its locks have passed on, so what it
-    /// sees or writes then doesn't count. On Linux it does: there a lock passes on only when no thread can act any
-    /// more.
+    /// Counts an overlap. On Windows, a killed process may run for a moment after its locks are handed off, so what it
+    /// sees or writes then doesn't count. On Linux it does: there a lock is handed off only after all threads have
+    /// stopped.
     fn report_overlap(&self, concerned: &[(usize, u64)]) {
         if !(cfg!(windows) && concerned.iter().any(|(number, run)| self.is_killed(*number, *run))) {
             self.set(OVERLAPS, self.get(OVERLAPS) + 1);
@@ -186,8 +186,8 @@ impl Random {
     }
 }
 
-/// Holds the lock for a while: writes its own id again and again, so that the next holder notices a worker that lives
-/// too long, and checks for others. `limit`: how many may hold the lock if none is exclusive.
+/// Simulates a critical section and checks for other holders. An exclusive holder keeps writing its id, so that the
+/// next holder notices if it outlives the lock. `limit` is the maximum number of shared holders.
 fn hold(board: &Board, number: usize, role: u64, limit: usize, random: &mut Random) {
     let run = run();
     let me = run << 8 | number as u64;
@@ -197,7 +197,7 @@ fn hold(board: &Board, number: usize, role: u64, limit: usize, random: &mut Rand
     }
     let mut last = board.get(LAST);
     for _ in 0..random.below(60) {
-        // Nobody else writes there while this worker is exclusive, or while there are others.
+        // Only an exclusive holder writes `LAST`, so a change means that holds overlapped.
         let found = board.get(LAST);
         if found != last {
             board.report_overlap(&[(number, run), ((found & 0xff) as usize, found >> 8)]);
@@ -303,7 +303,7 @@ fn semaphore_survives_kills() {
     locks.close();
 }
 
-/// File locks (`flock`) have this weakness. This backend must not.
+/// With `flock`, a forked child keeps the lock after its parent dies. With this backend it must not.
 #[cfg(target_os = "linux")]
 #[test]
 fn surviving_forked_child_keeps_no_lock() {

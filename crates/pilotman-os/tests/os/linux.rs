@@ -1,4 +1,4 @@
-//! The lock table: refused files, damage, entries of dead processes, and what users see.
+//! Tests the lock table: rejected files, corruption, dead processes' entries, and inspection.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
@@ -14,12 +14,12 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const ROLE: &str = "PILOTMAN_OS_TEST_ROLE";
 const DIRECTORY: &str = "PILOTMAN_OS_TEST_DIRECTORY";
 
-fn with(options: OsOptions) -> Locks {
+fn locks_with(options: OsOptions) -> Locks {
     Locks::from(pilotman_core::Locks::builder_shared(Arc::new(OsBackend::new(options).unwrap())).build())
 }
 
 fn locks(directory: &Path) -> Locks {
-    with(OsOptions::new().directory(directory))
+    locks_with(OsOptions::new().directory(directory))
 }
 
 fn table(directory: &Path) -> PathBuf {
@@ -27,7 +27,7 @@ fn table(directory: &Path) -> PathBuf {
 }
 
 #[track_caller]
-fn refused(error: Error, kind: ErrorKind, word: &str) {
+fn assert_refused(error: Error, kind: ErrorKind, word: &str) {
     assert_eq!(error.kind(), kind, "{error:?}");
     assert!(error.to_string().contains(word), "{error} doesn't contain {word:?}");
     assert!(error.has_no_effect() && error.advice().is_some(), "{error:?}");
@@ -76,26 +76,26 @@ fn options_of_windows_are_refused() {
 }
 
 #[test]
-fn file_that_is_no_table_is_refused_and_unchanged() {
+fn non_table_file_is_refused_and_unchanged() {
     let directory = tempfile::tempdir().unwrap();
     let path = table(directory.path());
     std::fs::write(&path, "gold").unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-    refused(refusal(directory.path()), ErrorKind::Misconfigured, "not a lock table");
+    assert_refused(refusal(directory.path()), ErrorKind::Misconfigured, "not a lock table");
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "gold");
     // The length alone doesn't make it a table.
     let other = tempfile::tempdir().unwrap();
     drop(locks(other.path()).mutex("a").try_acquire().unwrap());
     let length = std::fs::metadata(table(other.path())).unwrap().len();
     std::fs::File::options().write(true).open(&path).unwrap().set_len(length).unwrap();
-    refused(refusal(directory.path()), ErrorKind::Misconfigured, "not a lock table");
+    assert_refused(refusal(directory.path()), ErrorKind::Misconfigured, "not a lock table");
 
     std::fs::remove_file(&path).unwrap();
     std::fs::create_dir(&path).unwrap();
-    refused(refusal(directory.path()), ErrorKind::Misconfigured, "");
+    assert_refused(refusal(directory.path()), ErrorKind::Misconfigured, "");
     std::fs::remove_dir(&path).unwrap();
     symlink(table(other.path()), &path).unwrap();
-    refused(refusal(directory.path()), ErrorKind::Misconfigured, "");
+    assert_refused(refusal(directory.path()), ErrorKind::Misconfigured, "");
 }
 
 #[test]
@@ -103,14 +103,14 @@ fn unsafe_directory_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("file");
     std::fs::write(&file, "").unwrap();
-    refused(refusal(&file), ErrorKind::Misconfigured, "directory");
+    assert_refused(refusal(&file), ErrorKind::Misconfigured, "directory");
     let open = directory.path().join("open");
     std::fs::create_dir(&open).unwrap();
     std::fs::set_permissions(&open, std::fs::Permissions::from_mode(0o777)).unwrap();
-    refused(refusal(&open), ErrorKind::Misconfigured, "written by others");
+    assert_refused(refusal(&open), ErrorKind::Misconfigured, "written by others");
     std::fs::set_permissions(&open, std::fs::Permissions::from_mode(0o1777)).unwrap();
     assert!(locks(&open).mutex("a").try_acquire().unwrap().is_some());
-    refused(refusal(Path::new("/proc")), ErrorKind::Misconfigured, "");
+    assert_refused(refusal(Path::new("/proc")), ErrorKind::Misconfigured, "");
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn table_is_private_unless_shared() {
     let private = locks(directory.path());
     let _held = private.mutex("a").try_acquire().unwrap().unwrap();
     assert_eq!(std::fs::metadata(table(directory.path())).unwrap().mode() & 0o777, 0o600);
-    let sharing = with(OsOptions::new().directory(directory.path()).shared(true));
+    let sharing = locks_with(OsOptions::new().directory(directory.path()).shared(true));
     assert!(sharing.mutex("a").try_acquire().unwrap().is_some(), "a shared table is separate");
     let shared = directory.path().join("pilotman-os-1-shared");
     assert_eq!(std::fs::metadata(shared).unwrap().mode() & 0o777, 0o666, "the umask doesn't matter");
@@ -127,11 +127,11 @@ fn table_is_private_unless_shared() {
     let open = tempfile::tempdir().unwrap();
     drop(locks(open.path()).mutex("a").try_acquire().unwrap());
     std::fs::set_permissions(table(open.path()), std::fs::Permissions::from_mode(0o660)).unwrap();
-    refused(refusal(open.path()), ErrorKind::Misconfigured, "open to other users");
+    assert_refused(refusal(open.path()), ErrorKind::Misconfigured, "open to other users");
     if rustix::process::geteuid().is_root() {
         std::fs::set_permissions(table(open.path()), std::fs::Permissions::from_mode(0o600)).unwrap();
         chown(table(open.path()), Some(65534), None).unwrap();
-        refused(refusal(open.path()), ErrorKind::Misconfigured, "another user");
+        assert_refused(refusal(open.path()), ErrorKind::Misconfigured, "another user");
     }
 }
 
@@ -148,7 +148,7 @@ fn missing_file_descriptor_is_an_error() {
             let answer = locks.mutex("a").try_acquire().map(|guard| guard.is_some());
             setrlimit(Resource::Nofile, before).unwrap();
             match answer {
-                Err(error) => refused(error, ErrorKind::Unavailable, "lock table"),
+                Err(error) => assert_refused(error, ErrorKind::Unavailable, "lock table"),
                 Ok(granted) => assert!(limit > 0 && granted),
             }
         }
@@ -170,7 +170,7 @@ fn file_size_limit_is_an_error_not_a_signal() {
         let refusal = refusal(&directory);
         setrlimit(Resource::Fsize, before).unwrap();
         assert!(refusal.advice().is_some_and(|advice| advice.contains("ulimit -f")), "{refusal:?}");
-        return refused(refusal, ErrorKind::Unavailable, "lock table");
+        return assert_refused(refusal, ErrorKind::Unavailable, "lock table");
     }
     let directory = tempfile::tempdir().unwrap();
     assert!(child(TEST, "poor", directory.path()).wait().unwrap().success());
@@ -187,7 +187,7 @@ fn odd_names_are_distinct() {
         .collect();
     // As in .NET, which adds the prefix if it is missing.
     assert!(locks.mutex(r"Global\a_b").try_acquire().unwrap().is_none());
-    let strict = with(OsOptions::new().directory(directory.path()).names(NameRule::Strict));
+    let strict = locks_with(OsOptions::new().directory(directory.path()).names(NameRule::Strict));
     assert!(strict.mutex(r"Global\a_b").try_acquire().unwrap().is_some());
     drop(held);
 }
@@ -215,11 +215,11 @@ fn unused_table_of_other_boot_or_namespace_is_reset() {
     use std::os::unix::fs::FileExt;
     const TEST: &str = "linux::unused_table_of_other_boot_or_namespace_is_reset";
     if let Some((_, directory)) = role() {
-        refused(refusal(&directory), ErrorKind::Misconfigured, "PID namespace");
+        assert_refused(refusal(&directory), ErrorKind::Misconfigured, "PID namespace");
         std::fs::write(directory.join("refused"), "").unwrap();
         return;
     }
-    // The offsets of the second and third number of the header.
+    // The offsets of the header's `boot` and `pid_namespace` fields.
     for at in [8, 16] {
         let directory = tempfile::tempdir().unwrap();
         let path = table(directory.path());
@@ -249,7 +249,7 @@ fn unused_table_of_other_boot_or_namespace_is_reset() {
 fn process_of_other_pid_namespace_is_refused() {
     const TEST: &str = "linux::process_of_other_pid_namespace_is_refused";
     if let Some((_, directory)) = role() {
-        refused(refusal(&directory), ErrorKind::Misconfigured, "PID namespace");
+        assert_refused(refusal(&directory), ErrorKind::Misconfigured, "PID namespace");
         // Its own directory works there.
         let own = tempfile::tempdir_in(&directory).unwrap();
         assert!(locks(own.path()).mutex("a").try_acquire().unwrap().is_some());
@@ -290,7 +290,7 @@ fn entries_of_dead_processes_are_reused() {
         drop(held);
     }
     let directory = tempfile::tempdir().unwrap();
-    // Together, these are more holds than the table has entries.
+    // Each killed holder leaves 500 entries behind.
     for _ in 0..4 {
         let mut holder = child(TEST, "holder", directory.path());
         eventually("it holds", || directory.path().join("holding").exists());
@@ -319,7 +319,7 @@ fn full_table_is_an_error_until_a_release() {
         }
     };
     assert_eq!(held.len(), 32_768);
-    refused(error, ErrorKind::Unavailable, "is full");
+    assert_refused(error, ErrorKind::Unavailable, "is full");
     assert_eq!(all.try_acquire().map(drop).unwrap_err().kind(), ErrorKind::Unavailable);
     held.pop();
     assert!(all.try_acquire().unwrap().is_some());
@@ -386,7 +386,7 @@ fn stopped_waiter_blocks_nobody() {
     let status = format!("/proc/{}/status", first.id());
     eventually("it is stopped", || std::fs::read_to_string(&status).unwrap().contains("State:\tT"));
     guard.release().unwrap();
-    // The first waiter is notified but can't act. The timer of the second finds the free lock.
+    // The first waiter is notified but can't act. The second waiter's timer finds the free lock.
     second.join().unwrap().unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::CONT).unwrap();
     assert!(first.wait().unwrap().success());

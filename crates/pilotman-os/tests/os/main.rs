@@ -1,4 +1,4 @@
-//! Locks between processes that end in any way.
+//! Integration tests for the os backend.
 
 #[cfg(any(target_os = "linux", windows))]
 mod kill;

@@ -1,4 +1,4 @@
-//! Tests the order of waiters. The test makes their attempts.
+//! Tests the order of waiters. The test drives their attempts manually.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, LocalBackend,
 use pilotman_core::{LockOptions, Name, Primitive, Target};
 use pilotman_os::{OsBackend, OsOptions};
 
-/// A waiter may be passed half a second after its last attempt, by a coarse clock.
+/// A waiter may be skipped 500 ms after its last attempt. The range allows for the backend's coarse clock.
 const TURN_TIMEOUT: std::ops::Range<Duration> = Duration::from_millis(480)..Duration::from_millis(520);
 
 #[test]

@@ -1,4 +1,4 @@
-//! Foreign code panics on the lock thread: its holds continue, and other waiters are still notified.
+//! Tests that when user code panics on the lock thread, holds survive and other waiters are still notified.
 
 use std::path::{Path, PathBuf};
 #[cfg(windows)]
@@ -98,7 +98,7 @@ fn another_process_can_acquire(test: &str, directory: &Path, name: &str) -> bool
     }
 }
 
-/// Replies in that other process.
+/// In the child of `another_process_can_acquire`, tries the lock and exits with the result. Otherwise does nothing.
 fn answer() {
     let Ok(name) = std::env::var(ROLE) else { return };
     let directory = PathBuf::from(std::env::var_os("PILOTMAN_OS_TEST_DIRECTORY").unwrap());

@@ -1,5 +1,5 @@
-//! A process is stopped in the middle of an operation: timeouts are kept, failed releases are retried, and other locks
-//! work.
+//! Tests that while a process is stopped mid-operation, timeouts still apply, failed releases are retried, and other
+//! locks work.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -75,7 +75,7 @@ impl Stopped {
             table.read_exact_at(&mut bytes, at).unwrap();
             u32::from_ne_bytes(bytes)
         };
-        // The first number of a member is its thread, the fourth its process.
+        // A member's first field is its thread id, and the fourth is its pid.
         let member = (0..2048).map(|index| MEMBERS + index * MEMBER).find(|at| number(at + 12) == child.id()).unwrap();
         let thread = number(member) & TID;
         assert_ne!(thread, 0);
@@ -133,7 +133,7 @@ fn timeouts_are_kept_and_other_locks_work() {
     let locks = locks(directory.path());
     let mut stopped = Stopped::at(directory.path(), &locks);
 
-    let met = Instant::now();
+    let stopped_at = Instant::now();
     let start = Instant::now();
     assert!(locks.mutex("a").try_acquire().unwrap().is_none());
     assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
@@ -154,7 +154,7 @@ fn timeouts_are_kept_and_other_locks_work() {
         longest = longest.max(pair.elapsed());
     }
     let error = waiter.join().unwrap().unwrap_err();
-    assert!(met.elapsed() >= Duration::from_secs(2), "gave up too early: {:?}", met.elapsed());
+    assert!(stopped_at.elapsed() >= Duration::from_secs(2), "gave up too early: {:?}", stopped_at.elapsed());
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(
         error.to_string().contains("was stopped") && error.has_no_effect() && error.advice().is_some(),

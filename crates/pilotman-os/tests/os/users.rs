@@ -1,4 +1,4 @@
-//! Two users share a table. Needs root.
+//! Tests a table shared by two users. Needs root.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
@@ -105,7 +105,7 @@ fn token(message: &str) -> u64 {
     message.strip_prefix("taken, token ").unwrap_or_else(|| panic!("{message}")).parse().unwrap()
 }
 
-/// In a child process, performs its role as its user. Returns whether this is one.
+/// In a child process, switches user and performs the assigned role. Returns whether this process is such a child.
 fn perform_role() -> bool {
     let Ok(role) = std::env::var(ROLE) else { return false };
     let directory = PathBuf::from(std::env::var_os(DIRECTORY).unwrap());
@@ -179,7 +179,7 @@ fn users_exclude_each_other_in_new_shared_directory() {
     assert!(second > first);
     drop(waiter);
 
-    // One user also notices the death of the other's holder.
+    // A waiter also notices the death of another user's holder.
     let mut holder = User::start(TEST, "hold", OTHER, &directory);
     let third = token(&holder.next_message());
     let mut waiter = User::start(TEST, "wait", ONE, &directory);
@@ -198,9 +198,9 @@ fn table_of_other_user_works_after_boot() {
     let before = token(&run_role(TEST, "try", ONE, top.path()));
     let table = top.path().join("pilotman-os-1-shared");
     let file = std::fs::File::options().write(true).open(&table).unwrap();
-    // The second number of the header is the boot. Only the owner could remove the table.
+    // Simulate a reboot by changing the header's boot id. The other user can't remove the table, and so must reset it.
     file.write_all_at(&[1; 8], 8).unwrap();
-    // This is the last token, set ahead of the clock.
+    // Set the table's last token ahead of the clock.
     let before = before + 1_000_000_000_000;
     file.write_all_at(&before.to_le_bytes(), 64).unwrap();
     let mut holder = User::start(TEST, "hold", OTHER, top.path());

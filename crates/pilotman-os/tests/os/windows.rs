@@ -1,4 +1,4 @@
-//! Kernel objects: refused options and names, and exclusion between the .NET library and this crate.
+//! Tests the Windows backend: rejected options and names, and exclusion between the .NET library and this crate.
 
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -187,7 +187,7 @@ fn free_permit_among_many_is_found_soon() {
     assert!(semaphore.try_acquire().unwrap().is_none());
     let target = Primitive::Permit(PERMITS.try_into().unwrap());
     assert_eq!(locks.inspect(&name, target).unwrap().holders.len(), PERMITS as usize);
-    // Each release frees another permit, and a waiter waits for few of them directly.
+    // Each round frees a different permit, while a waiter waits directly on only a few of them.
     let start = Instant::now();
     for number in [7, 700, 1400, 333, 1111, 99] {
         let waiting = semaphore.clone();
