@@ -1,10 +1,10 @@
-//! The methods that all backends on database sessions share.
+//! `Backend` methods shared by all session-based database backends.
 
 /// Implements the methods of [`Backend`](pilotman_core::backend::Backend) that acquire, keep and release holds on
 /// sessions.
 ///
-/// Call it in the `impl` of a type that has its [`Sessions`](crate::Sessions) in the field `sessions`. `$request` is
-/// the type that its `prepare` returns.
+/// Invoke it in the `impl Backend` of a type that stores its [`Sessions`](crate::Sessions) in a `sessions` field.
+/// `$request` is the type that the backend's `prepare` returns.
 #[macro_export]
 macro_rules! holds_on_sessions {
     ($request:ty) => {

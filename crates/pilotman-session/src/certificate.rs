@@ -1,6 +1,6 @@
-//! Reads two parts of certificates that the TLS library ignores: the common name, which other clients check if there
-//! are no alternative names, and the key of an X.509 version 1 certificate, which PostgreSQL's own instructions
-//! produce.
+//! A minimal X.509 parser for two fields that the TLS library ignores. Other clients check the common name if there are
+//! no subject alternative names. The public key is needed for version 1 certificates, which PostgreSQL's own
+//! instructions produce.
 
 const SEQUENCE: u8 = 0x30;
 const VERSION: u8 = 0xA0;
@@ -34,8 +34,8 @@ impl<'a> Certificate<'a> {
         Some(Self { subject: subject.value, key: key.whole, has_alternative_names })
     }
 
-    /// Returns whether the common name matches this host. It counts only if there are no alternative names.
-    pub(crate) fn is_for(&self, host: &str) -> bool {
+    /// Returns whether the common name matches this host. The common name is ignored if there are alternative names.
+    pub(crate) fn matches_host(&self, host: &str) -> bool {
         let Some(name) = self.common_name().filter(|_| !self.has_alternative_names) else { return false };
         let is_wildcard_for = |host: &str| {
             let domain = name.strip_prefix("*.").filter(|domain| domain.contains('.'));
@@ -71,7 +71,7 @@ impl<'a> Element<'a> {
         let (&[tag, length], rest) = bytes.split_first_chunk::<2>()?;
         let (length, rest) = match length {
             0..=0x7F => (usize::from(length), rest),
-            // The low bits count the bytes of the length.
+            // Long form: the low bits give the size of the length field.
             0x81..=0x83 => {
                 let (digits, rest) = rest.split_at_checked(usize::from(length - 0x80))?;
                 (digits.iter().fold(0, |sum, digit| sum << 8 | usize::from(*digit)), rest)
@@ -93,7 +93,7 @@ mod tests {
         #[test]
         fn any_bytes_are_read_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             if let Some(certificate) = Certificate::read(&bytes) {
-                certificate.is_for("h");
+                certificate.matches_host("h");
             }
         }
     }

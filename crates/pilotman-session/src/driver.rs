@@ -9,12 +9,12 @@ use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, Result};
 use tokio::sync::watch;
 
-/// Opens sessions of a database.
+/// Opens database sessions.
 pub trait Driver: fmt::Debug + Send + Sync + 'static {
     /// A session of this database.
     type Session: Session;
 
-    /// Opens a new session. The driver limits the time itself.
+    /// Opens a new session. The driver must enforce its own timeout.
     ///
     /// # Errors
     ///
@@ -22,13 +22,14 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
     fn connect(&self) -> BoxFuture<'_, Result<Self::Session>>;
 
     /// Returns whether one session can carry several holds that are released one by one. If not, each hold needs its
-    /// own session. Then a wait occupies no session: it polls, in no order, and [`Session::lock`] is not called.
+    /// own session. In that case waiters poll instead of occupying a session, their order is unspecified, and
+    /// [`Session::lock`] is not called.
     fn shares_sessions(&self) -> bool {
         true
     }
 
     /// Returns whether a caller's thread may poll the futures of a session, which saves a thread switch for each
-    /// statement. They must follow the rules of [`allow_inline`](crate::allow_inline).
+    /// statement. Those futures must follow the rules of [`allow_inline`](crate::allow_inline).
     fn allows_inline(&self) -> bool {
         false
     }
@@ -43,7 +44,7 @@ pub trait Request: Clone + Send + Sync + 'static {
     /// Returns the key of the lock.
     fn key(&self) -> &Self::Key;
 
-    /// Returns whether a session that got a hold of this key by `other` may also get one by this request.
+    /// Returns whether a session that already holds this key through `other` may also serve this request.
     fn can_join(&self, other: &Self) -> bool;
 
     /// Returns whether the hold needs a session of its own. An upgradeable read does: its session may wait for the
@@ -56,7 +57,7 @@ pub trait Request: Clone + Send + Sync + 'static {
 /// A lock that the server granted.
 #[derive(Debug, Clone)]
 pub struct Granted<C> {
-    /// Identifies the hold when the driver releases it, such as the number of a permit.
+    /// Identifies the hold to the driver on release, for example by its permit number.
     pub cookie: C,
     /// The fencing token, if the request asked for one.
     pub token: Option<u64>,
@@ -73,8 +74,8 @@ pub enum Attempted<C> {
     Elsewhere,
 }
 
-/// A session of a database. One task calls its methods one after the other. Each call runs to its end unless the
-/// session is closed.
+/// A database session. A single task calls its methods sequentially. Each call runs to completion unless the session is
+/// closed.
 pub trait Session: Send + 'static {
     /// The request for a lock.
     type Request: Request;
@@ -102,8 +103,7 @@ pub trait Session: Send + 'static {
         held: &[Self::Cookie],
     ) -> impl Future<Output = Result<Attempted<Self::Cookie>>> + Send;
 
-    /// Calls [`Self::try_lock`] for several different locks. Override it if the driver can send a statement before the
-    /// last one is answered.
+    /// Calls [`Self::try_lock`] for several different locks. Override it if the driver can pipeline statements.
     ///
     /// # Errors
     ///
@@ -129,8 +129,7 @@ pub trait Session: Send + 'static {
         }
     }
 
-    /// Returns the most attempts that [`Self::try_lock_each`] gets at once. Together they have the time limit of one
-    /// statement.
+    /// Returns the maximum batch size for [`Self::try_lock_each`]. The whole batch shares one statement timeout.
     fn attempts_at_once(&self) -> usize {
         1
     }
@@ -170,12 +169,11 @@ pub trait Session: Send + 'static {
     /// One round trip for all of them.
     fn unlock(&mut self, holds: &[(Self::Request, Self::Cookie)]) -> impl Future<Output = Result<Vec<bool>>> + Send;
 
-    /// Upgrades an upgradeable read to a write. Its request [is alone](Request::is_alone), and the session holds
-    /// nothing else.
+    /// Upgrades an upgradeable read to a write. The hold has [a session of its own](Request::is_alone).
     ///
-    /// Without `stop`, it doesn't wait. With it, it waits until the upgrade succeeds or `stop` is requested. Returns
-    /// `false` if the hold is unchanged. If the server grants the upgrade just as the wait is stopped, the session
-    /// keeps it until the hold is released.
+    /// Without `stop`, the call doesn't wait. Otherwise it waits until the upgrade succeeds or `stop` is requested.
+    /// Returns `false` if the hold is unchanged. If the server grants the upgrade just as the wait is stopped, the
+    /// session keeps it until the hold is released.
     ///
     /// # Errors
     ///
@@ -199,8 +197,8 @@ pub trait Session: Send + 'static {
         std::future::ready(Err(Error::unsupported("this database does not support upgradeable reads")))
     }
 
-    /// Returns the most holds that [`Self::unlock`] gets at once. Together they have the time limit of one statement,
-    /// so they should take only a few round trips.
+    /// Returns the maximum batch size for [`Self::unlock`]. The whole batch shares one statement timeout, so it should
+    /// take only a few round trips.
     fn releases_at_once(&self) -> usize {
         usize::MAX
     }
@@ -241,14 +239,15 @@ pub trait Session: Send + 'static {
     /// Completes when the connection has ended. If the driver can't watch its socket, the future never completes.
     fn closed(&self) -> BoxFuture<'static, ()>;
 
-    /// Returns the time without an answer after which a session with holds is checked, if that is shorter than half a
-    /// heartbeat. For drivers that can't watch their socket: only a request shows them that the connection has ended.
+    /// Returns how long a session with holds may be idle before it is pinged. The value is capped at half a heartbeat.
+    /// Override this if the driver can't watch its socket, and so detects a closed connection only by sending a
+    /// request.
     fn longest_silence(&self) -> Option<Duration> {
         None
     }
 
-    /// Ends the server's side of this session over another connection. It is called after the session was closed during
-    /// a statement. The driver limits the time and logs failures itself.
+    /// Terminates this session on the server, using another connection. Called when the session was closed in the
+    /// middle of a statement. The driver must enforce its own timeout and log failures.
     fn end_remotely(&self) -> BoxFuture<'static, ()>;
 
     /// Logs out and closes the connection. Dropping the session only closes the connection.
@@ -267,7 +266,7 @@ pub trait Session: Send + 'static {
     fn end(self) -> impl Future<Output = ()> + Send;
 }
 
-/// Asks a wait to end because its caller no longer wants the lock.
+/// A signal to cancel a wait because its caller no longer wants the lock.
 #[derive(Debug, Clone)]
 pub struct Stop(watch::Receiver<bool>);
 
@@ -277,7 +276,7 @@ impl Stop {
         (sender, Self(receiver))
     }
 
-    /// Waits until the wait should end.
+    /// Completes when cancellation is requested.
     ///
     /// # Errors
     ///
@@ -295,7 +294,7 @@ impl Stop {
         let _ = self.0.wait_for(|stop| *stop).await;
     }
 
-    /// Returns whether the wait should end.
+    /// Returns whether cancellation was requested.
     pub fn is_requested(&self) -> bool {
         *self.0.borrow()
     }

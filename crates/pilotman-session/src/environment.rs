@@ -1,4 +1,4 @@
-//! The engine's environment, which a backend gets after it was created.
+//! Stores the engine's clock and random source, which a backend receives only when it is started.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -38,7 +38,7 @@ impl EnvironmentCell {
         Ok(Sleep::new(self.get()?.clock.clone(), time))
     }
 
-    /// Runs `work`. After `limit`, drops it and returns the error of `late`.
+    /// Runs `work` with a timeout. After `limit`, drops it and returns the error that `late` creates.
     pub async fn within<T>(
         &self,
         limit: Duration,

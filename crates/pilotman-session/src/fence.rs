@@ -1,8 +1,8 @@
-//! The checks and errors that fenced writes have on every database.
+//! Validation and errors shared by the fenced writes of all databases.
 
 use pilotman_core::{Error, Fence, Result};
 
-/// Fails with `InvalidName` if the name of a lock, which is `length` of `unit` long, doesn't fit the table.
+/// Fails with `InvalidName` if a lock name is too long for the fence table. `length` and `max` are measured in `unit`.
 pub fn check_length(length: usize, max: usize, unit: &str) -> Result<()> {
     match length <= max {
         true => Ok(()),

@@ -1,4 +1,4 @@
-//! Reads hosts, and connects to the first one that accepts a session.
+//! Parses host addresses, and connects to the first one that accepts a session.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -34,12 +34,12 @@ impl fmt::Display for Host {
     }
 }
 
-/// Returns the first session that `open` opens at any address of these hosts. Each host has `limit` for all its
-/// addresses. `open` gets no address for a Unix socket.
+/// Calls `open` for the addresses of these hosts, and returns the first session that opens. `limit` is the timeout per
+/// host, across all its addresses. For a Unix socket, the address is `None`.
 ///
 /// # Errors
 ///
-/// If all hosts fail, returns the error of the first one. Standbys come last.
+/// If all hosts fail, returns the first host's error, preferring hosts that aren't standbys.
 pub async fn connect_any<S, F>(
     clock: &Arc<dyn Clock>,
     hosts: &[Host],
@@ -84,7 +84,7 @@ pub fn connect_timed_out(host: &impl fmt::Display, limit: Duration) -> Error {
 ///
 /// # Errors
 ///
-/// Returns the rest of a sentence that begins with *the host*. It never quotes the text, which may contain a misplaced
+/// Returns a message fragment to append to "the host". It never quotes the input, which may contain a misplaced
 /// password.
 ///
 /// ```

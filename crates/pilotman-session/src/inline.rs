@@ -1,8 +1,8 @@
 //! Lets a caller run the task of a session on its own thread, up to the point where the statement is sent.
 //!
 //! Waking the I/O thread takes about as long as the server needs for the statement. The task still belongs to its
-//! runtime: the answer, the heartbeat and every other event wake it there. So a caller that blocks or vanishes after
-//! [`run_inline`] harms no hold.
+//! runtime: the answer, the heartbeat and every other event wake it there. So a caller that blocks or exits after
+//! [`run_inline`] endangers no hold.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -15,7 +15,7 @@ use pilotman_core::backend::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::coop::unconstrained;
 
-/// The most polls in one [`run_inline`], so that a caller doesn't keep working for others.
+/// The maximum number of polls in one [`run_inline`], so that a caller doesn't keep working for others.
 const MAX_POLLS: usize = 4;
 
 thread_local! {
@@ -30,7 +30,7 @@ struct InlineTask {
 
 #[derive(Default)]
 struct State {
-    /// `None` while a thread polls it, and after its end.
+    /// `None` while a thread is polling the future, and once it has completed.
     future: Option<BoxFuture<'static, ()>>,
     /// Wakes the task in its runtime.
     waker: Option<Waker>,
@@ -53,13 +53,14 @@ pub async fn allow_inline(future: impl Future<Output = ()> + Send + 'static) {
     .await;
 }
 
-/// Calls `send`, and polls the tasks of [`allow_inline`] that it wakes.
+/// Calls `send`, then polls any [`allow_inline`] tasks that it woke.
 pub(crate) fn run_inline<T>(send: impl FnOnce() -> T) -> T {
     let Some(_scope) = Scope::enter() else { return send() };
     let result = send();
     for task in std::iter::from_fn(|| WOKEN.with_borrow_mut(|woken| woken.as_mut()?.pop())).take(MAX_POLLS) {
         let _runtime = task.runtime.enter();
-        // If the caller's budget ran out, Tokio would leave the task's wake-up to the caller's runtime, which may block.
+        // If the caller's budget ran out, Tokio would leave the task's wake-up to the caller's runtime, which may
+        // block.
         let poll = pin!(unconstrained(poll_fn(|_| task.poll())));
         if poll.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             task.wake_runtime();

@@ -15,7 +15,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `driver` | the traits that a backend implements for its database |
-//! | `backend` | the methods that all backends on sessions share |
+//! | `backend` | the methods shared by all session-based backends |
 //! | `options` | limits, idle timeout and heartbeat |
 //! | `sessions` | the functions that a backend calls: attempts, releases, upgrades |
 //! | `waits` | waits on the server, and their restart after a failure |
@@ -29,12 +29,12 @@
 //! | `records` | the keys of election and job records in a table |
 //! | `tokens` | keeps fencing tokens increasing if the server's counter goes back |
 //! | `environment` | the engine's clock and randomness |
-//! | `setters`, `object_name` | options that several databases have; names of tables and sequences |
-//! | `fence` | checks of fenced writes |
+//! | `setters`, `object_name` | shared option setters; table and sequence names |
+//! | `fence` | validation for fenced writes |
 //! | `panics` | turns a driver's panic into an error |
 //! | `source` | passwords, certificates and keys that may change |
-//! | `host` | reads hosts, and connects to the first that answers |
-//! | `stagger` | tries hosts and addresses without waiting for silent ones |
+//! | `host` | parses hosts, and connects to the first that answers |
+//! | `stagger` | tries hosts and addresses without waiting for unresponsive ones |
 //! | `tls`, `certificate` | checks server certificates (feature `tls`) |
 
 #![forbid(unsafe_code)]

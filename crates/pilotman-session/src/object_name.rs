@@ -1,13 +1,13 @@
-//! Names of tables and sequences.
+//! Validates and quotes table and sequence names.
 
 use pilotman_core::{Error, Result};
 
-/// The names of tables and sequences that a database accepts: `name` or `schema.name`.
+/// A database's rules for table and sequence names, which have the form `name` or `schema.name`.
 #[derive(Debug, Clone, Copy)]
 pub struct ObjectNames {
-    /// The longest part of a name, in bytes.
+    /// The maximum length of each part of a name, in bytes.
     pub max_length: usize,
-    /// Returns whether a name may contain this character. It must refuse the quotes.
+    /// Returns whether a name may contain this character. It must reject the quote characters.
     pub allows: fn(char) -> bool,
     /// The opening and the closing quote.
     pub quotes: [char; 2],
@@ -16,7 +16,7 @@ pub struct ObjectNames {
 }
 
 impl ObjectNames {
-    /// Returns a valid name unchanged. `kind` is the word for the object, such as `table`.
+    /// Returns a valid name unchanged. `kind` names the object type in errors, such as `table`.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! The number of sessions, and how they are kept alive.
+//! Session pool options: size limits, idle timeout and heartbeat.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use std::time::Duration;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SessionOptions {
-    /// The most sessions that are open at the same time. Default: 64.
+    /// The maximum number of sessions that are open at the same time. Default: 64.
     pub max_sessions: usize,
-    /// The most sessions that wait for locks at the same time. Further waits queue in this process and poll. Default:
-    /// 16.
+    /// The maximum number of sessions that wait for locks at the same time. Further waits queue in this process and
+    /// poll. Default: 16.
     pub max_waiting: usize,
     /// How long a session without holds stays open. Default: 60 s.
     pub idle: Duration,

@@ -1,11 +1,11 @@
-//! Turns a panic of a database driver into an error.
+//! Turns a database driver's panic into an error.
 
 use std::future::{Future, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::task::Poll;
 
-/// Runs `work`, and turns a panic into the error that `broken` makes of a message. Close the connection after such an
+/// Runs `work`, and turns a panic into an error by passing a message to `broken`. Close the connection after such an
 /// error: its state is unknown.
 pub async fn catch_panic<T, E>(
     work: impl Future<Output = Result<T, E>> + Send,

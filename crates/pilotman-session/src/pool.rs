@@ -1,4 +1,4 @@
-//! All sessions of one [`Locks`](pilotman_core::Locks): chooses one for a request, and opens more.
+//! The session pool of a [`Locks`](pilotman_core::Locks): picks a session for each request, and opens new ones.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,7 +21,7 @@ use crate::registry::{Registry, SessionDropGuard};
 use crate::session_handle::{Command, Placement, SessionHandle};
 use crate::task::Task;
 
-/// A queued wait also polls, after this time or up to twice as long.
+/// The poll interval of a locally queued waiter. Jitter can double it.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a wait queues for a session without holds.
 const FREE_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,15 +41,15 @@ pub(crate) struct Pool<D: Driver> {
 
 /// The result of opening a session.
 pub(crate) enum Opened<T> {
-    /// Another caller opened one that fits.
+    /// Another caller has already opened a suitable session.
     Found(T),
     /// A new session was added.
-    One,
+    Added,
     /// The limit is reached.
     Full,
 }
 
-/// A session that is reserved for one wait or visit.
+/// A session that is reserved for one wait or one `Sessions::visit` call.
 pub(crate) struct Reserved<D: Driver> {
     pool: Arc<Pool<D>>,
     pub(crate) handle: Arc<SessionHandle<D::Session>>,
@@ -57,8 +57,8 @@ pub(crate) struct Reserved<D: Driver> {
 }
 
 impl<D: Driver> Reserved<D> {
-    /// Leaves it to the session's task to end the reservation.
-    pub(crate) fn hand_over(mut self) -> Arc<SessionHandle<D::Session>> {
+    /// Transfers the reservation to the session's task, which ends it.
+    pub(crate) fn transfer_to_task(mut self) -> Arc<SessionHandle<D::Session>> {
         self.owned = false;
         self.handle.clone()
     }
@@ -87,13 +87,13 @@ impl<D: Driver> Pool<D> {
         }
     }
 
-    /// Spawns a background task. The engine's own thread makes the first call.
+    /// Spawns a background task. The first call comes from the engine's thread, and determines the runtime.
     fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
         self.runtime.get_or_init(Handle::current).spawn(task)
     }
 
     /// Returns whether a session is open, so that any thread can make an attempt.
-    pub(crate) fn serves_callers(&self) -> bool {
+    pub(crate) fn has_open_session(&self) -> bool {
         self.runtime.get().is_some() && self.registry.handles().iter().any(|handle| !handle.is_over())
     }
 
@@ -110,15 +110,15 @@ impl<D: Driver> Pool<D> {
         ))
     }
 
-    /// Returns the session for an attempt that doesn't wait. Sessions with holds come first, because waits need the
-    /// empty ones; then the least busy one.
+    /// Picks a session for an attempt that doesn't wait. Prefers sessions with holds, because waits need the empty
+    /// ones. Ties go to the least busy session.
     pub(crate) fn choose(
         &self,
         request: &<D::Session as Session>::Request,
         tried: &[Arc<SessionHandle<D::Session>>],
     ) -> Option<Arc<SessionHandle<D::Session>>> {
         let chosen = self.choose_at(self.environment.now(), request, tried);
-        // If no other session can be opened, use one that may hang.
+        // If no other session can be opened, use one that may be hung.
         chosen.or_else(|| self.is_full().then(|| self.choose_at(Time::ZERO, request, tried)).flatten())
     }
 
@@ -143,7 +143,7 @@ impl<D: Driver> Pool<D> {
 
     /// Returns whether a session holds this lock, or is trying to.
     pub(crate) fn is_held(&self, request: &<D::Session as Session>::Request) -> bool {
-        self.registry.handles().iter().any(|handle| handle.state().has(request.key()))
+        self.registry.handles().iter().any(|handle| handle.state().involves_key(request.key()))
     }
 
     /// Reserves a session without holds.
@@ -152,14 +152,14 @@ impl<D: Driver> Pool<D> {
         Some(Reserved { pool: self.clone(), handle, owned: true })
     }
 
-    /// Opens a session, unless `found` finds one when it is this caller's turn. The connect goes on if the caller stops
-    /// waiting, so a session gets opened even if each caller's timeout is too short for it.
+    /// Opens a session, unless `found` finds one when it is this caller's turn. Connecting continues if the caller
+    /// stops waiting, so a session gets opened even if each caller's timeout is too short for it.
     pub(crate) async fn open<T: Send + 'static>(
         self: &Arc<Self>,
         found: impl Fn(&Arc<Self>) -> Option<T> + Send + 'static,
     ) -> Result<Opened<T>> {
         match self.open_unless_full(found).await {
-            Ok(Opened::Full) => Err(self.full()),
+            Ok(Opened::Full) => Err(self.full_error()),
             opened => opened,
         }
     }
@@ -184,18 +184,18 @@ impl<D: Driver> Pool<D> {
                 return Ok(Opened::Full);
             }
             let session = pool.driver.connect().await.inspect_err(|error| permit.record_failure(error))?;
-            pool.add(session).map(|()| Opened::One)
+            pool.add(session).map(|()| Opened::Added)
         });
         task.await
             .unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the task that opens a session was cancelled")))
     }
 
-    /// Returns whether the limit of sessions is reached.
+    /// Returns whether the session limit is reached.
     pub(crate) fn is_full(&self) -> bool {
         self.registry.handles().iter().filter(|handle| !handle.is_over()).count() >= self.options.max_sessions
     }
 
-    pub(crate) fn full(&self) -> Error {
+    pub(crate) fn full_error(&self) -> Error {
         Error::unavailable(format!("all {} sessions are in use", self.options.max_sessions))
             .with_advice("raise max-sessions, or hold fewer locks at the same time")
             .no_effect(true)
@@ -239,12 +239,12 @@ impl<D: Driver> Pool<D> {
                 Some(reserved) => Some(reserved),
                 None => match self.open_unless_full(Self::reserve_idle).await? {
                     Opened::Found(reserved) => Some(reserved),
-                    Opened::One => self.reserve_idle(),
+                    Opened::Added => self.reserve_idle(),
                     // Most sessions are busy only for a moment.
                     Opened::Full => {
                         tokio::select! {
                             () = freed => {}
-                            () = &mut timeout => return Err(self.full()),
+                            () = &mut timeout => return Err(self.full_error()),
                         }
                         None
                     }

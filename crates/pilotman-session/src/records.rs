@@ -1,4 +1,4 @@
-//! The keys of election and job records in a table.
+//! Primary keys and hex encoding for the table that stores election and job records.
 
 use pilotman_core::backend::RecordKey;
 use sha2::{Digest, Sha256};

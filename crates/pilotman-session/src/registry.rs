@@ -1,4 +1,4 @@
-//! The open sessions, shared by the pool and their tasks.
+//! The list of open sessions, shared by the pool and the session tasks.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -12,7 +12,7 @@ use crate::session_handle::{SessionHandle, State};
 
 pub(crate) struct Registry<S: Session> {
     handles: Mutex<Vec<Arc<SessionHandle<S>>>>,
-    /// The sessions of attempts that may hold something.
+    /// Maps each attempt that may hold a lock to its session.
     attempts: Mutex<HashMap<AttemptId, Arc<SessionHandle<S>>>>,
     /// Notified when a session has finished a command and may be free.
     pub(crate) freed: Notify,
@@ -43,7 +43,7 @@ impl<S: Session> Registry<S> {
     pub(crate) fn reserve_surplus(&self, handle: &Arc<SessionHandle<S>>) -> bool {
         let handles = self.handles();
         let idle = handles.iter().filter(|handle| handle.state().is_idle()).count();
-        // From now on nobody can choose it. If it was chosen before, it is busy and can't be reserved.
+        // A reserved session can't be chosen. A session that was already chosen is busy, so reserving it fails.
         idle > self.min_idle && handle.state().reserve()
     }
 }

@@ -12,10 +12,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::driver::{Attempted, Granted, Request, Session};
 
-/// A session that has run one command for this long may hang; it is chosen last.
+/// A session that has spent this long on one command may be hung, and is used only as a last resort.
 const HANG_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// The side of a session that callers use; its task has the other.
+/// The handle through which callers talk to a session's task.
 pub(crate) struct SessionHandle<S: Session> {
     commands: mpsc::UnboundedSender<Command<S>>,
     state: Mutex<State<S>>,
@@ -59,7 +59,7 @@ pub(crate) enum Command<S: Session> {
 /// A function that runs on the session.
 pub(crate) type Visit<S> = Box<dyn for<'a> FnOnce(&'a mut S) -> BoxFuture<'a, ()> + Send>;
 
-/// How well a session suits a request; the least value is best.
+/// How well a session suits a request; lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Placement {
     /// The session has other holds.
@@ -96,10 +96,10 @@ impl<S: Session> SessionHandle<S> {
     /// Sends a command other than an attempt. Returns `false` if the session has ended.
     pub(crate) fn send(&self, command: Command<S>) -> bool {
         let mut state = self.state();
-        self.send_in(&mut state, command)
+        self.send_locked(&mut state, command)
     }
 
-    /// Sends an attempt if the session still suits it. Attempts that others sent since it was chosen count as well.
+    /// Sends an attempt if the session is still suitable, given any attempts that were sent since it was chosen.
     pub(crate) fn offer(
         &self,
         (id, request): (AttemptId, S::Request),
@@ -112,14 +112,14 @@ impl<S: Session> SessionHandle<S> {
             return false;
         }
         state.open.push((id, request.clone()));
-        let sent = self.send_in(&mut state, Command::Try { id, request, reply });
+        let sent = self.send_locked(&mut state, Command::Try { id, request, reply });
         if !sent {
             state.open.pop();
         }
         sent
     }
 
-    fn send_in(&self, state: &mut State<S>, command: Command<S>) -> bool {
+    fn send_locked(&self, state: &mut State<S>, command: Command<S>) -> bool {
         let sent = !state.is_over && self.commands.send(command).is_ok();
         state.busy += usize::from(sent);
         sent
@@ -127,7 +127,7 @@ impl<S: Session> SessionHandle<S> {
 }
 
 impl<S: Session> State<S> {
-    /// Returns how well the session suits an attempt that doesn't wait, or `None` if it can't make it.
+    /// Returns how well the session suits an attempt that doesn't wait, or `None` if the session is unsuitable.
     pub(crate) fn placement(&self, request: &S::Request, shares: bool, now: Time) -> Option<Placement> {
         let hangs = self.since.is_some_and(|since| now >= since.after(HANG_THRESHOLD));
         if self.is_over || self.reserved || hangs {
@@ -149,12 +149,12 @@ impl<S: Session> State<S> {
         }
     }
 
-    /// Returns whether it holds this lock, or is trying to.
-    pub(crate) fn has(&self, key: &Key<S>) -> bool {
+    /// Returns whether the session holds this lock, or is trying to.
+    pub(crate) fn involves_key(&self, key: &Key<S>) -> bool {
         self.keys.contains_key(key) || self.open.iter().any(|(_, open)| open.key() == key)
     }
 
-    /// Returns whether its hold, or its open attempt, needs a session of its own.
+    /// Returns whether the session's hold or pending attempt needs a session of its own.
     pub(crate) fn needs_own_session(&self) -> bool {
         let mut requests = self.holds.values().map(|held| &held.request).chain(self.open.iter().map(|(_, open)| open));
         // Such a hold or attempt is the only one in its session.
@@ -168,7 +168,7 @@ impl<S: Session> State<S> {
     }
 
     /// Removes an attempt that was answered.
-    pub(crate) fn answered(&mut self, id: AttemptId) {
+    pub(crate) fn remove_pending(&mut self, id: AttemptId) {
         self.open.retain(|(other, _)| *other != id);
     }
 
@@ -177,7 +177,7 @@ impl<S: Session> State<S> {
         self.since = Some(now);
     }
 
-    pub(crate) fn done(&mut self) {
+    pub(crate) fn finish_command(&mut self) {
         self.since = None;
         self.busy -= 1;
     }
@@ -193,7 +193,7 @@ impl<S: Session> State<S> {
         self.reserved = false;
     }
 
-    /// Returns whether it has no holds, no commands and no reservation.
+    /// Returns whether the session has no holds, no commands and no reservation.
     pub(crate) fn is_idle(&self) -> bool {
         !self.is_over && !self.reserved && self.busy == 0 && self.holds.is_empty()
     }
@@ -214,7 +214,7 @@ impl<S: Session> State<S> {
         self.holds.get(&id)
     }
 
-    /// Returns the holds of this key.
+    /// Returns the cookies of the session's holds on this key.
     pub(crate) fn cookies(&self, key: &Key<S>) -> Vec<S::Cookie> {
         let ids = self.keys.get(key).map(Vec::as_slice).unwrap_or_default();
         ids.iter().filter_map(|id| self.holds.get(id)).map(|held| held.cookie.clone()).collect()

@@ -20,7 +20,7 @@ use crate::inline::run_inline;
 use crate::pool::Pool;
 use crate::session_handle::{Command, SessionHandle};
 
-/// A release reports after this time even if a session hangs. The engine's own timeout is a little longer.
+/// A release returns after this time even if a session hangs. The engine's own timeout is a little longer.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long an attempt waits for a session if all are in use. An attempt may take two seconds in all.
@@ -38,7 +38,7 @@ impl<D: Driver> Drop for Owner<D> {
     }
 }
 
-/// The session of a hold. A backend finds it in [`Holding::state`].
+/// The session that owns a hold. Stored in [`Holding::state`].
 pub struct SessionHold<S: Session> {
     handle: Arc<SessionHandle<S>>,
     /// Identifies the hold for the driver.
@@ -65,7 +65,7 @@ impl<D: Driver> fmt::Debug for Sessions<D> {
 
 type SessionHolds<S> = (Arc<SessionHandle<S>>, Vec<usize>);
 
-/// Returns whether another session may succeed: this one has ended, and the settings are not to blame.
+/// Returns whether a retry on another session may succeed: this session has ended, and not through misconfiguration.
 pub(crate) fn is_session_failure<S: Session>(error: &Error, handle: &SessionHandle<S>) -> bool {
     handle.is_over() && error.kind() != ErrorKind::Misconfigured
 }
@@ -78,7 +78,7 @@ pub(crate) enum SessionReply<T> {
 }
 
 impl<D: Driver> Sessions<D> {
-    /// Creates the sessions of a database. None is opened yet.
+    /// Creates an empty session pool. Sessions are opened on demand.
     ///
     /// # Errors
     ///
@@ -115,16 +115,16 @@ impl<D: Driver> Sessions<D> {
 
     /// Implements [`Backend::ready`](pilotman_core::backend::Backend::ready): opens the first session.
     pub fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        let is_there =
+        let find_open =
             |pool: &Arc<Pool<D>>| pool.registry.handles().iter().any(|handle| !handle.is_over()).then_some(());
-        let open = async move { self.0.open(is_there).await.map(drop) };
-        is_there(&self.0).is_none().then(|| Box::pin(open) as BoxFuture<'_, Result<()>>)
+        let open = async move { self.0.open(find_open).await.map(drop) };
+        find_open(&self.0).is_none().then(|| Box::pin(open) as BoxFuture<'_, Result<()>>)
     }
 
-    /// Implements [`Backend::direct`](pilotman_core::backend::Backend::direct), for backends that prepare the driver's
-    /// requests. Returns `None` until the first session is open.
+    /// Implements [`Backend::direct`](pilotman_core::backend::Backend::direct), for backends whose `prepare` returns
+    /// the driver's request type. Returns `None` until the first session is open.
     pub fn direct(&self) -> Option<&dyn DirectBackend> {
-        self.0.serves_callers().then_some(self)
+        self.0.has_open_session().then_some(self)
     }
 
     /// Implements [`Backend::try_acquire`](pilotman_core::backend::Backend::try_acquire).
@@ -139,14 +139,14 @@ impl<D: Driver> Sessions<D> {
     ///
     /// # Cost
     ///
-    /// One statement of the driver. It opens a session if none suits the request.
+    /// One statement. It opens a session if none suits the request.
     pub async fn try_acquire(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Outcome> {
         let clock = self.0.environment.get()?.clock.clone();
         let mut tried: Vec<Arc<SessionHandle<D::Session>>> = Vec::new();
         // If each hold needs its own session, a wait for a lock is also a wait for a session.
         let until = clock.now().after(if self.0.driver.shares_sessions() { Duration::ZERO } else { FULL_TIMEOUT });
         // All existing sessions may be broken, but newly opened ones are unlikely to be.
-        let (mut silent, most) = (0, self.0.options.max_sessions + 2);
+        let (mut silent, max_tries) = (0, self.0.options.max_sessions + 2);
         loop {
             let freed = self.0.registry.freed.notified();
             let Some(handle) = self.0.choose(request, &tried) else {
@@ -180,12 +180,12 @@ impl<D: Driver> Sessions<D> {
                 // If the session was broken before, try another one. But don't wait for several sessions that don't
                 // answer.
                 SessionReply::Answer(Err(error))
-                    if !is_session_failure(&error, &handle) || silent >= 2 || tried.len() >= most =>
+                    if !is_session_failure(&error, &handle) || silent >= 2 || tried.len() >= max_tries =>
                 {
                     return Err(error);
                 }
-                SessionReply::Gone if !handle.is_over() || silent >= 2 || tried.len() >= most => {
-                    // Another attempt was faster; the session may suit this one again.
+                SessionReply::Gone if !handle.is_over() || silent >= 2 || tried.len() >= max_tries => {
+                    // Another attempt took the session first. It may become suitable again.
                     tokio::task::yield_now().await;
                     continue;
                 }
@@ -208,7 +208,9 @@ impl<D: Driver> Sessions<D> {
         let id = attempt.id;
         let shares = self.0.driver.shares_sessions();
         let reply = self
-            .ask(handle, id, answer, |handle| run_inline(|| handle.offer((id, request.clone()), shares, reply)))
+            .send_command(handle, id, answer, |handle| {
+                run_inline(|| handle.offer((id, request.clone()), shares, reply))
+            })
             .await;
         if !matches!(reply, SessionReply::Answer(Ok(Attempted::Granted(_)))) {
             self.0.registry.attempts().remove(&id);
@@ -228,7 +230,7 @@ impl<D: Driver> Sessions<D> {
 
     /// Sends a command to a session and waits for the reply. The attempt is recorded first, so that [`Self::abandon`]
     /// finds it even if the caller stops waiting.
-    pub(crate) async fn ask<T>(
+    pub(crate) async fn send_command<T>(
         &self,
         handle: &Arc<SessionHandle<D::Session>>,
         id: AttemptId,
@@ -300,19 +302,19 @@ impl<D: Driver> Sessions<D> {
             }
         }
         let mut found: Vec<Option<Result<Released>>> = holds.iter().map(|_| None).collect();
-        let mut asked = Vec::new();
+        let mut pending = Vec::new();
         for (handle, positions) in handles {
             let ids = positions.iter().map(|at| holds[*at].attempt.id).collect();
             let (reply, answer) = oneshot::channel();
             if run_inline(|| handle.send(Command::Release { ids, reply })) {
-                asked.push((positions, answer));
+                pending.push((positions, answer));
             }
         }
         // One session that hangs must not delay the results of the others.
         let clock = self.0.environment.get().ok().map(|environment| environment.clock.clone());
         let mut late = pin!(clock.map(|clock| Sleep::new(clock, RELEASE_TIMEOUT)));
         let mut is_late = false;
-        for (positions, mut answer) in asked {
+        for (positions, mut answer) in pending {
             let answer = match late.as_mut().as_pin_mut() {
                 Some(late) if !is_late => tokio::select! {
                     biased;
@@ -346,7 +348,7 @@ impl<D: Driver> Sessions<D> {
     ///
     /// # Errors
     ///
-    /// `Lost` if the hold is gone; otherwise the error of the driver.
+    /// `Lost` if the hold is gone; otherwise the driver's error.
     ///
     /// # Cancel safety
     ///
@@ -354,7 +356,7 @@ impl<D: Driver> Sessions<D> {
     ///
     /// # Cost
     ///
-    /// One statement of the driver.
+    /// One statement.
     pub async fn mint(&self, hold: &Holding) -> Result<u64> {
         let gone = || Error::lost(LossReason::SessionEnded);
         let handle = &hold.state::<SessionHold<D::Session>>().ok_or_else(gone)?.handle;
@@ -378,9 +380,9 @@ impl<D: Driver> Sessions<D> {
     ///
     /// # Cost
     ///
-    /// One wait of the driver.
+    /// One wait on the server.
     pub async fn upgrade(&self, hold: &Holding) -> Result<()> {
-        match self.ask_upgrade(hold, true).await? {
+        match self.request_upgrade(hold, true).await? {
             true => Ok(()),
             // A wait stops early only if its caller is gone or the session ends.
             false => Err(Error::lost(LossReason::SessionEnded)),
@@ -391,7 +393,7 @@ impl<D: Driver> Sessions<D> {
     ///
     /// # Errors
     ///
-    /// `Lost` if the hold is gone; otherwise the error of the driver.
+    /// `Lost` if the hold is gone; otherwise the driver's error.
     ///
     /// # Cancel safety
     ///
@@ -399,12 +401,12 @@ impl<D: Driver> Sessions<D> {
     ///
     /// # Cost
     ///
-    /// One statement of the driver.
+    /// One statement.
     pub async fn try_upgrade(&self, hold: &Holding) -> Result<bool> {
-        self.ask_upgrade(hold, false).await
+        self.request_upgrade(hold, false).await
     }
 
-    async fn ask_upgrade(&self, hold: &Holding, waits: bool) -> Result<bool> {
+    async fn request_upgrade(&self, hold: &Holding, waits: bool) -> Result<bool> {
         let gone = || Error::lost(LossReason::SessionEnded);
         let handle = &hold.state::<SessionHold<D::Session>>().ok_or_else(gone)?.handle;
         let (reply, answer) = oneshot::channel();
@@ -429,8 +431,8 @@ impl<D: Driver> Sessions<D> {
         }
     }
 
-    /// Runs a function on a session, such as a query for the holders of a lock. It must leave the session unchanged.
-    /// Sessions whose connection ended while they were idle are skipped.
+    /// Runs a function on a session, such as a query for the holders of a lock. The function must leave the session
+    /// unchanged. Sessions whose connection ended while they were idle are skipped.
     ///
     /// # Errors
     ///
@@ -449,7 +451,7 @@ impl<D: Driver> Sessions<D> {
         F: for<'a> FnOnce(&'a mut D::Session) -> BoxFuture<'a, Result<T>> + Send + 'static,
     {
         let mut visit = visit;
-        let mut passed_over = 0;
+        let mut skipped = 0;
         loop {
             let handle = self.session_to_visit().await?;
             let (reply, answer) = oneshot::channel();
@@ -465,9 +467,9 @@ impl<D: Driver> Sessions<D> {
             let sent = handle.send(command);
             match answer.await {
                 Ok(Ok(visited)) => return visited,
-                Ok(Err((back, _))) if passed_over < self.0.options.max_sessions => {
+                Ok(Err((back, _))) if skipped < self.0.options.max_sessions => {
                     visit = back;
-                    passed_over += 1;
+                    skipped += 1;
                 }
                 Ok(Err((_, error))) => return Err(error),
                 Err(_) => {
@@ -477,18 +479,18 @@ impl<D: Driver> Sessions<D> {
         }
     }
 
-    /// Prefers a session without holds, so that a failure loses none.
+    /// Prefers a session without holds, so that a failure loses no locks.
     async fn session_to_visit(&self) -> Result<Arc<SessionHandle<D::Session>>> {
         match self.0.reserve().await {
-            Ok(reserved) => Ok(reserved.hand_over()),
+            Ok(reserved) => Ok(reserved.transfer_to_task()),
             Err(error) if self.0.driver.shares_sessions() && self.0.is_full() => {
                 let handles = self.0.registry.handles().clone();
                 // Skip a session that may be waiting for an upgrade: a visit would end the wait.
-                let can_be_asked = |handle: &Arc<SessionHandle<D::Session>>| {
+                let is_available = |handle: &Arc<SessionHandle<D::Session>>| {
                     let state = handle.state();
                     !state.is_over() && !state.is_reserved() && !state.needs_own_session()
                 };
-                handles.into_iter().find(can_be_asked).ok_or(error)
+                handles.into_iter().find(is_available).ok_or(error)
             }
             Err(error) => Err(error),
         }

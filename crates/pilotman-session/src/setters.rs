@@ -1,7 +1,8 @@
-//! The setters that the options of several databases have.
+//! A macro for the option setters that several database backends share.
 
-/// Defines the listed setters in the `impl` of a backend's options, each with the documentation before its name. A setter
-/// writes the field of its own name, or `certificates`. `tls` takes the `TlsMode` of the calling module.
+/// Defines the listed setters in the `impl` of a backend's options. Write each setter's doc comment before its name. A
+/// setter assigns the field of the same name; the certificate setters assign `certificates`. `tls` takes the calling
+/// module's `TlsMode`.
 #[macro_export]
 macro_rules! option_setters {
     ($($(#[$doc:meta])* $name:ident,)*) => {

@@ -30,7 +30,7 @@ impl<T> Source<T> {
 
     /// Creates a source that calls `ask` for each connection. The function must not block for long.
     pub fn asked(ask: impl Fn() -> Result<T> + Send + Sync + 'static) -> Self {
-        // A file may be incomplete while somebody writes it.
+        // Errors are retryable, because a file may have been read while it was being written.
         Self(Arc::new(move || ask().map_err(|error| error.retryable(true))))
     }
 

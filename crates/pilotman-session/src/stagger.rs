@@ -1,4 +1,4 @@
-//! Starts attempts one after the other without waiting for silent ones.
+//! Staggered connection attempts ("happy eyeballs"), so that an unresponsive host doesn't block the others.
 
 use std::future::Future;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! Decides when a session prepares a statement.
 
-/// How often a statement is sent as text first. A program that locks once should not pay a round trip to prepare.
+/// How many times a statement is sent as text before it is prepared. A program that locks only once should not pay for
+/// the extra round trip.
 const TEXT_USES: u8 = 2;
 
 /// One statement of a session, which is prepared when it is used repeatedly.

@@ -43,20 +43,20 @@ type OpenAttempt<S> = (AttemptId, <S as Session>::Request, oneshot::Sender<Resul
 /// Holds to release, and where to send the results.
 type Releases = (Vec<AttemptId>, oneshot::Sender<Vec<Result<Released>>>);
 
-/// The task's state apart from the session, which statements borrow.
+/// The task's state, kept separate from the session because a running statement borrows the session.
 struct State {
     clock: Arc<dyn Clock>,
     limit: Duration,
     closed: BoxFuture<'static, ()>,
     /// When the server last answered.
-    heard: Time,
+    last_reply_at: Time,
 }
 
 impl State {
     /// Runs one statement with a timeout.
     async fn run<T>(&mut self, work: impl Future<Output = Result<T>>) -> Step<T> {
         let clock = self.clock.clone();
-        let late = async {
+        let timeout = async {
             Sleep::new(clock.clone(), self.limit).await;
             // If this process was suspended, the answer may have arrived unread.
             Sleep::new(clock.clone(), self.limit / 10).await;
@@ -65,12 +65,12 @@ impl State {
             biased;
             answer = work => {
                 if answer.is_ok() {
-                    self.heard = self.clock.now();
+                    self.last_reply_at = self.clock.now();
                 }
                 Step::Answered(answer)
             }
             () = &mut self.closed => Step::Ended(EndReason::Closed),
-            () = late => Step::Ended(EndReason::Unknown),
+            () = timeout => Step::Ended(EndReason::Unknown),
         }
     }
 }
@@ -79,13 +79,13 @@ impl<S: Session> Task<S> {
     pub(crate) async fn run(mut self) {
         let clock = self.drop_guard.environment.clock.clone();
         let closed = self.session.closed();
-        let mut state = State { heard: clock.now(), clock, limit: self.heartbeat, closed };
+        let mut state = State { last_reply_at: clock.now(), clock, limit: self.heartbeat, closed };
         let mut backlog = VecDeque::new();
         let mut ends = Vec::new();
         let reason = loop {
             let Some(command) = backlog.pop_front() else {
                 match self.next(&mut state).await {
-                    Ok(first) => self.fill(&mut backlog, first),
+                    Ok(first) => self.fill_backlog(&mut backlog, first),
                     Err(reason) => break reason,
                 }
                 continue;
@@ -100,7 +100,7 @@ impl<S: Session> Task<S> {
             };
             {
                 let mut handle = self.drop_guard.state();
-                handle.done();
+                handle.finish_command();
                 if reason.is_some() || !self.session.is_usable() {
                     handle.close();
                 }
@@ -119,11 +119,12 @@ impl<S: Session> Task<S> {
         self.end(reason, backlog, ends).await;
     }
 
-    /// Fills the empty backlog with the attempts and releases that have arrived, up to the first other command. Releases
-    /// go first, so that each kind needs one round trip. No release depends on an attempt that is still unanswered.
-    fn fill(&mut self, backlog: &mut VecDeque<Command<S>>, mut next: Option<Command<S>>) {
+    /// Fills the empty backlog with the attempts and releases that have arrived, up to the first other command.
+    /// Releases go first, so that each kind needs one round trip. No release depends on an attempt that is still
+    /// unanswered.
+    fn fill_backlog(&mut self, backlog: &mut VecDeque<Command<S>>, mut next: Option<Command<S>>) {
         while let Some(command) = next {
-            // A wait must find the command that stops it in the channel.
+            // Stop at any other command: a wait watches the channel, not the backlog, for its cancellation.
             let is_batched = matches!(command, Command::Try { .. } | Command::Release { .. });
             backlog.push_back(command);
             next = if is_batched { self.commands.try_recv().ok() } else { None };
@@ -135,11 +136,11 @@ impl<S: Session> Task<S> {
     async fn next(&mut self, state: &mut State) -> Result<Option<Command<S>>, EndReason> {
         let has_holds = self.drop_guard.state().has_holds();
         let pause = match has_holds {
-            // A check after half a heartbeat, with a whole one to answer, reports a loss within two.
+            // Pinging after half a heartbeat, with a timeout of one heartbeat, detects a loss within two heartbeats.
             true => (self.heartbeat / 2).min(self.session.longest_silence().unwrap_or(Duration::MAX)),
             false => self.idle.max(MIN_IDLE_TIMEOUT),
         };
-        let timer = Sleep::until(state.clock.clone(), state.heard.after(pause));
+        let timer = Sleep::until(state.clock.clone(), state.last_reply_at.after(pause));
         tokio::select! {
             biased;
             command = self.commands.recv() => command.map(Some).ok_or(EndReason::Requested),
@@ -250,23 +251,23 @@ impl<S: Session> Task<S> {
     ) -> Option<EndReason> {
         let mut open = vec![first];
         while open.len() < self.session.attempts_at_once() {
-            let is_apart = |command: &Command<S>| match command {
+            let has_distinct_key = |command: &Command<S>| match command {
                 Command::Try { request, .. } => open.iter().all(|(_, other, _)| other.key() != request.key()),
                 _ => false,
             };
-            let Some(Command::Try { id, request, reply }) = self.next_if(backlog, is_apart) else { break };
+            let Some(Command::Try { id, request, reply }) = self.next_if(backlog, has_distinct_key) else { break };
             open.push((id, request, reply));
         }
         let (open, refused, requests) = {
             let mut handle = self.drop_guard.state();
             // The server would grant the lock twice, so requests that can't join are refused here.
             let (sent, refused) = open.into_iter().partition::<Vec<_>, _>(|(_, request, _)| handle.can_join(request));
-            refused.iter().for_each(|(id, ..)| handle.answered(*id));
+            refused.iter().for_each(|(id, ..)| handle.remove_pending(*id));
             let with_cookies = |(_, request, _): &OpenAttempt<S>| (request.clone(), handle.cookies(request.key()));
             let requests: Vec<_> = sent.iter().map(with_cookies).collect();
             (sent, refused, requests)
         };
-        // Send replies without the mutex: they wake callers' tasks, which run foreign code.
+        // Send replies after unlocking the mutex, because the callers' wakers may run arbitrary code.
         for (_, _, reply) in refused {
             let _ = reply.send(Ok(Attempted::Contended));
         }
@@ -283,7 +284,7 @@ impl<S: Session> Task<S> {
             Step::Ended(reason) => {
                 self.drop_guard.state().close();
                 for (_, _, reply) in open {
-                    let _ = reply.send(Err(ended()));
+                    let _ = reply.send(Err(session_ended_error()));
                 }
                 return Some(reason);
             }
@@ -291,13 +292,13 @@ impl<S: Session> Task<S> {
         let is_usable = self.session.is_usable();
         let mut answers = answers.into_iter();
         for (id, request, reply) in open {
-            let answer = answers.next().unwrap_or_else(|| Err(ended()));
+            let answer = answers.next().unwrap_or_else(|| Err(session_ended_error()));
             {
                 let mut handle = self.drop_guard.state();
-                handle.answered(id);
+                handle.remove_pending(id);
                 match &answer {
                     Ok(Attempted::Granted(granted)) => handle.add(id, request, granted.cookie.clone()),
-                    // Close it before the caller checks it.
+                    // Mark the session as closed before the caller sees the error.
                     Err(_) if !is_usable => handle.close(),
                     _ => {}
                 }
@@ -349,7 +350,7 @@ impl<S: Session> Task<S> {
         let answer = {
             let mut waiting = pin!(self.session.lock(&request, stop));
             loop {
-                let late = Sleep::until(state.clock.clone(), until);
+                let timeout = Sleep::until(state.clock.clone(), until);
                 tokio::select! {
                     biased;
                     answer = &mut waiting => break answer,
@@ -377,18 +378,18 @@ impl<S: Session> Task<S> {
                     }
                     () = &mut state.closed => {
                         self.drop_guard.state().close();
-                        let _ = reply.send(Err(ended()));
+                        let _ = reply.send(Err(session_ended_error()));
                         return Some(EndReason::Closed);
                     }
-                    () = late => {
+                    () = timeout => {
                         self.drop_guard.state().close();
-                        let _ = reply.send(Err(ended()));
+                        let _ = reply.send(Err(session_ended_error()));
                         return Some(EndReason::Unknown);
                     }
                 }
             }
         };
-        state.heard = state.clock.now();
+        state.last_reply_at = state.clock.now();
         match answer {
             Ok(Some(granted)) => {
                 self.drop_guard.state().add(id, request, granted.cookie.clone());
@@ -399,11 +400,11 @@ impl<S: Session> Task<S> {
                 let _ = reply.send(Ok(granted));
             }
             Ok(None) => {
-                let _ = reply.send(Err(ended()));
+                let _ = reply.send(Err(session_ended_error()));
             }
             Err(error) => {
                 if !self.session.is_usable() {
-                    // Close it before the caller checks it.
+                    // Mark the session as closed before the caller sees the error.
                     self.drop_guard.state().close();
                 }
                 let _ = reply.send(Err(error));
@@ -429,7 +430,7 @@ impl<S: Session> Task<S> {
         if !waits {
             return match state.run(self.session.upgrade(&request, &cookie, None)).await {
                 Step::Answered(upgraded) => {
-                    let _ = reply.send(if self.is_over() { lost() } else { upgraded });
+                    let _ = reply.send(if self.close_if_unusable() { lost() } else { upgraded });
                     None
                 }
                 Step::Ended(reason) => {
@@ -444,7 +445,7 @@ impl<S: Session> Task<S> {
         let answer = {
             let mut waiting = pin!(self.session.upgrade(&request, &cookie, Some(stop)));
             loop {
-                let late = Sleep::until(state.clock.clone(), until);
+                let timeout = Sleep::until(state.clock.clone(), until);
                 tokio::select! {
                     biased;
                     answer = &mut waiting => break answer,
@@ -459,7 +460,7 @@ impl<S: Session> Task<S> {
                         let _ = reply.send(lost());
                         return Some(EndReason::Closed);
                     }
-                    () = late => {
+                    () = timeout => {
                         self.drop_guard.state().close();
                         let _ = reply.send(lost());
                         return Some(EndReason::Unknown);
@@ -469,13 +470,13 @@ impl<S: Session> Task<S> {
                 until = until.min(state.clock.now().after(state.limit));
             }
         };
-        state.heard = state.clock.now();
-        let _ = reply.send(if self.is_over() { lost() } else { answer });
+        state.last_reply_at = state.clock.now();
+        let _ = reply.send(if self.close_if_unusable() { lost() } else { answer });
         None
     }
 
-    /// Returns whether the session must end, and stops it from accepting commands then.
-    fn is_over(&self) -> bool {
+    /// Returns whether the session is unusable. If so, also stops it from accepting commands.
+    fn close_if_unusable(&self) -> bool {
         let is_over = !self.session.is_usable();
         if is_over {
             self.drop_guard.state().close();
@@ -495,7 +496,7 @@ impl<S: Session> Task<S> {
             }
         }
         let mut found = Vec::new();
-        // Each part has its own time limit, so that many releases don't end a session on a slow network.
+        // Each chunk has its own time limit, so that many releases don't end a session on a slow network.
         for part in holds.chunks(self.session.releases_at_once().max(1)) {
             match state.run(self.session.unlock(part)).await {
                 Step::Answered(Ok(answers)) => found.extend(answers),
@@ -554,8 +555,8 @@ impl<S: Session> Task<S> {
 
 fn refuse<S: Session>(command: Command<S>) -> Option<oneshot::Sender<()>> {
     match command {
-        Command::Try { reply, .. } => drop(reply.send(Err(ended()))),
-        Command::Wait { reply, .. } => drop(reply.send(Err(ended()))),
+        Command::Try { reply, .. } => drop(reply.send(Err(session_ended_error()))),
+        Command::Wait { reply, .. } => drop(reply.send(Err(session_ended_error()))),
         Command::Release { ids, reply } => {
             drop(reply.send(ids.iter().map(|_| Ok(Released::Gone(LossReason::SessionEnded))).collect()));
         }
@@ -568,8 +569,8 @@ fn refuse<S: Session>(command: Command<S>) -> Option<oneshot::Sender<()>> {
     None
 }
 
-/// The session ended without an answer, and its holds ended with it.
-fn ended() -> Error {
+/// Returns the error for a session that ended before the server answered.
+fn session_ended_error() -> Error {
     Error::unavailable("the session ended before the server answered")
         .with_advice("check whether the server restarted, or an administrator or proxy ends its sessions")
 }

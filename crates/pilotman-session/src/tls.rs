@@ -1,4 +1,4 @@
-//! Checks server certificates by the same rules for all databases.
+//! TLS configuration and server certificate verification, shared by all database backends.
 
 use std::sync::{Arc, OnceLock};
 
@@ -34,7 +34,8 @@ pub enum CertificateCheck {
     AuthorityAndName,
 }
 
-/// The certificates for connections to one server. They are read again for each connection, except the system's.
+/// The certificates for connections to one server. All but the system's root certificates are reloaded for each
+/// connection.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Certificates {
@@ -65,16 +66,17 @@ impl Certificates {
         let verifier = self.verifier(check, &provider)?;
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
-            .map_err(|error| bad("no TLS version is available").with_source(error))?
+            .map_err(|error| config_error("no TLS version is available").with_source(error))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         let Some(client) = &self.client else { return Ok(builder.with_no_client_auth()) };
         let (certificate, key) = client.read()?;
         let certificates = read(&certificate, "the client's certificate")?;
-        let key = PrivateKeyDer::from_pem_slice(&key).map_err(|_| bad("the client's key is not in PEM format"))?;
+        let key =
+            PrivateKeyDer::from_pem_slice(&key).map_err(|_| config_error("the client's key is not in PEM format"))?;
         certified_key(certificates, key, &provider)
             .map(|key| builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))))
-            .map_err(|error| bad("the client's certificate and key can't be used").with_source(error))
+            .map_err(|error| config_error("the client's certificate and key can't be used").with_source(error))
     }
 
     /// Returns the trusted authorities, for drivers that check certificates themselves.
@@ -113,15 +115,18 @@ impl Certificates {
         let pins = self.given()?;
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.usable(pins.clone()));
-        let authorities = match roots.is_empty() {
-            // A certificate that isn't an authority may still be the server's own.
-            true if pins.is_empty() => return Err(no_authority()),
-            true => None,
-            false => {
-                let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).build();
-                Some(verifier.map_err(|error| bad("the certificate authorities can't be used").with_source(error))?)
-            }
-        };
+        let authorities =
+            match roots.is_empty() {
+                // A certificate that isn't an authority may still be the server's own.
+                true if pins.is_empty() => return Err(no_authority()),
+                true => None,
+                false => {
+                    let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).build();
+                    Some(verifier.map_err(|error| {
+                        config_error("the certificate authorities can't be used").with_source(error)
+                    })?)
+                }
+            };
         Ok(Verifier { check, authorities, pins, algorithms })
     }
 }
@@ -140,7 +145,7 @@ fn certified_key(
     Ok(CertifiedKey::new(certificates, key))
 }
 
-/// Installs the default cryptography provider of the process, unless there is one. For drivers that rely on it.
+/// Installs a process-wide default crypto provider if there is none. Some drivers require one.
 pub fn install_crypto_provider() {
     if CryptoProvider::get_default().is_none() {
         // If another thread was faster, its provider is fine.
@@ -162,20 +167,20 @@ fn is_usable(certificate: &CertificateDer<'static>) -> bool {
     RootCertStore::empty().add(certificate.clone()).is_ok()
 }
 
-/// Reads the certificates of a PEM file, or the one of a DER file.
+/// Parses a PEM bundle or a single DER certificate.
 fn read(file: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>> {
     match CertificateDer::pem_slice_iter(file).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ if file.first() == Some(&SEQUENCE) => Ok(vec![file.to_vec().into()]),
-        _ => Err(bad(format!("{what} is neither PEM nor DER"))),
+        _ => Err(config_error(format!("{what} is neither PEM nor DER"))),
     }
 }
 
 fn no_authority() -> Error {
-    bad("no usable certificate authority is known").with_advice("name a file that contains one (ca-file)")
+    config_error("no usable certificate authority is known").with_advice("name a file that contains one (ca-file)")
 }
 
-fn bad(message: impl Into<String>) -> Error {
+fn config_error(message: impl Into<String>) -> Error {
     Error::misconfigured(message.into()).no_effect(true)
 }
 
@@ -183,9 +188,9 @@ fn bad(message: impl Into<String>) -> Error {
 #[derive(Debug)]
 struct Verifier {
     check: CertificateCheck,
-    /// `None` if there are none.
+    /// `None` if no certificate authority is trusted.
     authorities: Option<Arc<WebPkiServerVerifier>>,
-    /// Certificates that are accepted as the server's own.
+    /// Pinned server certificates.
     pins: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -205,13 +210,15 @@ impl ServerCertVerifier for Verifier {
         let Some(authorities) = &self.authorities else {
             return Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer));
         };
-        let is_named =
-            || Certificate::read(end_entity).is_some_and(|certificate| certificate.is_for(&server_name.to_str()));
+        let matches_common_name =
+            || Certificate::read(end_entity).is_some_and(|certificate| certificate.matches_host(&server_name.to_str()));
         match authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // The name is checked last, so everything else is right.
+            // The name is checked last, so all other checks have passed.
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if self.check == CertificateCheck::Authority || is_named() => Ok(ServerCertVerified::assertion()),
+            )) if self.check == CertificateCheck::Authority || matches_common_name() => {
+                Ok(ServerCertVerified::assertion())
+            }
             verified => verified,
         }
     }
@@ -253,8 +260,8 @@ mod tests {
 
     #[test]
     fn errors_never_quote_an_invalid_certificate_file() {
-        let bad = Some(Source::given(b"hunter2".to_vec()));
-        let certificates = Certificates { authorities: bad.clone(), ..Certificates::default() };
+        let config_error = Some(Source::given(b"hunter2".to_vec()));
+        let certificates = Certificates { authorities: config_error.clone(), ..Certificates::default() };
         for error in [
             certificates.trusted().unwrap_err(),
             certificates.config(CertificateCheck::Authority, rustls::ALL_VERSIONS).unwrap_err(),

@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use pilotman_core::backend::{Finding, Severity};
 
-/// Accepts numbers of a database counter as fencing tokens. Each token is greater than all before it, unless the
-/// server's clock goes back.
+/// Validates the values of a database counter for use as fencing tokens. Each token is greater than all before it,
+/// unless the server's clock goes back.
 ///
 /// A counter can lose numbers in a crash, a failover or a restore, or if somebody drops it. So the counter follows the
 /// server's clock. It never runs ahead of the microseconds since 1970, and a number less than the session's start time
 /// may be a repeat. Then the driver *raises* the counter to the current time. This happens once for each session that
-/// creates tokens; other tokens cost only the counter's next number.
+/// creates tokens; later tokens only increment the counter.
 ///
 /// ```
 /// let tokens = pilotman_session::Tokens::default();
@@ -38,7 +38,7 @@ pub struct TokenFloor {
 }
 
 impl TokenFloor {
-    /// Returns the least number that can be the next token.
+    /// Returns the smallest value that can be the next token.
     pub fn least(self) -> u64 {
         self.began.max(self.last.saturating_add(1))
     }
@@ -66,7 +66,8 @@ impl Tokens {
         self.has_gaps.store(true, Ordering::Release);
     }
 
-    /// Returns the doctor's finding about tokens: a warning if the server lost some, unless `otherwise` is as severe.
+    /// Returns the `doctor` finding about tokens. This is `otherwise`, unless the server has lost tokens and
+    /// `otherwise` is less severe than a warning.
     pub fn finding(&self, otherwise: Finding) -> Finding {
         if !self.has_gaps.load(Ordering::Acquire) || !matches!(otherwise.severity, Severity::Fine | Severity::Note) {
             return otherwise;
@@ -77,7 +78,7 @@ impl Tokens {
             .advice("find the cause, such as a crash, a failover, a restored backup or a DROP")
     }
 
-    /// Returns the number of a raised counter as a token.
+    /// Records the counter's value after it was raised, and returns it as a token.
     pub fn raised(&self, number: u64) -> u64 {
         self.last.fetch_max(number, Ordering::AcqRel);
         number

@@ -1,4 +1,4 @@
-//! The parts of a URL that all SQL backends share.
+//! URL parsing shared by all SQL backends.
 
 use pilotman_core::address::{Address, Query};
 use pilotman_core::{Error, Result};
@@ -16,7 +16,7 @@ pilotman_core::url_options! {
     HEARTBEAT = "heartbeat", default "5 s";
 }
 
-/// Takes the limits and timeouts of the sessions.
+/// Consumes the session limits and timeouts from a URL's query.
 pub fn take_sessions(query: &mut Query) -> Result<SessionOptions> {
     let mut options = SessionOptions::default();
     if let Some(limit) = query.take_number(MAX_SESSIONS)? {

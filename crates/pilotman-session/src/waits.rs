@@ -25,10 +25,10 @@ enum QueueResult<'a> {
 }
 
 /// Why a wait failed.
-struct EndedWait {
+struct WaitFailure {
     error: Error,
     /// Whether the server had accepted the wait.
-    at_server: bool,
+    reached_server: bool,
 }
 
 impl<D: Driver> Sessions<D> {
@@ -44,13 +44,13 @@ impl<D: Driver> Sessions<D> {
     ///
     /// # Cost
     ///
-    /// One attempt if a session has other holds, then one wait of the driver.
+    /// One attempt if a session has other holds, then one wait on the server.
     pub async fn enqueue(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Grant> {
         if !self.0.driver.shares_sessions() {
             return self.poll(attempt, request).await;
         }
-        // Of concurrent callers, the first opens a session and the others try on it. Otherwise each would open one to
-        // wait in.
+        // The first caller opens a session, and concurrent callers make their attempts on it. Otherwise each caller
+        // would open its own session to wait in.
         if let Some(ready) = self.ready() {
             ready.await?;
         }
@@ -71,12 +71,12 @@ impl<D: Driver> Sessions<D> {
             };
             let now = clock.now();
             let was_stable = now >= begun.after(STABLE_WAIT);
-            if ended.at_server && (was_stable || failing.is_none()) {
+            if ended.reached_server && (was_stable || failing.is_none()) {
                 failing = Some(now);
             }
             // If the wait was cancelled or the server restarts, resume the wait as soon as possible.
-            let goes_on = failing.is_some_and(|since| now < since.after(self.0.options.heartbeat));
-            if !goes_on || ended.error.kind() != ErrorKind::Unavailable || !ended.error.is_retryable() {
+            let should_retry = failing.is_some_and(|since| now < since.after(self.0.options.heartbeat));
+            if !should_retry || ended.error.kind() != ErrorKind::Unavailable || !ended.error.is_retryable() {
                 return Err(ended.error);
             }
             tracing::debug!(error = %ended.error, "the server ended a wait; retrying");
@@ -100,38 +100,41 @@ impl<D: Driver> Sessions<D> {
         }
     }
 
-    /// Makes one wait on the server.
-    async fn wait(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Grant, EndedWait> {
-        let (mut broken, mut at_server) = (0, false);
+    /// Waits on the server once.
+    async fn wait(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Grant, WaitFailure> {
+        let (mut broken, mut reached_server) = (0, false);
         loop {
-            let _permit =
-                match self.wait_permit(attempt, request).await.map_err(|error| EndedWait { error, at_server })? {
-                    QueueResult::Permit(permit) => permit,
-                    QueueResult::Granted(grant) => return Ok(grant),
-                };
+            let _permit = match self
+                .wait_permit(attempt, request)
+                .await
+                .map_err(|error| WaitFailure { error, reached_server })?
+            {
+                QueueResult::Permit(permit) => permit,
+                QueueResult::Granted(grant) => return Ok(grant),
+            };
             let reserved = match self.0.reserve().await {
                 Ok(reserved) => reserved,
                 // All sessions have holds. They can't wait, but they can poll.
                 Err(_) if self.0.is_full() => {
-                    self.0.pause().map_err(|error| EndedWait { error, at_server })?.await;
+                    self.0.pause().map_err(|error| WaitFailure { error, reached_server })?.await;
                     match self.try_acquire(attempt, request).await {
                         Ok(Outcome::Granted(grant)) => return Ok(grant),
                         Ok(Outcome::Contended { .. }) => continue,
                         // A session may become free.
                         Err(_) if self.0.is_full() => continue,
-                        Err(error) => return Err(EndedWait { error, at_server }),
+                        Err(error) => return Err(WaitFailure { error, reached_server }),
                     }
                 }
-                Err(error) => return Err(EndedWait { error, at_server }),
+                Err(error) => return Err(WaitFailure { error, reached_server }),
             };
             let (reply, answer) = oneshot::channel();
             let (id, request) = (attempt.id, request.clone());
             let handle = reserved.handle.clone();
             let reply = self
-                .ask(&handle, id, answer, |handle| {
+                .send_command(&handle, id, answer, |handle| {
                     let sent = handle.send(Command::Wait { id, request, reply });
                     if sent {
-                        reserved.hand_over();
+                        reserved.transfer_to_task();
                     }
                     sent
                 })
@@ -140,10 +143,10 @@ impl<D: Driver> Sessions<D> {
                 SessionReply::Answer(Ok(granted)) => return Ok(grant(&handle, granted)),
                 SessionReply::Answer(Err(error)) => {
                     self.0.registry.attempts().remove(&id);
-                    at_server = true;
+                    reached_server = true;
                     // The session may have been broken before; another one can wait.
                     if !is_session_failure(&error, &handle) || broken >= self.0.options.max_sessions + 2 {
-                        return Err(EndedWait { error, at_server });
+                        return Err(WaitFailure { error, reached_server });
                     }
                     broken += 1;
                 }
@@ -155,8 +158,8 @@ impl<D: Driver> Sessions<D> {
         }
     }
 
-    /// Returns a permit to wait on the server. If none is free, still tries to acquire: the lock may be free although
-    /// others wait for theirs.
+    /// Returns a permit to wait on the server. Polls the lock until a permit is available, because the permits may all
+    /// be taken by waiters for other locks.
     async fn wait_permit(
         &self,
         attempt: &Attempt,
