@@ -1,4 +1,4 @@
-//! The backend: connects the engine's interface to PostgreSQL.
+//! Implements the `Backend` trait for PostgreSQL.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ impl PostgresBackend {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if the options allow no session.
+    /// `Misconfigured` if a session limit or the heartbeat is zero.
     pub fn new(postgres: Postgres) -> Result<Self> {
         let options = postgres.sessions.clone();
         let connector = Arc::new(Connector {
@@ -61,7 +61,7 @@ impl PostgresBackend {
             (NameRule::Exact, _) => Err(Error::unsupported("names=exact supports only mutexes")),
             (rule, _) => {
                 let target = Target { name: target.name.clone(), primitive };
-                Ok(PostgresKey::of_target(&target, rule == NameRule::Strict))
+                Ok(PostgresKey::for_target(&target, rule == NameRule::Strict))
             }
         }
     }
@@ -75,7 +75,7 @@ impl fmt::Debug for PostgresBackend {
 
 /// Reads the key from a physical name.
 fn physical(target: &Target) -> Result<PostgresKey> {
-    let key = PostgresKey::of_decimal(target.name.as_str()).ok_or_else(|| {
+    let key = PostgresKey::from_decimal(target.name.as_str()).ok_or_else(|| {
         Error::invalid_name("the physical name is not a key of an advisory lock")
             .with_advice("write the key in decimal, as in pg_advisory_lock: 143310882, or two numbers as in 4711,12")
     })?;
@@ -159,7 +159,8 @@ impl Backend for PostgresBackend {
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
-            let locks = inspect::only(inspect::locks(target, |target| self.key(target))?, target.primitive);
+            let locks =
+                inspect::filter_by_primitive(inspect::locks(target, |target| self.key(target))?, target.primitive);
             self.sessions
                 .visit(move |session| Box::pin(async move { inspect::end_holders(session, &locks).await }))
                 .await

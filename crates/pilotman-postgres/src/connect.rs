@@ -1,4 +1,4 @@
-//! Opens sessions.
+//! Opens and configures sessions, and rejects standbys and unsafe poolers.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -18,13 +18,14 @@ use tokio_postgres::{AsyncMessage, Client, Config, NoTls};
 
 use crate::failure;
 use crate::options::{Postgres, Scope, TlsMode};
-use crate::statements::{VERSION_17, first_row, silence_in};
+use crate::statements::{VERSION_17, first_row, parse_notice_interval};
 use crate::wire::{self, CancelKey, KeyRecorder, SessionKey};
 
-/// No timeout of the server may end a session or a wait, and the server must notice a vanished client. Settings of
-/// newer versions are separate.
+/// Session settings that disable the server's timeouts and let it detect dead clients. Settings that need a newer
+/// server version follow below.
 ///
-/// TCP sends no keepalives while data is unacknowledged, such as the notice of a wait. `tcp_user_timeout` covers that.
+/// TCP sends no keepalives while data is unacknowledged, such as a notice sent during a wait. `tcp_user_timeout` covers
+/// that.
 const SETTINGS: &str = "set lock_timeout=0;set statement_timeout=0;set idle_in_transaction_session_timeout=0;\
                         set synchronous_commit=on;set default_transaction_read_only=off;set client_min_messages=notice;\
                         set tcp_keepalives_idle=10;set tcp_keepalives_interval=5;set tcp_keepalives_count=3;\
@@ -36,7 +37,7 @@ const SETTINGS_17: &str = "set transaction_timeout=0";
 /// The time limit for the second connection that checks a pooler.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The most bytes that the server keeps of `application_name`.
+/// The maximum number of bytes that the server keeps of `application_name`.
 pub(crate) const MAX_APPLICATION_NAME: usize = 63;
 
 const IDENTITY: &str = "select pg_catalog.pg_backend_pid(), pg_catalog.pg_is_in_recovery(), \
@@ -50,17 +51,17 @@ pub(crate) struct Connector {
     pub(crate) postgres: Postgres,
     pub(crate) environment: EnvironmentCell,
     pub(crate) sequence: Sequence,
-    /// Whether the pooler has passed the check with two connections.
+    /// Whether the pooler has been seen to give two connections separate sessions.
     pub(crate) is_pooler_checked: AtomicBool,
 }
 
-/// What all sessions know about the sequence of the fencing tokens.
+/// The state of the fencing token sequence, shared by all sessions.
 #[derive(Debug, Default)]
 pub(crate) struct Sequence {
     pub(crate) tokens: Tokens,
-    /// Whether it exists and is valid.
+    /// Whether the sequence exists and is valid.
     pub(crate) is_known: AtomicBool,
-    /// Whether raising it is impossible: the role may only use it, or its maximum is too low.
+    /// Whether the sequence can't be raised: the role may only use it, or its maximum is too low.
     pub(crate) is_fixed: AtomicBool,
 }
 
@@ -88,7 +89,7 @@ impl Drop for ConnectionTask {
 /// The server process of a session.
 pub(crate) struct Identity {
     pub(crate) process: i32,
-    /// The start of the process. The server reuses process numbers.
+    /// The process start time, needed because the server reuses process ids.
     pub(crate) started: String,
     /// The start of the session, in microseconds of the server's clock.
     pub(crate) began: u64,
@@ -100,7 +101,7 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Returns whether another process runs the statements than the login announced.
+    /// Returns whether statements run in a different process from the one announced at login, which indicates a pooler.
     pub(crate) fn is_pooled(&self) -> bool {
         self.key.map(SessionKey::process) != Some(self.process)
     }
@@ -108,7 +109,7 @@ impl Identity {
 
 impl Connector {
     /// Connects to the first host that accepts a session.
-    pub(crate) async fn any_host(self: &Arc<Self>) -> Result<(Host, Connection, Identity)> {
+    pub(crate) async fn connect_to_any_host(self: &Arc<Self>) -> Result<(Host, Connection, Identity)> {
         let connector = self.clone();
         let open = move |host, address| connector.clone().open(host, address);
         connect_any(&self.environment.get()?.clock, &self.postgres.hosts, self.postgres.connect_timeout, open).await
@@ -133,7 +134,7 @@ impl Connector {
                 let connected = wire::connect_with(&self.postgres, TlsMode::Disable, host, address).await?;
                 address = connected.address;
                 match self.log_in(host, connected).await {
-                    // Only the first refusal can name a missing client certificate.
+                    // Keep the first error: only it can mention a missing client certificate.
                     Err((without_tls, true)) => Err((with_tls.with_source(without_tls), true)),
                     logged_in => logged_in,
                 }
@@ -151,7 +152,7 @@ impl Connector {
                 match poll_fn(|cx| connection.poll_message(cx)).await {
                     Some(Ok(AsyncMessage::Notification(_))) => notify.notify_one(),
                     Some(Ok(AsyncMessage::Notice(notice))) => {
-                        if let Some(silence) = silence_in(notice.message()) {
+                        if let Some(silence) = parse_notice_interval(notice.message()) {
                             notices.send_replace(silence);
                         }
                     }
@@ -169,7 +170,7 @@ impl Connector {
         Ok((connection, cancel_key.key(), address))
     }
 
-    /// Logs in. The flag beside an error says whether `pg_hba.conf` refuses this kind of connection.
+    /// Logs in. On failure, the flag says whether `pg_hba.conf` refuses this kind of connection.
     async fn log_in(
         &self,
         host: &Host,
@@ -181,7 +182,7 @@ impl Connector {
         let work = async {
             config.connect_raw(stream, NoTls).await.map_err(|error| {
                 let is_refused = error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION);
-                (failure::of_connecting(&host.to_string(), &user, error), is_refused)
+                (failure::connect_error(&host.to_string(), &user, error), is_refused)
             })
         };
         let broken = |what| (Error::unavailable(format!("can't open a session on {host}: {what}")), false);
@@ -203,7 +204,7 @@ impl Connector {
     fn config(&self) -> Result<Config> {
         let postgres = &self.postgres;
         let mut config = Config::new();
-        // The stream encrypts the connection.
+        // TLS is handled below the driver, in `wire`.
         let name = self.environment.get()?.labelled(&postgres.application_name, MAX_APPLICATION_NAME);
         config.ssl_mode(SslMode::Disable).application_name(name);
         let user =
@@ -227,7 +228,7 @@ impl Connector {
         address: Option<SocketAddr>,
     ) -> Result<(Host, Connection, Identity)> {
         let client = &connection.client;
-        let failed = |error| failure::of_connecting(&host.to_string(), "", error);
+        let failed = |error| failure::connect_error(&host.to_string(), "", error);
         let messages = client.simple_query(IDENTITY).await.map_err(failed)?;
         let row = first_row(&messages);
         let column = |at: usize| row.and_then(|row| row.get(at)).unwrap_or_default();

@@ -8,8 +8,7 @@ use crate::options::{Postgres, Scope};
 use crate::session::PostgresSession;
 use crate::tokens::{FITS_CLOCK, IS_INCREASING};
 
-/// Returns the free and total connections, the capacity for locks, the interval of client checks, and the number of
-/// standbys.
+/// Queries the free and total connections, the lock table size, the client check interval, and the number of standbys.
 const SETTINGS: &str = "select least(\
                           pg_catalog.current_setting('max_connections')::int8\
                           -pg_catalog.current_setting('superuser_reserved_connections')::int8\
@@ -27,15 +26,18 @@ const SETTINGS: &str = "select least(\
                         coalesce(pg_catalog.current_setting('client_connection_check_interval',true),''),\
                         (select count(*) from pg_catalog.pg_stat_replication)";
 
-/// Returns whether commits wait for more standbys than are connected. A standby counts if this role can't see its state.
+/// Returns whether commits wait for more standbys than are connected. A standby whose state this role can't see is
+/// assumed to be synchronous.
 const LACKS_STANDBY: &str = "select wanted<>'' and coalesce(substring(wanted from '^[A-Za-z ]*([0-9]+) *[(]')::int8,1)>\
                                (select count(*) from pg_catalog.pg_stat_replication \
                                where sync_state is null or sync_state in('sync','quorum')) \
                              from pg_catalog.current_setting('synchronous_standby_names') wanted";
 
-/// Returns a query for what the role may do with the token sequence: `raise` it, only `use` it, `nothing`, or `make` a
-/// missing one. The sequence may also be `invalid`, or too `small` for the clock.
-fn rights(postgres: &Postgres) -> String {
+/// Builds a query for the role's privileges on the token sequence. The query returns `raise` (may use and update),
+/// `use` (may only use), `nothing` (no access), `make` (absent, may be created) or `missing` (absent, may not be
+/// created). For an unsuitable sequence it returns `invalid` (not increasing) or `small` (maximum too low for
+/// clock-based tokens).
+fn privileges_query(postgres: &Postgres) -> String {
     let quoted = |part: &str| format!("'{}'", part.replace('\'', "''"));
     let (schema, name) = match postgres.token_sequence.split_once('.') {
         Some((schema, name)) => (quoted(schema), quoted(name)),
@@ -56,22 +58,23 @@ fn rights(postgres: &Postgres) -> String {
 
 /// Returns the findings for the database of this session.
 pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Finding>> {
-    let messages = session.query(SETTINGS).await.map_err(failure::of_statement)?;
-    let rights = session.value(&rights(&session.connector.postgres)).await.map_err(failure::of_statement)?;
-    let lacks_standby = session.value(LACKS_STANDBY).await.map_err(failure::of_statement)?;
+    let messages = session.query(SETTINGS).await.map_err(failure::statement_error)?;
+    let rights =
+        session.value(&privileges_query(&session.connector.postgres)).await.map_err(failure::statement_error)?;
+    let lacks_standby = session.value(LACKS_STANDBY).await.map_err(failure::statement_error)?;
     let row = crate::statements::first_row(&messages);
     let text = |at: usize| row.and_then(|row| row.get(at)).unwrap_or_default().to_owned();
     let number = |at: usize| text(at).parse::<i64>().unwrap_or(0);
     let postgres = &session.connector.postgres;
     let mut findings = vec![pooler(postgres.scope, session.identity.is_pooled())];
-    let (left, most, wanted) = (number(0).max(0), number(1), postgres.sessions.max_sessions as i64);
+    let (left, max_connections, wanted) = (number(0).max(0), number(1), postgres.sessions.max_sessions as i64);
     findings.push(match left < wanted {
         true => Finding::warning(
             "connections",
-            format!("{left} of the server's {most} connections are left for this role, but this client may open {wanted} sessions"),
+            format!("{left} of the server's {max_connections} connections are left for this role, but this client may open {wanted} sessions"),
         )
         .advice("allow fewer sessions with max-sessions, or more connections at the server"),
-        false => Finding::fine("connections", format!("{left} of the server's {most} connections are left")),
+        false => Finding::fine("connections", format!("{left} of the server's {max_connections} connections are left")),
     });
     findings.push(Finding::note("locks", format!("the server has room for about {} locks of all kinds", number(2))));
     findings.push(match text(3).as_str() {
@@ -103,7 +106,8 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
         findings.push(
             Finding::warning(
                 "user",
-                "no user is given, and USER is not set, as under cron: with another USER these locks are in another database",
+                "no user is configured and USER is unset (common under cron); a process with a different USER would \
+                 take its locks in a different database",
             )
             .advice("set the user and the database"),
         );
@@ -143,8 +147,10 @@ fn tokens(sequence: &str, rights: &str) -> Finding {
             "the role may use the sequence of the fencing tokens, but not raise it after the server has lost some",
         )
         .advice(grant),
-        "invalid" => Finding::warning("tokens", "the sequence doesn't keep fencing tokens in order: they will fail")
-            .advice(format!("run: alter sequence {sequence} increment 1 minvalue 0 cache 1 no cycle")),
+        "invalid" => {
+            Finding::warning("tokens", "the sequence doesn't keep fencing tokens in order, so token requests will fail")
+                .advice(format!("run: alter sequence {sequence} increment 1 minvalue 0 cache 1 no cycle"))
+        }
         "small" => {
             Finding::warning("tokens", "the sequence is too small for the clock: tokens can repeat after a crash")
                 .advice(format!("run: alter sequence {sequence} as bigint no maxvalue"))
@@ -153,7 +159,7 @@ fn tokens(sequence: &str, rights: &str) -> Finding {
             Finding::warning("tokens", "the role may not use the sequence of the fencing tokens: they will fail")
                 .advice(format!("{grant}, and usage on its schema"))
         }
-        _ => Finding::note("tokens", "the role may not create the sequence of the fencing tokens")
+        _ => Finding::note("tokens", "the role lacks permission to create the fencing token sequence")
             .advice(format!("let an administrator create it (create sequence {sequence}), and {grant}")),
     }
 }

@@ -6,10 +6,10 @@ use tokio_postgres::{Client, Error, Statement};
 use crate::key::PostgresKey;
 use crate::statements;
 
-/// The most calls in one statement.
+/// The maximum number of calls in one statement.
 pub(crate) const MAX_CALLS: usize = 1000;
 
-/// A function of the server that takes a key and returns a boolean.
+/// A SQL function that takes a key and returns a boolean.
 pub(crate) struct KeyFunction {
     name: &'static str,
     big: CachedStatement<Statement>,

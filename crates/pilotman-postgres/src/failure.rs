@@ -1,11 +1,11 @@
-//! Turns errors of the server and the network into errors for the caller.
+//! Converts server and network errors into pilotman errors.
 
 use std::error::Error as _;
 
 use pilotman_core::{Error, ErrorKind};
 use tokio_postgres::error::SqlState;
 
-/// The SQLSTATE that the check for a shared session raises. The server's own errors never use it.
+/// The SQLSTATE raised by the shared-session check. PostgreSQL itself never uses it.
 pub(crate) const SHARED: &str = "PM001";
 
 /// Returns whether a cancel request ended the statement.
@@ -19,7 +19,7 @@ pub(crate) fn is_duplicate(error: &tokio_postgres::Error) -> bool {
 }
 
 /// Converts the error of a statement.
-pub(crate) fn of_statement(error: tokio_postgres::Error) -> Error {
+pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
     let Some(db) = error.as_db_error() else { return lost(error) };
     let (code, message) = (db.code().clone(), db.message().to_owned());
     let with_cause = |what: &str| format!("{what}: {message} ({})", code.code());
@@ -60,7 +60,8 @@ pub(crate) fn is_shared_session(error: &tokio_postgres::Error) -> bool {
     error.code().is_some_and(|code| code.code() == SHARED)
 }
 
-/// Returns whether an error is temporary: connections, resources, operator intervention and rollbacks.
+/// Returns whether an error is in a transient SQLSTATE class: connection exception, insufficient resources, operator
+/// intervention or transaction rollback.
 fn is_transient(code: &SqlState) -> bool {
     ["08", "53", "57", "40"].iter().any(|class| code.code().starts_with(class))
 }
@@ -75,8 +76,8 @@ pub(crate) fn lost(error: tokio_postgres::Error) -> Error {
     Error::unavailable("the connection to the server has failed").with_source(error).no_effect(false)
 }
 
-/// Converts the error of a connect to this host.
-pub(crate) fn of_connecting(host: &str, user: &str, error: tokio_postgres::Error) -> Error {
+/// Converts an error that occurred while connecting to this host.
+pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error) -> Error {
     let Some(db) = error.as_db_error() else {
         // The server sent no error, but the driver may have refused the login method.
         let inner = error.source().map(ToString::to_string).unwrap_or_default();
@@ -95,11 +96,11 @@ pub(crate) fn of_connecting(host: &str, user: &str, error: tokio_postgres::Error
     let (code, message) = (db.code().clone(), db.message());
     let with_cause = |what: String| format!("{what}: {message} ({})", code.code());
     // PgBouncer uses this code for all its refusals.
-    let is_poolers = |words: &str| code == SqlState::PROTOCOL_VIOLATION && message.contains(words);
-    // These two settings appear in its errors while the server is down.
-    let is_outage = ["server_login_retry", "client_login_timeout"].into_iter().any(is_poolers);
+    let is_pooler_error = |words: &str| code == SqlState::PROTOCOL_VIOLATION && message.contains(words);
+    // PgBouncer's errors mention one of these settings while the server is down.
+    let is_outage = ["server_login_retry", "client_login_timeout"].into_iter().any(is_pooler_error);
     let refuses_role =
-        !is_outage && ["password", "no such user", "login", "authentication failed"].into_iter().any(is_poolers);
+        !is_outage && ["password", "no such user", "login", "authentication failed"].into_iter().any(is_pooler_error);
     let error = if code == SqlState::INVALID_PASSWORD
         || code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION
         || refuses_role
@@ -109,7 +110,7 @@ pub(crate) fn of_connecting(host: &str, user: &str, error: tokio_postgres::Error
     } else if code == SqlState::INVALID_CATALOG_NAME || message.starts_with("no such database") {
         // PgBouncer sends only the message.
         Error::misconfigured(with_cause(format!("{host} has no such database"))).with_advice("set an existing database")
-    } else if is_poolers("unsupported startup parameter") {
+    } else if is_pooler_error("unsupported startup parameter") {
         Error::misconfigured(with_cause(format!("the pooler at {host} refuses an option of the session")))
             .with_advice("leave it out, or add it to ignore_startup_parameters at the pooler")
     } else if code == SqlState::TOO_MANY_CONNECTIONS {

@@ -1,7 +1,7 @@
-//! Writes that PostgreSQL refuses after a newer holder of the lock has written.
+//! Fenced writes: PostgreSQL rejects a write once a newer lock holder has written.
 //!
-//! Call [`admit`] first in the transaction that writes. It compares the [`Fence`] of the lock with the newest one that
-//! has written in this database, which is stored in the table `pilotman_fence`.
+//! Call [`admit`] first in the transaction that writes. It compares the lock's [`Fence`] with the newest fence recorded
+//! in this database's `pilotman_fence` table.
 //!
 //! ```no_run
 //! use pilotman_core::Fence;
@@ -17,7 +17,7 @@
 //! ```
 //!
 //! **Call `admit` before you read what the write depends on.** `admit` waits for open transactions of earlier holders,
-//! so earlier reads may be outdated.
+//! so anything read before the call may be stale.
 //!
 //! # Other database libraries
 //!
@@ -83,8 +83,9 @@ CREATE TABLE IF NOT EXISTS pilotman_fence (
 
 /// Stores a fence, unless a newer one is stored. Run it first in the transaction.
 ///
-/// Parameters: [`lock`](Fence::lock) and [`source`](Fence::source) as text, [`epoch`](Fence::epoch) and [`token`](Fence::token)
-/// as `bigint`. It affects one row if the transaction may write, and none if it must be rolled back.
+/// Parameters: [`lock`](Fence::lock) and [`source`](Fence::source) as text, [`epoch`](Fence::epoch) and
+/// [`token`](Fence::token) as `bigint`. It affects one row if the transaction may write, and none if it must be rolled
+/// back.
 pub const ADMIT: &str = "\
 INSERT INTO pilotman_fence AS seen (lock_name, source, epoch, token) VALUES ($1, $2, $3, $4)
 ON CONFLICT (lock_name, source) DO UPDATE SET epoch = excluded.epoch, token = excluded.token
@@ -115,21 +116,21 @@ pub async fn create_table(client: &Client) -> Result<()> {
     match client.batch_execute(CREATE_TABLE).await {
         // Another client has just created it.
         Err(error) if failure::is_duplicate(&error) => Ok(()),
-        made => made.map_err(|error| of(error).with_backend("postgres")),
+        made => made.map_err(|error| convert_error(error).with_backend("postgres")),
     }
 }
 
-/// Lets this transaction write, unless a newer holder of the lock has written in this database before. Call it first in the
-/// transaction, before the reads that the write depends on.
+/// Lets this transaction write, unless a newer holder of the lock has written in this database before. Call it first in
+/// the transaction, before the reads that the write depends on.
 ///
-/// It waits for open transactions with a fence of this lock. A process that is stopped in its transaction blocks the
-/// others. Set `idle_in_transaction_session_timeout` for the writers to limit that.
+/// It waits for open transactions that are fenced by the same lock. A process that is stopped in its transaction blocks
+/// the others. Set `idle_in_transaction_session_timeout` for the writers to limit that.
 ///
 /// # Errors
 ///
-/// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written: roll back. `Misconfigured` if the table is missing:
-/// see [`create_table`]. `Unavailable` if the connection has failed, or if the transaction is *repeatable read* or
-/// *serializable* and must run again. `InvalidName` if the name of the lock is longer than 2 KiB.
+/// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written: roll back. `Misconfigured` if the table is
+/// missing: see [`create_table`]. `Unavailable` if the connection has failed, or if the transaction is *repeatable
+/// read* or *serializable* and must run again. `InvalidName` if the name of the lock is longer than 2 KiB.
 ///
 /// # Cancel safety
 ///
@@ -148,15 +149,15 @@ async fn admit_in(client: &Client, fence: &Fence) -> Result<()> {
     let token = signed_token(fence)?;
     let values: [(&(dyn tokio_postgres::types::ToSql + Sync), Type); 4] =
         [(&lock, Type::TEXT), (&source, Type::TEXT), (&epoch, Type::INT8), (&token, Type::INT8)];
-    if client.execute_typed(ADMIT, &values).await.map_err(of)? > 0 {
+    if client.execute_typed(ADMIT, &values).await.map_err(convert_error)? > 0 {
         return Ok(());
     }
-    let seen = client.query_typed(SEEN, &values[..2]).await.map_err(of)?;
+    let seen = client.query_typed(SEEN, &values[..2]).await.map_err(convert_error)?;
     let number = |at: usize| seen.first().and_then(|row| row.try_get::<_, i64>(at).ok()).unwrap_or(i64::MAX) as u64;
     fence.ensure_current(number(0).try_into().unwrap_or(u32::MAX), number(1))
 }
 
-fn of(error: tokio_postgres::Error) -> Error {
+fn convert_error(error: tokio_postgres::Error) -> Error {
     match error.code() {
         Some(&SqlState::UNDEFINED_TABLE) => missing_table("postgres"),
         Some(&SqlState::T_R_SERIALIZATION_FAILURE) => {
@@ -164,6 +165,6 @@ fn of(error: tokio_postgres::Error) -> Error {
                 .with_advice("roll back, and run the transaction again")
                 .no_effect(true)
         }
-        _ => user_connection::of(error),
+        _ => user_connection::convert_error(error),
     }
 }

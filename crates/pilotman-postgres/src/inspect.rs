@@ -25,10 +25,10 @@ const COLUMNS: &str = "l.pid, l.mode, l.granted, a.application_name, \
 const JOINS: &str = "left join pg_catalog.pg_stat_activity a on a.pid=l.pid \
                       left join (select pid, count(*) as in_session from pg_catalog.pg_locks \
                       where locktype='advisory' and granted group by pid) o on o.pid=l.pid";
-/// The kind of rows that mark a waiter, even if they are granted.
+/// The `kind` of rows that represent a waiter. Such a row may be a granted helper lock.
 const WAITER: &str = "waiter";
 
-/// One lock of a name: its primitive, its range of keys, and the key at which waiters queue.
+/// One of the locks that share a name: its primitive, its range of keys, and the key at which waiters queue.
 pub(crate) struct Lock {
     kind: &'static str,
     first: PostgresKey,
@@ -69,13 +69,13 @@ pub(crate) fn locks(target: &Target, key: impl Fn(&Target) -> Result<PostgresKey
     }
     let of = |primitive| key(&Target { name: target.name.clone(), primitive });
     let mutex = of(Primitive::Mutex)?;
-    let is_one_with_rw = of(Primitive::Read).is_ok_and(|rw| rw == mutex);
+    let shares_key_with_rw = of(Primitive::Read).is_ok_and(|rw| rw == mutex);
     let is_rw = matches!(target.primitive, Primitive::Read | Primitive::Write);
     // If the mutex and the reader-writer lock are one lock, report the requested kind.
-    let mut locks = vec![Lock::one(if is_one_with_rw && is_rw { "rw" } else { "mutex" }, mutex)];
+    let mut locks = vec![Lock::one(if shares_key_with_rw && is_rw { "rw" } else { "mutex" }, mutex)];
     // `names=exact` supports only mutexes.
     if let (Ok(rw), Ok(gate)) = (of(Primitive::Read), of(Primitive::Permit(NonZeroU32::MIN))) {
-        if !is_one_with_rw {
+        if !shares_key_with_rw {
             locks.push(Lock::one("rw", rw));
         }
         locks.push(permits(gate));
@@ -84,7 +84,7 @@ pub(crate) fn locks(target: &Target, key: impl Fn(&Target) -> Result<PostgresKey
 }
 
 /// Keeps only the lock of this primitive.
-pub(crate) fn only(locks: Vec<Lock>, primitive: Primitive) -> Vec<Lock> {
+pub(crate) fn filter_by_primitive(locks: Vec<Lock>, primitive: Primitive) -> Vec<Lock> {
     let kind = match primitive {
         Primitive::Mutex => "mutex",
         Primitive::Read | Primitive::UpgradeableRead | Primitive::Write => "rw",
@@ -93,16 +93,16 @@ pub(crate) fn only(locks: Vec<Lock>, primitive: Primitive) -> Vec<Lock> {
     locks.into_iter().filter(|lock| lock.kind == kind).collect()
 }
 
-/// Returns whether a session's name is that of this application, with or without labels. The server replaces non-ASCII
+/// Returns whether a session's `application_name` matches ours, ignoring any labels. The server replaces non-ASCII
 /// bytes with question marks.
-fn is_of(application: &str, shown: &str) -> bool {
+fn matches_application(application: &str, shown: &str) -> bool {
     let ours = application.bytes().map(|byte| if matches!(byte, b' '..=b'~') { char::from(byte) } else { '?' });
     let ours: String = ours.take(MAX_APPLICATION_NAME).collect();
     shown.strip_prefix(&ours).is_some_and(|labels| labels.is_empty() || labels.starts_with(' '))
 }
 
 /// A row of `pg_locks`.
-pub(crate) struct Found {
+pub(crate) struct LockRow {
     kind: &'static str,
     process: Option<i32>,
     shared: bool,
@@ -113,13 +113,14 @@ pub(crate) struct Found {
     in_session: u64,
 }
 
-impl Found {
+impl LockRow {
     fn read(kind: &'static str, row: &SimpleQueryRow, application: &str) -> Self {
         let column = |at: usize| row.try_get(at).ok().flatten();
         // A prepared transaction has no process.
         let process: Option<i32> = column(0).and_then(|text| text.parse().ok());
         let name = column(3).unwrap_or_default();
-        // Killing a server process can restart the whole server, so it must not look like the holder's program.
+        // Make clear that this pid is a server process and not the holder's program: killing it can restart the whole
+        // server.
         let mut owner = process.map_or_else(
             || "a prepared transaction".to_owned(),
             |process| format!("pid {process} of the database server"),
@@ -131,12 +132,12 @@ impl Found {
         if let Some(host) = column(4) {
             owner += &format!(", from {host}");
         }
-        if !is_of(application, name) {
+        if !matches_application(application, name) {
             // The server knows only the key, which other programs may use for something else.
             owner += ", perhaps for another lock with this number";
         }
         // The server doesn't show the scope of a lock. This backend leaves a transaction open only for its one hold.
-        let since = column(5).filter(|_| is_of(application, name)).and_then(|text| text.parse().ok());
+        let since = column(5).filter(|_| matches_application(application, name)).and_then(|text| text.parse().ok());
         Self {
             kind,
             process,
@@ -167,32 +168,32 @@ impl Found {
 }
 
 /// Returns the rows of these locks.
-pub(crate) async fn find(session: &mut PostgresSession, locks: &[Lock]) -> Result<Vec<Found>> {
+pub(crate) async fn find(session: &mut PostgresSession, locks: &[Lock]) -> Result<Vec<LockRow>> {
     let select = |kind: &str, rows: String| {
         format!("select {COLUMNS}, '{kind}' from (select * from pg_catalog.pg_locks where {rows}) l {JOINS}")
     };
     let selects = locks.iter().flat_map(|lock| [select(lock.kind, lock.rows()), select(WAITER, lock.waiters())]);
     let messages =
-        session.query(&selects.collect::<Vec<_>>().join(" union all ")).await.map_err(failure::of_statement)?;
+        session.query(&selects.collect::<Vec<_>>().join(" union all ")).await.map_err(failure::statement_error)?;
     let kind_of = |row: &SimpleQueryRow| {
         let kind = row.try_get(7).ok().flatten().unwrap_or_default();
         locks.iter().map(|lock| lock.kind).find(|known| *known == kind).unwrap_or(WAITER)
     };
     let application = &session.connector.postgres.application_name;
-    Ok(statements::rows(&messages).map(|row| Found::read(kind_of(row), row, application)).collect())
+    Ok(statements::rows(&messages).map(|row| LockRow::read(kind_of(row), row, application)).collect())
 }
 
 /// Counts the waiting sessions. One session may have several rows.
-fn waiters<'a>(found: impl Iterator<Item = &'a Found>) -> usize {
+fn waiters<'a>(found: impl Iterator<Item = &'a LockRow>) -> usize {
     found.filter(|found| !found.holds()).map(|found| found.process).collect::<BTreeSet<_>>().len()
 }
 
 /// Summarizes the rows of a name.
-pub(crate) fn inspection(target: &Target, physical: String, found: &[Found]) -> Inspection {
+pub(crate) fn inspection(target: &Target, physical: String, found: &[LockRow]) -> Inspection {
     let mut inspection = Inspection::default();
     inspection.name = Some(target.name.as_str().to_owned());
     inspection.physical = physical;
-    inspection.holders = found.iter().filter(|found| found.holds()).map(Found::holder).collect();
+    inspection.holders = found.iter().filter(|found| found.holds()).map(LockRow::holder).collect();
     inspection.waiters = Some(waiters(found.iter()));
     inspection
 }
@@ -203,8 +204,8 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
         "select {COLUMNS}, l.classid::int8, l.objid::int8, l.objsubid from pg_catalog.pg_locks l {JOINS} where l.locktype='advisory' and l.database=\
          (select oid from pg_catalog.pg_database where datname=pg_catalog.current_database())"
     );
-    let messages = session.query(&sql).await.map_err(failure::of_statement)?;
-    let mut locks: BTreeMap<PostgresKey, Vec<Found>> = BTreeMap::new();
+    let messages = session.query(&sql).await.map_err(failure::statement_error)?;
+    let mut locks: BTreeMap<PostgresKey, Vec<LockRow>> = BTreeMap::new();
     for row in statements::rows(&messages) {
         let number = |at: usize| row.try_get(at).ok().flatten().and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
         let (high, low) = (number(7), number(8));
@@ -212,23 +213,23 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
             2 => PostgresKey::Pair((high as u32).cast_signed(), (low as u32).cast_signed()),
             _ => PostgresKey::Big((high << 32 | low).cast_signed()),
         };
-        locks.entry(key).or_default().push(Found::read("", row, &session.connector.postgres.application_name));
+        locks.entry(key).or_default().push(LockRow::read("", row, &session.connector.postgres.application_name));
     }
     // Hide the helper locks that keep long waits in order.
-    let lines: Vec<_> = locks.keys().map(|key| (*key, WaitQueue::of(*key))).collect();
-    for (key, line) in lines {
-        locks.retain(|other, _| !line.has(*other));
-        if let Some(marked) = locks.remove(&line.mark)
+    let queues: Vec<_> = locks.keys().map(|key| (*key, WaitQueue::of(*key))).collect();
+    for (key, queue) in queues {
+        locks.retain(|other, _| !queue.is_helper_key(*other));
+        if let Some(marked) = locks.remove(&queue.mark)
             && let Some(found) = locks.get_mut(&key)
         {
-            found.extend(marked.into_iter().map(|found| Found { kind: WAITER, ..found }));
+            found.extend(marked.into_iter().map(|found| LockRow { kind: WAITER, ..found }));
         }
     }
-    let of = |(key, found): (PostgresKey, Vec<Found>)| {
+    let of = |(key, found): (PostgresKey, Vec<LockRow>)| {
         let mut inspection = Inspection::default();
         inspection.name = key.short_name();
         inspection.physical = key.decimal();
-        inspection.holders = found.iter().filter(|found| found.holds()).map(Found::holder).collect();
+        inspection.holders = found.iter().filter(|found| found.holds()).map(LockRow::holder).collect();
         inspection.waiters = Some(waiters(found.iter()));
         inspection
     };
@@ -246,10 +247,11 @@ pub(crate) async fn end_holders(session: &mut PostgresSession, locks: &[Lock]) -
             lock.rows()
         );
         let messages = session.query(&sql).await.map_err(|error| {
-            failure::of_statement(error).with_advice("a role may end its own sessions; others need pg_signal_backend")
+            failure::statement_error(error)
+                .with_advice("a role may end its own sessions; others need pg_signal_backend")
         })?;
         for row in statements::rows(&messages).filter(|row| row.get(7) == Some("t")) {
-            let found = Found::read(lock.kind, row, &session.connector.postgres.application_name);
+            let found = LockRow::read(lock.kind, row, &session.connector.postgres.application_name);
             let mut holder = found.holder();
             if found.in_session > 1 {
                 holder.owner = format!("{}, with {} other locks that ended too", holder.owner, found.in_session - 1);
@@ -262,5 +264,5 @@ pub(crate) async fn end_holders(session: &mut PostgresSession, locks: &[Lock]) -
 
 /// Checks that the session runs statements.
 pub(crate) async fn check(session: &mut PostgresSession) -> Result<()> {
-    session.query("select 1").await.map(drop).map_err(failure::of_statement)
+    session.query("select 1").await.map(drop).map_err(failure::statement_error)
 }

@@ -25,7 +25,8 @@ pub enum PostgresKey {
 
 /// The longest ASCII name that the .NET library packs into a key.
 const ASCII_CHARS: usize = 9;
-/// The low bits of a semaphore's key, which number its permits. Semaphores within this range don't overlap.
+/// The number of low key bits that index a semaphore's permits. Semaphores whose permits fit in these bits don't
+/// overlap.
 const PERMIT_BITS: u32 = 12;
 /// The number of keys that are reserved for permits.
 pub(crate) const PERMITS: u32 = (1 << PERMIT_BITS) - 1;
@@ -33,7 +34,7 @@ pub(crate) const PERMITS: u32 = (1 << PERMIT_BITS) - 1;
 impl PostgresKey {
     /// Returns the key that the .NET library gives a name. See [Names and keys](crate#names-and-keys).
     pub fn of_name(name: &str) -> Self {
-        Self::of_ascii(name).or_else(|| Self::of_hex(name)).unwrap_or_else(|| {
+        Self::from_ascii(name).or_else(|| Self::parse_hex(name)).unwrap_or_else(|| {
             let hash = Sha1::digest(name.as_bytes());
             let mut first = [0; 8];
             first.copy_from_slice(&hash[..8]);
@@ -42,7 +43,7 @@ impl PostgresKey {
     }
 
     /// Packs a short ASCII name: 7 bits for each character, then a 0, then 1s up to 64 bits.
-    fn of_ascii(name: &str) -> Option<Self> {
+    fn from_ascii(name: &str) -> Option<Self> {
         if name.len() > ASCII_CHARS || !name.is_ascii() {
             return None;
         }
@@ -52,7 +53,7 @@ impl PostgresKey {
         Some(Self::pair(packed))
     }
 
-    fn of_hex(name: &str) -> Option<Self> {
+    fn parse_hex(name: &str) -> Option<Self> {
         let is_hex = |text: &str, digits| text.len() == digits && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         match name.split_once(',') {
             None if is_hex(name, 16) => u64::from_str_radix(name, 16).ok().map(|key| Self::Big(key.cast_signed())),
@@ -82,7 +83,7 @@ impl PostgresKey {
     }
 
     /// Returns the key of a target. For a semaphore, this is the gate; the permits follow it.
-    pub(crate) fn of_target(target: &Target, strict: bool) -> Self {
+    pub(crate) fn for_target(target: &Target, strict: bool) -> Self {
         let name = target.name.as_str();
         let hashed = |kind| Self::Big(Self::hashed(kind, name).cast_signed());
         match target.primitive {
@@ -96,11 +97,11 @@ impl PostgresKey {
     }
 
     /// Returns the key that a session locks while it raises this sequence.
-    pub(crate) fn of_sequence(name: &str) -> Self {
+    pub(crate) fn for_sequence(name: &str) -> Self {
         Self::Big(Self::hashed("sequence", name).cast_signed())
     }
 
-    /// Returns the key of a permit of the semaphore with this gate.
+    /// Returns the key of permit `number`, where `self` is the semaphore's gate.
     pub(crate) fn permit(self, number: u32) -> Self {
         match self {
             Self::Big(gate) => Self::Big(gate.wrapping_add(1 + i64::from(number))),
@@ -117,7 +118,7 @@ impl PostgresKey {
     }
 
     /// Parses the output of [`Self::decimal`].
-    pub(crate) fn of_decimal(text: &str) -> Option<Self> {
+    pub(crate) fn from_decimal(text: &str) -> Option<Self> {
         match text.split_once(',') {
             None => text.parse().ok().map(Self::Big),
             Some((first, second)) => Some(Self::Pair(first.parse().ok()?, second.trim_start().parse().ok()?)),
@@ -146,7 +147,7 @@ impl PostgresKey {
         }
     }
 
-    /// Returns the condition for the rows in `pg_locks` of `count` keys, starting with this one.
+    /// Returns a `pg_locks` condition that matches `count` consecutive keys, starting with this one.
     pub(crate) fn rows(self, count: u32) -> String {
         match self {
             Self::Big(first) => {
@@ -180,7 +181,7 @@ impl FromStr for PostgresKey {
 
     /// Parses the output of [`Display`](fmt::Display).
     fn from_str(text: &str) -> Result<Self> {
-        Self::of_hex(text).ok_or_else(|| {
+        Self::parse_hex(text).ok_or_else(|| {
             Error::misconfigured("invalid key of an advisory lock")
                 .with_advice("write 16 hexadecimal digits, or two groups of 8 with a comma between them")
         })
@@ -192,7 +193,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// The vector of the .NET library's own test `TestNameHashing`.
+    /// The test vector from DistributedLock's `TestNameHashing`.
     #[test]
     fn dotnet_name_hashing() {
         assert_eq!(PostgresKey::of_name(&"\u{6f22}".repeat(18)), PostgresKey::Big(-5_707_277_204_051_710_361));
@@ -227,7 +228,7 @@ mod tests {
     fn primitives_of_one_name_have_different_keys() {
         let key = |primitive| {
             let name = pilotman_core::Name::new("n").unwrap();
-            PostgresKey::of_target(&Target { name, primitive }, true)
+            PostgresKey::for_target(&Target { name, primitive }, true)
         };
         let permit = key(Primitive::Permit(std::num::NonZeroU32::MIN));
         assert_ne!(key(Primitive::Mutex), key(Primitive::Read));
@@ -248,7 +249,7 @@ mod tests {
         fn keys_round_trip(big: i64, first: i32, second: i32) {
             for key in [PostgresKey::Big(big), PostgresKey::Pair(first, second)] {
                 prop_assert_eq!(key.to_string().parse::<PostgresKey>().unwrap(), key);
-                prop_assert_eq!(PostgresKey::of_decimal(&key.decimal()), Some(key));
+                prop_assert_eq!(PostgresKey::from_decimal(&key.decimal()), Some(key));
                 // The .NET library maps this text to the same key.
                 prop_assert_eq!(PostgresKey::of_name(&key.to_string()), key);
                 let _ = key.short_name();

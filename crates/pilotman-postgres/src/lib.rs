@@ -8,7 +8,7 @@
 // - `request`: a request for one lock
 // - `connect`, `wire`: opens connections, and refuses unsafe ones
 // - `session`: the state of one session, and its calls to the server
-// - `locking`: acquires, waits and releases, as the session pool calls them
+// - `locking`: the acquire, wait and release operations that the session pool calls
 // - `exclusive`: prepared and batched statements for exclusive locks
 // - `pooler`: detects sessions that a pooler shares
 // - `waiting`: waits on the server
@@ -17,9 +17,9 @@
 // - `records`: records of elections and jobs
 // - `statements`: the SQL
 // - `failure`: errors for callers
-// - `inspect`, `doctor`: holders of locks, and checks of the configuration
+// - `inspect`, `doctor`: lock holders and configuration checks
 // - `fence`: fenced writes
-// - `user_connection`: locks in connections and transactions of the user
+// - `user_connection`: locking on caller-supplied connections and transactions
 mod backend;
 mod connect;
 mod doctor;

@@ -1,4 +1,4 @@
-//! Implements the traits of the session pool: acquires, waits and releases on one session.
+//! Implements the session pool's traits: acquiring, waiting for and releasing locks on one session.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use crate::connect::{Connector, Identity};
 use crate::exclusive::MAX_CALLS;
 use crate::failure;
 use crate::options::Scope;
-use crate::permits::Found;
+use crate::permits::PermitOutcome;
 use crate::request::{Mode, PostgresRequest};
 use crate::session::{Cookie, PostgresSession};
 use crate::{permits, statements, waiting};
 
-/// How often to try to end a session over another connection.
+/// How many times to try to end a session over another connection.
 const END_TRIES: u32 = 5;
 
 /// Opens sessions for [`Sessions`](pilotman_session::Sessions). Cheap to clone.
@@ -77,10 +77,10 @@ impl PostgresSession {
             true => format!("select case when {attempt} then {} end", self.next_number()),
             false => format!("select case when {attempt} then 0 end"),
         };
-        match self.value(&format!("{}{sql}", self.checked(Some(&key.rows(1))))).await {
+        match self.value(&format!("{}{sql}", self.check_statement(Some(&key.rows(1))))).await {
             Ok(None) => Ok(Attempted::Contended),
             Ok(Some(_)) if !token => Ok(Attempted::Granted(Granted { cookie: 0, token: None })),
-            Ok(Some(number)) => match self.token_of(Some(&number), floor).await {
+            Ok(Some(number)) => match self.validate_token(Some(&number), floor).await {
                 Ok(token) => Ok(Attempted::Granted(Granted { cookie: 0, token: Some(token) })),
                 Err(error) => Err(self.undo(request, 0, error).await),
             },
@@ -97,7 +97,7 @@ impl PostgresSession {
             // This session already shares the lock.
             let sql = format!(
                 "{}select case when {} and {} then {} end",
-                self.checked(None),
+                self.check_statement(None),
                 waiting::WaitQueue::of(key).no_writer(),
                 statements::nobody_waits(key),
                 statements::attempt(key, Scope::Session, mode)
@@ -110,7 +110,7 @@ impl PostgresSession {
                 Err(error) => {
                     // The number of holds is unknown now.
                     self.mark_lost();
-                    Err(failure::of_statement(error))
+                    Err(failure::statement_error(error))
                 }
             };
         }
@@ -127,8 +127,8 @@ impl PostgresSession {
             mode => format!("select case when {} then 0 end", statements::attempt(key, Scope::Transaction, mode)),
         };
         let found = self.query(&format!("{};{attempt}", statements::begin(self.identity.version))).await;
-        match found.map(|messages| permits::found(&messages, mode)) {
-            Ok(Found::Granted(_)) => Ok(Attempted::Granted(Granted { cookie: 0, token: None })),
+        match found.map(|messages| permits::parse_outcome(&messages, mode)) {
+            Ok(PermitOutcome::Granted(_)) => Ok(Attempted::Granted(Granted { cookie: 0, token: None })),
             Ok(_) => match self.query("rollback").await {
                 Ok(_) => Ok(Attempted::Contended),
                 Err(error) => Err(self.recover(error, "rollback").await),
@@ -157,7 +157,7 @@ impl PostgresSession {
         }
     }
 
-    /// Releases a hold whose token failed, and returns the error.
+    /// Releases a hold after its token request failed, and returns the error.
     async fn undo(&self, request: &PostgresRequest, cookie: Cookie, error: Error) -> Error {
         if self.release(&[(*request, cookie)]).await.is_err() {
             self.mark_lost();
@@ -169,7 +169,7 @@ impl PostgresSession {
         if self.scope() == Scope::Transaction {
             // The transaction has only one hold. If it has failed, it has already released the lock, and refuses the
             // `select`.
-            self.query("select 1;commit").await.map_err(failure::of_statement)?;
+            self.query("select 1;commit").await.map_err(failure::statement_error)?;
             return Ok(vec![true; holds.len()]);
         }
         let release = |(request, number): &(PostgresRequest, Cookie)| match request.mode {
@@ -177,13 +177,15 @@ impl PostgresSession {
             mode => format!("select {}", statements::unlock(request.key, mode)),
         };
         let sql: Vec<_> = holds.iter().map(release).collect();
-        let messages =
-            self.query(&format!("{}{}", self.checked(None), sql.join(";"))).await.map_err(failure::of_statement)?;
+        let messages = self
+            .query(&format!("{}{}", self.check_statement(None), sql.join(";")))
+            .await
+            .map_err(failure::statement_error)?;
         Ok(statements::rows(&messages).map(|row| row.get(0) == Some("t")).collect())
     }
 }
 
-fn plain_result(is_granted: bool) -> Attempted<Cookie> {
+fn fast_path_result(is_granted: bool) -> Attempted<Cookie> {
     if is_granted { Attempted::Granted(Granted { cookie: 0, token: None }) } else { Attempted::Contended }
 }
 
@@ -192,19 +194,19 @@ impl Session for PostgresSession {
     type Cookie = Cookie;
 
     async fn try_lock(&mut self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
-        match self.is_plain(request) && !request.token {
-            true => Ok(plain_result(self.try_lock_plain(&[request.key]).await? == [true])),
+        match self.can_use_fast_path(request) && !request.token {
+            true => Ok(fast_path_result(self.try_lock_fast(&[request.key]).await? == [true])),
             // The box keeps the future of the fast path small.
             false => Box::pin(self.attempt(request, held)).await,
         }
     }
 
     async fn try_lock_each(&mut self, requests: &[(PostgresRequest, Vec<Cookie>)]) -> Vec<Result<Attempted<Cookie>>> {
-        if requests.iter().all(|(request, _)| self.is_plain(request) && !request.token) {
+        if requests.iter().all(|(request, _)| self.can_use_fast_path(request) && !request.token) {
             let keys: Vec<_> = requests.iter().map(|(request, _)| request.key).collect();
             // An error, such as a full lock table, may concern only some attempts. So repeat them one by one.
-            match self.try_lock_plain(&keys).await {
-                Ok(granted) => return granted.into_iter().map(plain_result).map(Ok).collect(),
+            match self.try_lock_fast(&keys).await {
+                Ok(granted) => return granted.into_iter().map(fast_path_result).map(Ok).collect(),
                 Err(error) if !self.is_usable() => return keys.iter().map(|_| Err(error.clone())).collect(),
                 Err(error) => tracing::debug!(%error, "a statement with several attempts failed"),
             }
@@ -245,11 +247,11 @@ impl Session for PostgresSession {
     }
 
     async fn unlock(&mut self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
-        if !holds.iter().all(|(request, _)| self.is_plain(request)) {
+        if !holds.iter().all(|(request, _)| self.can_use_fast_path(request)) {
             return self.release(holds).await;
         }
         let keys: Vec<_> = holds.iter().map(|(request, _)| request.key).collect();
-        self.unlock_plain(&keys).await
+        self.unlock_fast(&keys).await
     }
 
     fn releases_at_once(&self) -> usize {
@@ -269,7 +271,7 @@ impl Session for PostgresSession {
     }
 
     async fn ping(&mut self) -> Result<()> {
-        self.query(&format!("{}select 1", self.checked(None))).await.map(drop).map_err(failure::lost)
+        self.query(&format!("{}select 1", self.check_statement(None))).await.map(drop).map_err(failure::lost)
     }
 
     fn is_usable(&self) -> bool {
@@ -295,7 +297,7 @@ impl Session for PostgresSession {
             let mut pause = Duration::from_millis(250);
             for _ in 0..END_TRIES {
                 if let Ok(other) = Self::open(&connector).await
-                    && other.end_other(process, &started).await.is_ok()
+                    && other.terminate_session(process, &started).await.is_ok()
                 {
                     return;
                 }

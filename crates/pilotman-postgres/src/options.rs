@@ -29,9 +29,9 @@ pub enum TlsMode {
     /// Requires encryption, and accepts any certificate. If a certificate authority is set, checks it as
     /// [`Self::VerifyCa`] does.
     Require,
-    /// Requires encryption, and a certificate of a known authority.
+    /// Requires encryption, and a certificate issued by a trusted authority.
     VerifyCa,
-    /// Requires encryption, and a certificate of a known authority for this host.
+    /// Requires encryption, and a certificate issued by a trusted authority for this host.
     VerifyFull,
 }
 
@@ -167,7 +167,7 @@ impl Postgres {
         /// Sets whether reader-writer locks use the keys of the .NET library DistributedLock. Then a mutex and a
         /// reader-writer lock of the same name are the same lock. Default: `false`.
         dotnet_rw,
-        /// Sets limits and timeouts of the sessions.
+        /// Sets the session limits and timeouts.
         sessions,
     }
 
@@ -177,8 +177,8 @@ impl Postgres {
         self
     }
 
-    /// Sets a function that returns the password. It is called for each new session, so a changed password costs no
-    /// lock. It must not block for long.
+    /// Sets a function that returns the password. It is called for each new session, so the password can be rotated
+    /// without losing locks. It must not block for long.
     pub fn password_from(mut self, source: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
         self.password = Some(Source::asked(move || source().map(String::into_bytes)));
         self
@@ -190,8 +190,8 @@ impl Postgres {
         self
     }
 
-    /// Sets command-line options of the server for each session, such as `-c search_path=app`. The settings that locks
-    /// need override them.
+    /// Sets server command-line options for each session, such as `-c search_path=app`. The settings that locks need
+    /// override them.
     pub fn options(mut self, options: impl Into<String>) -> Self {
         self.startup_options = Some(options.into());
         self
@@ -210,8 +210,8 @@ impl Postgres {
         self
     }
 
-    /// Sets the sequence of the fencing tokens, as `name` or `schema.name`. The first token creates it. All users of a
-    /// lock must use the same sequence. Default: `public.pilotman_fencing_token`.
+    /// Sets the fencing token sequence, as `name` or `schema.name`. The first token creates it. All users of a lock
+    /// must use the same sequence. Default: `public.pilotman_fencing_token`.
     ///
     /// # Errors
     ///
@@ -221,7 +221,7 @@ impl Postgres {
         Ok(self)
     }
 
-    /// Sets the table with the records of elections and scheduled jobs, as `name` or `schema.name`. The first record
+    /// Sets the table that stores election and scheduled job records, as `name` or `schema.name`. The first record
     /// creates it. All participants must use the same table. Default: `public.pilotman_record`.
     ///
     /// # Errors

@@ -1,10 +1,11 @@
 //! Semaphores: one key for each permit, and a gate at which waiters queue.
 //!
-//! An attempt without waiting shares the gate with other attempts. A waiter has the gate alone, so nobody overtakes it.
-//! A release notifies that waiter on a channel. It also polls, to find the permit of a dead process within a second.
+//! An attempt that doesn't wait takes the gate in shared mode. The first waiter holds the gate exclusively, so nobody
+//! overtakes it. A release notifies that waiter on a channel. The waiter also polls, to pick up a dead process's permit
+//! within a second.
 //!
-//! Clients may use one name with different numbers of permits. A caller gets a permit only while fewer permits are held
-//! than its own number.
+//! Clients may configure different limits for the same semaphore. A caller gets a permit only while the number of
+//! holders is below its own limit.
 
 use std::time::Duration;
 
@@ -23,35 +24,35 @@ use crate::{statements, waiting};
 const POLL_INTERVAL: Duration = Duration::from_millis(700);
 
 /// Ends the session, because the server may have granted an unknown permit before the error.
-fn unknown(session: &PostgresSession, error: tokio_postgres::Error) -> Error {
+fn fail_session(session: &PostgresSession, error: tokio_postgres::Error) -> Error {
     session.mark_lost();
-    failure::of_statement(error)
+    failure::statement_error(error)
 }
 
 /// The result of an attempt to acquire a permit.
-pub(crate) enum Found {
+pub(crate) enum PermitOutcome {
     Granted(Cookie),
     /// The session got this permit, but now there are more holders than the caller allows.
     TooMany(Cookie),
     Nothing,
 }
 
-/// Reads the number of the acquired permit, and the count of holders.
-pub(crate) fn found(messages: &[SimpleQueryMessage], mode: Mode) -> Found {
+/// Parses the acquired permit's number and the holder count.
+pub(crate) fn parse_outcome(messages: &[SimpleQueryMessage], mode: Mode) -> PermitOutcome {
     let mut rows = statements::rows(messages).map(|row| row.get(0).and_then(|value| value.parse::<u32>().ok()));
     match (rows.next().flatten(), rows.next().flatten(), mode) {
-        (None, ..) => Found::Nothing,
-        (Some(number), Some(held), Mode::Permit(permits)) if held > permits => Found::TooMany(number),
-        (Some(number), ..) => Found::Granted(number),
+        (None, ..) => PermitOutcome::Nothing,
+        (Some(number), Some(held), Mode::Permit(permits)) if held > permits => PermitOutcome::TooMany(number),
+        (Some(number), ..) => PermitOutcome::Granted(number),
     }
 }
 
 /// Returns the acquired permit, or releases it if there are too many holders.
-async fn keep_or_release(session: &PostgresSession, gate: PostgresKey, found: Found) -> Result<Option<Cookie>> {
+async fn keep_or_release(session: &PostgresSession, gate: PostgresKey, found: PermitOutcome) -> Result<Option<Cookie>> {
     match found {
-        Found::Granted(number) => Ok(Some(number)),
-        Found::Nothing => Ok(None),
-        Found::TooMany(number) => {
+        PermitOutcome::Granted(number) => Ok(Some(number)),
+        PermitOutcome::Nothing => Ok(None),
+        PermitOutcome::TooMany(number) => {
             let unlock = statements::unlock(gate.permit(number), Mode::Exclusive);
             session.query_in_wait(&format!("select {unlock}")).await?;
             Ok(None)
@@ -70,13 +71,13 @@ pub(crate) async fn attempt(
     let all = gate.permit(0).rows(PERMITS);
     let sql = format!(
         "{}select case when {} then (select p from (select {any} as p offset 0) s where {} is not null) end;{}",
-        session.checked(held.is_empty().then_some(all.as_str())),
+        session.check_statement(held.is_empty().then_some(all.as_str())),
         statements::attempt(gate, Scope::Session, Mode::Shared),
         statements::unlock(gate, Mode::Shared),
         statements::held_permits(gate, permits, held),
     );
-    let messages = session.query(&sql).await.map_err(|error| unknown(session, error))?;
-    Ok(match keep_or_release(session, gate, found(&messages, Mode::Permit(permits))).await? {
+    let messages = session.query(&sql).await.map_err(|error| fail_session(session, error))?;
+    Ok(match keep_or_release(session, gate, parse_outcome(&messages, Mode::Permit(permits))).await? {
         Some(cookie) => Attempted::Granted(Granted { cookie, token: None }),
         None => Attempted::Contended,
     })
@@ -116,7 +117,7 @@ async fn wait_at_gate(
         let any = statements::any_permit(gate, permits, &[], Scope::Session);
         let sql = format!("select {any};{}", statements::held_permits(gate, permits, &[]));
         let messages = session.query_in_wait(&sql).await?;
-        if let Some(cookie) = keep_or_release(session, gate, found(&messages, Mode::Permit(permits))).await? {
+        if let Some(cookie) = keep_or_release(session, gate, parse_outcome(&messages, Mode::Permit(permits))).await? {
             return Ok(Some(cookie));
         }
         let pause = POLL_INTERVAL

@@ -1,4 +1,4 @@
-//! Checks the claim that a pooler gives each connection its own server session.
+//! Verifies `pooler=session`: the pooler must give each connection its own server session.
 //!
 //! A pooler in transaction mode lets several clients use one session, and the server grants a lock to all of them. The
 //! protocol doesn't show the mode, but three symptoms do: one process serves two connections, the process changes, or
@@ -9,15 +9,15 @@ use crate::options::Scope;
 use crate::session::PostgresSession;
 
 impl PostgresSession {
-    /// Returns whether only the options claim that this client has the session to itself.
-    pub(crate) fn is_claimed(&self) -> bool {
+    /// Returns whether the session is behind a pooler that is trusted, through `pooler=session`, not to share it.
+    pub(crate) fn is_behind_trusted_pooler(&self) -> bool {
         self.scope() == Scope::Session && self.identity.is_pooled()
     }
 
     /// Returns PL/pgSQL that fails if the session is shared. With `rows`, it also fails if the session holds a matching
     /// lock. Without a pooler, the text is empty.
     pub(crate) fn check_session(&self, rows: Option<&str>) -> String {
-        if !self.is_claimed() {
+        if !self.is_behind_trusted_pooler() {
             return String::new();
         }
         let held = rows.map_or_else(String::new, |rows| {
@@ -33,7 +33,7 @@ impl PostgresSession {
     }
 
     /// Returns [`Self::check_session`] as a statement to send before others.
-    pub(crate) fn checked(&self, rows: Option<&str>) -> String {
+    pub(crate) fn check_statement(&self, rows: Option<&str>) -> String {
         match self.check_session(rows) {
             check if check.is_empty() => check,
             check => format!("do $pilotman$ begin {check}end $pilotman$;"),

@@ -12,7 +12,7 @@ use crate::failure;
 use crate::session::PostgresSession;
 use crate::statements;
 
-/// The most characters of a name that the table keeps for display.
+/// The maximum number of characters of a name that the table keeps for display.
 const MAX_SHOWN_CHARS: usize = 200;
 
 impl PostgresSession {
@@ -26,7 +26,7 @@ impl PostgresSession {
         let messages = match self.query(&sql).await {
             Ok(messages) => messages,
             Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => return Ok(None),
-            Err(error) => return Err(failure::of_statement(error)),
+            Err(error) => return Err(failure::statement_error(error)),
         };
         let Some(row) = statements::first_row(&messages) else { return Ok(None) };
         let record = || {
@@ -64,22 +64,22 @@ impl PostgresSession {
         );
         let written = match self.query(&sql).await {
             Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => {
-                self.make_records(&table).await?;
+                self.create_record_table(&table).await?;
                 self.query(&sql).await
             }
             written => written,
         };
-        Ok(statements::first_row(&written.map_err(failure::of_statement)?).is_some())
+        Ok(statements::first_row(&written.map_err(failure::statement_error)?).is_some())
     }
 
     /// Creates the table. Succeeds if another client has just created it.
-    async fn make_records(&self, table: &str) -> Result<()> {
+    async fn create_record_table(&self, table: &str) -> Result<()> {
         let sql = format!(
             "create table if not exists {table} (id text primary key, name text not null, token int8 not null, \
              revision int8 not null, since timestamptz not null, value bytea not null)"
         );
         match self.query(&sql).await {
-            Err(error) if !failure::is_duplicate(&error) => Err(failure::of_statement(error).with_advice(format!(
+            Err(error) if !failure::is_duplicate(&error) => Err(failure::statement_error(error).with_advice(format!(
                 "elections and jobs need a table: let an administrator create it ({sql}), and grant select, insert and \
                      update on it"
             ))),

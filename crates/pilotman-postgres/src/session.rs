@@ -29,7 +29,7 @@ pub(crate) struct PostgresSession {
     pub(crate) identity: Identity,
     /// Whether the session's holds or its state are unknown.
     pub(crate) is_lost: AtomicBool,
-    /// The lock that the settings of the last wait refer to.
+    /// The lock whose wait statements are currently stored in the session's settings.
     pub(crate) waits_for: Option<(PostgresKey, Mode)>,
     try_lock: KeyFunction,
     unlock: KeyFunction,
@@ -47,7 +47,7 @@ pub(crate) type Cookie = u32;
 
 impl PostgresSession {
     pub(crate) async fn open(connector: &Arc<Connector>) -> Result<Self> {
-        let (host, connection, identity) = connector.any_host().await?;
+        let (host, connection, identity) = connector.connect_to_any_host().await?;
         Ok(Self {
             connector: connector.clone(),
             host,
@@ -84,9 +84,10 @@ impl PostgresSession {
         Ok(statements::rows(&messages).last().and_then(|row| row.get(0)).map(str::to_owned))
     }
 
-    /// Runs short statements during a wait, for which the session's task has no time limit. Any failure ends the session.
+    /// Runs short statements during a wait, for which the session's task has no time limit. Any failure ends the
+    /// session.
     pub(crate) async fn query_in_wait(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>> {
-        let work = async { self.query(sql).await.map_err(failure::of_statement) };
+        let work = async { self.query(sql).await.map_err(failure::statement_error) };
         self.step_in_wait(work).await.inspect_err(|_| self.mark_lost())
     }
 
@@ -112,10 +113,10 @@ impl PostgresSession {
                     // The request may still arrive, and cancel a later statement.
                     self.mark_lost();
                 }
-                // The session's task limits the time.
+                // The session's task enforces the timeout.
                 work.await
             }
-            () = self.falls_silent(), if has_notices => {
+            () = self.notices_stopped(), if has_notices => {
                 self.mark_lost();
                 return Err(WaitFailure::Silent);
             }
@@ -125,13 +126,14 @@ impl PostgresSession {
 
     /// Completes when the notices of a wait stop. The connection may be open but silent, and a grant would then go
     /// unnoticed.
-    async fn falls_silent(&self) {
+    async fn notices_stopped(&self) {
         let Ok(environment) = self.connector.environment.get() else { return std::future::pending().await };
         let heartbeat = self.connector.postgres.sessions.heartbeat;
         let mut silence = self.connection.silence.clone();
         silence.mark_unchanged();
         // A pooler's settings may suppress notices, so the limit starts with the first one.
-        let mut limit = if self.is_claimed() { Duration::MAX } else { statements::FIRST_SILENCE + heartbeat };
+        let mut limit =
+            if self.is_behind_trusted_pooler() { Duration::MAX } else { statements::FIRST_SILENCE + heartbeat };
         loop {
             let late = Sleep::new(environment.clock.clone(), limit);
             tokio::select! {
@@ -146,7 +148,8 @@ impl PostgresSession {
         }
     }
 
-    /// Cancels the current statement over another connection. After a success, a later statement can't be hit.
+    /// Cancels the current statement over another connection. Once this succeeds, the request can no longer cancel a
+    /// later statement.
     async fn cancel(&self) -> Result<()> {
         let Some(key) = self.identity.key else {
             return Err(Error::unsupported("the server sent no key for cancel requests"));
@@ -161,9 +164,9 @@ impl PostgresSession {
     pub(crate) async fn recover(&self, error: tokio_postgres::Error, release: &str) -> Error {
         if failure::is_shared_session(&error) {
             self.mark_lost();
-            return failure::of_statement(error);
+            return failure::statement_error(error);
         }
-        let error = if error.as_db_error().is_some() { failure::of_statement(error) } else { failure::lost(error) };
+        let error = if error.as_db_error().is_some() { failure::statement_error(error) } else { failure::lost(error) };
         if let Err(again) = self.query(release).await {
             tracing::debug!(error = %again, "the state of a session is unknown; closing it");
             self.mark_lost();
@@ -171,15 +174,16 @@ impl PostgresSession {
         error
     }
 
-    /// Returns whether a request needs only the server's own functions. Behind a pooler, each statement checks its session.
-    pub(crate) fn is_plain(&self, request: &PostgresRequest) -> bool {
+    /// Returns whether a request can take the fast path, a bare advisory lock call. Behind a pooler it can't, because
+    /// each statement must verify its session.
+    pub(crate) fn can_use_fast_path(&self, request: &PostgresRequest) -> bool {
         matches!(request.mode, Mode::Exclusive | Mode::Write)
             && self.scope() == Scope::Session
             && !self.identity.is_pooled()
     }
 
     /// Tries to acquire exclusive locks that this session doesn't hold, in one statement.
-    pub(crate) async fn try_lock_plain(&mut self, keys: &[PostgresKey]) -> Result<Vec<bool>> {
+    pub(crate) async fn try_lock_fast(&mut self, keys: &[PostgresKey]) -> Result<Vec<bool>> {
         match self.try_lock.call(&self.connection.client, keys).await {
             Ok(granted) => granted.ok_or_else(|| self.unexpected_reply()),
             Err(error) => Err(self.recover(error, &self.unlock.sql(keys)).await),
@@ -187,8 +191,8 @@ impl PostgresSession {
     }
 
     /// Releases exclusive locks in one statement.
-    pub(crate) async fn unlock_plain(&mut self, keys: &[PostgresKey]) -> Result<Vec<bool>> {
-        let released = self.unlock.call(&self.connection.client, keys).await.map_err(failure::of_statement)?;
+    pub(crate) async fn unlock_fast(&mut self, keys: &[PostgresKey]) -> Result<Vec<bool>> {
+        let released = self.unlock.call(&self.connection.client, keys).await.map_err(failure::statement_error)?;
         released.ok_or_else(|| self.unexpected_reply())
     }
 
@@ -206,8 +210,8 @@ impl PostgresSession {
         drop(task);
     }
 
-    /// Ends another session of this backend, given its process.
-    pub(crate) async fn end_other(&self, process: i32, started: &str) -> Result<(), tokio_postgres::Error> {
+    /// Ends another session of this backend, given its process id and start time.
+    pub(crate) async fn terminate_session(&self, process: i32, started: &str) -> Result<(), tokio_postgres::Error> {
         let started = started.replace('\'', "''");
         let sql = format!(
             "select pg_catalog.pg_terminate_backend(pid) from pg_catalog.pg_stat_activity \

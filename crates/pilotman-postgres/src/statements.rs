@@ -10,18 +10,18 @@ use crate::request::Mode;
 
 pub(crate) const VERSION_17: i32 = 170_000;
 
-/// How long one wait keeps its snapshot, in milliseconds. It is below the default `deadlock_timeout`, after which the
-/// server logs waits.
+/// The length of one slice of a wait, and thus the lifetime of its snapshot, in milliseconds. It is below the default
+/// `deadlock_timeout`, after which the server logs waits.
 pub(crate) const SLICE: u32 = 900;
 
 /// The server sends no notice before the first slice has ended.
 pub(crate) const FIRST_SILENCE: Duration = Duration::from_millis(SLICE as u64);
 
-/// The start of a wait's notice. The milliseconds until the next notice follow.
+/// The prefix of the notices that a waiting session sends. It is followed by the milliseconds until the next notice.
 pub(crate) const NOTICE_PREFIX: &str = "pilotman waits ";
 
 /// Reads the time until the next notice.
-pub(crate) fn silence_in(message: &str) -> Option<Duration> {
+pub(crate) fn parse_notice_interval(message: &str) -> Option<Duration> {
     message.strip_prefix(NOTICE_PREFIX)?.parse().ok().map(Duration::from_millis)
 }
 
@@ -62,8 +62,8 @@ pub(crate) fn unlock(key: PostgresKey, mode: Mode) -> String {
     format!("pg_catalog.pg_advisory_unlock{shared}({})", key.arguments())
 }
 
-/// Returns an expression that is true if the lock has no waiters. The server would let a session that already reads
-/// overtake a waiting writer.
+/// Returns an expression that is true if the lock has no waiters. The server would let a session that already holds a
+/// read lock overtake a waiting writer.
 pub(crate) fn nobody_waits(key: PostgresKey) -> String {
     format!("not exists(select from pg_catalog.pg_locks where not granted and {})", key.rows(1))
 }
@@ -73,8 +73,8 @@ pub(crate) fn nobody_waits(key: PostgresKey) -> String {
 pub(crate) fn any_permit(gate: PostgresKey, permits: u32, held: &[u32], scope: Scope) -> String {
     let PostgresKey::Big(gate) = gate else { return "null".to_owned() };
     let name = function("pg_try_advisory", scope, Mode::Exclusive);
-    // Each call has an effect. The planner may reorder conditions, but not the branches of a `case`. And it evaluates a
-    // series in the select list only as far as needed.
+    // Each call has a side effect. The planner may reorder conditions, but not the branches of a `case`. And it
+    // evaluates a series in the select list only as far as needed.
     let attempt = format!("{name}('{gate}'::int8+1+i)");
     let attempt = match held {
         [] => attempt,

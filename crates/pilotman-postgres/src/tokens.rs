@@ -15,9 +15,9 @@ use crate::statements;
 /// The server's time in microseconds since 1970.
 pub(crate) const MICROSECONDS: &str = "(extract(epoch from pg_catalog.clock_timestamp())*1000000)::int8";
 
-/// The condition on `pg_sequence` for numbers that increase across sessions.
+/// A `pg_sequence` condition: the values increase across sessions.
 pub(crate) const IS_INCREASING: &str = "seqincrement>0 and seqcache=1 and not seqcycle and seqmin>=0";
-/// The condition on `pg_sequence` for a maximum that leaves room for the server's time.
+/// A `pg_sequence` condition: the maximum is high enough for clock-based tokens.
 pub(crate) const FITS_CLOCK: &str = "seqmax>=9007199254740991";
 
 impl PostgresSession {
@@ -52,10 +52,10 @@ impl PostgresSession {
              from pg_catalog.pg_sequence where seqrelid=pg_catalog.to_regclass('{}')",
             self.sequence_name()
         );
-        let mut found = self.query(&sql).await.map_err(failure::of_statement)?;
+        let mut found = self.query(&sql).await.map_err(failure::statement_error)?;
         if statements::first_row(&found).is_none() {
-            self.make_sequence().await?;
-            found = self.query(&sql).await.map_err(failure::of_statement)?;
+            self.create_sequence().await?;
+            found = self.query(&sql).await.map_err(failure::statement_error)?;
         }
         let is_true = |at: usize| statements::first_row(&found).and_then(|row| row.get(at)) == Some("t");
         if !is_true(0) {
@@ -71,12 +71,12 @@ impl PostgresSession {
     }
 
     /// Creates the sequence. Succeeds if another client has just created it.
-    async fn make_sequence(&self) -> Result<()> {
+    async fn create_sequence(&self) -> Result<()> {
         let sql = format!("create sequence if not exists {}", self.connector.postgres.quoted_sequence());
         let Err(error) = self.query(&sql).await else { return Ok(()) };
         match failure::is_duplicate(&error) {
             true => Ok(()),
-            false => Err(failure::of_statement(error).with_advice(format!(
+            false => Err(failure::statement_error(error).with_advice(format!(
                 "fencing tokens come from a sequence: let an administrator create it ({sql}), and grant usage and update on it"
             ))),
         }
@@ -85,22 +85,22 @@ impl PostgresSession {
     /// Returns a new token for a hold of this session.
     pub(crate) async fn token(&self) -> Result<u64> {
         let floor = self.token_floor();
-        let number = self.value(&format!("select {}", self.next_number())).await.map_err(failure::of_statement)?;
-        self.token_of(number.as_deref(), floor).await
+        let number = self.value(&format!("select {}", self.next_number())).await.map_err(failure::statement_error)?;
+        self.validate_token(number.as_deref(), floor).await
     }
 
-    /// Uses the number from the end of a wait as a token. Creates another one if this process has seen a greater token
-    /// since.
+    /// Uses the sequence value fetched at the end of a wait as a token. Creates another one if this process has seen a
+    /// greater token since.
     pub(crate) async fn token_after_wait(&self, number: &str) -> Result<u64> {
         let floor = self.token_floor();
         match number.parse::<u64>() {
-            Ok(made) if made >= floor.least() => self.token_of(Some(number), floor).await,
+            Ok(made) if made >= floor.least() => self.validate_token(Some(number), floor).await,
             _ => self.token().await,
         }
     }
 
     /// Turns the result of [`Self::next_number`] into a token.
-    pub(crate) async fn token_of(&self, number: Option<&str>, floor: TokenFloor) -> Result<u64> {
+    pub(crate) async fn validate_token(&self, number: Option<&str>, floor: TokenFloor) -> Result<u64> {
         let number: i64 = number.and_then(|number| number.parse().ok()).ok_or_else(|| {
             Error::new(ErrorKind::Internal, "the server returned no number for a fencing token").no_effect(false)
         })?;
@@ -110,7 +110,7 @@ impl PostgresSession {
                 lock.backend = "postgres",
                 "the sequence of the fencing tokens was dropped; creating it again"
             );
-            self.make_sequence_again().await?;
+            self.recreate_sequence().await?;
             return self.raise(floor).await;
         };
         let (tokens, is_fixed) = (&self.sequence().tokens, self.sequence().is_fixed.load(Ordering::Acquire));
@@ -126,7 +126,7 @@ impl PostgresSession {
         }
     }
 
-    async fn make_sequence_again(&self) -> Result<()> {
+    async fn recreate_sequence(&self) -> Result<()> {
         self.sequence().is_known.store(false, Ordering::Release);
         match self.scope() {
             Scope::Session => self.ensure_sequence().await,
@@ -145,7 +145,7 @@ impl PostgresSession {
     /// A sequence that is ahead stays unchanged: `setval` would repeat the numbers that others draw meanwhile.
     async fn raise(&self, floor: TokenFloor) -> Result<u64> {
         let sequence = self.sequence_name();
-        let lock = PostgresKey::of_sequence(&sequence).arguments();
+        let lock = PostgresKey::for_sequence(&sequence).arguments();
         let sql = format!(
             "select pg_catalog.pg_advisory_lock({lock});\
              select case when drawn>=wanted then drawn else pg_catalog.setval('{sequence}',wanted) end from \

@@ -1,4 +1,4 @@
-//! The URLs of PostgreSQL.
+//! Parses `postgres://` URLs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,7 +91,7 @@ impl Postgres {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL, an unknown option, or an option of the locks such as `lease`.
+    /// `Misconfigured` for an invalid URL, an unknown option, or a lock option such as `lease`.
     pub fn from_url(url: &str) -> Result<Self> {
         URL_FORMAT.read(url, read)
     }
@@ -165,7 +165,7 @@ fn read(address: &mut Address) -> Result<Postgres> {
     Ok(postgres.sessions(take_sessions(query)?))
 }
 
-/// Accepts the options of libpq if they match what the backend does anyway, and refuses other values.
+/// Accepts libpq options if they match what the backend does anyway, and refuses other values.
 fn take_libpq_options(query: &mut Query) -> Result<()> {
     const ACCEPTED: [(UrlOption, &[&str], &str); 6] = [
         (TARGET_SESSION_ATTRS, &["any", "read-write", "primary"], "locks live on the primary"),

@@ -1,4 +1,4 @@
-//! Locks in connections and transactions of the user. They have no guard: the user ends them.
+//! Locking on caller-supplied connections and transactions. These locks have no guard: the caller releases them.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::statements;
 
 const SAVEPOINT: &str = "pilotman_lock";
 
-/// How long to wait for a lock in a user's connection.
+/// How long to wait for a lock on a caller-supplied connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
     /// Don't wait.
@@ -26,7 +26,7 @@ pub enum Wait {
 }
 
 impl Wait {
-    /// Returns the value for `lock_timeout`, or `None` for an attempt without waiting.
+    /// Returns the value for `lock_timeout`, or `None` for an attempt that doesn't wait.
     fn millis(self) -> Result<Option<u32>> {
         match self {
             Self::No => Ok(None),
@@ -62,16 +62,16 @@ impl Wait {
 ///
 /// Two round trips without waiting, five with. No durable write.
 pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait) -> Result<bool> {
-    let about = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
+    let with_context = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
     let (client, limit) = (transaction.client(), wait.millis()?);
-    if is_held(client, key).await.map_err(about)? {
-        return again(limit).map_err(about);
+    if is_held(client, key).await.map_err(with_context)? {
+        return already_held(limit).map_err(with_context);
     }
     match limit {
         None => attempt(client, key, Scope::Transaction).await,
         Some(millis) => in_savepoint(client, key, Scope::Transaction, millis).await,
     }
-    .map_err(about)
+    .map_err(with_context)
 }
 
 /// Acquires an exclusive lock that lasts until [`unlock_on`] or the end of this connection. Returns `false` if others
@@ -91,26 +91,26 @@ pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait
 ///
 /// Two round trips without waiting, up to six with. No durable write.
 pub async fn lock_on(client: &Client, key: PostgresKey, wait: Wait) -> Result<bool> {
-    let about = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
+    let with_context = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
     let limit = wait.millis()?;
-    if is_held(client, key).await.map_err(about)? {
-        return again(limit).map_err(about);
+    if is_held(client, key).await.map_err(with_context)? {
+        return already_held(limit).map_err(with_context);
     }
     let locked = match limit {
         None => attempt(client, key, Scope::Session).await,
         // A savepoint is possible, and needed, only in a transaction.
         Some(millis) => match client.batch_execute(&format!("savepoint {SAVEPOINT}")).await {
-            Ok(()) => with_limit(client, key, Scope::Session, millis).await,
+            Ok(()) => wait_with_timeout(client, key, Scope::Session, millis).await,
             Err(error) if error.code() == Some(&SqlState::NO_ACTIVE_SQL_TRANSACTION) => {
-                outside(client, key, millis).await
+                wait_outside_transaction(client, key, millis).await
             }
-            Err(error) => Err(of(error)),
+            Err(error) => Err(convert_error(error)),
         },
     };
-    locked.map_err(about)
+    locked.map_err(with_context)
 }
 
-/// Releases a lock of [`lock_on`]. Returns whether it was held.
+/// Releases a lock acquired with [`lock_on`]. Returns whether it was held.
 ///
 /// # Errors
 ///
@@ -128,7 +128,7 @@ pub async fn unlock_on(client: &Client, key: PostgresKey) -> Result<bool> {
     is_true(client, &sql).await.map_err(|error| error.with_lock(&key.to_string()).with_backend("postgres"))
 }
 
-pub(crate) fn of(error: tokio_postgres::Error) -> Error {
+pub(crate) fn convert_error(error: tokio_postgres::Error) -> Error {
     if error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION) {
         return Error::unavailable("the transaction is aborted, so it can't acquire locks")
             .with_advice("roll it back and begin a new one")
@@ -136,7 +136,7 @@ pub(crate) fn of(error: tokio_postgres::Error) -> Error {
             .no_effect(true);
     }
     if error.as_db_error().is_some() {
-        return failure::of_statement(error);
+        return failure::statement_error(error);
     }
     match error.is_closed() {
         true => Error::unavailable("the connection is closed").with_source(error).retryable(false).no_effect(true),
@@ -145,7 +145,7 @@ pub(crate) fn of(error: tokio_postgres::Error) -> Error {
 }
 
 async fn is_true(client: &Client, sql: &str) -> Result<bool> {
-    let messages = client.simple_query(sql).await.map_err(of)?;
+    let messages = client.simple_query(sql).await.map_err(convert_error)?;
     Ok(statements::first_row(&messages).and_then(|row| row.get(0)) == Some("t"))
 }
 
@@ -158,7 +158,7 @@ async fn is_held(client: &Client, key: PostgresKey) -> Result<bool> {
     is_true(client, &sql).await
 }
 
-fn again(limit: Option<u32>) -> Result<bool> {
+fn already_held(limit: Option<u32>) -> Result<bool> {
     match limit {
         None => Ok(false),
         Some(_) => {
@@ -173,78 +173,81 @@ async fn attempt(client: &Client, key: PostgresKey, scope: Scope) -> Result<bool
 }
 
 async fn in_savepoint(client: &Client, key: PostgresKey, scope: Scope, millis: u32) -> Result<bool> {
-    client.batch_execute(&format!("savepoint {SAVEPOINT}")).await.map_err(of)?;
-    with_limit(client, key, scope, millis).await
+    client.batch_execute(&format!("savepoint {SAVEPOINT}")).await.map_err(convert_error)?;
+    wait_with_timeout(client, key, scope, millis).await
 }
 
 /// Returns the lock and statement timeouts, in milliseconds.
 async fn settings(client: &Client) -> Result<[String; 2]> {
     let sql = "select (select setting from pg_catalog.pg_settings where name='lock_timeout'), \
                (select setting from pg_catalog.pg_settings where name='statement_timeout')";
-    let messages = client.simple_query(sql).await.map_err(of)?;
+    let messages = client.simple_query(sql).await.map_err(convert_error)?;
     let row = statements::first_row(&messages);
     Ok([0, 1].map(|at| row.and_then(|row| row.get(at)).unwrap_or("0").to_owned()))
 }
 
 /// Waits inside a savepoint, and restores the settings afterwards.
-async fn with_limit(client: &Client, key: PostgresKey, scope: Scope, millis: u32) -> Result<bool> {
+async fn wait_with_timeout(client: &Client, key: PostgresKey, scope: Scope, millis: u32) -> Result<bool> {
     let locked = async {
         let [lock, statement] = settings(client).await?;
         let wait = statements::wait(key, scope, Mode::Exclusive);
         let sql = format!("set local lock_timeout={millis};set local statement_timeout=0;select {wait}");
-        client.simple_query(&sql).await.map_err(Failed::Statement)?;
+        client.simple_query(&sql).await.map_err(WaitError::Statement)?;
         // A rollback to the savepoint would restore the settings, but also release the lock.
         let sql = format!(
             "set local lock_timeout={lock};set local statement_timeout={statement};release savepoint {SAVEPOINT}"
         );
-        client.batch_execute(&sql).await.map_err(Failed::Statement)
+        client.batch_execute(&sql).await.map_err(WaitError::Statement)
     };
     let Err(failed) = locked.await else { return Ok(true) };
     client
         .batch_execute(&format!("rollback to savepoint {SAVEPOINT};release savepoint {SAVEPOINT}"))
         .await
-        .map_err(of)?;
-    after(client, key, scope, failed).await
+        .map_err(convert_error)?;
+    handle_failed_wait(client, key, scope, failed).await
 }
 
 /// Waits outside of a transaction.
-async fn outside(client: &Client, key: PostgresKey, millis: u32) -> Result<bool> {
+async fn wait_outside_transaction(client: &Client, key: PostgresKey, millis: u32) -> Result<bool> {
     let [lock, statement] = settings(client).await?;
-    client.batch_execute(&format!("set lock_timeout={millis};set statement_timeout=0")).await.map_err(of)?;
+    client.batch_execute(&format!("set lock_timeout={millis};set statement_timeout=0")).await.map_err(convert_error)?;
     let wait = statements::wait(key, Scope::Session, Mode::Exclusive);
     let locked = client.simple_query(&format!("select {wait}")).await;
     let restored = client.batch_execute(&format!("set lock_timeout={lock};set statement_timeout={statement}")).await;
     match (locked, restored) {
         (Ok(_), Ok(())) => Ok(true),
-        (Err(error), _) | (_, Err(error)) => after(client, key, Scope::Session, Failed::Statement(error)).await,
+        (Err(error), _) | (_, Err(error)) => {
+            handle_failed_wait(client, key, Scope::Session, WaitError::Statement(error)).await
+        }
     }
 }
 
 /// Why a wait failed.
-enum Failed {
+enum WaitError {
     Statement(tokio_postgres::Error),
     Before(Error),
 }
 
-impl From<Error> for Failed {
+impl From<Error> for WaitError {
     fn from(error: Error) -> Self {
         Self::Before(error)
     }
 }
 
-/// Handles an error that may have followed the grant. After a timeout, the session keeps the lock. After any other
-/// error, it releases it.
-async fn after(client: &Client, key: PostgresKey, scope: Scope, failed: Failed) -> Result<bool> {
-    let timed_out = matches!(&failed, Failed::Statement(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE));
+/// Handles a failed wait, during which the lock may still have been granted. Such a lock is kept after a timeout, and
+/// released after any other error.
+async fn handle_failed_wait(client: &Client, key: PostgresKey, scope: Scope, failed: WaitError) -> Result<bool> {
+    let timed_out =
+        matches!(&failed, WaitError::Statement(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE));
     let is_held = scope == Scope::Session && is_held(client, key).await?;
     match failed {
         _ if timed_out => Ok(is_held),
-        Failed::Statement(error) => {
+        WaitError::Statement(error) => {
             if is_held {
                 is_true(client, &format!("select {}", statements::unlock(key, Mode::Exclusive))).await?;
             }
-            Err(of(error))
+            Err(convert_error(error))
         }
-        Failed::Before(error) => Err(error),
+        WaitError::Before(error) => Err(error),
     }
 }

@@ -1,16 +1,16 @@
 //! Waits for locks on the server.
 //!
-//! A waiting statement keeps a snapshot. Meanwhile `VACUUM` can't remove newer dead rows, and `CREATE INDEX
-//! CONCURRENTLY` waits for it: forever, if the holder runs it. So the server restarts each wait within a second. That
-//! alone would lose the waiter's position in the server's queue.
+//! A waiting statement keeps a snapshot. Meanwhile `VACUUM` can't remove newer dead rows, and
+//! `CREATE INDEX CONCURRENTLY` waits for it: forever, if the holder runs it. So a wait runs in *slices* of under a
+//! second, each with a new snapshot. That alone would lose the waiter's position in the server's queue.
 //!
 //! After its first slice, a waiter therefore takes a *place*: a lock whose key contains the start time of the wait.
-//! Only the waiter with the earliest place waits for the lock. Each other one waits for the place before its own. All
-//! share a *mark*, which makes newer waiters leave the server's queue and take places too.
+//! Only the waiter with the earliest place waits for the lock. Every other waiter waits for the place ahead of its own.
+//! All of them hold a shared lock, the *mark*, which makes newer waiters leave the server's queue and take places too.
 //!
 //! Whenever a writer leaves the server's queue, readers could overtake it. So the first waiting writer holds a lock
-//! that makes attempts of readers fail. A writer also has its place from the start. If a reader gets the lock while a
-//! writer waits, it compares their start times.
+//! that makes read attempts fail. A writer also has its place from the start. If a reader gets the lock while a writer
+//! waits, it compares their start times.
 
 use std::pin::pin;
 
@@ -31,7 +31,7 @@ use crate::statements::{self, NOTICE_PREFIX, SLICE};
 /// front of the server's queue.
 const LONGEST_SLICE: u32 = 30_000;
 
-/// The settings that store the first statement of a wait, and the later ones.
+/// The session settings that store a wait's first statement and its later statements.
 const FIRST: &str = "pilotman.wait";
 const OTHERS: &str = "pilotman.line";
 
@@ -63,8 +63,8 @@ impl WaitQueue {
         format!("case when {check} then {} else false end", statements::unlock(self.writers, Mode::Shared))
     }
 
-    /// Returns whether this is one of its keys, other than the mark.
-    pub(crate) fn has(self, key: PostgresKey) -> bool {
+    /// Returns whether `key` is one of this queue's helper locks, other than the mark.
+    pub(crate) fn is_helper_key(self, key: PostgresKey) -> bool {
         key == self.writers || matches!(key, PostgresKey::Big(key) if (key.cast_unsigned() >> 32) as u32 == self.places)
     }
 }
@@ -83,11 +83,11 @@ pub(crate) async fn wait(
         session.waits_for = None;
         session.query_in_wait(&settings(key, mode)).await?;
         // A pooler may reset the settings.
-        session.waits_for = (!session.is_claimed()).then_some((key, mode));
+        session.waits_for = (!session.is_behind_trusted_pooler()).then_some((key, mode));
     }
     let block = block(&session.check_session(Some(&key.rows(1))), mode);
     let (mut ended, value) = wait_and_next(session, &block, next, stop).await;
-    if matches!(&ended, Err(WaitFailure::Refused(error)) if is_without_blocks(error)) {
+    if matches!(&ended, Err(WaitFailure::Refused(error)) if is_plpgsql_unavailable(error)) {
         let wait = format!("select {}", statements::wait(key, Scope::Session, mode));
         ended = session.query_until(&wait, stop, false).await;
     }
@@ -129,15 +129,15 @@ async fn finish(session: &PostgresSession, ended: Result<(), WaitFailure>, stop:
 }
 
 /// Returns whether PL/pgSQL is missing or forbidden for this role. Then waits keep their snapshots.
-fn is_without_blocks(error: &tokio_postgres::Error) -> bool {
+fn is_plpgsql_unavailable(error: &tokio_postgres::Error) -> bool {
     matches!(error.code(), Some(code) if *code == SqlState::UNDEFINED_OBJECT || *code == SqlState::INSUFFICIENT_PRIVILEGE)
 }
 
 /// Stores the statements that contain the lock's keys in settings. So the text of the wait is the same for all locks,
 /// and needs only one entry in the server's statistics.
 fn settings(key: PostgresKey, mode: Mode) -> String {
-    let line = WaitQueue::of(key);
-    let WaitQueue { places, mark, writers } = line;
+    let queue = WaitQueue::of(key);
+    let WaitQueue { places, mark, writers } = queue;
     let first = i64::from(places) << 32;
     let (wait, unlock, rows) =
         (statements::wait(key, Scope::Session, mode), statements::unlock(key, mode), key.rows(1));
@@ -156,7 +156,7 @@ fn settings(key: PostgresKey, mode: Mode) -> String {
                  and ({SINCE}-objid::int8)&4294967295 between 1 and 2147483647"
             );
             let compare = format!("select case when exists({earlier}) then not {unlock} else true end");
-            (compare, format!("case when {} then true end", line.no_writer()))
+            (compare, format!("case when {} then true end", queue.no_writer()))
         }
         _ => {
             let claim = statements::attempt(writers, Scope::Transaction, Mode::Exclusive);

@@ -1,4 +1,4 @@
-//! The connection below the driver: sockets, TLS, cancel requests, and the session key from the login.
+//! The transport beneath the driver: sockets, TLS, cancel requests, and capturing the session key at login.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use crate::options::{Postgres, TlsMode};
 
 /// The length and code of a TLS request.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-/// The length and code of a cancel request. The process and its secret follow.
+/// The length and code of a cancel request. The process id and the secret key follow.
 const CANCEL_REQUEST: [u8; 8] = [0, 0, 0, 16, 4, 210, 22, 46];
 
 /// A TCP, TLS or Unix stream.
@@ -39,7 +39,7 @@ pub(crate) struct Connected {
 /// If TLS is only preferred and fails, connects without it, as libpq does.
 pub(crate) async fn connect(postgres: &Postgres, host: &Host, address: Option<SocketAddr>) -> Result<Connected> {
     match attempt(postgres, postgres.tls, host, address).await {
-        Err(Failed::Tls(error)) if postgres.tls == TlsMode::Prefer => {
+        Err(ConnectError::Tls(error)) if postgres.tls == TlsMode::Prefer => {
             tracing::debug!(%error, "TLS failed; connecting without it");
             connect_with(postgres, TlsMode::Disable, host, address).await
         }
@@ -48,22 +48,22 @@ pub(crate) async fn connect(postgres: &Postgres, host: &Host, address: Option<So
 }
 
 /// Why a connect failed.
-enum Failed {
+enum ConnectError {
     /// A connection without TLS may work.
     Tls(Error),
-    Otherwise(Error),
+    Other(Error),
 }
 
-impl From<Error> for Failed {
+impl From<Error> for ConnectError {
     fn from(error: Error) -> Self {
-        Self::Otherwise(error)
+        Self::Other(error)
     }
 }
 
-impl From<Failed> for Error {
-    fn from(failed: Failed) -> Self {
+impl From<ConnectError> for Error {
+    fn from(failed: ConnectError) -> Self {
         match failed {
-            Failed::Tls(error) | Failed::Otherwise(error) => error,
+            ConnectError::Tls(error) | ConnectError::Other(error) => error,
         }
     }
 }
@@ -83,7 +83,7 @@ async fn attempt(
     tls: TlsMode,
     host: &Host,
     address: Option<SocketAddr>,
-) -> Result<Connected, Failed> {
+) -> Result<Connected, ConnectError> {
     let failed = |error: io::Error| {
         let refused = error.kind() == io::ErrorKind::ConnectionRefused;
         let advice = if refused { "check that the server is running" } else { "check that the host is reachable" };
@@ -127,7 +127,7 @@ async fn attempt(
         b'E' => {
             let error = Error::misconfigured(format!("{host} answers the request for TLS with an error"))
                 .with_advice("check the server's log, or connect without TLS (sslmode=disable)");
-            return Err(Failed::Tls(error));
+            return Err(ConnectError::Tls(error));
         }
         _ => return Err(unexpected_reply(host).into()),
     }
@@ -138,7 +138,7 @@ async fn attempt(
     let refused = |error: io::Error| {
         let is_tls = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
         if !is_tls {
-            return Failed::Otherwise(failed(error));
+            return ConnectError::Other(failed(error));
         }
         let advice = match error.to_string() {
             text if text.contains("UnsupportedCertVersion") || text.contains("CaUsedAsEndEntity") => {
@@ -147,7 +147,9 @@ async fn attempt(
             }
             _ => "check that a trusted authority issued the certificate for this host",
         };
-        Failed::Tls(Error::misconfigured(format!("TLS with {host} failed")).with_source(error).with_advice(advice))
+        ConnectError::Tls(
+            Error::misconfigured(format!("TLS with {host} failed")).with_source(error).with_advice(advice),
+        )
     };
     Ok(Connected { stream: Box::new(connected.map_err(refused)?), address, encrypted: true })
 }
@@ -180,13 +182,13 @@ pub(crate) async fn cancel(
     key: SessionKey,
 ) -> Result<()> {
     let Connected { mut stream, .. } = connect(postgres, host, address).await?;
-    let asked = async {
+    let exchange = async {
         stream.write_all(&[CANCEL_REQUEST, key.0].concat()).await?;
         stream.flush().await?;
         // Wait until the server closes. Some poolers drop the request if the client closes first.
         stream.read_to_end(&mut Vec::new()).await
     };
-    match asked.await {
+    match exchange.await {
         Ok(_) => Ok(()),
         // The server closes the connection abruptly after a cancel request.
         Err(error) if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => Ok(()),
@@ -199,7 +201,7 @@ pub(crate) async fn cancel(
 pub(crate) struct SessionKey([u8; 8]);
 
 impl SessionKey {
-    /// Returns the session's process number. A pooler sends an invented one.
+    /// Returns the session's process id. A pooler sends a fake one.
     pub(crate) fn process(self) -> i32 {
         let [a, b, c, d, ..] = self.0;
         i32::from_be_bytes([a, b, c, d])
@@ -247,8 +249,8 @@ const ERROR: u8 = b'E';
 
 enum ScanResult {
     Key(SessionKey),
-    /// The login has no key.
-    Never,
+    /// The login ended without a key.
+    NoKey,
 }
 
 impl KeyScanner {
@@ -272,11 +274,11 @@ impl KeyScanner {
                     return Some(ScanResult::Key(SessionKey([a, b, c, d, e, f, g, h])));
                 }
                 [KEY_DATA, ..] => {}
-                [READY, ..] => return Some(ScanResult::Never),
+                [READY, ..] => return Some(ScanResult::NoKey),
                 [kind, a, b, c, d] => {
                     self.is_error = kind == ERROR;
                     let length = u32::from_be_bytes([a, b, c, d]) as usize;
-                    let Some(rest) = length.checked_sub(4) else { return Some(ScanResult::Never) };
+                    let Some(rest) = length.checked_sub(4) else { return Some(ScanResult::NoKey) };
                     self.skip = rest;
                     self.head.clear();
                 }
@@ -331,7 +333,7 @@ mod tests {
         let mut scanner = KeyScanner::default();
         bytes.to_vec().chunks_mut(piece).find_map(|chunk| scanner.scan(chunk)).map(|scanned| match scanned {
             ScanResult::Key(key) => Some(key.process()),
-            ScanResult::Never => None,
+            ScanResult::NoKey => None,
         })
     }
 

@@ -1,5 +1,5 @@
-//! The conformance suite on PostgreSQL; in the full tier also on its oldest and newest release, with a transaction for each
-//! hold, and behind a pooler.
+//! Runs the conformance suite on PostgreSQL. The full tier adds the oldest and newest supported versions, transaction
+//! scope, and PgBouncer.
 
 mod suite;
 

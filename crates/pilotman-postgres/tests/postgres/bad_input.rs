@@ -1,4 +1,4 @@
-//! Bad input causes clear errors, and leaves no lock.
+//! Tests that bad input causes clear errors and leaves no lock behind.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -8,30 +8,32 @@ use pilotman_core::ErrorKind;
 use pilotman_postgres::{Postgres, PostgresBackend, Scope, TlsMode};
 use pilotman_testkit::servers::postgres::{Encryption, PgBouncer, Pooling, Postgres as Cluster};
 
-use crate::common::{LONG, Server, at, client, count, locked, locks, ms, says, sessions, unique, within};
+use crate::common::{
+    Server, TIMEOUT, assert_error, at, client, count, count_locks, locks, ms, sessions, unique, within,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_password_is_refused() {
     let server = Server::get();
     let locks = locks(server.options("wrong").password("not-this-one"));
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["m", "role", "locker", "pg_hba.conf"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["m", "role", "locker", "pg_hba.conf"]);
     assert!(!error.to_string().contains("not-this-one") && error.has_no_effect());
-    says(&locks.check().await.unwrap_err(), ErrorKind::Misconfigured, &["role"]);
+    assert_error(&locks.check().await.unwrap_err(), ErrorKind::Misconfigured, &["role"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_database_is_refused() {
     let server = Server::get();
     let error = locks(server.options("missing").database("nowhere")).mutex("m").acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["no such database", "nowhere"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["no such database", "nowhere"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_port_is_unavailable() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let error = locks(at(port)).mutex("m").acquire().await.unwrap_err();
-    says(&error, ErrorKind::Unavailable, &["can't connect", &port.to_string()]);
+    assert_error(&error, ErrorKind::Unavailable, &["can't connect", &port.to_string()]);
     assert!(error.is_retryable() && error.has_no_effect());
 }
 
@@ -39,12 +41,12 @@ async fn closed_port_is_unavailable() {
 async fn tls_modes_match_the_server() {
     let off = Server::get();
     let error = locks(off.options("tls").tls(TlsMode::Require)).check().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["no TLS", "sslmode"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["no TLS", "sslmode"]);
     locks(off.options("tls").tls(TlsMode::Prefer)).check().await.unwrap();
 
     let demanded = Cluster::start_with(Encryption::Demanded, &[]).unwrap();
     let error = locks(at(demanded.port()).tls(TlsMode::Disable)).check().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["refuses"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["refuses"]);
     for mode in [TlsMode::Prefer, TlsMode::Require] {
         locks(at(demanded.port()).tls(mode)).check().await.unwrap();
     }
@@ -65,10 +67,10 @@ async fn certificate_check_follows_the_tls_mode() {
     locks(by_name().tls(TlsMode::VerifyCa).ca(&known)).check().await.unwrap();
     for mode in [TlsMode::Require, TlsMode::VerifyCa, TlsMode::VerifyFull] {
         let error = locks(by_name().tls(mode).ca(&unknown)).check().await.unwrap_err();
-        says(&error, ErrorKind::Misconfigured, &["TLS", "certificate"]);
+        assert_error(&error, ErrorKind::Misconfigured, &["TLS", "certificate"]);
     }
     let error = locks(by_name().tls(TlsMode::VerifyFull).ca("no PEM")).check().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["PEM"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["PEM"]);
     // Both the lock and the cancel request use TLS.
     let (one, two) = (locks(by_name().tls(TlsMode::VerifyFull).ca(&known)), locks(by_name().ca(&known)));
     let guard = one.mutex("m").acquire().await.unwrap();
@@ -84,7 +86,7 @@ async fn standby_is_refused_or_skipped() {
     let standby = primary.standby(&[]).unwrap();
     let error = locks(at(standby.port())).mutex("m").acquire().await.unwrap_err();
     // The standby may be promoted soon.
-    says(&error, ErrorKind::Unavailable, &["standby", "primary"]);
+    assert_error(&error, ErrorKind::Unavailable, &["standby", "primary"]);
     assert!(error.is_retryable());
     let hosts = [standby.port(), primary.port()].map(|port| format!("127.0.0.1:{port}"));
     let both = Postgres::hosts(hosts).unwrap().user("locker").password("pw-locker").database("postgres");
@@ -99,7 +101,7 @@ async fn sessions_behind_a_pooler_are_refused() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     let error = locks(at(pool.port())).mutex("m").acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["pooler", "scope=transaction", "pooler=session"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["pooler", "scope=transaction", "pooler=session"]);
     // Transaction scope is safe behind the pooler, and excludes direct sessions.
     let pooled = locks(at(pool.port()).scope(Scope::Transaction));
     let guard = pooled.mutex("m").acquire().await.unwrap();
@@ -107,14 +109,14 @@ async fn sessions_behind_a_pooler_are_refused() {
     guard.release().await.unwrap();
 
     let pool = PgBouncer::start(Pooling::Session, &server).unwrap();
-    says(&locks(at(pool.port())).check().await.unwrap_err(), ErrorKind::Misconfigured, &["pooler=session"]);
+    assert_error(&locks(at(pool.port())).check().await.unwrap_err(), ErrorKind::Misconfigured, &["pooler=session"]);
     let trusted = locks(at(pool.port()).trust_pooler(true));
     let guard = trusted.mutex("m").acquire().await.unwrap();
     assert!(locks(at(server.port())).mutex("m").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
 }
 
-/// Any reply causes an error in time, and no panic.
+/// A malformed reply causes an error, not a hang or a panic.
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_replies_cause_an_error() {
     let replies: [&[u8]; 6] = [
@@ -139,7 +141,7 @@ async fn invalid_replies_cause_an_error() {
         for mode in [TlsMode::Disable, TlsMode::Prefer] {
             let locks = locks(at(port).tls(mode).connect_timeout(ms(1000)));
             let start = Instant::now();
-            let error = within("an answer", LONG, locks.mutex("m").try_acquire()).await.unwrap_err();
+            let error = within("an answer", TIMEOUT, locks.mutex("m").try_acquire()).await.unwrap_err();
             assert!(start.elapsed() < ms(8000), "{:?}: {error}", start.elapsed());
             assert!(!error.to_string().is_empty());
         }
@@ -156,20 +158,20 @@ async fn session_limit_is_reported() {
         locks.mutex(format!("{name}-b")).acquire().await.unwrap(),
     ];
     let error = locks.mutex(format!("{name}-c")).try_acquire().await.unwrap_err();
-    says(&error, ErrorKind::Unavailable, &["all 2 sessions", "max-sessions"]);
+    assert_error(&error, ErrorKind::Unavailable, &["all 2 sessions", "max-sessions"]);
     assert!(error.has_no_effect());
-    let error = within("an error", LONG, locks.mutex(format!("{name}-c")).acquire()).await.unwrap_err();
-    says(&error, ErrorKind::Unavailable, &["all 2 sessions"]);
+    let error = within("an error", TIMEOUT, locks.mutex(format!("{name}-c")).acquire()).await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, &["all 2 sessions"]);
     let waiting = locks.mutex(format!("{name}-c"));
     let waiting = tokio::spawn(async move { waiting.acquire().await });
     tokio::time::sleep(ms(100)).await;
     for guard in held {
         guard.release().await.unwrap();
     }
-    within("a session came free", LONG, waiting).await.unwrap().unwrap().release().await.unwrap();
+    within("a session came free", TIMEOUT, waiting).await.unwrap().unwrap().release().await.unwrap();
     let admin = server.admin().await;
     assert!(count(&admin, &name).await <= 2);
-    assert_eq!(locked(&admin, &name).await, 0);
+    assert_eq!(count_locks(&admin, &name).await, 0);
 }
 
 #[test]
@@ -180,7 +182,7 @@ fn zero_limits_are_refused() {
         sessions(|options| options.heartbeat = ms(0)),
     ] {
         let error = PostgresBackend::new(at(1).sessions(options)).unwrap_err();
-        says(&error, ErrorKind::Misconfigured, &[]);
+        assert_error(&error, ErrorKind::Misconfigured, &[]);
     }
 }
 
@@ -200,6 +202,6 @@ async fn names_are_case_sensitive_unless_they_are_keys() {
     assert_eq!(taken.as_deref(), Some("f"));
     guard.release().await.unwrap();
     let exact = locks(server.options("exact").names(pilotman_core::NameRule::Exact));
-    says(&exact.mutex("not a key").try_acquire().await.unwrap_err(), ErrorKind::InvalidName, &["key"]);
+    assert_error(&exact.mutex("not a key").try_acquire().await.unwrap_err(), ErrorKind::InvalidName, &["key"]);
     exact.mutex("00000000075bcd15").acquire().await.unwrap().release().await.unwrap();
 }

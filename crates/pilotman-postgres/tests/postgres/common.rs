@@ -9,7 +9,7 @@ use pilotman_postgres::{Postgres, PostgresBackend, SessionOptions};
 use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD, RELEASE_VARIABLE};
 use pilotman_testkit::servers::{Shared, shared};
 
-pub(crate) const LONG: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -57,7 +57,7 @@ pub(crate) fn unique(name: &str) -> String {
     format!("{name}-{}-{}", std::process::id(), now.as_nanos())
 }
 
-/// Opens a connection of the user.
+/// Opens a plain driver connection, as an application would.
 pub(crate) async fn client(port: u16) -> Client {
     let mut config = Config::new();
     config.host("127.0.0.1").port(port).user(LOCKER).password(PASSWORD).dbname(DATABASE);
@@ -82,7 +82,7 @@ pub(crate) async fn count(admin: &Client, application: &str) -> i64 {
 }
 
 /// Counts the advisory locks that an application holds or waits for.
-pub(crate) async fn locked(admin: &Client, application: &str) -> i64 {
+pub(crate) async fn count_locks(admin: &Client, application: &str) -> i64 {
     let sql = format!(
         "select count(*) from pg_locks join pg_stat_activity using(pid) \
          where locktype='advisory' and application_name='{application}'"
@@ -108,16 +108,16 @@ pub(crate) fn within<T>(what: &'static str, limit: Duration, work: impl Future<O
 }
 
 /// Waits until the condition is true.
-pub(crate) async fn eventually<F: Future<Output = bool>>(what: &str, mut is_so: impl FnMut() -> F) {
+pub(crate) async fn eventually<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
     let start = Instant::now();
-    while !is_so().await {
-        assert!(start.elapsed() < LONG, "not within {LONG:?}: {what}");
+    while !condition().await {
+        assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
         tokio::time::sleep(ms(10)).await;
     }
 }
 
 #[track_caller]
-pub(crate) fn says(error: &Error, kind: ErrorKind, words: &[&str]) {
+pub(crate) fn assert_error(error: &Error, kind: ErrorKind, words: &[&str]) {
     let text = error.to_string();
     assert_eq!(error.kind(), kind, "{text}");
     for word in words {

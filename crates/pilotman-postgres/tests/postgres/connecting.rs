@@ -1,4 +1,4 @@
-//! Connects with several addresses, unusual certificates and changing passwords.
+//! Tests connecting with several addresses, unusual certificates and changing passwords.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use pilotman_core::ErrorKind;
 use pilotman_postgres::{Postgres, TlsMode};
 use pilotman_testkit::servers::postgres::{DATABASE, Encryption, LOCKER, PASSWORD, Postgres as Cluster};
 
-use crate::common::{LONG, Server, at, client, kill, locks, ms, says, unique, within};
+use crate::common::{Server, TIMEOUT, assert_error, at, client, kill, locks, ms, unique, within};
 
 fn by_name(port: u16) -> Postgres {
     let postgres = Postgres::host(format!("localhost:{port}")).unwrap();
@@ -48,7 +48,7 @@ async fn password_is_read_for_each_session() {
     admin.batch_execute("alter role plain password 'two'").await.unwrap();
     *password.lock().unwrap() = "two".to_owned();
     kill(&admin, "rotated").await;
-    within("the lock is acquired", LONG, locks.mutex("m").acquire()).await.unwrap().release().await.unwrap();
+    within("the lock is acquired", TIMEOUT, locks.mutex("m").acquire()).await.unwrap().release().await.unwrap();
 }
 
 /// `pg_hba.conf` may accept only unencrypted connections.
@@ -57,7 +57,7 @@ async fn preferred_tls_falls_back_if_refused() {
     let server = Cluster::start_with(Encryption::Refused, &[]).unwrap();
     locks(at(server.port())).mutex("m").acquire().await.unwrap().release().await.unwrap();
     let error = locks(at(server.port()).tls(TlsMode::Require)).check().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["refuses"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["refuses"]);
 }
 
 fn openssl(directory: &Path, arguments: &str) {
@@ -99,7 +99,7 @@ async fn certificates_that_libpq_accepts_are_accepted() {
         for mode in [TlsMode::VerifyCa, TlsMode::VerifyFull] {
             let checked = locks(by_name(server.port()).tls(mode).ca(read(trusted))).check().await;
             match checked {
-                Err(error) if !is_good => says(&error, ErrorKind::Misconfigured, &["TLS", "certificate"]),
+                Err(error) if !is_good => assert_error(&error, ErrorKind::Misconfigured, &["TLS", "certificate"]),
                 checked => assert!(checked.is_ok() && is_good, "{certificate}, {mode:?}: {checked:?}"),
             }
         }
@@ -111,7 +111,7 @@ async fn certificates_that_libpq_accepts_are_accepted() {
         server.restart().unwrap();
     });
     let error = locks(other.server_name("db.example")).check().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["for this host"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["for this host"]);
 }
 
 /// Before the login, a server uses its own encoding, which the driver can't read.
@@ -130,7 +130,7 @@ async fn error_in_another_encoding_is_reported() {
         }
     });
     let error = locks(at(port).tls(TlsMode::Disable)).check().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["Passwort f?r Benutzer"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["Passwort f?r Benutzer"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -143,7 +143,7 @@ async fn error_reply_to_the_tls_request_is_named_but_not_quoted() {
         stream.write_all(b"Eunauthenticated text\0").unwrap();
     });
     let error = locks(at(port).tls(TlsMode::Require)).check().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["request for TLS"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["request for TLS"]);
     assert!(!error.to_string().contains("unauthenticated"), "{error}");
 }
 
@@ -158,7 +158,11 @@ async fn missing_client_certificate_is_named() {
     let [certificate, key] = [files.client, files.client_key].map(|file| std::fs::read(file).unwrap());
     for mode in [TlsMode::Require, TlsMode::Prefer] {
         let options = at(server.port()).tls(mode);
-        says(&locks(options.clone()).check().await.unwrap_err(), ErrorKind::Misconfigured, &["client certificate"]);
+        assert_error(
+            &locks(options.clone()).check().await.unwrap_err(),
+            ErrorKind::Misconfigured,
+            &["client certificate"],
+        );
         locks(options.client_certificate(&certificate, &key)).check().await.unwrap();
     }
 }
@@ -166,7 +170,7 @@ async fn missing_client_certificate_is_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn server_limits_retransmissions_to_a_vanished_client() {
     let server = Cluster::start(&[]).unwrap();
-    // The trigger runs in the backend's session when that creates the sequence.
+    // The trigger runs in the backend's session when it creates the sequence.
     let sql = "create table seen(setting text);\
                create function note() returns event_trigger language plpgsql as \
                $$begin insert into seen values(current_setting('tcp_user_timeout'));end$$;\
@@ -194,7 +198,7 @@ async fn client_certificate_of_version_1_is_accepted() {
     server.restart().unwrap();
     let with_key = |key: &str| locks(at(server.port()).client_certificate(read("version1"), read(key)));
     with_key("key").check().await.unwrap();
-    says(&with_key("cakey").check().await.unwrap_err(), ErrorKind::Misconfigured, &["certificate and key"]);
+    assert_error(&with_key("cakey").check().await.unwrap_err(), ErrorKind::Misconfigured, &["certificate and key"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -204,8 +208,8 @@ async fn standby_does_not_hide_a_wrong_password() {
     let standby = primary.standby(&["recovery_min_apply_delay=1h"]).unwrap();
     primary.sql("alter role plain password 'new'").unwrap();
     let alone = locks(at(standby.port()).user("plain").password("old"));
-    says(&alone.check().await.unwrap_err(), ErrorKind::Unavailable, &["is a standby"]);
+    assert_error(&alone.check().await.unwrap_err(), ErrorKind::Unavailable, &["is a standby"]);
     let hosts = [standby.port(), primary.port()].map(|port| format!("127.0.0.1:{port}"));
     let both = locks(Postgres::hosts(hosts).unwrap().user("plain").password("old").database("postgres"));
-    says(&both.check().await.unwrap_err(), ErrorKind::Misconfigured, &["refuses the role"]);
+    assert_error(&both.check().await.unwrap_err(), ErrorKind::Misconfigured, &["refuses the role"]);
 }

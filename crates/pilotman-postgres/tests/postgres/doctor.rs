@@ -1,4 +1,4 @@
-//! Makes each finding of the doctor appear and vanish.
+//! Tests that each `doctor` finding appears and disappears with its cause.
 
 use pilotman_core::Primitive;
 use pilotman_core::backend::{Finding, Severity};
@@ -21,7 +21,7 @@ async fn findings_appear_and_vanish_with_their_causes() {
     admin.batch_execute("create role plain login password 'x'").await.unwrap();
     let plain = || at(server.port()).user("plain").password("x");
     // The change, the subject, and the expected finding.
-    for (sql, about, severity, says) in [
+    for (sql, about, severity, expected_text) in [
         ("select 1", "connections", Severity::Fine, "are left"),
         ("alter role plain connection limit 9", "connections", Severity::Warning, "max-sessions"),
         ("alter role plain connection limit -1", "connections", Severity::Fine, "are left"),
@@ -41,7 +41,7 @@ async fn findings_appear_and_vanish_with_their_causes() {
     ] {
         admin.batch_execute(sql).await.unwrap();
         let finding = finding(plain(), about).await;
-        assert!(finding.severity == severity && finding.to_string().contains(says), "{sql}: {finding}");
+        assert!(finding.severity == severity && finding.to_string().contains(expected_text), "{sql}: {finding}");
     }
     drop(standby);
     let waits = finding(plain().scope(Scope::Transaction), "vanished clients").await;
@@ -65,7 +65,7 @@ async fn tokens_work_with_the_rights_that_the_doctor_asks_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn documented_right_breaks_locks_of_other_roles() {
+async fn pg_signal_backend_allows_breaking_locks_of_other_roles() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     let sql = "create role holder login password 'x';create role breaker login password 'x';\
@@ -112,7 +112,7 @@ async fn missing_user_is_postgres_with_a_warning() {
     assert!(locks(options.user("postgres")).diagnose().await.unwrap().iter().all(|finding| finding.about != "user"));
 }
 
-/// What makes each finding appear and vanish, here or in the tests of poolers and versions.
+/// Each finding, what triggers it, and what clears it. Some are tested in `pooler.rs` and `versions.rs`.
 const MADE: [(&str, &str, &str); 7] = [
     ("connections", "alter role … connection limit 9", "connection limit -1"),
     ("failover", "a standby, or none: it is a note in any case", "never"),
@@ -142,7 +142,7 @@ async fn missing_synchronous_standby_is_a_warning() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_holds_of_transactions_have_a_start() {
+async fn only_transaction_scoped_holds_report_a_start_time() {
     let server = Cluster::start(&[]).unwrap();
     let (locks, user) = (locks(at(server.port()).scope(Scope::Transaction)), client(server.port()).await);
     user.batch_execute("select pg_advisory_lock(255)").await.unwrap();

@@ -1,4 +1,4 @@
-//! The database tests of the .NET library, under their original names.
+//! Database tests ported from the .NET library DistributedLock, under their original names.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use pilotman_postgres::{PostgresKey, Wait, lock_in, lock_on, unlock_on};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
 use crate::common::{
-    LONG, Server, at, client, count, eventually, kill, locked, locks, ms, sessions, unique, value, within,
+    Server, TIMEOUT, at, client, count, count_locks, eventually, kill, locks, ms, sessions, unique, value, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,7 +39,7 @@ async fn test_keepalive_protects_from_idle_session_killer() {
     }
 }
 
-/// Release at about the time of the session's check, after half a heartbeat.
+/// Releases race with the session's ping, which is sent after half a heartbeat.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_keepalive_does_not_create_race_condition() {
     let (server, name) = (Server::get(), unique("keepalive"));
@@ -94,7 +94,7 @@ async fn test_high_concurrency_with_small_pool() {
         })
         .collect();
     for task in tasks {
-        within("a thousand operations on one session", LONG, task).await.unwrap();
+        within("a thousand operations on one session", TIMEOUT, task).await.unwrap();
     }
     assert_eq!(count(&server.admin().await, &name).await, 1);
 }
@@ -128,7 +128,7 @@ async fn test_deadlock_detection() {
             locked
         }
     };
-    let (a, b) = within("the server finds it", LONG, async { tokio::join!(crossing(0), crossing(1)) }).await;
+    let (a, b) = within("the server finds it", TIMEOUT, async { tokio::join!(crossing(0), crossing(1)) }).await;
     let deadlocks = [&a, &b].into_iter().filter(|end| matches!(end, Err(error) if error.kind() == ErrorKind::Deadlock));
     assert!(deadlocks.count() >= 1, "{a:?}, {b:?}");
 }
@@ -213,11 +213,11 @@ async fn test_lock_on_disposed_transaction() {
         assert!(lock_in(&transaction, key, Wait::Forever).await.unwrap());
         assert!(locks.mutex(&name).try_acquire().await.unwrap().is_none());
         drop(transaction);
-        within("it is free", LONG, locks.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
+        within("it is free", TIMEOUT, locks.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
     }
 }
 
-/// Also `PostgresBehaviorTest`: a savepoint lets a transaction continue after a cancelled wait.
+/// Also covers `PostgresBehaviorTest`: a savepoint lets a transaction continue after a cancelled wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_statement_timeout_after_a_cancellation() {
     let server = Server::get();
@@ -228,7 +228,7 @@ async fn test_statement_timeout_after_a_cancellation() {
     let pid = value(&mine, "select pg_backend_pid()").await.unwrap();
     let transaction = mine.transaction().await.unwrap();
     transaction.batch_execute("set local lock_timeout='1010ms';set local statement_timeout='30s'").await.unwrap();
-    let wait = lock_in(&transaction, key, Wait::For(LONG));
+    let wait = lock_in(&transaction, key, Wait::For(TIMEOUT));
     let cancelled = async {
         let sql = format!("select 1 from pg_locks where pid={pid} and not granted");
         eventually("it waits", || async { value(&admin, &sql).await.is_some() }).await;
@@ -263,7 +263,7 @@ async fn test_self_deadlock_waits_on_specified_time_and_respects_cancellation() 
     for permit in permits {
         assert_eq!(permit.release().await.unwrap(), Release::Released);
     }
-    eventually("nothing is left", || async { locked(&admin, &name).await == 0 }).await;
+    eventually("nothing is left", || async { count_locks(&admin, &name).await == 0 }).await;
 }
 
 /// Connections that have all permits don't keep others from waiting for one.
@@ -279,6 +279,6 @@ async fn test_multiple_connections_cannot_trigger_self_deadlock() {
     assert!(!waiting.is_finished());
     let [kept, given] = permits;
     given.release().await.unwrap();
-    within("the lock is acquired", LONG, waiting).await.unwrap().unwrap().release().await.unwrap();
+    within("the lock is acquired", TIMEOUT, waiting).await.unwrap().unwrap().release().await.unwrap();
     kept.release().await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! Acquires that are dropped at any moment.
+//! Tests that dropping an acquire at any point leaves no lock behind.
 
 use std::time::Duration;
 
@@ -6,11 +6,11 @@ use pilotman_core::Locks;
 use pilotman_postgres::Scope;
 use tokio::task::JoinSet;
 
-use crate::common::{LONG, Server, count, eventually, locked, locks, ms, unique, within};
+use crate::common::{Server, TIMEOUT, count, count_locks, eventually, locks, ms, unique, within};
 
 const NAMES: u64 = 8;
 
-async fn leave_nothing(scope: Scope) {
+async fn assert_dropped_acquires_leave_nothing(scope: Scope) {
     let (server, name) = (Server::get(), unique("dropped"));
     let admin = server.admin().await;
     let other_name = format!("{name}-other");
@@ -31,27 +31,28 @@ async fn leave_nothing(scope: Scope) {
     println!("{granted} were granted, {given_up} were given up");
     assert!(given_up > 0, "all {granted} were granted");
     for name in [&name, &other_name] {
-        eventually("no lock is left", || async { locked(&admin, name).await == 0 }).await;
+        eventually("no lock is left", || async { count_locks(&admin, name).await == 0 }).await;
     }
     for nth in 0..NAMES {
         let name = format!("{name}-{nth}");
         let free = [
-            within("it is free", LONG, other.mutex(&name).acquire()).await.unwrap(),
-            within("it is free", LONG, other.rw_lock(&name).write()).await.unwrap(),
-            within("it is free", LONG, other.semaphore(&name, 2).acquire()).await.unwrap(),
-            within("it is free", LONG, other.semaphore(&name, 2).acquire()).await.unwrap(),
+            within("it is free", TIMEOUT, other.mutex(&name).acquire()).await.unwrap(),
+            within("it is free", TIMEOUT, other.rw_lock(&name).write()).await.unwrap(),
+            within("it is free", TIMEOUT, other.semaphore(&name, 2).acquire()).await.unwrap(),
+            within("it is free", TIMEOUT, other.semaphore(&name, 2).acquire()).await.unwrap(),
         ];
         for guard in free {
             guard.release().await.unwrap();
         }
     }
     for (locks, name) in [(locks, name), (other, other_name)] {
-        within("it closes", LONG, locks.close()).await;
+        within("it closes", TIMEOUT, locks.close()).await;
         eventually("no connection is left", || async { count(&admin, &name).await == 0 }).await;
     }
 }
 
-/// Drops an acquire after a varying time, or its guard at once. Returns whether it got a guard.
+/// Drops an acquire after a varying delay, or drops the guard if the lock is granted first. Returns whether it got a
+/// guard.
 async fn dropped(locks: Locks, name: String, nth: u64) -> bool {
     let name = format!("{name}-{}", nth % NAMES);
     // Multiples of the golden ratio are evenly distributed.
@@ -84,10 +85,10 @@ async fn take_turns(locks: Locks, name: String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousand_dropped_acquires_leave_nothing() {
-    leave_nothing(Scope::Session).await;
+    assert_dropped_acquires_leave_nothing(Scope::Session).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousand_dropped_acquires_leave_nothing_in_transactions() {
-    leave_nothing(Scope::Transaction).await;
+    assert_dropped_acquires_leave_nothing(Scope::Transaction).await;
 }

@@ -1,4 +1,4 @@
-//! Killed sessions, hanging servers, and waits that are dropped at the worst moment.
+//! Tests killed sessions, hanging servers, and waits that are dropped at the worst moment.
 
 use std::time::{Duration, Instant};
 
@@ -8,12 +8,12 @@ use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
 use crate::common::{
-    LONG, Server, at, client, count, eventually, kill, locked, locks, ms, sessions, unique, value, within,
+    Server, TIMEOUT, at, client, count, count_locks, eventually, kill, locks, ms, sessions, unique, value, within,
 };
 
 const HEARTBEAT: Duration = Duration::from_millis(1000);
 
-fn quick(postgres: pilotman_postgres::Postgres) -> pilotman_postgres::Postgres {
+fn with_short_heartbeat(postgres: pilotman_postgres::Postgres) -> pilotman_postgres::Postgres {
     postgres.sessions(sessions(|options| options.heartbeat = HEARTBEAT))
 }
 
@@ -39,7 +39,7 @@ async fn all_holds_of_a_killed_session_are_reported_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_server_is_reported_within_twice_the_heartbeat() {
     let mut server = Cluster::start(&[]).unwrap();
-    let locks = locks(quick(at(server.port())));
+    let locks = locks(with_short_heartbeat(at(server.port())));
     let guard = locks.mutex("m").acquire().await.unwrap();
     server.freeze().unwrap();
     let start = Instant::now();
@@ -57,10 +57,10 @@ async fn frozen_server_is_reported_within_twice_the_heartbeat() {
 
 /// A batch of attempts has the time limit of one statement, so it must not need a round trip for each.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_attempts_on_a_far_server_lose_nothing() {
+async fn many_attempts_over_a_slow_link_lose_no_hold() {
     let (server, name) = (Server::get(), unique("far"));
     let proxy = Proxy::before(server.port()).unwrap();
-    let locks = locks(quick(at(proxy.port())));
+    let locks = locks(with_short_heartbeat(at(proxy.port())));
     let held = locks.mutex(&name).acquire().await.unwrap();
     proxy.delay(ms(50), ms(50));
     let attempts: Vec<_> = (0..30)
@@ -112,11 +112,11 @@ fn pause_of_the_process_loses_nothing() {
 async fn cut_network_is_reported_and_its_session_ended() {
     let server = Cluster::start(&[]).unwrap();
     let proxy = Proxy::before(server.port()).unwrap();
-    let (cut, other) = (locks(quick(at(proxy.port()))), locks(at(server.port())));
+    let (cut, other) = (locks(with_short_heartbeat(at(proxy.port()))), locks(at(server.port())));
     let guard = cut.mutex("m").acquire().await.unwrap();
     proxy.cut(Cut::Reset);
     assert_eq!(within("the loss is reported", ms(3000), guard.lost()).await, LossReason::SessionEnded);
-    let next = within("it is free", LONG, other.mutex("m").acquire()).await.unwrap();
+    let next = within("it is free", TIMEOUT, other.mutex("m").acquire()).await.unwrap();
     next.release().await.unwrap();
 }
 
@@ -131,7 +131,7 @@ async fn restarted_server_is_used_again() {
     let error = locks.mutex("n").try_acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     server.restart().unwrap();
-    let guard = within("it is back", LONG, locks.mutex("m").fenced().unwrap().acquire()).await.unwrap();
+    let guard = within("it is back", TIMEOUT, locks.mutex("m").fenced().unwrap().acquire()).await.unwrap();
     assert!(guard.token() > before, "{} after {before}, over a crash", guard.token());
     guard.release().await.unwrap();
 }
@@ -154,13 +154,13 @@ async fn waits_dropped_around_the_grant_leave_nothing() {
         let next = within("it is free", ms(5000), holder.mutex(&name).acquire()).await.unwrap();
         next.release().await.unwrap();
     }
-    eventually("nothing is locked", || async { locked(&admin, &name).await == 0 }).await;
+    eventually("nothing is locked", || async { count_locks(&admin, &name).await == 0 }).await;
     assert!(count(&admin, &name).await <= 3, "sessions are used again");
 }
 
 /// A wait for a permit has more steps at which it can be dropped.
 #[tokio::test(flavor = "multi_thread")]
-async fn waits_for_permits_dropped_leave_nothing() {
+async fn dropped_permit_waits_leave_nothing() {
     let (server, name) = (Server::get(), unique("permits"));
     let (holder, waiter) = (locks(server.options("holder")), locks(server.options(&name)));
     let admin = server.admin().await;
@@ -179,7 +179,7 @@ async fn waits_for_permits_dropped_leave_nothing() {
         release.await.unwrap().unwrap();
         guards.pop().unwrap().release().await.unwrap();
     }
-    eventually("nothing is locked", || async { locked(&admin, &name).await == 0 }).await;
+    eventually("nothing is locked", || async { count_locks(&admin, &name).await == 0 }).await;
 }
 
 /// The first waiter finds the permit of a killed session without a notification.
@@ -232,9 +232,9 @@ async fn caller_gets_no_permit_while_its_own_number_is_held() {
     assert_eq!(more, 3);
 }
 
-/// The holders of the name's other primitives keep their locks.
+/// Other primitives with the same name keep their holders.
 #[tokio::test(flavor = "multi_thread")]
-async fn breaking_a_lock_leaves_the_others_of_its_name_alone() {
+async fn force_release_spares_other_primitives_with_the_same_name() {
     let (server, name) = (Server::get(), unique("alone"));
     let [one, two, three, breaker] = ["one", "two", "three", "breaker"].map(|name| locks(server.options(name)));
     let mutex = one.mutex(&name).acquire().await.unwrap();
@@ -270,7 +270,8 @@ async fn breaking_a_lock_lists_what_else_ends() {
 async fn wait_for_a_permit_replaces_its_silent_connection() {
     let (server, name) = (Server::get(), unique("gate"));
     let (admin, proxy) = (server.admin().await, Proxy::before(server.port()).unwrap());
-    let (holder, waiter) = (locks(server.options("holder")), locks(quick(at(proxy.port()).application_name(&name))));
+    let (holder, waiter) =
+        (locks(server.options("holder")), locks(with_short_heartbeat(at(proxy.port()).application_name(&name))));
     let guard = holder.semaphore(&name, 1).acquire().await.unwrap();
     let lock = waiter.semaphore(&name, 1);
     let wait = tokio::spawn(async move { lock.acquire().await });
@@ -279,14 +280,14 @@ async fn wait_for_a_permit_replaces_its_silent_connection() {
     eventually("the waiter has the gate", || async { value(&admin, &polls).await.is_some() }).await;
     proxy.stick();
     guard.release().await.unwrap();
-    within("the permit is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
+    within("the permit is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_ends_its_session_if_the_token_hangs() {
     let server = Cluster::start(&[]).unwrap();
     let (admin, blocker) = (client(server.port()).await, client(server.port()).await);
-    let (holder, waiter) = (locks(at(server.port())), locks(quick(at(server.port()))));
+    let (holder, waiter) = (locks(at(server.port())), locks(with_short_heartbeat(at(server.port()))));
     let guard = holder.mutex("m").fenced().unwrap().acquire().await.unwrap();
     let lock = waiter.mutex("m").fenced().unwrap();
     let wait = tokio::spawn(async move { lock.acquire().await });

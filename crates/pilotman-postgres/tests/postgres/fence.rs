@@ -1,11 +1,12 @@
-//! Fenced writes in the user's transactions. The crate `pilotman` tests the rules that all resources share.
+//! Tests fenced writes in caller-supplied transactions. The `pilotman` crate tests the rules common to all fenced
+//! resources.
 
 use pilotman_core::{ErrorKind, Fence};
 use pilotman_postgres::fence::{self, ROW_IS_NOT_NEWER, SET_ROW};
 use pilotman_postgres::tokio_postgres::IsolationLevel;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
-use crate::common::{LONG, Server, client, eventually, ms, says, unique, value, within};
+use crate::common::{Server, TIMEOUT, assert_error, client, eventually, ms, unique, value, within};
 
 fn token(lock: &str, token: u64) -> Fence {
     Fence::new(lock, "redis/mutex", token).unwrap()
@@ -36,14 +37,14 @@ async fn admit_waits_for_the_open_transaction_of_an_earlier_holder() {
         };
         let newer = token(&lock, 8);
         let both = async { tokio::join!(fence::admit(&later, &newer), commits) };
-        let (admitted, ()) = within("both end", LONG, both).await;
+        let (admitted, ()) = within("both end", TIMEOUT, both).await;
         if matches!(level, IsolationLevel::ReadCommitted) {
             admitted.unwrap();
             assert_ne!(value(later.client(), &total).await, before, "what was read before is out of date");
         } else {
             // Such a transaction could not see the earlier holder's writes.
             let error = admitted.unwrap_err();
-            says(&error, ErrorKind::Unavailable, &["run the transaction again", &lock]);
+            assert_error(&error, ErrorKind::Unavailable, &["run the transaction again", &lock]);
             assert!(error.is_retryable() && error.has_no_effect());
         }
         later.rollback().await.unwrap();
@@ -69,13 +70,13 @@ async fn invalid_fences_are_refused() {
     let (mut client, schema) = (Server::get().admin().await, format!("empty_{}", std::process::id()));
     let transaction = client.transaction().await.unwrap();
     let error = fence::admit(&transaction, &token("a", 1 << 63)).await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["too large"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["too large"]);
     let error = fence::admit(&transaction, &token(&"x".repeat(3000), 1)).await.unwrap_err();
-    says(&error, ErrorKind::InvalidName, &["2048 bytes"]);
+    assert_error(&error, ErrorKind::InvalidName, &["2048 bytes"]);
     // Nothing was sent, so the transaction is still usable.
     transaction.batch_execute(&format!("create schema {schema}; set local search_path = {schema}")).await.unwrap();
     let error = fence::admit(&transaction, &token("a", 1)).await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["pilotman_fence is missing", "create_table"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["pilotman_fence is missing", "create_table"]);
     transaction.rollback().await.unwrap();
     tokio::time::timeout(ms(30_000), fence::create_table(&client)).await.unwrap().unwrap();
 }

@@ -1,4 +1,5 @@
-//! How soon a loss is reported. The backend's page quotes the times that these tests print with `--no-capture`.
+//! Measures how soon a loss is reported. The backend's page quotes the times that these tests print with
+//! `--no-capture`.
 
 use std::time::{Duration, Instant};
 
@@ -7,18 +8,18 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{LONG, Server, at, kill, locks, sessions, unique, within};
+use crate::common::{Server, TIMEOUT, at, kill, locks, sessions, unique, within};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HEARTBEAT: Duration = Duration::from_secs(2);
 
 /// Returns the time from `start` until the guard reports its loss.
-async fn reported(guard: &Guard, start: Instant) -> Duration {
-    assert_eq!(within("the loss is reported", LONG, guard.lost()).await, LossReason::SessionEnded);
+async fn time_to_loss(guard: &Guard, start: Instant) -> Duration {
+    assert_eq!(within("the loss is reported", TIMEOUT, guard.lost()).await, LossReason::SessionEnded);
     start.elapsed()
 }
 
-fn quick(postgres: pilotman_postgres::Postgres) -> pilotman_postgres::Postgres {
+fn with_short_heartbeat(postgres: pilotman_postgres::Postgres) -> pilotman_postgres::Postgres {
     postgres.sessions(sessions(|options| options.heartbeat = HEARTBEAT))
 }
 
@@ -31,7 +32,7 @@ async fn terminated_session_is_reported_within_a_second() {
         let guard = locks.mutex(&name).acquire().await.unwrap();
         let start = Instant::now();
         kill(&admin, &name).await;
-        times.push(reported(&guard, start).await);
+        times.push(time_to_loss(&guard, start).await);
     }
     mostly_within("pg_terminate_backend", SECOND, &times);
 }
@@ -45,12 +46,12 @@ async fn server_that_ends_is_reported_within_a_second() {
     {
         let mut times = Vec::new();
         for _ in 0..3 {
-            let guard = within("it is up", LONG, locks.mutex("m").acquire()).await.unwrap();
+            let guard = within("it is up", TIMEOUT, locks.mutex("m").acquire()).await.unwrap();
             let start = Instant::now();
-            let reported = tokio::spawn(async move { reported(&guard, start).await });
+            let time_to_loss = tokio::spawn(async move { time_to_loss(&guard, start).await });
             // The call returns only after the server has exited, which may take longer.
             tokio::task::block_in_place(|| end(&mut server)).unwrap();
-            times.push(reported.await.unwrap());
+            times.push(time_to_loss.await.unwrap());
             server.restart().unwrap();
         }
         mostly_within(how, SECOND, &times);
@@ -61,13 +62,13 @@ async fn server_that_ends_is_reported_within_a_second() {
 #[tokio::test(flavor = "multi_thread")]
 async fn server_that_is_frozen_is_reported_within_two_heartbeats() {
     let mut server = Cluster::start(&[]).unwrap();
-    let locks = locks(quick(at(server.port())));
+    let locks = locks(with_short_heartbeat(at(server.port())));
     let mut times = Vec::new();
     for _ in 0..3 {
-        let guard = within("it is free", LONG, locks.mutex("m").acquire()).await.unwrap();
+        let guard = within("it is free", TIMEOUT, locks.mutex("m").acquire()).await.unwrap();
         let start = Instant::now();
         server.freeze().unwrap();
-        times.push(reported(&guard, start).await);
+        times.push(time_to_loss(&guard, start).await);
         server.thaw().unwrap();
     }
     mostly_within("a frozen server, with a heartbeat of 2 s", HEARTBEAT * 2, &times);
@@ -80,12 +81,12 @@ async fn network_without_answers_is_reported_within_two_heartbeats() {
     let mut times = Vec::new();
     for (requests, replies) in [(Flow::Drop, Flow::Drop), (Flow::Pass, Flow::Drop), (Flow::Hold, Flow::Pass)] {
         let proxy = Proxy::before(server.port()).unwrap();
-        let locks = locks(quick(at(proxy.port())));
+        let locks = locks(with_short_heartbeat(at(proxy.port())));
         let guard = locks.mutex(unique("cut")).acquire().await.unwrap();
         let start = Instant::now();
         proxy.requests(requests);
         proxy.replies(replies);
-        times.push(reported(&guard, start).await);
+        times.push(time_to_loss(&guard, start).await);
     }
     mostly_within("a network that is cut, with a heartbeat of 2 s", HEARTBEAT * 2, &times);
 }
@@ -95,7 +96,7 @@ async fn network_without_answers_is_reported_within_two_heartbeats() {
 async fn lock_granted_to_a_disconnected_waiter_is_released() {
     let (server, name) = (Cluster::start(&[]).unwrap(), "silent");
     let proxy = Proxy::before(server.port()).unwrap();
-    let (silent, others) = (locks(quick(at(proxy.port()))), locks(at(server.port())));
+    let (silent, others) = (locks(with_short_heartbeat(at(proxy.port()))), locks(at(server.port())));
     let held = others.mutex(name).acquire().await.unwrap();
     let wait = |locks: &pilotman_core::Locks| {
         let mutex = locks.mutex(name);
@@ -107,7 +108,7 @@ async fn lock_granted_to_a_disconnected_waiter_is_released() {
     held.release().await.unwrap();
     let (next, start) = (wait(&locks(at(server.port()))), Instant::now());
     for later in [waiting, next] {
-        assert_eq!(within("it has its turn", LONG, later).await.unwrap(), Release::Released);
+        assert_eq!(within("it has its turn", TIMEOUT, later).await.unwrap(), Release::Released);
     }
     println!("free again after {:?}", start.elapsed());
     assert!(start.elapsed() < HEARTBEAT * 5, "{:?}", start.elapsed());

@@ -1,10 +1,11 @@
-//! Physical names: those of the .NET library, and the keys of other programs.
+//! Tests that physical names interoperate with the .NET library and other programs.
 
 use pilotman_core::{ErrorKind, Primitive, Release};
 
-use crate::common::{LONG, Server, at, eventually, locks, says, unique, value, within};
+use crate::common::{Server, TIMEOUT, assert_error, at, eventually, locks, unique, value, within};
 
-/// The .NET library's keys for 511 names, as `[name, physical name]`. The second is omitted if it is equal.
+/// The .NET library's keys for 511 names, as `[name, physical name]`. The physical name is omitted if it equals the
+/// name.
 #[test]
 fn names_are_those_of_the_dotnet_library() {
     let locks = locks(at(1));
@@ -32,7 +33,7 @@ async fn lock_of_a_migration_is_named_by_its_key() {
         eventually("it waits", || async { physical.inspect(&key, Primitive::Mutex).await.unwrap().waiters == Some(1) })
             .await;
         value(&migration, &format!("select pg_advisory_unlock({key})")).await;
-        let guard = within("it follows", LONG, waiting).await.unwrap().unwrap();
+        let guard = within("it follows", TIMEOUT, waiting).await.unwrap().unwrap();
         let theirs = format!("select pg_try_advisory_lock({key})");
         assert_eq!(value(&migration, &theirs).await.as_deref(), Some("f"));
         assert_eq!(guard.release().await.unwrap(), Release::Released);
@@ -46,7 +47,11 @@ async fn lock_of_a_migration_is_named_by_its_key() {
         let error = physical.mutex(bad).try_acquire().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidName, "{bad}");
     }
-    says(&physical.semaphore("4711", 2).try_acquire().await.unwrap_err(), ErrorKind::InvalidName, &["no semaphore"]);
+    assert_error(
+        &physical.semaphore("4711", 2).try_acquire().await.unwrap_err(),
+        ErrorKind::InvalidName,
+        &["no semaphore"],
+    );
 }
 
 /// In .NET, a reader-writer lock has the key of the mutex.

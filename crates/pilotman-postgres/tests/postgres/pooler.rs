@@ -1,4 +1,4 @@
-//! Poolers whose mode differs from the options.
+//! Tests locking behind PgBouncer, including pool modes that contradict the backend's options.
 
 use pilotman_core::backend::Severity;
 use pilotman_core::{ErrorKind, HoldState};
@@ -6,7 +6,7 @@ use pilotman_postgres::Scope;
 use pilotman_postgres::tokio_postgres::{Config, NoTls};
 use pilotman_testkit::servers::postgres::{LOCKER, PASSWORD, PgBouncer, Pooling, Postgres as Cluster};
 
-use crate::common::{LONG, at, client, locks, ms, says, value, within};
+use crate::common::{TIMEOUT, assert_error, at, client, locks, ms, value, within};
 
 /// The server would grant the same lock to all clients of one session.
 #[tokio::test(flavor = "multi_thread")]
@@ -14,9 +14,13 @@ async fn transaction_pooler_is_detected_despite_the_options() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     let claimed = || locks(at(pool.port()).trust_pooler(true));
-    let error = within("an answer", LONG, claimed().mutex("m").acquire()).await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["one session to several clients", "scope=transaction", "pool_mode"]);
-    says(&claimed().check().await.unwrap_err(), ErrorKind::Misconfigured, &["several clients"]);
+    let error = within("an answer", TIMEOUT, claimed().mutex("m").acquire()).await.unwrap_err();
+    assert_error(
+        &error,
+        ErrorKind::Misconfigured,
+        &["one session to several clients", "scope=transaction", "pool_mode"],
+    );
+    assert_error(&claimed().check().await.unwrap_err(), ErrorKind::Misconfigured, &["several clients"]);
 }
 
 /// Changes the mode of a running pooler.
@@ -34,7 +38,7 @@ async fn statement_pooler_is_refused() {
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     set_mode(&pool, "statement").await;
     let error = locks(at(pool.port()).scope(Scope::Transaction)).mutex("m").acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["statement mode", "pool_mode=transaction"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["statement mode", "pool_mode=transaction"]);
 }
 
 /// Each acquire repeats the check, which detects a pooler that changes its mode.
@@ -60,7 +64,7 @@ async fn shared_session_grants_no_lock_twice() {
                 Ok(Some(guard)) => guards.push((nth, guard)),
                 Ok(None) => {}
                 Err(error) => {
-                    says(&error, ErrorKind::Misconfigured, &["several clients"]);
+                    assert_error(&error, ErrorKind::Misconfigured, &["several clients"]);
                     found += 1;
                 }
             }
@@ -99,7 +103,7 @@ async fn waits_behind_a_pooler_leave_its_sessions_to_others() {
     assert!(least < 10, "{least} transactions are open at any time, of which one holds");
     guard.release().await.unwrap();
     for wait in waits {
-        within("the lock is acquired", LONG, wait).await.unwrap().unwrap();
+        within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap();
     }
 }
 
@@ -110,7 +114,7 @@ async fn doctor_reports_the_pooler() {
         PgBouncer::start(Pooling::Session, &server).unwrap(),
         PgBouncer::start(Pooling::Transaction, &server).unwrap(),
     );
-    for (options, severity, says) in [
+    for (options, severity, expected_text) in [
         (at(server.port()), Severity::Fine, "no pooler"),
         (at(in_sessions.port()).trust_pooler(true), Severity::Note, "options claim"),
         (at(in_transactions.port()).scope(Scope::Transaction), Severity::Warning, "each hold"),
@@ -118,7 +122,7 @@ async fn doctor_reports_the_pooler() {
     ] {
         let findings = locks(options).diagnose().await.unwrap();
         let finding = findings.iter().find(|finding| finding.about == "pooler").unwrap();
-        assert!(finding.severity == severity && finding.what.contains(says), "{finding}");
+        assert!(finding.severity == severity && finding.what.contains(expected_text), "{finding}");
     }
 }
 
@@ -128,7 +132,7 @@ async fn pooler_reports_wrong_password_as_permanent_and_outage_as_temporary() {
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     let options = || at(pool.port()).scope(Scope::Transaction);
     locks(options()).check().await.unwrap();
-    says(
+    assert_error(
         &locks(options().password("wrong")).check().await.unwrap_err(),
         ErrorKind::Misconfigured,
         &["refuses the role"],
@@ -137,7 +141,7 @@ async fn pooler_reports_wrong_password_as_permanent_and_outage_as_temporary() {
     // The first client waits for the server. The pooler refuses later ones at once.
     for _ in 0..3 {
         let error = locks(options().connect_timeout(ms(1000))).check().await.unwrap_err();
-        says(&error, ErrorKind::Unavailable, &[]);
+        assert_error(&error, ErrorKind::Unavailable, &[]);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Each of these cases once broke a guarantee.
+//! Regression tests for bugs that broke a guarantee.
 
 use std::process::Command;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use pilotman_testkit::servers::postgres::{PgBouncer, Pooling, Postgres as Cluste
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::{LONG, Server, at, client, eventually, locked, locks, ms, sessions, unique, value, within};
+use crate::common::{Server, TIMEOUT, at, client, count_locks, eventually, locks, ms, sessions, unique, value, within};
 
 /// Unanswered attempts count as holds, because the server grants a lock again to the same session.
 #[tokio::test(flavor = "multi_thread")]
@@ -66,7 +66,7 @@ fn runtime_that_is_shut_down_is_a_loss() {
     inner.shutdown_timeout(Duration::from_secs(2));
     outer.block_on(async {
         let second = locks(server.options("second"));
-        let second = within("it is free", LONG, second.mutex(&name).acquire()).await.unwrap();
+        let second = within("it is free", TIMEOUT, second.mutex(&name).acquire()).await.unwrap();
         assert_eq!(guard.state(), HoldState::Lost, "another one has it");
         second.release().await.unwrap();
     });
@@ -120,7 +120,7 @@ async fn loss_right_after_the_grant_is_reported() {
     let mut seen = 0;
     for round in 0..20 {
         let locks = locks(at(port).application_name(&name));
-        // If the end arrives first, the attempt fails.
+        // If the connection closes before the grant is read, the attempt fails.
         let Ok(Some(guard)) = locks.mutex(format!("{name}{round}")).try_acquire().await else { continue };
         seen += 1;
         within("the loss is reported", ms(3000), guard.lost()).await;
@@ -129,16 +129,16 @@ async fn loss_right_after_the_grant_is_reported() {
 }
 
 /// Stops a server process until this value is dropped.
-struct Stopped(String);
+struct StoppedProcess(String);
 
-impl Stopped {
+impl StoppedProcess {
     fn new(process: String) -> Self {
         assert!(Command::new("kill").args(["-STOP", &process]).status().unwrap().success());
         Self(process)
     }
 }
 
-impl Drop for Stopped {
+impl Drop for StoppedProcess {
     fn drop(&mut self) {
         let _ = Command::new("kill").args(["-CONT", &self.0]).status();
     }
@@ -156,8 +156,8 @@ async fn lost_session_behind_a_pooler_ends_no_other_session() {
     innocent.batch_execute("begin").await.unwrap();
     let guard = locks.mutex("m").acquire().await.unwrap();
     let holder = value(&admin, "select pid from pg_locks where locktype='advisory'").await.unwrap();
-    let stopped = Stopped::new(holder);
-    within("the loss is reported", LONG, guard.lost()).await;
+    let stopped = StoppedProcess::new(holder);
+    within("the loss is reported", TIMEOUT, guard.lost()).await;
     tokio::time::sleep(ms(3000)).await;
     let alive = innocent.simple_query("select 1").await;
     drop(stopped);
@@ -176,18 +176,18 @@ async fn lost_session_closes_its_connection() {
     let guard = locks.mutex("m").acquire().await.unwrap();
     let holder = value(&admin, "select pid from pg_locks where locktype='advisory'").await.unwrap();
     let port = value(&admin, &format!("select client_port from pg_stat_activity where pid={holder}")).await.unwrap();
-    let _stopped = Stopped::new(holder);
-    within("the loss is reported", LONG, guard.lost()).await;
-    // In the kernel's table, addresses end with the port in hexadecimal digits; 01 is a connection that is open. Another
-    // connection may have the same local port, to another server.
+    let _stopped = StoppedProcess::new(holder);
+    within("the loss is reported", TIMEOUT, guard.lost()).await;
+    // In the kernel's table, addresses end with the port in hexadecimal digits; 01 is a connection that is open.
+    // Another connection may have the same local port, to another server.
     let hexadecimal = |port: u16| format!(":{port:04X}");
     let (ours, theirs) = (hexadecimal(port.parse().unwrap()), hexadecimal(server.port()));
     let is_open = || {
         let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
         let fields = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-        let is_it =
+        let is_our_connection =
             |row: Vec<String>| row.len() > 3 && row[1].ends_with(&ours) && row[2].ends_with(&theirs) && row[3] == "01";
-        table.lines().map(fields).any(is_it)
+        table.lines().map(fields).any(is_our_connection)
     };
     eventually("it is closed", || async { !is_open() }).await;
 }
@@ -206,12 +206,12 @@ async fn unsuitable_sequence_is_refused_and_leaves_no_lock() {
         let locks = locks(server.options(&name).token_sequence(&sequence).unwrap());
         let error = locks.mutex(&name).fenced().unwrap().try_acquire().await.unwrap_err();
         assert!(error.to_string().contains("cache of 1"), "{how}: {error}");
-        eventually("nothing is left", || async { locked(&admin, &name).await == 0 }).await;
+        eventually("nothing is left", || async { count_locks(&admin, &name).await == 0 }).await;
         admin.batch_execute(&format!("drop sequence {sequence}")).await.unwrap();
     }
 }
 
-/// Another thread may take a session between its choice and its use.
+/// Another thread may take a session after it is chosen but before it is used.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn holds_never_share_a_transaction_on_a_runtime_with_threads() {
     let server = Cluster::start(&[]).unwrap();
@@ -236,7 +236,7 @@ async fn holds_never_share_a_transaction_on_a_runtime_with_threads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_without_idle_time_do_not_spin() {
+async fn zero_idle_timeout_does_not_spin() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     let locks = locks(at(server.port()).sessions(sessions(|options| options.idle = Duration::ZERO)));

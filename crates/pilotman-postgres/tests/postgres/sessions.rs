@@ -1,6 +1,6 @@
-//! Many holds on few sessions.
+//! Tests how holds and waits share the session pool.
 
-use crate::common::{LONG, Server, count, eventually, locked, locks, ms, sessions, unique, value, within};
+use crate::common::{Server, TIMEOUT, count, count_locks, eventually, locks, ms, sessions, unique, value, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousand_holds_need_at_most_two_sessions() {
@@ -11,10 +11,10 @@ async fn thousand_holds_need_at_most_two_sessions() {
         guards.push(locks.mutex(format!("{name}-{nth}")).acquire().await.unwrap());
     }
     assert!(count(&admin, &name).await <= 2);
-    assert_eq!(locked(&admin, &name).await, 1000);
+    assert_eq!(count_locks(&admin, &name).await, 1000);
     drop(guards);
     locks.close().await;
-    eventually("all are released", || async { locked(&admin, &name).await == 0 }).await;
+    eventually("all are released", || async { count_locks(&admin, &name).await == 0 }).await;
     eventually("all sessions are closed", || async { count(&admin, &name).await == 0 }).await;
 }
 
@@ -31,10 +31,10 @@ async fn readers_share_a_session_and_let_a_waiting_writer_go_first() {
     assert_eq!(count(&admin, &name).await, 1);
     let lock = writer.rw_lock(&name);
     let wait = tokio::spawn(async move { lock.write().await });
-    eventually("the writer waits", || async { locked(&admin, "writer").await >= 1 }).await;
+    eventually("the writer waits", || async { count_locks(&admin, "writer").await >= 1 }).await;
     assert!(readers.rw_lock(&name).try_read().await.unwrap().is_none(), "it would go before the writer");
     drop(guards);
-    within("the writer comes in", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
+    within("the writer comes in", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
     readers.rw_lock(&name).read().await.unwrap().release().await.unwrap();
 }
 
@@ -58,7 +58,7 @@ async fn waits_beyond_the_limit_queue_locally() {
     // Release the last lock first: the waits on the server must not block the queued ones.
     while let (Some(guard), Some(wait)) = (held.pop(), waits.pop()) {
         guard.release().await.unwrap();
-        within("the lock is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
+        within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
     }
 }
 
@@ -84,7 +84,7 @@ async fn idle_sessions_are_closed_except_the_warm_ones() {
         guard.release().await.unwrap();
     }
     for wait in waits {
-        within("the lock is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
+        within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
     }
     eventually("one is left", || async { count(&admin, &name).await == 1 }).await;
     tokio::time::sleep(ms(700)).await;
@@ -118,7 +118,7 @@ async fn prepared_and_batched_attempts_each_get_their_own_result() {
     let sql = format!("select query from pg_stat_activity where application_name='{name}' and query like '%$1%'");
     assert!(value(&admin, &sql).await.is_some(), "the release was not prepared");
     futures_util::future::join_all((0..60).map(&check)).await;
-    assert_eq!(locked(&admin, &name).await, 0);
+    assert_eq!(count_locks(&admin, &name).await, 0);
 }
 
 #[test]
@@ -131,8 +131,8 @@ fn caller_that_blocks_after_sending_delays_nobody() {
     let mut attempt = Box::pin(mutex.acquire());
     drop(blocked.block_on(async { futures_util::FutureExt::now_or_never(&mut attempt) }));
     let pair = async || locks.mutex(format!("{name}-other")).acquire().await.unwrap().release().await.unwrap();
-    runtime().block_on(within("a runtime is blocked", LONG, pair()));
+    runtime().block_on(within("a runtime is blocked", TIMEOUT, pair()));
     drop(blocked);
-    runtime().block_on(within("a runtime is gone", LONG, pair()));
+    runtime().block_on(within("a runtime is gone", TIMEOUT, pair()));
     assert_eq!(runtime().block_on(held.release()).unwrap(), pilotman_core::Release::Released);
 }

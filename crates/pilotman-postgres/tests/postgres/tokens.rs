@@ -1,13 +1,13 @@
-//! Fencing tokens when the server loses numbers.
+//! Tests that fencing tokens keep increasing when the server loses sequence values.
 
 use pilotman_core::{ErrorKind, Locks};
 use pilotman_postgres::Scope;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
-use crate::common::{LONG, at, client, locks, says, value, within};
+use crate::common::{TIMEOUT, assert_error, at, client, locks, value, within};
 
 async fn token(locks: &Locks, name: &str) -> u64 {
-    let guard = within("a token", LONG, locks.mutex(name).fenced().unwrap().acquire()).await.unwrap();
+    let guard = within("a token", TIMEOUT, locks.mutex(name).fenced().unwrap().acquire()).await.unwrap();
     let token = guard.token();
     guard.release().await.unwrap();
     token
@@ -15,7 +15,7 @@ async fn token(locks: &Locks, name: &str) -> u64 {
 
 /// The server doesn't flush a sequence before the transaction ends.
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_increase_over_a_server_that_is_killed() {
+async fn tokens_increase_across_server_crashes() {
     let mut server = Cluster::start(&[]).unwrap();
     for scope in [Scope::Session, Scope::Transaction] {
         let mut last = token(&locks(at(server.port()).scope(scope)), "m").await;
@@ -56,7 +56,7 @@ async fn dropped_or_reset_sequence_is_repaired() {
         }
         let findings = locks.diagnose().await.unwrap();
         assert!(findings.iter().any(|finding| finding.to_string().contains("lost fencing tokens")), "{findings:?}");
-        // The repair also works beside an existing hold.
+        // The repair also works while another lock is held.
         let guard = locks.mutex("kept").acquire().await.unwrap();
         admin.batch_execute("drop sequence pilotman_fencing_token").await.unwrap();
         assert!(token(&locks, "m").await > last);
@@ -64,7 +64,7 @@ async fn dropped_or_reset_sequence_is_repaired() {
     }
 }
 
-/// The release of 83581d7 required only the right to use the sequence.
+/// An earlier version (commit 83581d7) required only `USAGE` on the sequence.
 #[tokio::test(flavor = "multi_thread")]
 async fn role_that_may_only_use_the_sequence_gets_tokens_until_it_goes_back() {
     let server = Cluster::start(&[]).unwrap();
@@ -77,14 +77,14 @@ async fn role_that_may_only_use_the_sequence_gets_tokens_until_it_goes_back() {
     assert_eq!(tokens, [1, 2]);
     admin.batch_execute("alter sequence pilotman_fencing_token restart").await.unwrap();
     let error = locks.mutex("m").fenced().unwrap().acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["gone back", "grant update"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["gone back", "grant update"]);
     let left = value(&admin, "select 1 from pg_locks where locktype='advisory'").await;
     assert_eq!(left, None, "the lock is held without its token");
 }
 
-/// Tokens increase between this release and an older one that only calls `nextval`.
+/// Tokens keep increasing when this version shares the sequence with an older one that only calls `nextval`.
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_of_two_releases_increase_together() {
+async fn tokens_increase_across_mixed_client_versions() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     admin.batch_execute("create sequence pilotman_fencing_token start 1000").await.unwrap();

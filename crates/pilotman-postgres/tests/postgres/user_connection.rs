@@ -1,4 +1,5 @@
-//! Locks in the user's connections and transactions: the .NET library's tests, and its known defects.
+//! Tests locking on caller-supplied connections and transactions. The cases come from the .NET library's tests and
+//! known defects.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +7,7 @@ use pilotman_core::ErrorKind;
 use pilotman_postgres::tokio_postgres::Client;
 use pilotman_postgres::{PostgresKey, Wait, lock_in, lock_on, unlock_on};
 
-use crate::common::{LONG, Server, client, locks, ms, says, unique, value, within};
+use crate::common::{Server, TIMEOUT, assert_error, client, locks, ms, unique, value, within};
 
 async fn setting(client: &Client, name: &str) -> String {
     value(client, &format!("select current_setting('{name}')")).await.unwrap()
@@ -64,7 +65,7 @@ async fn milliseconds_count() {
     transaction.rollback().await.unwrap();
     guard.release().await.unwrap();
     let error = lock_on(&mine, PostgresKey::Big(1), Wait::For(Duration::from_secs(1 << 40))).await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["longer than PostgreSQL can wait"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["longer than PostgreSQL can wait"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -93,7 +94,7 @@ async fn aborted_transaction_is_reported() {
     transaction.batch_execute("select 1/0").await.unwrap_err();
     for wait in [Wait::No, Wait::Forever] {
         let error = lock_in(&transaction, PostgresKey::Big(7), wait).await.unwrap_err();
-        says(&error, ErrorKind::Unavailable, &["aborted", "roll it back"]);
+        assert_error(&error, ErrorKind::Unavailable, &["aborted", "roll it back"]);
         assert!(!error.is_retryable() && error.has_no_effect());
     }
     transaction.rollback().await.unwrap();
@@ -111,5 +112,5 @@ async fn end_of_a_transaction_wakes_a_waiter() {
     tokio::time::sleep(ms(200)).await;
     assert!(!wait.is_finished());
     transaction.commit().await.unwrap();
-    within("the lock is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
+    within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! Repeats the tests that depend on the server's behaviour on its oldest and newest release.
+//! Reruns the version-sensitive tests on the oldest and newest supported PostgreSQL versions.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! Waits on the server: their effect on other clients, and their order.
+//! Tests the order of server-side waits, and their effect on other clients.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use pilotman_postgres::Scope;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 use tokio::task::JoinHandle;
 
-use crate::common::{LONG, Server, at, client, eventually, locked, locks, ms, unique, value, within};
+use crate::common::{Server, TIMEOUT, at, client, count_locks, eventually, locks, ms, unique, value, within};
 
 /// Starts a wait for a lock that is held.
 type Start = fn(&Locks) -> JoinHandle<pilotman_core::Result<Guard>>;
@@ -45,7 +45,7 @@ async fn index_is_created_concurrently_while_others_wait() {
         tokio::time::sleep(ms(300)).await;
         for _ in 0..2 {
             let sql = "create index concurrently i on t(a)";
-            within("the index is created", LONG, admin.batch_execute(sql)).await.unwrap();
+            within("the index is created", TIMEOUT, admin.batch_execute(sql)).await.unwrap();
             admin.batch_execute("drop index i").await.unwrap();
         }
         assert!(waits.iter().all(|wait| !wait.is_finished()), "they still wait");
@@ -53,7 +53,7 @@ async fn index_is_created_concurrently_while_others_wait() {
         // Finish them concurrently, because their order is unknown.
         let served = waits.into_iter().map(|wait| {
             tokio::spawn(async move {
-                within("the lock is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap()
+                within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap()
             })
         });
         for served in served.collect::<Vec<_>>() {
@@ -75,7 +75,7 @@ async fn start(server: &Server, name: &str, count: usize, pause: Duration) -> Ve
     waits
 }
 
-/// At the release, only some have waited for more than one slice.
+/// When the lock is released, only some of the waiters are past their first slice.
 #[tokio::test(flavor = "multi_thread")]
 async fn long_waits_are_served_in_order() {
     let (server, name) = (Server::get(), unique("order"));
@@ -96,9 +96,9 @@ async fn long_waits_are_served_in_order() {
             })
         });
         for done in served_by.collect::<Vec<_>>() {
-            within("all are served", LONG, done).await.unwrap();
+            within("all are served", TIMEOUT, done).await.unwrap();
         }
-        eventually("nothing is left", || async { locked(&admin, &name).await == 0 }).await;
+        eventually("nothing is left", || async { count_locks(&admin, &name).await == 0 }).await;
         let order = served.lock().unwrap().clone();
         if order.is_sorted() {
             return;
@@ -148,7 +148,7 @@ async fn reader_does_not_pass_writer_that_waits_for_seconds() {
     for (held, waits, order, _) in trials {
         held.release().await.unwrap();
         for wait in waits {
-            within("all are served", LONG, wait).await.unwrap();
+            within("all are served", TIMEOUT, wait).await.unwrap();
         }
         assert_eq!(*order.lock().unwrap(), [true, false], "the writer comes first");
     }
@@ -176,7 +176,7 @@ async fn wait_continues_when_the_server_ends_it() {
         server.restart().unwrap();
     });
     // The holder's session has ended with the server.
-    within("the lock is acquired", LONG, wait).await.unwrap().unwrap().release().await.unwrap();
+    within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
     drop(guard);
     admin = client(server.port()).await;
     eventually("nothing is left", || async {

@@ -1,4 +1,4 @@
-//! The setup of the conformance suite, for all servers.
+//! Conformance suite fixtures for PostgreSQL and PgBouncer.
 
 use std::any::Any;
 use std::time::Duration;
@@ -11,17 +11,17 @@ use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD};
 use pilotman_testkit::servers::{Shared, is_skipped, shared};
 use tokio::runtime::Runtime;
 
-/// The most concurrent runs. Each has its own database.
+/// The maximum number of concurrent runs. Each has its own database.
 const RUNS: i64 = 64;
 
-/// Where a run keeps its locks: `<port to lock at>/<database>/<port of the server itself>`.
-struct Place<'a> {
+/// Where a run keeps its locks: `<server or pooler port>/<database>/<server port>`.
+struct Namespace<'a> {
     port: &'a str,
     database: &'a str,
     server: u16,
 }
 
-impl<'a> Place<'a> {
+impl<'a> Namespace<'a> {
     fn parse(place: &'a str) -> Self {
         // Before a server runs, the suite only asks for the backend's capabilities.
         match *place.split('/').collect::<Vec<_>>() {
@@ -42,7 +42,7 @@ impl<'a> Place<'a> {
     }
 }
 
-/// A session of an administrator.
+/// An admin session.
 struct Admin {
     runtime: Runtime,
     client: Client,
@@ -88,30 +88,32 @@ pub(crate) fn server(name: &'static str, server: &'static str, scope: Scope) -> 
     if is_skipped(server) {
         return None;
     }
-    let under_test = UnderTest::new(name, move |place| Place::parse(place).connect(scope))
+    let under_test = UnderTest::new(name, move |place| Namespace::parse(place).connect(scope))
         .each_case(move || {
-            let (first, last) = ends(&shared(server).expect(server));
+            let (first, last) = client_and_server_ports(&shared(server).expect(server));
             let (database, admin) = database(last);
             (format!("{first}/{database}/{last}"), Box::new(admin) as Box<dyn Any>)
         })
         .names(if scope == Scope::Transaction { 200 } else { 2000 })
         .settle(Duration::from_millis(250))
         .lose(lose)
-        .leak_check(nothing_held)
-        .clean_up(nothing_held);
+        .leak_check(assert_no_locks)
+        .clean_up(assert_no_locks);
     Some(under_test)
 }
 
-/// The port to lock at, and the port of the server itself.
-fn ends(shared: &Shared) -> (u16, u16) {
+/// Returns the port that the backend connects to, which may be a pooler's, and the server's own port.
+fn client_and_server_ports(shared: &Shared) -> (u16, u16) {
     let ports = shared.ports();
     (ports[0], ports.last().copied().unwrap_or(ports[0]))
 }
 
 /// Ends the holder's session, as an administrator would.
 fn lose(hold: &LoseHold<'_>) -> bool {
-    let place = Place::parse(hold.place);
-    let Some((high, low)) = numbers(hold.physical).filter(|_| hold.primitive == Primitive::Mutex) else { return false };
+    let place = Namespace::parse(hold.place);
+    let Some((high, low)) = key_halves(hold.physical).filter(|_| hold.primitive == Primitive::Mutex) else {
+        return false;
+    };
     let admin = Admin::new(place.server, place.database);
     let sql = format!(
         "select pg_terminate_backend(pid) from pg_locks where locktype='advisory' and granted \
@@ -120,7 +122,7 @@ fn lose(hold: &LoseHold<'_>) -> bool {
     admin.value(&sql).as_deref() == Some("t")
 }
 
-fn numbers(physical: &str) -> Option<(u32, u32)> {
+fn key_halves(physical: &str) -> Option<(u32, u32)> {
     if let Some((first, second)) = physical.split_once(',') {
         let number = |text: &str| text.parse().ok().map(i32::cast_unsigned);
         return Some((number(first)?, number(second)?));
@@ -130,8 +132,8 @@ fn numbers(physical: &str) -> Option<(u32, u32)> {
 }
 
 /// Checks that the case's database has no locks left.
-fn nothing_held(place: &str) {
-    let place = Place::parse(place);
+fn assert_no_locks(place: &str) {
+    let place = Namespace::parse(place);
     let admin = Admin::new(place.server, place.database);
     let start = std::time::Instant::now();
     let sql = "select string_agg(l::text, '; ') from pg_locks l join pg_database d on d.oid=l.database \
