@@ -1,4 +1,4 @@
-//! The backend: connects the engine's interface to MySQL and MariaDB.
+//! Implements the `Backend` trait for MySQL and MariaDB.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::options::MySql;
 use crate::request::MySqlRequest;
 use crate::{doctor, inspect};
 
-/// Locks with `GET_LOCK`. See the [crate documentation](crate).
+/// The MySQL and MariaDB backend, based on `GET_LOCK`. See the [crate documentation](crate).
 pub struct MySqlBackend {
     pub(crate) sessions: Sessions<MySqlDriver>,
     connector: Arc<Connector>,
@@ -26,7 +26,7 @@ impl MySqlBackend {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if the options allow no session, or the prefix contains a NUL.
+    /// `Misconfigured` if a session limit or the heartbeat is zero, or the prefix contains a NUL.
     pub fn new(mysql: MySql) -> Result<Self> {
         if mysql.prefix.contains('\0') {
             return Err(Error::misconfigured("the prefix contains a NUL, where the server would cut the name"));

@@ -1,4 +1,4 @@
-//! Opens sessions.
+//! Opens and configures sessions, and rejects replicas, outdated servers and untrusted proxies.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -16,8 +16,8 @@ use crate::options::{MySql, TlsMode};
 use crate::statements::{LABELS, is_on, number, text};
 use crate::tls;
 
-/// No timeout of the server may end an idle session or a wait. 24 days is the longest that the server accepts on all
-/// platforms.
+/// Session settings that keep the server from timing out idle sessions. 24 days is the longest that the server accepts
+/// on all platforms.
 const SETTINGS: &str = "SET SESSION wait_timeout=2147483, SESSION interactive_timeout=2147483, SESSION autocommit=1";
 const IDENTITY: &str = "SELECT CONNECTION_ID(), VERSION(), @@global.read_only, @@global.innodb_read_only, \
                         (SELECT HOST FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID())";
@@ -29,14 +29,14 @@ pub(crate) struct Connector {
     pub(crate) mysql: MySql,
     pub(crate) environment: EnvironmentCell,
     pub(crate) tokens: TokenHistory,
-    /// The last snapshot, which serves all waits.
+    /// The latest process list snapshot, shared by all waits.
     pub(crate) snapshot: tokio::sync::Mutex<Option<Snapshot>>,
 }
 
 /// The state of the token table that all sessions share.
 #[derive(Debug, Default)]
 pub(crate) struct TokenHistory {
-    /// The greatest token that this process got, with its name.
+    /// The lock name and value of the greatest token that this process has received.
     last: Mutex<Option<(String, u64)>>,
     /// Records whether the table has lost tokens of this process.
     pub(crate) gaps: Tokens,
@@ -55,11 +55,11 @@ impl TokenHistory {
     }
 }
 
-/// The sessions of a server at one time.
+/// A snapshot of a server's process list.
 pub(crate) struct Snapshot {
     pub(crate) server: String,
     pub(crate) at: Time,
-    /// The clients and commands of the sessions, by their numbers.
+    /// Each session's client address and current command, by connection id.
     pub(crate) sessions: HashMap<u64, (String, String)>,
 }
 
@@ -73,9 +73,9 @@ pub(crate) struct Server {
 /// The identity of a session.
 #[derive(Debug, Clone)]
 pub(crate) struct Identity {
-    /// The session's number, which is unique until the server restarts.
+    /// The connection id, which is unique until the server restarts.
     pub(crate) id: u64,
-    /// The client's host, and port if it has one. It tells sessions with the same number apart.
+    /// The client's host and port, if any. Distinguishes sessions that have the same id.
     pub(crate) client: String,
     pub(crate) is_mariadb: bool,
 }
@@ -91,7 +91,7 @@ impl Connector {
     }
 
     /// Connects to the first host that accepts a session.
-    pub(crate) async fn any_host(self: &Arc<Self>) -> Result<(Server, Conn, Identity)> {
+    pub(crate) async fn connect_to_any_host(self: &Arc<Self>) -> Result<(Server, Conn, Identity)> {
         let connector = self.clone();
         let open = move |host, address| connector.clone().begin(Server { host, address });
         connect_any(&self.environment.get()?.clock, &self.mysql.hosts, self.mysql.connect_timeout, open).await
@@ -127,20 +127,20 @@ impl Connector {
             Host::Tcp(..) => tls::options(&self.mysql)?,
             Host::Unix(_) => None,
         };
-        let offers = tls.is_some() && self.mysql.tls == TlsMode::Prefer;
+        let is_tls_optional = tls.is_some() && self.mysql.tls == TlsMode::Prefer;
         let connected = match catch_panic(Conn::new(self.options(server, tls)?)).await {
             // Like other clients, connect without TLS, because this mode checks nothing anyway.
-            Err(error) if offers && failure::is_tls(&error) => {
+            Err(error) if is_tls_optional && failure::is_tls(&error) => {
                 catch_panic(Conn::new(self.options(server, None)?)).await
             }
             connected => connected,
         };
-        connected.map_err(|error| failure::of_connecting(&server.host.to_string(), &self.mysql.user_name(), error))
+        connected.map_err(|error| failure::connect_error(&server.host.to_string(), &self.mysql.user_name(), error))
     }
 
     async fn begin(self: Arc<Self>, server: Server) -> Result<(Server, Conn, Identity)> {
         let (mut conn, host) = (self.log_in(&server).await?, &server.host);
-        let failed = |error| failure::of_connecting(&host.to_string(), &self.mysql.user_name(), error);
+        let failed = |error| failure::connect_error(&host.to_string(), &self.mysql.user_name(), error);
         let row: Option<Row> = catch_panic(conn.query_first(IDENTITY)).await.map_err(failed)?;
         let not_mysql = || {
             Error::misconfigured(format!("{host} is not a MySQL or MariaDB server"))
@@ -150,11 +150,11 @@ impl Connector {
         let row = row.ok_or_else(not_mysql)?;
         let (id, version) = (number(&row, 0).ok_or_else(not_mysql)?, text(&row, 1).ok_or_else(not_mysql)?);
         let is_mariadb = version.to_ascii_lowercase().contains("mariadb");
-        self.refuse_old(host, &version, is_mariadb)?;
+        self.check_version(host, &version, is_mariadb)?;
         if is_on(&row, 2) || is_on(&row, 3) {
-            return Err(failure::is_read_only(&host.to_string()));
+            return Err(failure::read_only_error(&host.to_string()));
         }
-        // The server's first message contains only 32 bits of the number.
+        // The handshake contains only the low 32 bits of the connection id.
         if !self.mysql.trusts_proxy && (id & u64::from(u32::MAX)) != u64::from(conn.id()) {
             return Err(Error::misconfigured(format!(
                 "{host} is behind a proxy, which may give a session's locks to others"
@@ -177,8 +177,8 @@ impl Connector {
         Ok((server, conn, identity))
     }
 
-    /// Older versions release the first lock of a session with the second `GET_LOCK`.
-    fn refuse_old(&self, host: &Host, version: &str, is_mariadb: bool) -> Result<()> {
+    /// Rejects old versions, in which a second `GET_LOCK` releases the session's first lock.
+    fn check_version(&self, host: &Host, version: &str, is_mariadb: bool) -> Result<()> {
         let needed = if is_mariadb { [10, 0, 2] } else { [5, 7, 5] };
         if version_numbers(version) >= needed {
             return Ok(());
@@ -221,7 +221,7 @@ mod tests {
             ("10.0.1-MariaDB", true, false),
             ("10.0.2-MariaDB", true, true),
         ] {
-            assert_eq!(connector.refuse_old(&host, version, is_mariadb).is_ok(), fine, "{version}");
+            assert_eq!(connector.check_version(&host, version, is_mariadb).is_ok(), fine, "{version}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Connections that end statements and sessions of other connections.
+//! Control connections, which monitor waiting sessions and send `KILL QUERY` and `KILL CONNECTION`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use crate::statements::text;
 
 /// The minimum number of attempts to end a session. Further attempts are made only while the backend exists.
 const MIN_ATTEMPTS: u32 = 5;
-/// The most attempts, which take an hour. By then, the server has noticed the lost connection, or never will.
+/// The maximum number of attempts, about an hour's worth. By then, the server has noticed the lost connection, or never
+/// will.
 const MAX_ATTEMPTS: u32 = 125;
 /// The longest pause between attempts.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -39,7 +40,7 @@ impl Control {
         Ok(Self { connector: connector.clone(), conn })
     }
 
-    /// Ends the statement that this session runs. After a success, a later statement can't be hit.
+    /// Kills the session's current statement. Once this succeeds, the request can no longer kill a later statement.
     pub(crate) async fn end_statement(self, identity: &Identity) -> Result<()> {
         let gone = || {
             Err(Error::unavailable("the session doesn't exist: another server may have answered under the same name"))
@@ -58,7 +59,7 @@ impl Control {
             "SELECT ID, HOST, COMMAND FROM information_schema.PROCESSLIST WHERE USER=SUBSTRING_INDEX(USER(),'@',1)";
         let connector = self.connector.clone();
         let late = || Error::unavailable(format!("the server didn't answer within {OPERATION_LIMIT:?}"));
-        let rows = async { catch_panic(self.conn.query::<Row, _>(SQL)).await.map_err(failure::of_statement) };
+        let rows = async { catch_panic(self.conn.query::<Row, _>(SQL)).await.map_err(failure::statement_error) };
         let rows = connector.environment.within(OPERATION_LIMIT, rows, late).await?;
         let read = |row: &Row| Some((text(row, 0)?.parse().ok()?, (text(row, 1)?, text(row, 2)?)));
         Ok(rows.iter().filter_map(read).collect())
@@ -66,8 +67,8 @@ impl Control {
 
     async fn command_of(&mut self, identity: &Identity) -> Result<Option<String>> {
         let sql = format!("SELECT HOST, COMMAND FROM information_schema.PROCESSLIST WHERE ID={}", identity.id);
-        let row: Option<Row> = catch_panic(self.conn.query_first(sql)).await.map_err(failure::of_statement)?;
-        // The number may belong to another session, after a restart or on another server with the same name.
+        let row: Option<Row> = catch_panic(self.conn.query_first(sql)).await.map_err(failure::statement_error)?;
+        // The id may belong to another session, after a restart or on another server with the same name.
         let row = row.filter(|row| text(row, 0).as_ref() == Some(&identity.client));
         Ok(row.map(|row| text(&row, 1).unwrap_or_default()))
     }
@@ -81,7 +82,7 @@ impl Control {
             if self.command_of(identity).await?.is_none() {
                 return Ok(false);
             }
-            catch_panic(self.conn.query_drop(format!("KILL {what} {id}"))).await.map_err(failure::of_statement)?;
+            catch_panic(self.conn.query_drop(format!("KILL {what} {id}"))).await.map_err(failure::statement_error)?;
             Ok(true)
         };
         connector.environment.within(OPERATION_LIMIT, work, late).await
@@ -95,7 +96,7 @@ pub(crate) async fn session_is_silent(connector: &Arc<Connector>, server: &Serve
         return std::future::pending().await;
     };
     let heartbeat = connector.mysql.sessions.heartbeat;
-    // The greatest age of a snapshot that is used.
+    // `age` is the maximum age of a reusable snapshot.
     let (mut pause, mut age, mut failed) = (heartbeat, heartbeat / 4, 0);
     while failed < MAX_FAILED_CHECKS {
         Sleep::new(clock.clone(), pause).await;
@@ -133,7 +134,7 @@ async fn recent_command(
         *last = Some(Snapshot { server: server_name, at: clock.now(), sessions });
     }
     let snapshot = last.as_ref().and_then(|snapshot| snapshot.sessions.get(&identity.id));
-    // The number may belong to another session, after a restart or on another server with the same name.
+    // The id may belong to another session, after a restart or on another server with the same name.
     Ok(snapshot.filter(|(client, _)| *client == identity.client).map(|(_, command)| command.clone()))
 }
 

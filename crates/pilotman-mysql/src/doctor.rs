@@ -14,7 +14,7 @@ const SETTINGS: &str = "SELECT @@global.max_connections, @@global.wait_timeout, 
 
 /// Returns the findings about a server.
 pub(crate) async fn diagnose(session: &mut MySqlSession, wanted: usize) -> Result<Vec<Finding>> {
-    let rows = session.rows(SETTINGS).await.map_err(failure::of_statement)?;
+    let rows = session.rows(SETTINGS).await.map_err(failure::statement_error)?;
     let mut findings = Vec::new();
     let Some(row) = rows.first() else { return Ok(findings) };
     let number = |at: usize| number(row, at).unwrap_or(0);
@@ -37,39 +37,39 @@ pub(crate) async fn diagnose(session: &mut MySqlSession, wanted: usize) -> Resul
     findings.push(connections(session, number(0), number(6), wanted as u64).await);
     findings.push(idle(number(1), number(2)));
     findings.push(rights(session, &text(row, 7).unwrap_or_default()).await);
-    // MariaDB also flushes with 3.
+    // MariaDB also flushes on commit with `innodb_flush_log_at_trx_commit=3`.
     findings.push(tokens(session, matches!(number(5), 1 | 3) && (!is_on(row, 8) || number(9) == 1)).await);
     let galera = status(session, "SHOW GLOBAL STATUS LIKE 'wsrep_cluster_size'").await;
     let group = session.rows("SHOW GLOBAL VARIABLES LIKE 'group_replication_single_primary_mode'").await;
     let has_primary = group.ok().and_then(|rows| text(rows.first()?, 1)).is_none_or(|value| value != "OFF");
-    findings.push(copies(galera.unwrap_or(0), has_primary));
+    findings.push(failover(galera.unwrap_or(0), has_primary));
     Ok(findings)
 }
 
-async fn connections(session: &mut MySqlSession, most: u64, of_user: u64, wanted: u64) -> Finding {
+async fn connections(session: &mut MySqlSession, max_connections: u64, user_limit: u64, wanted: u64) -> Finding {
     let used = status(session, "SHOW GLOBAL STATUS LIKE 'Threads_connected'").await;
     let Some(used) = used else { return Finding::note("connections", "this user may not see how many are open") };
-    let left = most.saturating_sub(used);
-    let short = left < wanted || (of_user > 0 && of_user < wanted);
+    let left = max_connections.saturating_sub(used);
+    let short = left < wanted || (user_limit > 0 && user_limit < wanted);
     match short {
         true => Finding::warning(
             "connections",
-            format!("the server has {left} of {most} connections left, and this client may open {wanted}"),
+            format!("the server has {left} of {max_connections} connections left, and this client may open {wanted}"),
         )
         .advice("raise max_connections (and max_user_connections), or lower max-sessions"),
-        false => Finding::fine("connections", format!("the server has {left} of {most} connections left")),
+        false => Finding::fine("connections", format!("the server has {left} of {max_connections} connections left")),
     }
 }
 
-fn idle(of_server: u64, of_session: u64) -> Finding {
-    match of_session >= 86_400 {
+fn idle(server_timeout: u64, session_timeout: u64) -> Finding {
+    match session_timeout >= 86_400 {
         true => Finding::fine(
             "idle sessions",
-            format!("these sessions are kept, while the server ends others after {of_server} s"),
+            format!("these sessions are kept, while the server ends others after {server_timeout} s"),
         ),
         false => Finding::warning(
             "idle sessions",
-            format!("the server ends these sessions after {of_session} s, despite their settings"),
+            format!("the server ends these sessions after {session_timeout} s, despite their settings"),
         )
         .advice("check for a proxy that doesn't forward settings to the server"),
     }
@@ -78,7 +78,7 @@ fn idle(of_server: u64, of_session: u64) -> Finding {
 /// Reports whether this user can end sessions of other users.
 async fn rights(session: &mut MySqlSession, user: &str) -> Finding {
     let rows = session.rows("SHOW GRANTS").await.unwrap_or_default();
-    let may = |row: &Row| {
+    let allows_kill = |row: &Row| {
         let grant = text(row, 0).unwrap_or_default().to_ascii_uppercase();
         let (what, on) = grant.split_once(" ON ").unwrap_or_default();
         on.starts_with("*.*")
@@ -86,7 +86,7 @@ async fn rights(session: &mut MySqlSession, user: &str) -> Finding {
                 .iter()
                 .any(|right| what.contains(right))
     };
-    match rows.iter().any(may) {
+    match rows.iter().any(allows_kill) {
         true => Finding::fine("rights", format!("{user} may end the sessions of all users")),
         false => Finding::note(
             "rights",
@@ -116,8 +116,8 @@ async fn tokens(session: &mut MySqlSession, is_durable: bool) -> Finding {
 }
 
 /// Reports other servers with the same data but separate locks.
-fn copies(of_galera: u64, has_primary: bool) -> Finding {
-    let cluster = match (of_galera, has_primary) {
+fn failover(galera_size: u64, has_primary: bool) -> Finding {
+    let cluster = match (galera_size, has_primary) {
         (0 | 1, true) => {
             return Finding::note("failover", "locks end with this server; a replacement doesn't know them");
         }
@@ -140,10 +140,10 @@ mod tests {
 
     #[test]
     fn clusters_with_separate_locks_are_reported() {
-        for (of_galera, has_primary, severity) in
+        for (galera_size, has_primary, severity) in
             [(0, true, Severity::Note), (3, true, Severity::Warning), (0, false, Severity::Warning)]
         {
-            assert_eq!(copies(of_galera, has_primary).severity, severity);
+            assert_eq!(failover(galera_size, has_primary).severity, severity);
         }
     }
 

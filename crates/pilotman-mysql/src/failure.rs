@@ -1,6 +1,6 @@
-//! Turns errors of the server or the network into errors for the caller.
+//! Converts server and network errors into pilotman errors.
 
-use mysql_async::{DriverError, Error as DriversError, IoError};
+use mysql_async::{DriverError, Error as ClientError, IoError};
 use pilotman_core::{Error, ErrorKind};
 
 const ACCESS_DENIED: u16 = 1045;
@@ -11,31 +11,31 @@ const UNKNOWN_TABLE: u16 = 1146;
 const INTERRUPTED: u16 = 1317;
 const NEEDS_TLS: u16 = 3159;
 
-/// Returns the error number of the server.
-pub(crate) fn code(error: &DriversError) -> Option<u16> {
+/// Returns the server's error number.
+pub(crate) fn code(error: &ClientError) -> Option<u16> {
     match error {
-        DriversError::Server(error) => Some(error.code),
+        ClientError::Server(error) => Some(error.code),
         _ => None,
     }
 }
 
 /// Returns whether `KILL QUERY` ended the statement.
-pub(crate) fn is_interrupted(error: &DriversError) -> bool {
+pub(crate) fn is_interrupted(error: &ClientError) -> bool {
     code(error) == Some(INTERRUPTED)
 }
 
 /// Returns whether a table doesn't exist.
-pub(crate) fn is_missing(error: &DriversError) -> bool {
+pub(crate) fn is_missing_table(error: &ClientError) -> bool {
     code(error) == Some(UNKNOWN_TABLE)
 }
 
 /// Returns whether the server refuses the name of a lock.
-pub(crate) fn is_bad_name(error: &DriversError) -> bool {
+pub(crate) fn is_bad_name(error: &ClientError) -> bool {
     matches!(code(error), Some(1059 | 3057 | 4163))
 }
 
 /// Returns whether the session has ended.
-pub(crate) fn is_end(error: &DriversError) -> bool {
+pub(crate) fn ends_session(error: &ClientError) -> bool {
     match code(error) {
         // The server shuts down; the session was killed or idle for too long; packets can't be read or written.
         Some(code) => [1053, 1079, 1080, 1927, 4031].contains(&code) || (1152..=1161).contains(&code),
@@ -44,25 +44,25 @@ pub(crate) fn is_end(error: &DriversError) -> bool {
 }
 
 /// Returns whether the server doesn't support TLS.
-pub(crate) fn has_no_tls(error: &DriversError) -> bool {
-    matches!(error, DriversError::Driver(DriverError::NoClientSslFlagFromServer))
+pub(crate) fn has_no_tls(error: &ClientError) -> bool {
+    matches!(error, ClientError::Driver(DriverError::NoClientSslFlagFromServer))
 }
 
 /// Returns whether TLS failed: the server doesn't support it, or only in a way that the driver can't use.
-pub(crate) fn is_tls(error: &DriversError) -> bool {
+pub(crate) fn is_tls(error: &ClientError) -> bool {
     let is_io = match error {
-        DriversError::Io(IoError::Tls(_)) => true,
-        DriversError::Io(IoError::Io(io)) => of_tls(io).is_some(),
+        ClientError::Io(IoError::Tls(_)) => true,
+        ClientError::Io(IoError::Io(io)) => tls_cause(io).is_some(),
         _ => false,
     };
     is_io || has_no_tls(error)
 }
 
 /// Returns the error for a failed statement.
-pub(crate) fn of_statement(error: DriversError) -> Error {
-    let DriversError::Server(said) = &error else { return lost(error) };
-    let text = |what: &str| format!("{what}: {} ({})", shown(&said.message), said.code);
-    match said.code {
+pub(crate) fn statement_error(error: ClientError) -> Error {
+    let ClientError::Server(server_error) = &error else { return lost(error) };
+    let text = |what: &str| format!("{what}: {} ({})", sanitize(&server_error.message), server_error.code);
+    match server_error.code {
         1213 | 3058 => Error::new(ErrorKind::Deadlock, text("the server found a deadlock"))
             .with_advice("acquire locks in the same order everywhere"),
         _ if is_bad_name(&error) => Error::invalid_name(text("the server doesn't accept this lock name"))
@@ -75,39 +75,39 @@ pub(crate) fn of_statement(error: DriversError) -> Error {
         1290 | 1792 | 1836 => {
             Error::misconfigured(text("the server is read-only")).with_advice("connect to the primary")
         }
-        _ if is_end(&error) => return lost(error),
+        _ if ends_session(&error) => return lost(error),
         _ => Error::unavailable(text("the server rejected the statement")),
     }
     .no_effect(true)
 }
 
 /// Returns the error for a read-only server, such as a replica.
-pub(crate) fn is_read_only(host: &str) -> Error {
+pub(crate) fn read_only_error(host: &str) -> Error {
     Error::misconfigured(format!("{host} is read-only, like a replica: its locks don't exclude clients of the primary"))
         .with_advice(pilotman_session::STANDBY_ADVICE)
         .no_effect(true)
 }
 
 /// Returns the error for a failed connection.
-pub(crate) fn lost(error: DriversError) -> Error {
+pub(crate) fn lost(error: ClientError) -> Error {
     Error::unavailable("the connection to the server failed").with_source(error).no_effect(false)
 }
 
 /// Returns the error for a failed connect.
-pub(crate) fn of_connecting(host: &str, user: &str, error: DriversError) -> Error {
+pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error {
     let misconfigured = |what: &str| Error::misconfigured(format!("{host} {what}"));
-    let DriversError::Server(said) = &error else {
+    let ClientError::Server(server_error) = &error else {
         return match &error {
             error if has_no_tls(error) => misconfigured("doesn't support TLS, which tls=require needs")
                 .with_advice("configure TLS on the server, or allow connections without it (tls=prefer)"),
-            DriversError::Driver(
+            ClientError::Driver(
                 DriverError::UnknownAuthPlugin { .. }
                 | DriverError::CleartextPluginDisabled
                 | DriverError::MysqlOldPasswordDisabled,
             ) => misconfigured("requires an unsupported login method")
                 .with_advice("use caching_sha2_password or mysql_native_password for this user"),
-            DriversError::Io(IoError::Tls(_)) => misconfigured("has or requires a certificate that can't be used"),
-            DriversError::Io(IoError::Io(io)) if is_certificate(io) => {
+            ClientError::Io(IoError::Tls(_)) => misconfigured("has or requires a certificate that can't be used"),
+            ClientError::Io(IoError::Io(io)) if is_certificate(io) => {
                 misconfigured("has a certificate that is not trusted").with_advice(certificate_advice(io))
             }
             _ => Error::unavailable(format!("can't open a session on {host}")),
@@ -115,8 +115,8 @@ pub(crate) fn of_connecting(host: &str, user: &str, error: DriversError) -> Erro
         .with_source(error)
         .no_effect(true);
     };
-    let text = |what: &str| format!("{host} {what}: {} ({})", shown(&said.message), said.code);
-    match said.code {
+    let text = |what: &str| format!("{host} {what}: {} ({})", sanitize(&server_error.message), server_error.code);
+    match server_error.code {
         ACCESS_DENIED | 1698 => Error::misconfigured(text(&format!("refuses the user {user:?}"))).with_advice(
             "check the user, the password, the user's allowed hosts, and whether it needs a client certificate",
         ),
@@ -137,12 +137,12 @@ pub(crate) fn of_connecting(host: &str, user: &str, error: DriversError) -> Erro
     .no_effect(true)
 }
 
-fn of_tls(error: &std::io::Error) -> Option<&rustls::Error> {
+fn tls_cause(error: &std::io::Error) -> Option<&rustls::Error> {
     error.get_ref().and_then(|inner| inner.downcast_ref())
 }
 
 fn is_certificate(error: &std::io::Error) -> bool {
-    matches!(of_tls(error), Some(rustls::Error::InvalidCertificate(_)))
+    matches!(tls_cause(error), Some(rustls::Error::InvalidCertificate(_)))
 }
 
 /// Returns the advice for a rejected certificate. The driver checks certificates itself, so an unknown one can't be
@@ -159,11 +159,11 @@ fn certificate_advice(error: &std::io::Error) -> &'static str {
 }
 
 /// Returns a server's message, escaped and shortened, because it may quote whole statements.
-fn shown(message: &str) -> String {
+fn sanitize(message: &str) -> String {
     message.chars().take(200).flat_map(char::escape_debug).collect()
 }
 
-/// Turns a panic of the driver into an error that ends the session.
+/// Turns a driver panic into an error that ends the session.
 pub(crate) fn catch_panic<T>(
     work: impl Future<Output = mysql_async::Result<T>> + Send,
 ) -> impl Future<Output = mysql_async::Result<T>> {
@@ -174,8 +174,8 @@ pub(crate) fn catch_panic<T>(
 mod tests {
     use super::*;
 
-    fn server(code: u16) -> DriversError {
-        DriversError::Server(mysql_async::ServerError { code, message: "so\n".into(), state: "HY000".into() })
+    fn server(code: u16) -> ClientError {
+        ClientError::Server(mysql_async::ServerError { code, message: "so\n".into(), state: "HY000".into() })
     }
 
     #[test]
@@ -189,11 +189,11 @@ mod tests {
             (1317, ErrorKind::Unavailable),
             (1205, ErrorKind::Unavailable),
         ] {
-            let error = of_statement(server(code));
+            let error = statement_error(server(code));
             assert_eq!(error.kind(), kind, "{error}");
             assert!(error.has_no_effect());
         }
-        let killed = of_statement(server(1927));
+        let killed = statement_error(server(1927));
         assert!(!killed.has_no_effect() && killed.kind() == ErrorKind::Unavailable, "{killed}");
     }
 
@@ -207,7 +207,7 @@ mod tests {
             (1135, ErrorKind::Unavailable),
             (3032, ErrorKind::Unavailable),
         ] {
-            let error = of_connecting("db:3306", "app", server(code));
+            let error = connect_error("db:3306", "app", server(code));
             assert_eq!(error.kind(), kind);
             assert!(error.to_string().contains("db:3306"), "{error}");
         }

@@ -1,7 +1,7 @@
-//! Writes that MySQL and MariaDB refuse after a newer holder of the lock has written.
+//! Fenced writes: MySQL and MariaDB reject a write once a newer lock holder has written.
 //!
-//! Call [`admit`] first in the transaction that writes. It compares the [`Fence`] of the lock with the newest one that
-//! has written in this database, which is stored in the table `pilotman_fence`.
+//! Call [`admit`] first in the transaction that writes. It compares the lock's [`Fence`] with the newest fence recorded
+//! in this database's `pilotman_fence` table.
 //!
 //! ```no_run
 //! use pilotman_core::Fence;
@@ -18,8 +18,8 @@
 //! ```
 //!
 //! **Call `admit` before you read what the write depends on.** `admit` waits for open transactions of earlier holders,
-//! so earlier reads may be outdated. By default (*repeatable read*), the first read also decides what all later ones
-//! see.
+//! so anything read before the call may be stale. By default (*repeatable read*), the first read also decides what all
+//! later ones see.
 //!
 //! # Other database libraries
 //!
@@ -90,8 +90,8 @@ CREATE TABLE IF NOT EXISTS pilotman_fence (
 /// Stores a fence, unless a newer one is stored, and blocks other writers until the transaction ends. Run it first in
 /// the transaction, before [`NEWEST`].
 ///
-/// Parameters: [`lock`](Fence::lock) and [`source`](Fence::source) as text, [`epoch`](Fence::epoch) and [`token`](Fence::token) as
-/// unsigned numbers.
+/// Parameters: [`lock`](Fence::lock) and [`source`](Fence::source) as text, [`epoch`](Fence::epoch) and
+/// [`token`](Fence::token) as unsigned numbers.
 pub const ADMIT: &str = "\
 INSERT INTO pilotman_fence (lock_name, source, epoch, token) VALUES (?, ?, ?, ?)
 ON DUPLICATE KEY UPDATE
@@ -109,7 +109,7 @@ pub const NEWEST: &str = "SELECT epoch, token FROM pilotman_fence WHERE lock_nam
 /// The part of an `UPDATE` that stores the fence in the row. Parameters: epoch and token, as unsigned numbers.
 pub const SET_ROW: &str = "fence_epoch = ?, fence_token = ?";
 
-/// The condition that belongs to [`SET_ROW`]: no newer holder has written the row. It takes the same parameters again.
+/// The condition to use with [`SET_ROW`]: no newer holder has written the row. It takes the same parameters again.
 pub const ROW_IS_NOT_NEWER: &str = "(fence_epoch, fence_token) <= (?, ?)";
 
 /// Creates the table `pilotman_fence` with [`CREATE_TABLE`], in the connection's database.
@@ -127,14 +127,14 @@ pub const ROW_IS_NOT_NEWER: &str = "(fence_epoch, fence_token) <= (?, ?)";
 ///
 /// One round trip.
 pub async fn create_table(connection: &mut mysql_async::Conn) -> Result<()> {
-    connection.query_drop(CREATE_TABLE).await.map_err(|error| of(error).with_backend("mysql"))
+    connection.query_drop(CREATE_TABLE).await.map_err(|error| convert_error(error).with_backend("mysql"))
 }
 
 /// Lets this transaction write, unless a newer holder of the lock has written in this database. Call it first in the
 /// transaction, before the reads that the write depends on.
 ///
-/// The call waits for open transactions with a fence of this lock, up to `innodb_lock_wait_timeout`. A process that is
-/// stopped in its transaction blocks others until the server ends its connection.
+/// The call waits for open transactions that are fenced by the same lock, up to `innodb_lock_wait_timeout`. A process
+/// that is stopped in its transaction blocks others until the server ends its connection.
 ///
 /// # Errors
 ///
@@ -155,8 +155,9 @@ pub async fn admit(transaction: &mut Transaction<'_>, fence: &Fence) -> Result<(
     check_length(fence.lock().len(), MAX_LOCK_NAME, "bytes").map_err(with_lock)?;
     let key = (fence.lock(), fence.source());
     let stored = transaction.exec_drop(ADMIT, (key.0, key.1, fence.epoch(), fence.token())).await;
-    stored.map_err(|error| with_lock(of(error)))?;
-    let newest: Option<(u32, u64)> = transaction.exec_first(NEWEST, key).await.map_err(|error| with_lock(of(error)))?;
+    stored.map_err(|error| with_lock(convert_error(error)))?;
+    let newest: Option<(u32, u64)> =
+        transaction.exec_first(NEWEST, key).await.map_err(|error| with_lock(convert_error(error)))?;
     let (epoch, token) = newest.ok_or_else(|| {
         with_lock(
             Error::unavailable("the row of the fence was removed meanwhile").with_advice("run the transaction again"),
@@ -165,9 +166,9 @@ pub async fn admit(transaction: &mut Transaction<'_>, fence: &Fence) -> Result<(
     fence.ensure_current(epoch, token)
 }
 
-fn of(error: mysql_async::Error) -> Error {
-    match failure::is_missing(&error) {
+fn convert_error(error: mysql_async::Error) -> Error {
+    match failure::is_missing_table(&error) {
         true => missing_table("mysql"),
-        false => failure::of_statement(error),
+        false => failure::statement_error(error),
     }
 }

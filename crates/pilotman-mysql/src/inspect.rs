@@ -1,4 +1,4 @@
-//! Finds the holders of locks, as far as the user may see them.
+//! Finds lock holders, as far as the user's privileges allow.
 
 use mysql_async::Row;
 use pilotman_core::backend::{Holder, Inspection};
@@ -24,7 +24,7 @@ pub(crate) struct LockState {
 pub(crate) async fn find(session: &mut MySqlSession, name: &LockName) -> Result<LockState> {
     let at_server = name.on(session.is_mariadb()).to_owned();
     let sql = format!("SELECT IS_USED_LOCK({})", literal(&at_server));
-    let rows = session.rows(&sql).await.map_err(failure::of_statement)?;
+    let rows = session.rows(&sql).await.map_err(failure::statement_error)?;
     let id = rows.first().and_then(|row| number(row, 0));
     let holder = match id {
         Some(id) => Some(holder(session, id).await?),
@@ -40,11 +40,11 @@ pub(crate) async fn find(session: &mut MySqlSession, name: &LockName) -> Result<
 
 async fn holder(session: &mut MySqlSession, id: u64) -> Result<Holder> {
     let sql = format!("SELECT USER, HOST FROM information_schema.PROCESSLIST WHERE ID={id}");
-    let rows = session.rows(&sql).await.map_err(failure::of_statement)?;
-    let shown = |text: String| text.chars().take(100).flat_map(char::escape_debug).collect::<String>();
+    let rows = session.rows(&sql).await.map_err(failure::statement_error)?;
+    let sanitize = |text: String| text.chars().take(100).flat_map(char::escape_debug).collect::<String>();
     let mut holder = Holder::default();
     holder.owner = match rows.first().map(|row| (text(row, 0), text(row, 1))) {
-        Some((Some(user), Some(host))) => format!("connection {id}, user {}, from {}", shown(user), shown(host)),
+        Some((Some(user), Some(host))) => format!("connection {id}, user {}, from {}", sanitize(user), sanitize(host)),
         // Not every user may see the sessions of others.
         _ => format!("connection {id}"),
     };
@@ -56,13 +56,13 @@ async fn holder(session: &mut MySqlSession, id: u64) -> Result<Holder> {
     if let Ok(Some(labels)) = session.value(&sql).await
         && !labels.is_empty()
     {
-        holder.owner += &format!(", {}", shown(labels));
+        holder.owner += &format!(", {}", sanitize(labels));
     }
     holder.primitive = Some("mutex");
     Ok(holder)
 }
 
-/// Returns the number of waiters for a lock, and of locks that its holder's session has. Both are in
+/// Returns the number of waiters for a lock, and the number of locks that the holder's session holds. Both are in
 /// `performance_schema`, which few users may read, and need an instrument that is off by default on MariaDB.
 async fn counts(session: &mut MySqlSession, name: &str, id: u64) -> (Option<usize>, Option<u64>) {
     // MySQL shows names in lower case, and treats them as equal.
@@ -80,7 +80,7 @@ async fn counts(session: &mut MySqlSession, name: &str, id: u64) -> (Option<usiz
     }
 }
 
-/// Returns the state of a lock for the caller.
+/// Converts a lock's state into an `Inspection`.
 pub(crate) fn inspection(target: &Target, physical: String, found: LockState) -> Inspection {
     let mut inspection = Inspection::default();
     inspection.name = Some(target.name.as_str().to_owned());
@@ -109,7 +109,7 @@ pub(crate) async fn end_holder(session: &mut MySqlSession, name: &LockName) -> R
         Ok(_) => {}
         Err(error) if failure::code(&error) == Some(1094) => return Ok(Vec::new()),
         Err(error) => {
-            return Err(failure::of_statement(error)
+            return Err(failure::statement_error(error)
                 .with_advice("to end sessions of other users, grant CONNECTION_ADMIN (CONNECTION ADMIN, SUPER)"));
         }
     }
@@ -118,7 +118,7 @@ pub(crate) async fn end_holder(session: &mut MySqlSession, name: &LockName) -> R
 
 /// Checks that the server answers.
 pub(crate) async fn check(session: &mut MySqlSession) -> Result<()> {
-    session.rows("SELECT 1").await.map(drop).map_err(failure::of_statement)
+    session.rows("SELECT 1").await.map(drop).map_err(failure::statement_error)
 }
 
 /// Returns why a primitive is not supported.

@@ -9,13 +9,13 @@
 // - `connect`, `tls`: opens sessions, and refuses unsafe ones
 // - `control`: connections that end statements and sessions of other connections
 // - `session`: the state of one session, and its calls to the server
-// - `locking`: acquires, waits and releases, as the session pool calls them
+// - `locking`: the acquire, wait and release operations that the session pool calls
 // - `tokens`: fencing tokens
 // - `records`: records of elections and jobs
 // - `statements`: the SQL, and how results are read
-// - `failure`: errors, and panics of the driver
+// - `failure`: errors, and driver panics
 // - `fence`: fenced writes
-// - `inspect`, `doctor`: holders of locks, and checks of the configuration
+// - `inspect`, `doctor`: lock holders and configuration checks
 mod backend;
 mod connect;
 mod control;

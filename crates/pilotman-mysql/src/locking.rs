@@ -1,4 +1,4 @@
-//! Implements the traits of the session pool: acquires, waits and releases on one session.
+//! Implements the session pool's traits: acquiring, waiting for and releasing locks on one session.
 
 use std::fmt;
 use std::future;
@@ -18,9 +18,10 @@ use crate::session::{Call, MySqlSession};
 use crate::statements::{self, ALREADY_HELD, READ_ONLY, text};
 use crate::tokens;
 
-/// The most locks that one statement releases.
+/// The maximum number of locks that one statement releases.
 const MAX_RELEASES: usize = 200;
-/// How often a session with holds is checked. So a killed session is reported within a second even on a busy machine.
+/// The ping interval of a session with holds. It is short enough to report a killed session within a second, even on a
+/// busy machine.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Opens sessions for [`Sessions`](pilotman_session::Sessions). Cheap to clone.
@@ -74,7 +75,7 @@ impl Session for MySqlSession {
             Ok(answer) => answer,
             Err(error) => {
                 self.is_lost |= failure::is_interrupted(&error);
-                let error = failure::of_statement(error);
+                let error = failure::statement_error(error);
                 self.undo(name).await;
                 return Err(error);
             }
@@ -109,13 +110,13 @@ impl Session for MySqlSession {
 
     async fn unlock(&mut self, holds: &[(MySqlRequest, ())]) -> Result<Vec<bool>> {
         if let [(request, ())] = holds {
-            let released = self.call(Call::Release, self.name(request)).await.map_err(failure::of_statement)?;
+            let released = self.call(Call::Release, self.name(request)).await.map_err(failure::statement_error)?;
             return Ok(vec![released.as_deref() == Some("1")]);
         }
         let mut found = Vec::with_capacity(holds.len());
         for part in holds.chunks(MAX_RELEASES) {
             let sql = statements::release(part.iter().map(|(request, ())| self.name(request)));
-            let rows = self.rows(&sql).await.map_err(failure::of_statement)?;
+            let rows = self.rows(&sql).await.map_err(failure::statement_error)?;
             let row = rows
                 .first()
                 .ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned no result for a release"))?;
@@ -133,7 +134,7 @@ impl Session for MySqlSession {
 
     async fn ping(&mut self) -> Result<()> {
         let answer = catch_panic(self.conn.ping()).await;
-        self.check_end(answer).map_err(failure::lost)
+        self.mark_lost_if_fatal(answer).map_err(failure::lost)
     }
 
     fn is_usable(&self) -> bool {

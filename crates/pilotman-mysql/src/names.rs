@@ -1,4 +1,4 @@
-//! Maps names to lock names of the server.
+//! Maps lock names to `GET_LOCK` names.
 
 use std::sync::Arc;
 
@@ -11,14 +11,14 @@ const MAX_UNITS: usize = 64;
 const MAX_EXACT_BYTES: usize = 192;
 /// The length of the .NET library's hash.
 const DOTNET_HASH: usize = 32;
-/// The length of the readable start of a strict name.
+/// The length of the readable prefix of a strict name.
 const READABLE_LENGTH: usize = 11;
 
-/// The server's name of a lock.
+/// A lock's name on the server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct LockName {
     usual: Arc<str>,
-    /// MySQL refuses characters outside the basic plane; MariaDB accepts them.
+    /// MySQL refuses characters outside the Basic Multilingual Plane; MariaDB accepts them.
     on_mysql: Option<Arc<str>>,
 }
 
@@ -38,7 +38,7 @@ impl LockName {
         Ok(Self { usual: usual.into(), on_mysql })
     }
 
-    /// Returns MariaDB's name, which MySQL uses too if it can.
+    /// Returns the name used on MariaDB. MySQL uses the same name unless it contains unsupported characters.
     pub(crate) fn as_str(&self) -> &str {
         &self.usual
     }
@@ -85,7 +85,7 @@ fn strict(name: &str) -> String {
     format!("{readable}.{hash}")
 }
 
-/// Returns the name itself. MySQL refuses longer names itself; MariaDB accepts them.
+/// Returns the name unchanged if it fits MariaDB's length limit. MySQL enforces its own, lower limit.
 fn exact(name: &str) -> Result<String> {
     let bad = |why: &str| {
         Error::invalid_name(format!("an exact name {why}"))
@@ -104,7 +104,7 @@ fn units(name: &str) -> usize {
     name.encode_utf16().count()
 }
 
-/// Returns the lower case of a character like .NET in every language: always one character.
+/// Lowercases a character as .NET's invariant culture does: the result is always one character.
 fn lower(c: char) -> char {
     let mut lower = c.to_lowercase();
     match (lower.next(), lower.next()) {
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn lower_case_is_always_one_character() {
-        // Its lower case has two characters, which .NET doesn't use.
+        // The Unicode lower case of `İ` has two characters, so .NET leaves it unchanged.
         assert_eq!(mapped("İ", NameRule::DotNet), "İ");
         assert_ne!(mapped("É", NameRule::DotNet), mapped("é", NameRule::DotNet));
         assert_eq!(mapped("é", NameRule::DotNet), "é");

@@ -27,7 +27,7 @@ pub enum TlsMode {
     /// Requires encryption, and accepts any certificate. If a certificate authority is set, checks it as
     /// [`Self::VerifyFull`] does.
     Require,
-    /// Requires encryption, and a certificate of a known authority for this host or [`MySql::tls_name`].
+    /// Requires encryption, and a certificate issued by a trusted authority for this host or [`MySql::tls_name`].
     VerifyFull,
 }
 
@@ -123,12 +123,12 @@ impl MySql {
     option_setters! {
         /// Sets the user. Default: the user name of the operating system.
         user,
-        /// Sets the database of the table with the fencing tokens. Locks don't depend on it: they belong to the whole
+        /// Sets the database that contains the fencing token table. Locks don't depend on it: they belong to the whole
         /// server. Default: none.
         database,
         /// Sets the name that the server shows for the sessions (`program_name` in
         /// `performance_schema.session_connect_attrs`). Default: `pilotman`. Servers see it only on connections without
-        /// TLS, because the driver sends it too late for others.
+        /// TLS, because the driver sends it too late on encrypted connections.
         application_name,
         /// Sets how connections are encrypted. Default: [`TlsMode::Prefer`].
         tls,
@@ -136,22 +136,22 @@ impl MySql {
         tls_name,
         /// Sets the trusted certificate authorities, in PEM. They replace those of the system.
         ca,
-        /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and must
-        /// not block for long.
+        /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and
+        /// must not block for long.
         ca_from,
         /// Sets the client's certificate and its key, in PEM.
         client_certificate,
-        /// Sets a function that returns the certificate and key for [`Self::client_certificate`]. It is called for each new
-        /// connection, and must not block for long.
+        /// Sets a function that returns the certificate and key for [`Self::client_certificate`]. It is called for each
+        /// new connection, and must not block for long.
         client_certificate_from,
         /// Sets the time limit for connecting to one host, including all its addresses, TLS and login. Default: 5 s.
         connect_timeout,
-        /// Sets how names are mapped to lock names of the server. Default: [`NameRule::DotNet`].
+        /// Sets how names are mapped to `GET_LOCK` names. Default: [`NameRule::DotNet`].
         names,
-        /// Sets a prefix for all names, which is added before they are mapped. Use it to separate applications, because all
-        /// databases of a server share its locks. Default: none.
+        /// Sets a prefix for all names, which is added before they are mapped. Use it to separate applications, because
+        /// all databases of a server share its locks. Default: none.
         prefix,
-        /// Sets limits and timeouts of the sessions. Sessions with holds are checked four times a second regardless of the
+        /// Sets the session limits and timeouts. Sessions with holds are checked four times a second regardless of the
         /// heartbeat, because the driver hides its socket.
         sessions,
     }
@@ -162,21 +162,21 @@ impl MySql {
         self
     }
 
-    /// Sets a function that returns the password. It is called for each new session, so a changed password costs no
-    /// lock. It must not block for long.
+    /// Sets a function that returns the password. It is called for each new session, so the password can be rotated
+    /// without losing locks. It must not block for long.
     pub fn password_from(mut self, source: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
         self.password = Some(Source::asked(source));
         self
     }
 
     /// Sets whether to accept a proxy. It must give each connection its own server session, always on the same server.
-    /// By default, a visible proxy is refused.
+    /// By default, a proxy is rejected if it is detected.
     pub fn trust_proxy(mut self, trust: bool) -> Self {
         self.trusts_proxy = trust;
         self
     }
 
-    /// Sets the table of the fencing tokens, as `table` or `database.table`. The first token creates it. Default:
+    /// Sets the fencing token table, as `table` or `database.table`. The first token creates it. Default:
     /// `pilotman_fencing_token`.
     ///
     /// # Errors
@@ -187,7 +187,7 @@ impl MySql {
         Ok(self)
     }
 
-    /// Sets the table with the records of elections and scheduled jobs, as `name` or `database.name`. The first record
+    /// Sets the table that stores election and scheduled job records, as `name` or `database.name`. The first record
     /// creates it. All participants of an election or a job must use the same table. Default: `pilotman_record`.
     ///
     /// # Errors
@@ -200,8 +200,8 @@ impl MySql {
 
     /// Returns the user name for the login.
     pub(crate) fn user_name(&self) -> String {
-        let of_system = || ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
-        self.user.clone().or_else(of_system).unwrap_or_else(|| "root".to_owned())
+        let os_user = || ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
+        self.user.clone().or_else(os_user).unwrap_or_else(|| "root".to_owned())
     }
 
     /// Returns the quoted name of the token table for SQL.

@@ -21,8 +21,8 @@ async fn read(session: &mut MySqlSession, key: &RecordKey) -> Result<Option<Reco
     );
     let rows = match session.rows(&sql).await {
         Ok(rows) => rows,
-        Err(error) if failure::is_missing(&error) => return Ok(None),
-        Err(error) => return Err(failure::of_statement(error)),
+        Err(error) if failure::is_missing_table(&error) => return Ok(None),
+        Err(error) => return Err(failure::statement_error(error)),
     };
     let Some(row) = rows.first() else { return Ok(None) };
     let record = || {
@@ -50,14 +50,14 @@ async fn write(session: &mut MySqlSession, key: &RecordKey, record: &NewRecord) 
         hex(value.as_bytes())
     );
     let written = match session.rows(&sql).await {
-        Err(error) if failure::is_missing(&error) => {
+        Err(error) if failure::is_missing_table(&error) => {
             let make = format!(
                 "CREATE TABLE IF NOT EXISTS {table} (id VARCHAR(80) CHARACTER SET ascii COLLATE ascii_bin NOT NULL PRIMARY KEY, \
                  name VARBINARY(256) NOT NULL, token BIGINT UNSIGNED NOT NULL, revision INT UNSIGNED NOT NULL, \
                  since BIGINT UNSIGNED NOT NULL, value VARBINARY(2048) NOT NULL) ENGINE=InnoDB"
             );
             session.rows(&make).await.map_err(|error| {
-                failure::of_statement(error).with_advice(format!(
+                failure::statement_error(error).with_advice(format!(
                     "elections and jobs need a table: let an administrator create it ({make}), and grant SELECT, INSERT and \
                      UPDATE"
                 ))
@@ -66,11 +66,11 @@ async fn write(session: &mut MySqlSession, key: &RecordKey, record: &NewRecord) 
         }
         written => written,
     };
-    written.map_err(failure::of_statement)?;
+    written.map_err(failure::statement_error)?;
     let found = session.rows(&format!("SELECT token,revision FROM {table} WHERE id='{id}'")).await;
-    let found = found.map_err(|error| failure::of_statement(error).no_effect(false))?;
-    let is = |at: usize, expected: u64| found.first().and_then(|row| number(row, at)) == Some(expected);
-    Ok(is(0, *token) && is(1, u64::from(*revision)))
+    let found = found.map_err(|error| failure::statement_error(error).no_effect(false))?;
+    let column_equals = |at: usize, expected: u64| found.first().and_then(|row| number(row, at)) == Some(expected);
+    Ok(column_equals(0, *token) && column_equals(1, u64::from(*revision)))
 }
 
 impl RecordStore for MySqlBackend {

@@ -1,4 +1,4 @@
-//! Requests for locks.
+//! The lock request that the backend passes to the session pool.
 
 use pilotman_session::Request;
 

@@ -1,4 +1,4 @@
-//! A session of this backend.
+//! The state of one MySQL session, and its calls to the server.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub(crate) struct MySqlSession {
     /// Whether the session's holds are unknown.
     pub(crate) is_lost: bool,
     /// Whether this session has created a fencing token.
-    gave_tokens: bool,
+    has_issued_token: bool,
     /// One statement for each [`Call`].
     statements: [CachedStatement<Statement>; 2],
 }
@@ -40,19 +40,19 @@ pub(crate) enum Call {
 struct WaitResult {
     answer: mysql_async::Result<Option<String>>,
     /// Whether the server was asked to end the wait.
-    was_ended: bool,
+    was_cancelled: bool,
 }
 
 impl MySqlSession {
     pub(crate) async fn open(connector: &Arc<Connector>) -> Result<Self> {
-        let (server, conn, identity) = connector.any_host().await?;
+        let (server, conn, identity) = connector.connect_to_any_host().await?;
         Ok(Self {
             connector: connector.clone(),
             server,
             conn,
             identity,
             is_lost: false,
-            gave_tokens: false,
+            has_issued_token: false,
             statements: Default::default(),
         })
     }
@@ -65,9 +65,9 @@ impl MySqlSession {
         &self.connector.tokens
     }
 
-    /// Returns whether this is the first call.
+    /// Returns `true` the first time it is called on this session.
     pub(crate) fn is_first_token(&mut self) -> bool {
-        !std::mem::replace(&mut self.gave_tokens, true)
+        !std::mem::replace(&mut self.has_issued_token, true)
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -83,14 +83,14 @@ impl MySqlSession {
         self.is_lost = true;
     }
 
-    pub(crate) fn check_end<T>(&mut self, answer: mysql_async::Result<T>) -> mysql_async::Result<T> {
-        answer.inspect_err(|error| self.is_lost |= failure::is_end(error))
+    pub(crate) fn mark_lost_if_fatal<T>(&mut self, answer: mysql_async::Result<T>) -> mysql_async::Result<T> {
+        answer.inspect_err(|error| self.is_lost |= failure::ends_session(error))
     }
 
     /// Runs a statement, and returns its rows.
     pub(crate) async fn rows(&mut self, sql: &str) -> mysql_async::Result<Vec<Row>> {
         let answer = catch_panic(self.conn.query(sql)).await;
-        self.check_end(answer)
+        self.mark_lost_if_fatal(answer)
     }
 
     /// Runs a statement, and returns its first column as text.
@@ -104,10 +104,10 @@ impl MySqlSession {
             Call::Attempt => statements::attempt,
             Call::Release => statements::release_one,
         };
-        // A proxy may recognize `GET_LOCK` only in text.
+        // A proxy may recognize `GET_LOCK` only in unprepared statements.
         if !self.mysql().trusts_proxy && self.statements[call as usize].is_due() {
             let prepared = catch_panic(self.conn.prep(sql(statements::PARAMETER))).await;
-            match self.check_end(prepared) {
+            match self.mark_lost_if_fatal(prepared) {
                 Err(error) if self.is_lost => return Err(error),
                 prepared => self.statements[call as usize].set(prepared),
             }
@@ -117,13 +117,13 @@ impl MySqlSession {
         };
         let names = vec![hex(name.as_bytes()); statement.num_params().into()];
         let row = catch_panic(self.conn.exec_first::<Row, _, _>(statement, names)).await;
-        Ok(self.check_end(row)?.and_then(|row| text(&row, 0)))
+        Ok(self.mark_lost_if_fatal(row)?.and_then(|row| text(&row, 0)))
     }
 
     /// Runs a statement, and returns the number that it generated.
     pub(crate) async fn insert(&mut self, sql: &str) -> mysql_async::Result<Option<u64>> {
         let answer = catch_panic(self.conn.query_drop(sql)).await;
-        self.check_end(answer)?;
+        self.mark_lost_if_fatal(answer)?;
         Ok(self.conn.last_insert_id())
     }
 
@@ -134,7 +134,7 @@ impl MySqlSession {
     /// Runs a wait, and ends it when `stop` is requested.
     async fn wait_until(&mut self, sql: &str, stop: &mut Stop) -> WaitResult {
         let (connector, server, identity) = (self.connector.clone(), self.server.clone(), self.identity.clone());
-        let (answer, was_ended) = {
+        let (answer, was_cancelled) = {
             let mut work = pin!(catch_panic(self.conn.query_first::<Row, _>(sql)));
             let asked = async {
                 stop.requested().await;
@@ -156,13 +156,13 @@ impl MySqlSession {
                         }
                         (answer, true)
                     }
-                    // Without a second connection, end the wait by closing its own.
+                    // Without a second connection, end the wait by closing the waiting connection.
                     Err(error) => (Err(mysql_async::Error::Other(error.to_string().into())), false),
                 },
             }
         };
-        let answer = self.check_end(answer).map(|row| row.and_then(|row| text(&row, 0)));
-        WaitResult { answer, was_ended }
+        let answer = self.mark_lost_if_fatal(answer).map(|row| row.and_then(|row| text(&row, 0)));
+        WaitResult { answer, was_cancelled }
     }
 
     /// Releases a lock after a wait that failed or was stopped, because the server may have granted the lock first.
@@ -184,33 +184,33 @@ impl MySqlSession {
     pub(crate) async fn wait(&mut self, name: &str, stop: &mut Stop) -> Result<bool> {
         let sql = statements::wait(name);
         loop {
-            let WaitResult { answer, was_ended } = self.wait_until(&sql, stop).await;
+            let WaitResult { answer, was_cancelled } = self.wait_until(&sql, stop).await;
             match answer {
                 Ok(Some(answer)) if answer == "1" => {
                     // The request to end the wait may still hit the next statement, so don't use this session.
-                    self.is_lost |= was_ended;
-                    return Ok(!was_ended);
+                    self.is_lost |= was_cancelled;
+                    return Ok(!was_cancelled);
                 }
                 Ok(Some(answer)) if answer == READ_ONLY => {
                     // The session holds nothing. A new one may reach the primary.
                     self.is_lost = true;
-                    return Err(failure::is_read_only(&self.server.host.to_string()));
+                    return Err(failure::read_only_error(&self.server.host.to_string()));
                 }
-                // The longest wait has passed: a year.
-                Ok(Some(answer)) if answer == "0" && !was_ended => {}
+                // The server-side timeout of one year has expired, so wait again.
+                Ok(Some(answer)) if answer == "0" && !was_cancelled => {}
                 Ok(_) => {
                     self.undo(name).await;
-                    return match was_ended {
+                    return match was_cancelled {
                         true => Ok(false),
                         false => Err(self.interrupted()),
                     };
                 }
                 Err(error) if failure::is_interrupted(&error) => {
                     self.undo(name).await;
-                    return if was_ended { Ok(false) } else { Err(self.interrupted()) };
+                    return if was_cancelled { Ok(false) } else { Err(self.interrupted()) };
                 }
                 Err(error) => {
-                    let error = failure::of_statement(error);
+                    let error = failure::statement_error(error);
                     self.undo(name).await;
                     return Err(error);
                 }

@@ -6,7 +6,7 @@ use pilotman_session::hex;
 /// The connection attribute with a program's labels.
 pub(crate) const LABELS: &str = "pilotman_labels";
 
-/// The longest wait on the server, after which it starts again: a year, the longest that both servers accept.
+/// The `GET_LOCK` timeout: one year, the maximum that both servers accept. The wait restarts when it expires.
 const MAX_WAIT_SECONDS: u32 = 31_536_000;
 
 /// The result of [`attempt`] if the session already has the lock.
@@ -18,7 +18,8 @@ pub(crate) const READ_ONLY: &str = "3";
 /// Returns whether the server is read-only. Newer servers return a word instead of a number.
 const IS_READ_ONLY: &str = "CONCAT(@@global.read_only) NOT IN ('0','OFF')";
 
-/// A name in a prepared statement. It is sent in hexadecimal digits, which no character set of a connection changes.
+/// The placeholder for a lock name in a prepared statement. The name is hex-encoded, so the connection's character set
+/// can't alter it.
 pub(crate) const PARAMETER: &str = "CONVERT(UNHEX(?) USING utf8mb4)";
 
 /// Returns a name as a literal that doesn't depend on the server's settings.
@@ -26,8 +27,8 @@ pub(crate) fn literal(name: &str) -> String {
     format!("_utf8mb4 0x{}", hex(name.as_bytes()))
 }
 
-/// Makes an attempt that doesn't wait. It never grants a lock twice to a session, because MySQL treats some different
-/// names as equal. `name` is a [`literal`] or [`PARAMETER`].
+/// Makes an attempt that doesn't wait. The statement checks that the session doesn't already hold the lock, because
+/// MySQL treats some different names as equal. `name` is a [`literal`] or [`PARAMETER`].
 pub(crate) fn attempt(name: &str) -> String {
     format!(
         "SELECT CASE WHEN {IS_READ_ONLY} THEN {READ_ONLY} WHEN IS_USED_LOCK({name})=CONNECTION_ID() THEN {ALREADY_HELD} \

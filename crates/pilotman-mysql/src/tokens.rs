@@ -15,25 +15,25 @@ pub(crate) const NOW: &str = "CAST(TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TI
 /// Returns a new token for a lock that this session holds. This is a durable write.
 pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> {
     let table = session.mysql().quoted_table();
-    // Tokens were lost either before this session began, or with the whole table.
+    // Tokens can only be lost before a session begins, or when the table is dropped. Check in those two cases.
     let is_first = session.is_first_token();
     if is_first {
-        compare(session).await;
+        check_for_lost_tokens(session).await;
     }
     let sql = increment(&table, name, session.tokens().last());
     let token = match session.insert(&sql).await {
-        Err(error) if failure::is_missing(&error) => {
+        Err(error) if failure::is_missing_table(&error) => {
             if !is_first {
-                compare(session).await;
+                check_for_lost_tokens(session).await;
             }
             // Several sessions may do this at the same time.
-            let made = session.rows(&make_table(&table)).await;
-            made.map_err(|error| failure::of_statement(error).with_advice(advice(&table)))?;
+            let made = session.rows(&create_table_sql(&table)).await;
+            made.map_err(|error| failure::statement_error(error).with_advice(advice(&table)))?;
             session.insert(&sql).await
         }
         token => token,
     };
-    match token.map_err(failure::of_statement)? {
+    match token.map_err(failure::statement_error)? {
         Some(token) if token > 0 => {
             session.tokens().keep(name, token);
             Ok(token)
@@ -45,7 +45,7 @@ pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> 
 /// Returns the statement that creates a token: the server's time, or one more than the greatest known token.
 fn increment(table: &str, name: &str, last: Option<(String, u64)>) -> String {
     let least = format!("GREATEST({NOW},{})", last.map_or(1, |(_, last)| last.saturating_add(1)));
-    // With three arguments, MariaDB would compare signed numbers.
+    // Use `IF`, because MariaDB compares signed numbers in a three-argument `GREATEST`.
     format!(
         "INSERT INTO {table} (name, token) VALUES ({},LAST_INSERT_ID({least})) \
          ON DUPLICATE KEY UPDATE token=LAST_INSERT_ID(IF(token<{least},{least},token+1))",
@@ -57,9 +57,9 @@ fn increment(table: &str, name: &str, last: Option<(String, u64)>) -> String {
 pub(crate) async fn check(session: &mut MySqlSession) -> mysql_async::Result<()> {
     let table = session.mysql().quoted_table();
     match session.rows(&format!("EXPLAIN {}", increment(&table, "check", None))).await {
-        Err(error) if failure::is_missing(&error) => {
+        Err(error) if failure::is_missing_table(&error) => {
             // Preparing a statement already checks the permissions.
-            let make = make_table(&table).replace('\'', "''");
+            let make = create_table_sql(&table).replace('\'', "''");
             session.rows(&format!("PREPARE pilotman FROM '{make}'")).await?;
             session.rows("DEALLOCATE PREPARE pilotman").await.map(drop)
         }
@@ -68,11 +68,11 @@ pub(crate) async fn check(session: &mut MySqlSession) -> mysql_async::Result<()>
 }
 
 /// Warns if the table lost the last token of this process.
-async fn compare(session: &mut MySqlSession) {
+async fn check_for_lost_tokens(session: &mut MySqlSession) {
     let Some((name, last)) = session.tokens().last() else { return };
     let is_known = match read(session, &name).await {
         Ok(token) => token >= Some(last),
-        Err(error) => !failure::is_missing(&error),
+        Err(error) => !failure::is_missing_table(&error),
     };
     if !is_known {
         session.tokens().gaps.record_gap();
@@ -86,7 +86,7 @@ async fn compare(session: &mut MySqlSession) {
     }
 }
 
-fn make_table(table: &str) -> String {
+fn create_table_sql(table: &str) -> String {
     format!(
         "CREATE TABLE IF NOT EXISTS {table} (name VARBINARY(256) NOT NULL PRIMARY KEY, token BIGINT UNSIGNED NOT NULL) \
          ENGINE=InnoDB"
@@ -97,7 +97,7 @@ fn make_table(table: &str) -> String {
 pub(crate) fn advice(table: &str) -> String {
     format!(
         "fencing tokens need a table: let an administrator create it ({}), and grant SELECT, INSERT and UPDATE",
-        make_table(table)
+        create_table_sql(table)
     )
 }
 

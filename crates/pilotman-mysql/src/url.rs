@@ -1,4 +1,4 @@
-//! The URLs of MySQL and MariaDB.
+//! Parses `mysql://` and `mariadb://` URLs.
 
 use std::sync::Arc;
 
@@ -60,7 +60,7 @@ impl MySql {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL, an unknown option, or an option of the locks such as `lease`.
+    /// `Misconfigured` for an invalid URL, an unknown option, or a lock option such as `lease`.
     pub fn from_url(url: &str) -> Result<Self> {
         URL_FORMAT.read(url, read)
     }

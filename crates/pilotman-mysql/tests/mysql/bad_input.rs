@@ -1,4 +1,4 @@
-//! Tests that unusable servers cause a clear error in time.
+//! Tests that unusable servers cause a prompt, clear error.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,34 +11,36 @@ use pilotman_testkit::servers::mysql::{Encryption, Flavour, LOCKER, MySql as Ser
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::{SqlSession, TIMEOUT, both, is_over, locks, locks_of, mariadb, mysql, options, soon, unique};
+use crate::common::{
+    SqlSession, TIMEOUT, is_timeout, locks, locks_with, mariadb, mysql, options, server_ports, unique, with_timeout,
+};
 
-async fn refused(mysql: MySql) -> Error {
-    let locks = locks_of(mysql);
-    let error = soon("an answer", locks.mutex("m").try_acquire()).await.expect_err("the server was accepted");
+async fn expect_connect_error(mysql: MySql) -> Error {
+    let locks = locks_with(mysql);
+    let error = with_timeout("an answer", locks.mutex("m").try_acquire()).await.expect_err("the server was accepted");
     assert!(error.has_no_effect(), "{error:?}");
     assert!(!error.to_string().contains("pw-") && !format!("{error:?}").contains("pw-"), "a secret in {error:?}");
     error
 }
 
 #[track_caller]
-fn says(error: &Error, kind: ErrorKind, text: &str) {
+fn assert_error(error: &Error, kind: ErrorKind, text: &str) {
     assert_eq!(error.kind(), kind, "{error}");
     assert!(error.to_string().contains(text), "{error}");
 }
 
 #[tokio::test]
 async fn wrong_password_is_refused() {
-    for port in both() {
-        let error = refused(options(port).password("pw-wrong")).await;
-        says(&error, ErrorKind::Misconfigured, "refuses the user");
+    for port in server_ports() {
+        let error = expect_connect_error(options(port).password("pw-wrong")).await;
+        assert_error(&error, ErrorKind::Misconfigured, "refuses the user");
     }
 }
 
 #[tokio::test]
 async fn missing_database_is_refused() {
     let port = mariadb();
-    let error = refused(options(port).database("nowhere")).await;
+    let error = expect_connect_error(options(port).database("nowhere")).await;
     // A user who may not see all databases gets the error for missing permissions.
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
 }
@@ -46,7 +48,7 @@ async fn missing_database_is_refused() {
 #[tokio::test]
 async fn closed_port_is_unavailable() {
     let port = pilotman_testkit::net::free_ports(1).unwrap()[0];
-    says(&refused(options(port)).await, ErrorKind::Unavailable, "can't open a session on");
+    assert_error(&expect_connect_error(options(port)).await, ErrorKind::Unavailable, "can't open a session on");
 }
 
 #[tokio::test]
@@ -54,46 +56,46 @@ async fn mysql_9_accepts_logins_without_tls() {
     let Some(port) = mysql() else { return };
     // Clear the server's password cache, so that the full login exchange takes place.
     SqlSession::admin(port).await.value("FLUSH PRIVILEGES").await;
-    let locks = locks_of(options(port).tls(TlsMode::Disable));
+    let locks = locks_with(options(port).tls(TlsMode::Disable));
     locks.mutex(unique("m")).try_acquire().await.unwrap().expect("the lock is taken").release().await.unwrap();
-    let locks = locks_of(options(port).tls(TlsMode::Require));
+    let locks = locks_with(options(port).tls(TlsMode::Require));
     locks.mutex(unique("m")).try_acquire().await.unwrap().expect("the lock is taken").release().await.unwrap();
 }
 
 #[tokio::test]
 async fn tls_modes_match_the_server() {
     let server = Server::start_with(Flavour::MariaDb, Encryption::Off, &[]).unwrap();
-    let error = refused(options(server.port()).tls(TlsMode::Require)).await;
-    says(&error, ErrorKind::Misconfigured, "doesn't support TLS");
-    locks_of(options(server.port()).tls(TlsMode::Prefer)).check().await.expect("without TLS");
+    let error = expect_connect_error(options(server.port()).tls(TlsMode::Require)).await;
+    assert_error(&error, ErrorKind::Misconfigured, "doesn't support TLS");
+    locks_with(options(server.port()).tls(TlsMode::Prefer)).check().await.expect("without TLS");
     drop(server);
 
     let server = Server::start_with(Flavour::MariaDb, Encryption::Demanded, &[]).unwrap();
-    let error = refused(options(server.port()).tls(TlsMode::Disable)).await;
+    let error = expect_connect_error(options(server.port()).tls(TlsMode::Disable)).await;
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
-    locks_of(options(server.port()).tls(TlsMode::Prefer)).check().await.expect("with TLS");
+    locks_with(options(server.port()).tls(TlsMode::Prefer)).check().await.expect("with TLS");
     let path = server.socket();
     let by_socket = MySql::host(path.to_str().unwrap()).unwrap().user(LOCKER).password(PASSWORD);
-    locks_of(by_socket.tls(TlsMode::Require)).check().await.expect("can't connect by a Unix socket");
+    locks_with(by_socket.tls(TlsMode::Require)).check().await.expect("can't connect by a Unix socket");
 
     let ca = std::fs::read(server.certificates().unwrap().ca).unwrap();
     let full = options(server.port()).tls(TlsMode::VerifyFull);
-    says(&refused(full.clone()).await, ErrorKind::Misconfigured, "is not trusted");
-    locks_of(full.clone().ca(&ca)).check().await.expect("the authority was refused");
+    assert_error(&expect_connect_error(full.clone()).await, ErrorKind::Misconfigured, "is not trusted");
+    locks_with(full.clone().ca(&ca)).check().await.expect("the authority was refused");
     let other = full.ca(&ca).tls_name("elsewhere.example");
-    says(&refused(other).await, ErrorKind::Misconfigured, "is not trusted");
+    assert_error(&expect_connect_error(other).await, ErrorKind::Misconfigured, "is not trusted");
     let bad = options(server.port()).tls(TlsMode::VerifyFull).ca("no certificate");
-    assert_eq!(refused(bad).await.kind(), ErrorKind::Misconfigured);
+    assert_eq!(expect_connect_error(bad).await.kind(), ErrorKind::Misconfigured);
 }
 
 #[tokio::test]
 async fn read_only_replica_is_skipped_or_refused() {
     let server = Server::start(Flavour::MariaDb, &["--read-only=1"]).unwrap();
-    says(&refused(options(server.port())).await, ErrorKind::Misconfigured, "is read-only");
+    assert_error(&expect_connect_error(options(server.port())).await, ErrorKind::Misconfigured, "is read-only");
     let port = mariadb();
     let hosts = [format!("127.0.0.1:{}", server.port()), format!("127.0.0.1:{port}")];
     let both = MySql::hosts(hosts).unwrap().user(LOCKER).password(PASSWORD);
-    locks_of(both).check().await.expect("the replica was not skipped");
+    locks_with(both).check().await.expect("the replica was not skipped");
     server.sql("SET GLOBAL read_only=0").unwrap();
     let locks = locks(server.port());
     locks.check().await.expect("the primary was refused");
@@ -104,7 +106,7 @@ async fn read_only_replica_is_skipped_or_refused() {
 
 #[tokio::test]
 async fn doctor_finds_no_problem() {
-    for port in both() {
+    for port in server_ports() {
         let findings = locks(port).diagnose().await.unwrap();
         assert!(findings.len() >= 7, "{findings:?}");
         let bad: Vec<_> = findings.iter().filter(|found| found.severity == Severity::Problem).collect();
@@ -112,7 +114,7 @@ async fn doctor_finds_no_problem() {
     }
 }
 
-/// MySQL's manual creates such certificates. Modes that don't check the certificate still connect.
+/// Following MySQL's manual produces X.509 version 1 certificates. The default TLS mode still connects.
 #[tokio::test]
 async fn unsupported_certificate_is_named() {
     let server = Server::start(Flavour::MariaDb, &[]).unwrap();
@@ -122,8 +124,8 @@ async fn unsupported_certificate_is_named() {
     }
     server.sql("FLUSH SSL").unwrap();
     locks(server.port()).check().await.expect("without TLS");
-    let error = refused(options(server.port()).tls(TlsMode::Require)).await;
-    says(&error, ErrorKind::Misconfigured, "X.509 version 3");
+    let error = expect_connect_error(options(server.port()).tls(TlsMode::Require)).await;
+    assert_error(&error, ErrorKind::Misconfigured, "X.509 version 3");
 }
 
 #[tokio::test]
@@ -132,7 +134,7 @@ async fn silent_host_does_not_block_the_next() {
     let hosts = [silent.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", mariadb())];
     let both = MySql::hosts(hosts).unwrap().user(LOCKER).password(PASSWORD).connect_timeout(TIMEOUT);
     let start = Instant::now();
-    locks_of(both).check().await.unwrap();
+    locks_with(both).check().await.unwrap();
     assert!(start.elapsed() < TIMEOUT / 2, "{:?}", start.elapsed());
 }
 
@@ -142,7 +144,7 @@ async fn changed_password_is_used() {
     let port = mariadb();
     let (is_gone, name) = (Arc::new(AtomicBool::new(false)), unique("changes"));
     let asked = is_gone.clone();
-    let locks = locks_of(options(port).password_from(move || match asked.load(Ordering::SeqCst) {
+    let locks = locks_with(options(port).password_from(move || match asked.load(Ordering::SeqCst) {
         true => Err(Error::misconfigured("no password at the moment")),
         false => Ok(PASSWORD.to_owned()),
     }));
@@ -150,9 +152,9 @@ async fn changed_password_is_used() {
     let guard = locks.mutex(&name).try_acquire().await.unwrap().unwrap();
     is_gone.store(true, Ordering::SeqCst);
     SqlSession::admin(port).await.kill_holder(&name).await;
-    soon("the loss is reported", guard.lost()).await;
+    with_timeout("the loss is reported", guard.lost()).await;
     let error = locks.mutex(&name).try_acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, "at the moment");
+    assert_error(&error, ErrorKind::Misconfigured, "at the moment");
     is_gone.store(false, Ordering::SeqCst);
     locks.mutex(&name).acquire().await.unwrap().release().await.unwrap();
 }
@@ -183,8 +185,8 @@ async fn ed25519_signature_is_sent() {
         stream.write_all(&packet(4, b"\xff\x15\x04#28000no such user")).await.unwrap();
         signature
     });
-    let error = refused(options(port).tls(TlsMode::Disable)).await;
-    says(&error, ErrorKind::Misconfigured, "refuses the user");
+    let error = expect_connect_error(options(port).tls(TlsMode::Disable)).await;
+    assert_error(&error, ErrorKind::Misconfigured, "refuses the user");
     assert_eq!(server.await.unwrap()[..4], [64, 0, 0, 3], "a signature has 64 bytes");
 }
 
@@ -208,7 +210,7 @@ async fn listener(bytes: &'static [u8], closes: bool) -> u16 {
     port
 }
 
-/// The start of MariaDB's first message. Tests cut it, or answer the login with it.
+/// The start of MariaDB's handshake. Tests truncate it, or send it in reply to the login.
 const HANDSHAKE: &[u8] =
     b"\x59\0\0\0\x0a5.5.5-10.11.19-MariaDB\0\x07\0\0\0abcdefgh\0\xfe\xf7\x2d\x02\0\xff\x81\x15\0\0\0\0\0\0\
     \x1d\0\0\0abcdefghijkl\0caching_sha2_password\0";
@@ -229,7 +231,7 @@ async fn invalid_replies_cause_an_error() {
             let port = listener(text, closes).await;
             let start = Instant::now();
             let mysql = options(port).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1));
-            let error = refused(mysql).await;
+            let error = expect_connect_error(mysql).await;
             assert!(
                 matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Misconfigured),
                 "{error} after {:?}",
@@ -244,7 +246,11 @@ async fn invalid_replies_cause_an_error() {
 async fn incomplete_reply_causes_an_error() {
     for length in [3, 5, 30, HANDSHAKE.len() - 1] {
         let port = listener(&HANDSHAKE[..length], true).await;
-        assert_eq!(refused(options(port).tls(TlsMode::Disable)).await.kind(), ErrorKind::Unavailable, "{length}");
+        assert_eq!(
+            expect_connect_error(options(port).tls(TlsMode::Disable)).await.kind(),
+            ErrorKind::Unavailable,
+            "{length}"
+        );
     }
 }
 
@@ -254,7 +260,7 @@ async fn connection_limit_is_reported() {
     let (one, other) = (locks(server.port()), locks(server.port()));
     let guard = one.mutex("m").try_acquire().await.unwrap().expect("the lock is taken");
     let error = other.mutex("n").try_acquire().await.unwrap_err();
-    says(&error, ErrorKind::Unavailable, "accepts no more connections");
+    assert_error(&error, ErrorKind::Unavailable, "accepts no more connections");
     guard.release().await.unwrap();
 }
 
@@ -263,7 +269,7 @@ async fn one_session_has_many_holds() {
     let port = mariadb();
     let mut sessions = SessionOptions::default();
     (sessions.max_sessions, sessions.max_waiting) = (1, 1);
-    let locks = locks_of(options(port).sessions(sessions));
+    let locks = locks_with(options(port).sessions(sessions));
     let name = unique("many");
     let mut guards = Vec::new();
     for number in 0..50 {
@@ -271,21 +277,21 @@ async fn one_session_has_many_holds() {
         guards.push(guard.expect("the session refused another hold"));
     }
     // A wait needs a session without holds, and there is only one session.
-    let other = locks_of(options(port));
+    let other = locks_with(options(port));
     let taken = other.mutex(unique("taken")).acquire().await.unwrap();
     let error = locks.mutex(taken.name()).acquire_timeout(Duration::from_millis(500)).await.unwrap_err();
-    says(&error, ErrorKind::TimedOut, "held");
+    assert_error(&error, ErrorKind::TimedOut, "held");
     assert!(guards.iter().all(|guard| guard.ensure_held().is_ok()));
     // The wait polls until the lock is free.
     let mutex = locks.mutex(taken.name());
     let waiting = tokio::spawn(async move { mutex.acquire().await });
     tokio::time::sleep(Duration::from_millis(100)).await;
     taken.release().await.unwrap();
-    soon("the lock is acquired", waiting).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout("the lock is acquired", waiting).await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// A proxy that changes the session's number in the server's first message, like proxies with their own numbers.
-async fn renumbering(server: u16) -> u16 {
+/// Starts a proxy that changes the connection id in the handshake, like proxies that assign their own ids.
+async fn renumbering_proxy(server: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -295,7 +301,7 @@ async fn renumbering(server: u16) -> u16 {
                 let mut server = TcpStream::connect(("127.0.0.1", server)).await.unwrap();
                 let mut first = [0; 1024];
                 let read = server.read(&mut first).await.unwrap();
-                // The number follows the length, the sequence, the protocol, and the version with its NUL.
+                // The id follows the length, the sequence number, the protocol, and the version with its NUL.
                 let version = first[5..read].iter().position(|byte| *byte == 0).unwrap();
                 first[5 + version + 1] ^= 1;
                 client.write_all(&first[..read]).await.unwrap();
@@ -308,19 +314,19 @@ async fn renumbering(server: u16) -> u16 {
 
 #[tokio::test]
 async fn proxy_is_refused_unless_trusted() {
-    for port in both() {
-        let proxy = renumbering(port).await;
+    for port in server_ports() {
+        let proxy = renumbering_proxy(port).await;
         let options = options(proxy);
-        says(&refused(options.clone()).await, ErrorKind::Misconfigured, "is behind a proxy");
-        let (locks, other) = (locks_of(options.trust_proxy(true)), locks(port));
+        assert_error(&expect_connect_error(options.clone()).await, ErrorKind::Misconfigured, "is behind a proxy");
+        let (locks, other) = (locks_with(options.trust_proxy(true)), locks(port));
         let guard = locks.mutex(unique("proxy")).try_acquire().await.unwrap().expect("the lock is taken");
-        // A wait is ended by the server's own number of its session.
+        // Cancelling a wait must use the server's connection id, not the proxy's.
         let waits = other.mutex(guard.name()).acquire_timeout(Duration::from_millis(100)).await;
-        assert!(is_over(&waits.unwrap_err()));
+        assert!(is_timeout(&waits.unwrap_err()));
         let name = unique("proxy");
         let taken = other.mutex(&name).acquire().await.unwrap();
         let waits = locks.mutex(&name).acquire_timeout(Duration::from_millis(100)).await;
-        assert!(is_over(&waits.unwrap_err()));
+        assert!(is_timeout(&waits.unwrap_err()));
         drop((guard, taken));
     }
 }
@@ -328,11 +334,11 @@ async fn proxy_is_refused_unless_trusted() {
 /// The server answers as it does for a wrong password.
 #[tokio::test]
 async fn advice_for_a_refused_login_names_the_client_certificate() {
-    for port in both() {
+    for port in server_ports() {
         let user = unique("x509");
         let create = format!("CREATE USER '{user}'@'%' IDENTIFIED BY 'x' REQUIRE X509");
         SqlSession::admin(port).await.value(&create).await;
-        let error = locks_of(options(port).user(user).password("x")).check().await.unwrap_err();
+        let error = locks_with(options(port).user(user).password("x")).check().await.unwrap_err();
         assert!(
             error.kind() == ErrorKind::Misconfigured && error.to_string().contains("client certificate"),
             "{error}"

@@ -1,4 +1,4 @@
-//! Helpers: servers, sessions of an administrator, and waiting for conditions.
+//! Helpers: servers, admin sessions, and waiting for conditions.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,7 +11,7 @@ use pilotman_mysql::{MySql, MySqlBackend};
 use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, DATABASE, Flavour, LOCKER, PASSWORD};
 use pilotman_testkit::servers::{is_skipped, shared, shared_or_skip};
 
-/// The time limit for everything that should happen.
+/// How long tests wait for an expected event.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the port of the MariaDB server that tests share.
@@ -25,14 +25,14 @@ pub(crate) fn mysql() -> Option<u16> {
 }
 
 /// Returns the ports of both servers.
-pub(crate) fn both() -> Vec<u16> {
+pub(crate) fn server_ports() -> Vec<u16> {
     [mariadb()].into_iter().chain(mysql()).collect()
 }
 
 /// Returns the kinds of servers, for tests that start their own.
 pub(crate) fn flavours() -> Vec<Flavour> {
-    let is_there = !is_skipped("mysql");
-    [Flavour::MariaDb].into_iter().chain(is_there.then_some(Flavour::MySql)).collect()
+    let has_mysql = !is_skipped("mysql");
+    [Flavour::MariaDb].into_iter().chain(has_mysql.then_some(Flavour::MySql)).collect()
 }
 
 /// Returns a lock name that no other test uses.
@@ -48,15 +48,15 @@ pub(crate) fn options(port: u16) -> MySql {
 
 /// Returns locks on the server at this port.
 pub(crate) fn locks(port: u16) -> Locks {
-    locks_of(options(port))
+    locks_with(options(port))
 }
 
 /// Returns locks with these options.
-pub(crate) fn locks_of(mysql: MySql) -> Locks {
+pub(crate) fn locks_with(mysql: MySql) -> Locks {
     Locks::new(MySqlBackend::new(mysql).unwrap())
 }
 
-/// A session of the locks' user or of the administrator.
+/// A plain SQL session, logged in as the application user or the administrator.
 pub(crate) struct SqlSession(pub(crate) Conn);
 
 impl SqlSession {
@@ -90,7 +90,7 @@ impl SqlSession {
         self.value(sql).await.and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
-    /// Returns the number of the session that holds a lock.
+    /// Returns the id of the session that holds a lock.
     pub(crate) async fn holder(&mut self, physical: &str) -> Option<String> {
         self.value(&format!("SELECT IS_USED_LOCK('{physical}')")).await
     }
@@ -102,7 +102,7 @@ impl SqlSession {
     }
 
     /// Returns how many sessions hold or await a lock of this name.
-    pub(crate) async fn rows_of(&mut self, physical: &str, status: &str) -> u64 {
+    pub(crate) async fn count_lock_rows(&mut self, physical: &str, status: &str) -> u64 {
         self.number(&format!(
             "SELECT COUNT(*) FROM performance_schema.metadata_locks WHERE OBJECT_TYPE='USER LEVEL LOCK' \
              AND OBJECT_NAME='{physical}' AND LOCK_STATUS='{status}'"
@@ -111,7 +111,7 @@ impl SqlSession {
     }
 
     /// Returns how many sessions a program of this name has.
-    pub(crate) async fn sessions_of(&mut self, application: &str) -> u64 {
+    pub(crate) async fn count_sessions(&mut self, application: &str) -> u64 {
         self.number(&format!(
             "SELECT COUNT(*) FROM performance_schema.session_connect_attrs a JOIN information_schema.PROCESSLIST p \
              ON p.ID=a.PROCESSLIST_ID WHERE a.ATTR_NAME='program_name' AND a.ATTR_VALUE='{application}'"
@@ -121,20 +121,20 @@ impl SqlSession {
 }
 
 /// Waits until the condition is true.
-pub(crate) async fn until(what: &str, mut so: impl AsyncFnMut() -> bool) {
+pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
-    while !so().await {
+    while !condition().await {
         assert!(start.elapsed() < TIMEOUT, "never: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Returns whether a wait has timed out. On a busy machine, the server may not have answered by then.
-pub(crate) fn is_over(error: &Error) -> bool {
+pub(crate) fn is_timeout(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::Unavailable)
 }
 
 /// Returns the future's output, or panics after the time limit.
-pub(crate) async fn soon<T>(what: &str, work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("never: {what}"))
 }

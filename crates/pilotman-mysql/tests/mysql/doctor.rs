@@ -1,11 +1,11 @@
-//! Tests that each finding of `doctor` appears and disappears with its cause.
+//! Tests that each `doctor` finding appears and disappears with its cause.
 
 use pilotman_core::Locks;
 use pilotman_core::backend::{Finding, Severity};
 use pilotman_testkit::findings::assert_all_made;
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 
-use crate::common::{flavours, locks, locks_of, options};
+use crate::common::{flavours, locks, locks_with, options};
 
 async fn finding(locks: &Locks, about: &str) -> Finding {
     let findings = locks.diagnose().await.unwrap();
@@ -16,12 +16,12 @@ async fn finding(locks: &Locks, about: &str) -> Finding {
 async fn findings_appear_and_disappear_with_their_causes() {
     for flavour in flavours() {
         let server = Server::start(flavour, &[]).unwrap();
-        let lasting = locks(server.port());
-        lasting.check().await.unwrap();
+        let long_lived = locks(server.port());
+        long_lived.check().await.unwrap();
         let right = if flavour == Flavour::MariaDb { "CONNECTION ADMIN" } else { "CONNECTION_ADMIN" };
         let (grant, revoke) = (format!("GRANT {right} ON *.* TO locker"), format!("REVOKE {right} ON *.* FROM locker"));
         // For each statement: the finding that it changes, and its severity and text after it.
-        for (sql, about, severity, says) in [
+        for (sql, about, severity, expected_text) in [
             ("SELECT 1", "connections", Severity::Fine, "connections left"),
             ("SET GLOBAL max_connections=40", "connections", Severity::Warning, "max-sessions"),
             ("SET GLOBAL max_connections=200", "connections", Severity::Fine, "connections left"),
@@ -45,9 +45,9 @@ async fn findings_appear_and_disappear_with_their_causes() {
             server.sql(sql).unwrap();
             // A session keeps the permissions that it started with, and a read-only server refuses new sessions.
             let fresh = locks(server.port());
-            let finding = finding(if about == "primary" { &lasting } else { &fresh }, about).await;
+            let finding = finding(if about == "primary" { &long_lived } else { &fresh }, about).await;
             assert!(
-                finding.severity == severity && finding.to_string().contains(says),
+                finding.severity == severity && finding.to_string().contains(expected_text),
                 "{flavour:?}, {sql}: {finding}"
             );
         }
@@ -55,17 +55,17 @@ async fn findings_appear_and_disappear_with_their_causes() {
             server.sql("INSTALL PLUGIN group_replication SONAME 'group_replication.so'").unwrap();
             for (single, severity) in [("ON", Severity::Note), ("OFF", Severity::Warning)] {
                 server.sql(&format!("SET GLOBAL group_replication_single_primary_mode={single}")).unwrap();
-                assert_eq!(finding(&lasting, "failover").await.severity, severity);
+                assert_eq!(finding(&long_lived, "failover").await.severity, severity);
             }
         }
         for (trusts, severity) in [(true, Severity::Note), (false, Severity::Fine)] {
-            let locks = locks_of(options(server.port()).trust_proxy(trusts));
+            let locks = locks_with(options(server.port()).trust_proxy(trusts));
             assert_eq!(finding(&locks, "proxy").await.severity, severity);
         }
     }
 }
 
-/// What makes each finding appear and disappear: on the servers of this test, or in the unit tests of the source.
+/// Each finding, what triggers it, and what clears it. Some are covered by unit tests in `src/doctor.rs`.
 const MADE: [(&str, &str, &str); 7] = [
     ("connections", "max_connections=40", "200"),
     ("failover", "a status of Galera, or of several primaries; a note in any case", "never"),

@@ -1,4 +1,4 @@
-//! Tests of the .NET library that apply here, under their original names.
+//! Tests ported from the .NET library DistributedLock. The doc comments give their original names.
 
 use std::time::Duration;
 
@@ -6,30 +6,30 @@ use pilotman_core::{LossReason, Release};
 use pilotman_mysql::{SessionOptions, TlsMode};
 use pilotman_testkit::servers::mysql::{Flavour, LOCKER, MySql as Server};
 
-use crate::common::{SqlSession, both, locks, locks_of, mariadb, options, soon, unique, until};
+use crate::common::{SqlSession, locks, locks_with, mariadb, options, server_ports, unique, until, with_timeout};
 
 /// `TestConnectionDoesNotLeak`
 #[tokio::test]
 async fn connection_does_not_leak() {
-    for port in both() {
+    for port in server_ports() {
         let (application, name) = (unique("leak"), unique("m"));
-        // With TLS, the driver sends its name too late.
-        let locks = locks_of(options(port).application_name(&application).tls(TlsMode::Disable));
+        // With TLS, the driver sends the application name too late.
+        let locks = locks_with(options(port).application_name(&application).tls(TlsMode::Disable));
         let mut admin = SqlSession::admin(port).await;
         for _ in 0..30 {
             let guard = locks.mutex(&name).acquire().await.unwrap();
-            assert_eq!(admin.sessions_of(&application).await, 1);
+            assert_eq!(admin.count_sessions(&application).await, 1);
             guard.release().await.unwrap();
-            assert_eq!(admin.sessions_of(&application).await, 1);
+            assert_eq!(admin.count_sessions(&application).await, 1);
         }
         locks.close().await;
         for _ in 0..1500 {
-            if admin.sessions_of(&application).await == 0 {
+            if admin.count_sessions(&application).await == 0 {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        assert_eq!(admin.sessions_of(&application).await, 0);
+        assert_eq!(admin.count_sessions(&application).await, 0);
     }
 }
 
@@ -38,7 +38,7 @@ async fn connection_does_not_leak() {
 #[ignore = "long: the server's limits for idle sessions pass"]
 async fn keepalive_protects_from_idle_session_killer() {
     let server = Server::start(Flavour::MariaDb, &["--wait-timeout=1", "--interactive-timeout=1"]).unwrap();
-    let locks = locks_of(options(server.port()));
+    let locks = locks_with(options(server.port()));
     // A session without holds is not checked, so it depends on its own timeout settings.
     let sql = format!("SELECT GROUP_CONCAT(ID) FROM information_schema.PROCESSLIST WHERE USER='{LOCKER}'");
     locks.check().await.unwrap();
@@ -67,7 +67,7 @@ async fn keepalive_does_not_create_race_condition() {
     let mut sessions = SessionOptions::default();
     // The server has another half second to answer.
     sessions.heartbeat = Duration::from_millis(500);
-    let (locks, name) = (locks_of(options(port).sessions(sessions)), unique("race"));
+    let (locks, name) = (locks_with(options(port).sessions(sessions)), unique("race"));
     for _ in 0..5 {
         let guard = locks.mutex(&name).acquire().await.unwrap();
         tokio::time::sleep(Duration::from_millis(510)).await;
@@ -81,10 +81,10 @@ async fn lock_abandonment_with_time_based_cleanup_run() {
     let port = mariadb();
     let (one, other, name) = (locks(port), locks(port), unique("abandoned"));
     drop(one.mutex(&name).acquire().await.unwrap());
-    soon("the lock is released", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
+    with_timeout("the lock is released", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
     // The same if the `Locks` is dropped with the guard.
     drop((one.mutex(&name).acquire().await.unwrap(), one));
-    soon("the lock is released", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
+    with_timeout("the lock is released", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
 }
 
 /// `TestHighConcurrencyWithSmallPool`
@@ -93,7 +93,7 @@ async fn high_concurrency_with_small_pool() {
     let port = mariadb();
     let mut sessions = SessionOptions::default();
     (sessions.max_sessions, sessions.max_waiting) = (2, 1);
-    let (locks, base) = (locks_of(options(port).sessions(sessions)), unique("pool"));
+    let (locks, base) = (locks_with(options(port).sessions(sessions)), unique("pool"));
     let work: Vec<_> = (0..200_usize)
         .map(|number| {
             let mutex = locks.mutex(format!("{base}-{}", number * 7 % 20));
@@ -107,20 +107,20 @@ async fn high_concurrency_with_small_pool() {
         })
         .collect();
     for done in work {
-        soon("it ends", done).await.unwrap();
+        with_timeout("it ends", done).await.unwrap();
     }
 }
 
 /// `TestBrokenConnectionDoesNotCorruptPool`
 #[tokio::test]
 async fn broken_connection_does_not_corrupt_pool() {
-    for port in both() {
+    for port in server_ports() {
         let (locks, name) = (locks(port), unique("broken"));
         let broken = locks.mutex(&name).acquire().await.unwrap();
         SqlSession::admin(port).await.kill_holder(&name).await;
         // The next caller gets the lock, whether the loss is already known or not.
         locks.mutex(format!("{name}-2")).acquire().await.unwrap().release().await.unwrap();
-        assert_eq!(soon("the loss is reported", broken.lost()).await, LossReason::SessionEnded);
+        assert_eq!(with_timeout("the loss is reported", broken.lost()).await, LossReason::SessionEnded);
         for suffix in ["", "-2", "-3"] {
             let guard = locks.mutex(format!("{name}{suffix}")).acquire().await.unwrap();
             guard.release().await.unwrap();

@@ -5,16 +5,16 @@ use std::time::Duration;
 use pilotman_core::Locks;
 use tokio::task::JoinSet;
 
-use crate::common::{SqlSession, both, locks_of, options, soon, unique, until};
+use crate::common::{SqlSession, locks_with, options, server_ports, unique, until, with_timeout};
 
 const NAMES: u64 = 8;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dropped_acquires_leave_no_lock() {
-    for port in both() {
+    for port in server_ports() {
         let (application, base) = (unique("dropped"), unique("dropped"));
-        let locks = locks_of(options(port).application_name(&application));
-        let other = locks_of(options(port));
+        let locks = locks_with(options(port).application_name(&application));
+        let other = locks_with(options(port));
         let mut admin = SqlSession::admin(port).await;
         let mut takers = JoinSet::new();
         for nth in 0..NAMES {
@@ -40,17 +40,20 @@ async fn dropped_acquires_leave_no_lock() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         for nth in 0..NAMES {
-            let guard = soon("it is free", other.mutex(format!("{base}-{nth}")).acquire()).await.unwrap();
+            let guard = with_timeout("it is free", other.mutex(format!("{base}-{nth}")).acquire()).await.unwrap();
             guard.release().await.unwrap();
         }
-        soon("it closes", locks.close()).await;
-        soon("it closes", other.close()).await;
-        until("no connection is left", || async { SqlSession::admin(port).await.sessions_of(&application).await == 0 })
-            .await;
+        with_timeout("it closes", locks.close()).await;
+        with_timeout("it closes", other.close()).await;
+        until("no connection is left", || async {
+            SqlSession::admin(port).await.count_sessions(&application).await == 0
+        })
+        .await;
     }
 }
 
-/// Drops an acquire after a varying time, or its guard at once. Returns whether the lock was granted.
+/// Drops an acquire after a varying delay, or drops the guard if the lock is granted first. Returns whether the lock
+/// was granted.
 async fn dropped(locks: Locks, base: String, nth: u64) -> bool {
     let mutex = locks.mutex(format!("{base}-{}", nth % NAMES));
     // Multiples of the golden ratio are evenly distributed.

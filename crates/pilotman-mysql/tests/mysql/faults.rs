@@ -7,41 +7,43 @@ use pilotman_mysql::{SessionOptions, TlsMode};
 use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 
-use crate::common::{SqlSession, TIMEOUT, both, is_over, locks, locks_of, mariadb, options, soon, unique, until};
+use crate::common::{
+    SqlSession, TIMEOUT, is_timeout, locks, locks_with, mariadb, options, server_ports, unique, until, with_timeout,
+};
 
 #[tokio::test]
 async fn killed_session_loses_all_its_holds() {
-    for port in both() {
+    for port in server_ports() {
         let (locks, name) = (locks(port), unique("killed"));
         let (one, two) = (locks.mutex(&name), locks.mutex(format!("{name}-2")));
         let (one, two) = (one.acquire().await.unwrap(), two.acquire().await.unwrap());
         SqlSession::admin(port).await.kill_holder(&name).await;
         for guard in [&one, &two] {
-            assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+            assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
             assert_eq!(guard.state(), HoldState::Lost);
         }
         assert!(matches!(one.release().await.unwrap(), Release::AlreadyLost(_)));
-        soon("others go on", locks.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
+        with_timeout("others go on", locks.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn frozen_server_does_not_block_callers() {
     let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
-    let locks = locks_of(options(server.port()).connect_timeout(Duration::from_secs(1)));
+    let locks = locks_with(options(server.port()).connect_timeout(Duration::from_secs(1)));
     let guard = locks.mutex("m").acquire().await.unwrap();
     server.freeze().unwrap();
     let start = Instant::now();
     let error = locks.mutex("n").acquire_timeout(Duration::from_millis(300)).await.unwrap_err();
-    assert!(is_over(&error), "{error}");
+    assert!(is_timeout(&error), "{error}");
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
-    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
     assert!(start.elapsed() < Duration::from_secs(15), "reported after {:?}", start.elapsed());
-    soon("a close ends", locks.close()).await;
+    with_timeout("a close ends", locks.close()).await;
     server.thaw().unwrap();
     // The hold is released when the server continues, although nothing could end the session before.
     let again = crate::common::locks(server.port());
-    soon("it is free again", again.mutex("m").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout("it is free again", again.mutex("m").acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
@@ -50,11 +52,11 @@ async fn locks_work_again_after_a_server_crash() {
     let locks = locks(server.port());
     let guard = locks.mutex("m").acquire().await.unwrap();
     server.kill().unwrap();
-    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
     let error = locks.mutex("n").try_acquire().await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unavailable && error.is_retryable(), "{error}");
     server.restart().unwrap();
-    soon("it is back", locks.mutex("n").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout("it is back", locks.mutex("n").acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
@@ -62,11 +64,11 @@ async fn cut_connection_loses_its_hold() {
     let port = mariadb();
     for cut in [Cut::Close, Cut::Reset] {
         let proxy = Proxy::before(port).unwrap();
-        let (locks, name) = (locks_of(options(proxy.port()).tls(TlsMode::Disable)), unique("cut"));
+        let (locks, name) = (locks_with(options(proxy.port()).tls(TlsMode::Disable)), unique("cut"));
         let guard = locks.mutex(&name).acquire().await.unwrap();
         proxy.cut(cut);
-        assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
-        soon("a new session", locks.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
+        assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+        with_timeout("a new session", locks.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
     }
 }
 
@@ -74,22 +76,23 @@ async fn cut_connection_loses_its_hold() {
 async fn grant_with_a_lost_reply_is_released() {
     let port = mariadb();
     let proxy = Proxy::before(port).unwrap();
-    let (one, other, name) = (locks_of(options(proxy.port()).tls(TlsMode::Disable)), locks(port), unique("lost-reply"));
+    let (one, other, name) =
+        (locks_with(options(proxy.port()).tls(TlsMode::Disable)), locks(port), unique("lost-reply"));
     one.check().await.unwrap();
     let hex: String = name.bytes().map(|byte| format!("{byte:02x}")).collect();
     proxy.lose_reply(hex, 0);
     let mutex = one.mutex(&name);
     let attempt = tokio::spawn(async move { mutex.acquire_timeout(Duration::from_secs(1)).await });
-    let _ = soon("it ends", attempt).await.unwrap();
+    let _ = with_timeout("it ends", attempt).await.unwrap();
     assert!(proxy.wait_lost_replies(1, Duration::from_secs(10)));
-    soon("it is free", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
+    with_timeout("it is free", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn sessions_that_ended_while_idle_are_replaced() {
     let port = mariadb();
     let application = unique("idle");
-    let locks = locks_of(options(port).application_name(&application).tls(TlsMode::Disable));
+    let locks = locks_with(options(port).application_name(&application).tls(TlsMode::Disable));
     let (other, name, mut admin) = (crate::common::locks(port), unique("idle"), SqlSession::admin(port).await);
     for waits in [false, true] {
         // Each wait takes a session, and all stay open for a while.
@@ -102,13 +105,13 @@ async fn sessions_that_ended_while_idle_are_replaced() {
             waiting.push(tokio::spawn(async move { mutex.acquire().await.unwrap() }));
         }
         let start = Instant::now();
-        while admin.sessions_of(&application).await < 6 {
+        while admin.count_sessions(&application).await < 6 {
             assert!(start.elapsed() < Duration::from_secs(20), "six sessions");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         drop(taken);
         for waiting in waiting {
-            soon("it is granted", waiting).await.unwrap().release().await.unwrap();
+            with_timeout("it is granted", waiting).await.unwrap().release().await.unwrap();
         }
         let sql = "SELECT PROCESSLIST_ID FROM performance_schema.session_connect_attrs WHERE ATTR_VALUE";
         while let Some(id) = admin.value(&format!("{sql}='{application}' LIMIT 1")).await {
@@ -128,7 +131,7 @@ async fn sessions_that_ended_while_idle_are_replaced() {
                 let waiting = tokio::spawn(async move { mutex.acquire().await });
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 guard.release().await.unwrap();
-                soon("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
+                with_timeout("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
             }
         }
     }
@@ -154,12 +157,12 @@ async fn wait_ends_without_a_second_connection() {
     let server = Server::start(Flavour::MariaDb, &["--max-user-connections=2"]).unwrap();
     let mut sessions = SessionOptions::default();
     sessions.heartbeat = TIMEOUT;
-    let (one, other) = (locks(server.port()), locks_of(options(server.port()).sessions(sessions)));
+    let (one, other) = (locks(server.port()), locks_with(options(server.port()).sessions(sessions)));
     let guard = one.mutex("m").acquire().await.unwrap();
     let start = Instant::now();
     let error = other.mutex("m").acquire_timeout(Duration::from_millis(300)).await.unwrap_err();
-    assert!(is_over(&error), "{error}");
-    soon("a close ends", other.close()).await;
+    assert!(is_timeout(&error), "{error}");
+    with_timeout("a close ends", other.close()).await;
     assert!(start.elapsed() < TIMEOUT / 2, "no statement's time passes: {:?}", start.elapsed());
     let sql = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE='User lock'";
     until("nobody waits", || async { server.sql(sql).unwrap().trim() == "0" }).await;

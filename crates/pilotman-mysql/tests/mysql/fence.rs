@@ -7,7 +7,7 @@ use pilotman_mysql::mysql_async::prelude::Queryable;
 use pilotman_mysql::mysql_async::{Conn, OptsBuilder, TxOpts};
 use pilotman_testkit::servers::mysql::{DATABASE, LOCKER, PASSWORD};
 
-use crate::common::{both, unique};
+use crate::common::{server_ports, unique};
 
 fn token(lock: &str, token: u64) -> Fence {
     Fence::new(lock, "redis/mutex", token).unwrap()
@@ -22,7 +22,7 @@ async fn connect(port: u16, counts_matches: bool) -> Conn {
 /// MySQL doesn't count a row that stays as it is, unless the connection asks for it.
 #[tokio::test]
 async fn equal_and_greatest_tokens_pass_however_rows_are_counted() {
-    for port in both() {
+    for port in server_ports() {
         for counts_matches in [false, true] {
             let (mut connection, lock) = (connect(port, counts_matches).await, unique("counted"));
             fence::create_table(&mut connection).await.unwrap();
@@ -39,7 +39,7 @@ async fn equal_and_greatest_tokens_pass_however_rows_are_counted() {
 /// With the default isolation, the first read fixes the snapshot. The comparison must still see newer fences.
 #[tokio::test]
 async fn stale_fence_is_refused_despite_an_older_snapshot() {
-    for port in both() {
+    for port in server_ports() {
         let (mut old, mut new, lock) = (connect(port, false).await, connect(port, false).await, unique("snapshot"));
         fence::create_table(&mut new).await.unwrap();
         let mut late = old.start_transaction(TxOpts::default()).await.unwrap();
@@ -55,7 +55,7 @@ async fn stale_fence_is_refused_despite_an_older_snapshot() {
 
 #[tokio::test]
 async fn rows_can_hold_the_token_themselves() {
-    for port in both() {
+    for port in server_ports() {
         let (mut connection, table) = (connect(port, true).await, format!("invoices_{}", std::process::id()));
         let columns = "fence_epoch INT UNSIGNED NOT NULL DEFAULT 0, fence_token BIGINT UNSIGNED NOT NULL DEFAULT 0";
         connection.query_drop(format!("CREATE TABLE {table} (id INT, {columns})")).await.unwrap();
@@ -70,8 +70,8 @@ async fn rows_can_hold_the_token_themselves() {
 }
 
 #[tokio::test]
-async fn incomparable_fences_are_refused() {
-    let mut connection = connect(both()[0], false).await;
+async fn overlong_lock_name_is_refused() {
+    let mut connection = connect(server_ports()[0], false).await;
     let mut transaction = connection.start_transaction(TxOpts::default()).await.unwrap();
     let error = fence::admit(&mut transaction, &token(&"x".repeat(513), 1)).await.unwrap_err();
     assert!(error.kind() == ErrorKind::InvalidName && error.to_string().contains("512 bytes"), "{error}");

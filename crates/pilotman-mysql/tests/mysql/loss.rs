@@ -1,4 +1,4 @@
-//! Measures how soon a loss is reported. The documentation has the times that these tests print (`--no-capture`).
+//! Measures how soon a loss is reported. The documentation quotes the times that these tests print (`--no-capture`).
 
 use std::time::{Duration, Instant};
 
@@ -8,14 +8,14 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{SqlSession, both, locks, locks_of, mariadb, options, soon, unique};
+use crate::common::{SqlSession, locks, locks_with, mariadb, options, server_ports, unique, with_timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HEARTBEAT: Duration = Duration::from_secs(2);
 
 /// Returns the time from `start` until the loss is reported.
 async fn time_to_loss(guard: &Guard, start: Instant) -> Duration {
-    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
     start.elapsed()
 }
 
@@ -27,7 +27,7 @@ fn with_short_heartbeat(mysql: MySql) -> MySql {
 
 #[tokio::test]
 async fn killed_session_is_reported_within_a_second() {
-    for (port, flavour) in both().into_iter().zip(["MariaDB", "MySQL"]) {
+    for (port, flavour) in server_ports().into_iter().zip(["MariaDB", "MySQL"]) {
         let (locks, name) = (locks(port), unique("killed"));
         let mut admin = SqlSession::admin(port).await;
         let mut times = Vec::new();
@@ -48,7 +48,7 @@ async fn stopped_server_is_reported_within_a_second() {
     for (how, end) in [("SIGTERM", Server::terminate as fn(&mut Server) -> _), ("SIGKILL", Server::kill)] {
         let mut times = Vec::new();
         for _ in 0..3 {
-            let guard = soon("it is up", locks.mutex("m").acquire()).await.unwrap();
+            let guard = with_timeout("it is up", locks.mutex("m").acquire()).await.unwrap();
             let start = Instant::now();
             let time_to_loss = tokio::spawn(async move { time_to_loss(&guard, start).await });
             // The call returns when the server has stopped, which may take longer.
@@ -64,10 +64,10 @@ async fn stopped_server_is_reported_within_a_second() {
 #[ignore = "long: it measures several losses"]
 async fn frozen_server_is_reported_within_two_heartbeats() {
     let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
-    let locks = locks_of(with_short_heartbeat(options(server.port())));
+    let locks = locks_with(with_short_heartbeat(options(server.port())));
     let mut times = Vec::new();
     for _ in 0..3 {
-        let guard = soon("it is free", locks.mutex("m").acquire()).await.unwrap();
+        let guard = with_timeout("it is free", locks.mutex("m").acquire()).await.unwrap();
         let start = Instant::now();
         server.freeze().unwrap();
         times.push(time_to_loss(&guard, start).await);
@@ -82,7 +82,7 @@ async fn silent_network_is_reported_within_two_heartbeats() {
     let mut times = Vec::new();
     for (requests, replies) in [(Flow::Drop, Flow::Drop), (Flow::Pass, Flow::Drop), (Flow::Hold, Flow::Pass)] {
         let proxy = Proxy::before(port).unwrap();
-        let locks = locks_of(with_short_heartbeat(options(proxy.port())).tls(TlsMode::Disable));
+        let locks = locks_with(with_short_heartbeat(options(proxy.port())).tls(TlsMode::Disable));
         let guard = locks.mutex(unique("cut")).acquire().await.unwrap();
         let start = Instant::now();
         proxy.requests(requests);
@@ -97,7 +97,7 @@ async fn silent_network_is_reported_within_two_heartbeats() {
 async fn lock_granted_to_a_disconnected_waiter_is_released() {
     let (port, name) = (mariadb(), unique("silent"));
     let proxy = Proxy::before(port).unwrap();
-    let (silent, others) = (locks_of(with_short_heartbeat(options(proxy.port()))), locks(port));
+    let (silent, others) = (locks_with(with_short_heartbeat(options(proxy.port()))), locks(port));
     let held = others.mutex(&name).acquire().await.unwrap();
     let wait = |locks: &pilotman_core::Locks| {
         let mutex = locks.mutex(&name);
@@ -109,7 +109,7 @@ async fn lock_granted_to_a_disconnected_waiter_is_released() {
     held.release().await.unwrap();
     let (next, start) = (wait(&locks(port)), Instant::now());
     for later in [waiting, next] {
-        assert_eq!(soon("it has its turn", later).await.unwrap(), Release::Released);
+        assert_eq!(with_timeout("it has its turn", later).await.unwrap(), Release::Released);
     }
     println!("free again after {:?}", start.elapsed());
     assert!(start.elapsed() < HEARTBEAT * 5, "{:?}", start.elapsed());

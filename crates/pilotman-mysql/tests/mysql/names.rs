@@ -2,13 +2,13 @@
 
 use pilotman_core::{ErrorKind, NameRule, Primitive};
 
-use crate::common::{SqlSession, both, locks, locks_of, mariadb, mysql, options, unique};
+use crate::common::{SqlSession, locks, locks_with, mariadb, mysql, options, server_ports, unique};
 
 #[tokio::test]
 async fn names_are_case_sensitive() {
-    for port in both() {
+    for port in server_ports() {
         for rule in [NameRule::DotNet, NameRule::Strict] {
-            let locks = locks_of(options(port).names(rule));
+            let locks = locks_with(options(port).names(rule));
             let name = unique("case");
             let lower = locks.mutex(&name).try_acquire().await.unwrap().expect("the lock is taken");
             let upper =
@@ -20,8 +20,8 @@ async fn names_are_case_sensitive() {
 
 #[tokio::test]
 async fn exact_names_are_case_sensitive_only_on_mariadb() {
-    for port in both() {
-        let (exact, name) = (locks_of(options(port).names(NameRule::Exact)), unique("exact"));
+    for port in server_ports() {
+        let (exact, name) = (locks_with(options(port).names(NameRule::Exact)), unique("exact"));
         let guard = exact.mutex(&name).try_acquire().await.unwrap().expect("the lock is taken");
         let upper = exact.mutex(name.to_uppercase()).try_acquire().await.unwrap();
         assert_eq!(upper.is_some(), port == mariadb());
@@ -48,16 +48,16 @@ async fn characters_outside_the_basic_plane_are_mapped_for_mysql() {
     let owl = locks.mutex(format!("{name}🦉")).try_acquire().await.unwrap().expect("the names are the same lock");
     drop((train, owl));
     // Exact names are checked only by the server.
-    let error = locks_of(options(port).names(NameRule::Exact)).mutex("🚂").try_acquire().await.unwrap_err();
+    let error = locks_with(options(port).names(NameRule::Exact)).mutex("🚂").try_acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidName, "{error}");
 }
 
 #[tokio::test]
 async fn longest_names_are_accepted() {
-    for port in both() {
+    for port in server_ports() {
         let (locks, base) = (locks(port), unique(""));
-        for sign in ["a", "ü", "中"] {
-            let name = format!("{base}{}", sign.repeat(64 - base.len()));
+        for character in ["a", "ü", "中"] {
+            let name = format!("{base}{}", character.repeat(64 - base.len()));
             assert_eq!(locks.physical_name(&name, Primitive::Mutex).unwrap(), name);
             locks.mutex(&name).try_acquire().await.unwrap().expect("the lock is taken").release().await.unwrap();
         }
@@ -67,7 +67,7 @@ async fn longest_names_are_accepted() {
 #[tokio::test]
 async fn prefix_is_part_of_the_physical_name() {
     let port = mariadb();
-    let (locks, name) = (locks_of(options(port).prefix("shop.")), unique("p"));
+    let (locks, name) = (locks_with(options(port).prefix("shop.")), unique("p"));
     let guard = locks.mutex(&name).try_acquire().await.unwrap().expect("the lock is taken");
     assert!(SqlSession::user(port).await.holder(&format!("shop.{name}")).await.is_some());
     guard.release().await.unwrap();
@@ -78,16 +78,16 @@ async fn inspect_shows_waiters_and_other_locks_of_the_session() {
     use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD};
     let port = mariadb();
     let (admin, app, name) =
-        (locks_of(options(port).user(ADMIN).password(ADMIN_PASSWORD)), locks(port), unique("look"));
+        (locks_with(options(port).user(ADMIN).password(ADMIN_PASSWORD)), locks(port), unique("look"));
     let first = app.mutex(&name).try_acquire().await.unwrap().expect("the lock is taken");
     let second = app.mutex(format!("{name}-2")).try_acquire().await.unwrap().expect("the lock is taken");
     let found = admin.inspect(&name, Primitive::Mutex).await.unwrap();
     assert_eq!((found.holders.len(), found.waiters), (1, Some(0)), "{found:?}");
     assert!(found.holders[0].owner.contains("user locker"), "{found:?}");
-    // The locks' own user can't see waiters.
+    // The application user can't see waiters.
     assert_eq!(app.inspect(&name, Primitive::Mutex).await.unwrap().waiters, None);
     let broken = admin.force_release(&name, Primitive::Mutex).await.unwrap();
     assert!(broken[0].owner.contains("1 other locks"), "{broken:?}");
-    crate::common::soon("the loss is reported", first.lost()).await;
-    crate::common::soon("the loss is reported", second.lost()).await;
+    crate::common::with_timeout("the loss is reported", first.lost()).await;
+    crate::common::with_timeout("the loss is reported", second.lost()).await;
 }

@@ -1,11 +1,11 @@
-//! Tests physical names: those of the .NET library, and names of other programs.
+//! Tests that physical names interoperate with the .NET library and other programs.
 
 use pilotman_core::{ErrorKind, NameRule, Primitive};
 
-use crate::common::{SqlSession, both, locks, locks_of, options, soon, unique};
+use crate::common::{SqlSession, locks, locks_with, options, server_ports, unique, with_timeout};
 
-/// Lock names that the .NET library produced for 511 names. Each line is `[name, physical name]`, without the second if
-/// they are equal.
+/// Lock names that the .NET library produced for 511 names. Each line is `[name, physical name]`; the physical name is
+/// omitted if it equals the name.
 #[test]
 fn names_match_the_dotnet_library() {
     let locks = locks(1);
@@ -17,10 +17,10 @@ fn names_match_the_dotnet_library() {
 
 #[tokio::test]
 async fn lock_of_a_migration_tool_is_a_physical_name() {
-    for port in both() {
+    for port in server_ports() {
         let mut migration = SqlSession::user(port).await;
-        let exact = locks_of(options(port).names(NameRule::Exact).prefix(""));
-        for locks in [locks_of(options(port).prefix("shop.")).with_physical_names(), exact] {
+        let exact = locks_with(options(port).names(NameRule::Exact).prefix(""));
+        for locks in [locks_with(options(port).prefix("shop.")).with_physical_names(), exact] {
             for name in [unique("Flyway"), unique("LOCKS.TABLE")] {
                 let (get, release) = (format!("SELECT GET_LOCK('{name}',0)"), format!("SELECT RELEASE_LOCK('{name}')"));
                 assert_eq!(migration.value(&get).await.as_deref(), Some("1"));
@@ -29,7 +29,7 @@ async fn lock_of_a_migration_tool_is_a_physical_name() {
                 assert_eq!(locks.inspect(&name, Primitive::Mutex).await.unwrap().holders.len(), 1);
                 let waiting = tokio::spawn(async move { mutex.acquire().await });
                 migration.value(&release).await;
-                let guard = soon("it follows", waiting).await.unwrap().unwrap();
+                let guard = with_timeout("it follows", waiting).await.unwrap().unwrap();
                 assert_eq!(migration.value(&get).await.as_deref(), Some("0"));
                 guard.release().await.unwrap();
             }
@@ -40,7 +40,7 @@ async fn lock_of_a_migration_tool_is_a_physical_name() {
 #[tokio::test]
 async fn server_checks_exact_names() {
     let longest = "x".repeat(192 - unique("").len());
-    for (nth, port) in both().into_iter().enumerate() {
+    for (nth, port) in server_ports().into_iter().enumerate() {
         let locks = locks(port).with_physical_names();
         match (nth, locks.mutex(unique(&longest)).try_acquire().await) {
             (0, guard) => assert!(guard.unwrap().is_some(), "MariaDB refused 192 bytes"),

@@ -1,4 +1,4 @@
-//! Sessions prepare the statements that they repeat.
+//! Tests that sessions prepare the statements they use repeatedly.
 
 use pilotman_core::{Locks, Release};
 use pilotman_testkit::servers::mysql::MySql as Server;

@@ -52,7 +52,7 @@ async fn waiter_for_a_permit_misses_another_free_one() {
     let sql = format!("SELECT GET_LOCK('{base}-0',2)");
     let waiting = tokio::spawn(async move { waiter.value(&sql).await });
     let mut admin = SqlSession::admin(port).await;
-    while admin.rows_of(&format!("{base}-0"), "PENDING").await == 0 {
+    while admin.count_lock_rows(&format!("{base}-0"), "PENDING").await == 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     second.value(&format!("SELECT RELEASE_LOCK('{base}-1')")).await;
@@ -69,15 +69,15 @@ async fn writers_that_acquire_many_names_deadlock() {
     let (mut one, mut two) = (SqlSession::user(port).await, SqlSession::user(port).await);
     one.value(&format!("SELECT GET_LOCK('{base}-0',0)")).await;
     two.value(&format!("SELECT GET_LOCK('{base}-1',0)")).await;
-    let take = |mut person: SqlSession, name: String| {
+    let take = |mut sql_session: SqlSession, name: String| {
         tokio::spawn(async move {
             use pilotman_mysql::mysql_async::prelude::Queryable;
-            let got = person.0.query_first::<Option<u8>, _>(format!("SELECT GET_LOCK('{name}',10)")).await;
-            (got, person)
+            let got = sql_session.0.query_first::<Option<u8>, _>(format!("SELECT GET_LOCK('{name}',10)")).await;
+            (got, sql_session)
         })
     };
     let (one, two) = (take(one, format!("{base}-1")), take(two, format!("{base}-0")));
-    // A refused session still has its other locks.
+    // The deadlock victim keeps its other locks, so only one of the waits returns.
     let codes: Vec<_> = tokio::select! {
         done = one => vec![done.unwrap().0],
         done = two => vec![done.unwrap().0],

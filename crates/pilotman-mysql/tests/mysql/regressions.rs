@@ -1,4 +1,4 @@
-//! Tests for bugs of earlier versions, and for likely ones.
+//! Regression tests for past bugs and likely future ones.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,11 @@ use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use crate::common::{SqlSession, both, is_over, locks, locks_of, mariadb, mysql, options, soon, unique};
+use crate::common::{
+    SqlSession, is_timeout, locks, locks_with, mariadb, mysql, options, server_ports, unique, with_timeout,
+};
 
-/// A session that was reserved for a dropped wait was never used again.
+/// Regression: a session that was reserved for a dropped wait was never used again.
 #[tokio::test]
 async fn waits_dropped_during_a_connect_free_their_session() {
     const SESSIONS: usize = 4;
@@ -19,7 +21,7 @@ async fn waits_dropped_during_a_connect_free_their_session() {
     let proxy = Proxy::before(port).unwrap();
     let mut sessions = SessionOptions::default();
     (sessions.max_sessions, sessions.max_waiting) = (SESSIONS, SESSIONS);
-    let (locks, other) = (locks_of(options(proxy.port()).tls(TlsMode::Disable).sessions(sessions)), locks(port));
+    let (locks, other) = (locks_with(options(proxy.port()).tls(TlsMode::Disable).sessions(sessions)), locks(port));
     let (name, mut admin) = (unique("opening"), SqlSession::admin(port).await);
     let mut taken = Vec::new();
     for nth in 0..SESSIONS {
@@ -32,7 +34,7 @@ async fn waits_dropped_during_a_connect_free_their_session() {
         tokio::spawn(async move { mutex.acquire_timeout(Duration::from_millis(450)).await.map(drop) })
     });
     for wait in waits.collect::<Vec<_>>() {
-        assert!(is_over(&soon("it ends", wait).await.unwrap().unwrap_err()));
+        assert!(is_timeout(&with_timeout("it ends", wait).await.unwrap().unwrap_err()));
     }
     proxy.delay(Duration::ZERO, Duration::ZERO);
     // All sessions must be able to wait on the server.
@@ -44,22 +46,22 @@ async fn waits_dropped_during_a_connect_free_their_session() {
     for nth in 0..SESSIONS {
         let name = format!("{name}-{nth}");
         let start = Instant::now();
-        while admin.rows_of(&name, "PENDING").await == 0 {
+        while admin.count_lock_rows(&name, "PENDING").await == 0 {
             assert!(start.elapsed() < crate::common::TIMEOUT, "{name} has no session to wait in");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
     drop(taken);
     for wait in waits {
-        soon("it is granted", wait).await.unwrap().unwrap();
+        with_timeout("it is granted", wait).await.unwrap().unwrap();
     }
 }
 
-/// A refused name ended the session.
+/// Regression: a name that the server rejected ended the session.
 #[tokio::test]
 async fn refused_name_loses_no_hold() {
     let Some(port) = mysql() else { return };
-    let locks = locks_of(options(port).names(NameRule::Exact));
+    let locks = locks_with(options(port).names(NameRule::Exact));
     let guard = locks.mutex(unique("held")).try_acquire().await.unwrap().expect("it is free");
     for _ in 0..3 {
         let error = locks.mutex("🚂").try_acquire().await.unwrap_err();
@@ -71,7 +73,7 @@ async fn refused_name_loses_no_hold() {
     guard.release().await.unwrap();
 }
 
-/// A session that was opened before the server became a replica still granted locks.
+/// Regression: a session that was opened before the server became a replica still granted locks.
 #[tokio::test]
 async fn primary_that_became_a_replica_grants_no_locks() {
     let server = Server::start(Flavour::MariaDb, &[]).unwrap();
@@ -97,23 +99,23 @@ async fn primary_that_became_a_replica_grants_no_locks() {
     kept.release().await.unwrap();
 }
 
-/// A transaction that locked the token table ended the session and all its holds.
+/// Regression: a transaction that locked the token table ended the session and all its holds.
 #[tokio::test]
 async fn locked_token_table_loses_no_hold() {
-    for port in both() {
+    for port in server_ports() {
         let (locks, name) = (locks(port), unique("table"));
         let fenced = locks.mutex(&name).fenced().unwrap();
         fenced.acquire().await.unwrap().release().await.unwrap();
         let held = locks.mutex(format!("{name}-held")).acquire().await.unwrap();
-        let mut person = SqlSession::user(port).await;
-        person.value("SET autocommit=0").await;
-        person.value(&format!("SELECT token FROM pilotman_fencing_token WHERE name='{name}' FOR UPDATE")).await;
-        let error = soon("an answer", fenced.try_acquire()).await.unwrap_err();
+        let mut sql_session = SqlSession::user(port).await;
+        sql_session.value("SET autocommit=0").await;
+        sql_session.value(&format!("SELECT token FROM pilotman_fencing_token WHERE name='{name}' FOR UPDATE")).await;
+        let error = with_timeout("an answer", fenced.try_acquire()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         // Longer than a heartbeat.
         tokio::time::sleep(Duration::from_secs(6)).await;
         assert!(held.ensure_held().is_ok(), "{:?}", held.state());
-        person.value("ROLLBACK").await;
+        sql_session.value("ROLLBACK").await;
         fenced.acquire().await.unwrap().release().await.unwrap();
         held.release().await.unwrap();
     }
@@ -122,7 +124,7 @@ async fn locked_token_table_loses_no_hold() {
 /// Concurrent inserts of adjacent rows must not deadlock.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_tokens_cause_no_deadlock() {
-    for port in both() {
+    for port in server_ports() {
         let base = unique("at-once");
         let work: Vec<_> = (0..8)
             .map(|own| {
@@ -137,7 +139,7 @@ async fn concurrent_tokens_cause_no_deadlock() {
             })
             .collect();
         for work in work {
-            soon("it ends", work).await.unwrap();
+            with_timeout("it ends", work).await.unwrap();
         }
     }
 }
@@ -145,15 +147,15 @@ async fn concurrent_tokens_cause_no_deadlock() {
 /// Another program waits for this session's lock, and holds the one that this session tries.
 #[tokio::test]
 async fn attempt_does_not_deadlock_with_another_program() {
-    for port in both() {
+    for port in server_ports() {
         let (locks, name) = (locks(port), unique("cross"));
         let (ours, theirs) = (name.clone(), format!("{name}-theirs"));
         let guard = locks.mutex(&ours).acquire().await.unwrap();
-        let mut person = SqlSession::user(port).await;
-        person.value(&format!("SELECT GET_LOCK('{theirs}',0)")).await;
-        let waiting = tokio::spawn(async move { person.value(&format!("SELECT GET_LOCK('{ours}',20)")).await });
+        let mut sql_session = SqlSession::user(port).await;
+        sql_session.value(&format!("SELECT GET_LOCK('{theirs}',0)")).await;
+        let waiting = tokio::spawn(async move { sql_session.value(&format!("SELECT GET_LOCK('{ours}',20)")).await });
         let mut admin = SqlSession::admin(port).await;
-        while admin.rows_of(&name, "PENDING").await == 0 {
+        while admin.count_lock_rows(&name, "PENDING").await == 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let got = locks.mutex(&theirs).try_acquire().await;
@@ -164,7 +166,7 @@ async fn attempt_does_not_deadlock_with_another_program() {
     }
 }
 
-/// The server cuts names at a NUL, so all locks were the same one.
+/// Regression: the server truncates names at a NUL, so all names mapped to the same lock.
 #[tokio::test]
 async fn prefix_with_a_nul_is_refused() {
     let error = MySqlBackend::new(options(3306).prefix("a\0")).unwrap_err();
@@ -199,8 +201,8 @@ async fn firewall(server: u16) -> (u16, watch::Sender<bool>) {
     (port, dark)
 }
 
-/// The client stopped trying to end the session after some seconds, and the server kept its locks until the TCP
-/// timeout.
+/// Regression: the client stopped trying to end the session after some seconds, and the server kept its locks until the
+/// TCP timeout.
 #[tokio::test]
 #[ignore = "long: many attempts to end a session fail first"]
 async fn disconnected_session_is_ended_when_the_server_is_reachable() {
@@ -208,18 +210,18 @@ async fn disconnected_session_is_ended_when_the_server_is_reachable() {
     let (wall, dark) = firewall(port).await;
     let mut sessions = SessionOptions::default();
     sessions.heartbeat = Duration::from_secs(1);
-    let restless = options(wall).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1)).sessions(sessions);
-    let (locks, other, name) = (locks_of(restless), locks(port), unique("dark"));
+    let short_timeouts = options(wall).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1)).sessions(sessions);
+    let (locks, other, name) = (locks_with(short_timeouts), locks(port), unique("dark"));
     let guard = locks.mutex(&name).acquire().await.unwrap();
     dark.send(true).unwrap();
-    soon("the loss is reported", guard.lost()).await;
+    with_timeout("the loss is reported", guard.lost()).await;
     tokio::time::sleep(Duration::from_secs(12)).await;
     assert!(other.mutex(&name).try_acquire().await.unwrap().is_none(), "the server has already released the lock");
     dark.send(false).unwrap();
-    soon("it is free again", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
+    with_timeout("it is free again", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
 }
 
-/// The wait lasted until the TCP timeout, more than ten minutes.
+/// Regression: the wait lasted until the TCP timeout, more than ten minutes.
 #[tokio::test]
 async fn disconnected_wait_continues_in_another_session() {
     let port = mariadb();
@@ -227,29 +229,29 @@ async fn disconnected_wait_continues_in_another_session() {
     let mut sessions = SessionOptions::default();
     sessions.heartbeat = Duration::from_millis(300);
     let options_ = options(wall).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1)).sessions(sessions);
-    let (locks, other, name) = (locks_of(options_), locks(port), unique("dark-wait"));
+    let (locks, other, name) = (locks_with(options_), locks(port), unique("dark-wait"));
     let guard = other.mutex(&name).acquire().await.unwrap();
     let mutex = locks.mutex(&name);
     let waiting = tokio::spawn(async move { mutex.acquire().await });
     let mut admin = SqlSession::admin(port).await;
-    while admin.rows_of(&name, "PENDING").await == 0 {
+    while admin.count_lock_rows(&name, "PENDING").await == 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     dark.send(true).unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
     dark.send(false).unwrap();
     guard.release().await.unwrap();
-    soon("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
 }
 
 /// The time limit for the token table must not apply to waits for locks.
 #[tokio::test]
 #[ignore = "long: a wait outlasts several heartbeats"]
 async fn wait_has_no_time_limit() {
-    for port in both() {
+    for port in server_ports() {
         let mut sessions = SessionOptions::default();
         sessions.heartbeat = Duration::from_millis(500);
-        let (locks, other, name) = (locks_of(options(port).sessions(sessions)), locks(port), unique("long"));
+        let (locks, other, name) = (locks_with(options(port).sessions(sessions)), locks(port), unique("long"));
         let guard = other.mutex(&name).acquire().await.unwrap();
         let mutex = locks.mutex(&name);
         let waiting = tokio::spawn(async move { mutex.acquire().await });
@@ -257,6 +259,6 @@ async fn wait_has_no_time_limit() {
         tokio::time::sleep(Duration::from_secs(7)).await;
         assert!(!waiting.is_finished());
         guard.release().await.unwrap();
-        soon("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
+        with_timeout("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
     }
 }

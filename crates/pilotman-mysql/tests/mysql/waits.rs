@@ -1,22 +1,24 @@
-//! Tests waits on the server, and their end.
+//! Tests server-side waits, including timeouts and cancellation.
 
 use std::time::{Duration, Instant};
 
 use pilotman_core::Locks;
 use pilotman_mysql::MySqlBackend;
 
-use crate::common::{SqlSession, TIMEOUT, both, is_over, locks, mariadb, options, soon, unique, until};
+use crate::common::{
+    SqlSession, TIMEOUT, is_timeout, locks, mariadb, options, server_ports, unique, until, with_timeout,
+};
 
 #[tokio::test]
-async fn timeouts_have_milliseconds() {
-    for port in both() {
+async fn timeouts_have_millisecond_precision() {
+    for port in server_ports() {
         let (one, other, name) = (locks(port), locks(port), unique("ms"));
         let guard = one.mutex(&name).acquire().await.unwrap();
         other.check().await.unwrap();
         for limit in [100, 300, 1200].map(Duration::from_millis) {
             let start = Instant::now();
             let error = other.mutex(&name).acquire_timeout(limit).await.unwrap_err();
-            assert!(is_over(&error), "{error}");
+            assert!(is_timeout(&error), "{error}");
             assert!(start.elapsed() >= limit, "{:?} instead of {limit:?}", start.elapsed());
             assert!(start.elapsed() < limit + Duration::from_secs(5), "{:?} instead of {limit:?}", start.elapsed());
         }
@@ -26,23 +28,23 @@ async fn timeouts_have_milliseconds() {
 
 #[tokio::test]
 async fn cancelled_wait_leaves_no_lock() {
-    for port in both() {
+    for port in server_ports() {
         let (one, other, name) = (locks(port), locks(port), unique("cancel"));
         let mut admin = SqlSession::admin(port).await;
         let guard = one.mutex(&name).acquire().await.unwrap();
         let mutex = other.mutex(&name);
         let waiting = tokio::spawn(async move { mutex.acquire().await });
-        while admin.rows_of(&name, "PENDING").await == 0 {
+        while admin.count_lock_rows(&name, "PENDING").await == 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         waiting.abort();
         let start = Instant::now();
-        while admin.rows_of(&name, "PENDING").await > 0 {
+        while admin.count_lock_rows(&name, "PENDING").await > 0 {
             assert!(start.elapsed() < Duration::from_secs(20), "it still waits");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         guard.release().await.unwrap();
-        assert_eq!(admin.rows_of(&name, "GRANTED").await, 0);
+        assert_eq!(admin.count_lock_rows(&name, "GRANTED").await, 0);
         // The session is still usable, and the request that ended the wait affects no later statement.
         for _ in 0..20 {
             other.mutex(&name).try_acquire().await.unwrap().expect("it is free").release().await.unwrap();
@@ -52,7 +54,7 @@ async fn cancelled_wait_leaves_no_lock() {
 
 #[tokio::test]
 async fn waits_that_time_out_during_their_grant_leave_no_lock() {
-    for port in both() {
+    for port in server_ports() {
         let (one, other, name) = (locks(port), locks(port), unique("race"));
         let mut admin = SqlSession::admin(port).await;
         for round in 0..25_u64 {
@@ -63,12 +65,12 @@ async fn waits_that_time_out_during_their_grant_leave_no_lock() {
             guard.release().await.unwrap();
             match waiting.await.unwrap() {
                 Ok(guard) => drop(guard.release().await.unwrap()),
-                Err(error) => assert!(is_over(&error), "{error}"),
+                Err(error) => assert!(is_timeout(&error), "{error}"),
             }
         }
-        soon("it is free", one.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
+        with_timeout("it is free", one.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
         let start = Instant::now();
-        while admin.rows_of(&name, "GRANTED").await + admin.rows_of(&name, "PENDING").await > 0 {
+        while admin.count_lock_rows(&name, "GRANTED").await + admin.count_lock_rows(&name, "PENDING").await > 0 {
             assert!(start.elapsed() < Duration::from_secs(20), "something is left");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -88,7 +90,7 @@ async fn waiter_that_crashed_is_skipped() {
     drop(dead);
     let mut admin = SqlSession::admin(port).await;
     let start = Instant::now();
-    while admin.rows_of(&name, "PENDING").await > 0 {
+    while admin.count_lock_rows(&name, "PENDING").await > 0 {
         assert!(start.elapsed() < Duration::from_secs(20), "it still waits");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -110,17 +112,17 @@ async fn concurrent_acquires_share_sessions() {
         let waits: Vec<_> = waits.collect();
         let mut guards = Vec::new();
         for wait in waits {
-            guards.push(soon("it is free", wait).await.unwrap());
+            guards.push(with_timeout("it is free", wait).await.unwrap());
         }
         // One session is enough, unless the server is so slow that waits open a second one to check it.
         assert!(backend.open_sessions() <= 5, "{} in round {round}", backend.open_sessions());
     }
 }
 
-/// An administrator or a program that ends long queries wants to end the query, not the lock.
+/// Administrators and tools kill long-running queries. That must not fail the acquire.
 #[tokio::test]
 async fn wait_continues_after_a_kill() {
-    for port in both() {
+    for port in server_ports() {
         let (one, other, name) = (locks(port), locks(port), unique("ended"));
         let mut admin = SqlSession::admin(port).await;
         let guard = one.mutex(&name).acquire().await.unwrap();
@@ -146,20 +148,20 @@ async fn wait_continues_after_a_kill() {
         }
         assert!(guard.ensure_held().is_ok(), "the holder lost its lock");
         guard.release().await.unwrap();
-        soon("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
+        with_timeout("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
     }
 }
 
-/// Other locks would block changes of tables and settings.
+/// Any other metadata lock would block changes to tables and settings.
 #[tokio::test]
 async fn holders_and_waiters_block_no_tables() {
-    for port in both() {
+    for port in server_ports() {
         let (one, other, name) = (locks(port), locks(port), unique("nothing"));
         let mut admin = SqlSession::admin(port).await;
         let guard = one.mutex(&name).fenced().unwrap().acquire().await.unwrap();
         let mutex = other.mutex(&name);
         let waiting = tokio::spawn(async move { mutex.acquire().await });
-        until("it waits", async || admin.rows_of(&name, "PENDING").await == 1).await;
+        until("it waits", async || admin.count_lock_rows(&name, "PENDING").await == 1).await;
         let sessions = format!(
             "SELECT t.PROCESSLIST_ID FROM performance_schema.metadata_locks l JOIN performance_schema.threads t \
              ON t.THREAD_ID=l.OWNER_THREAD_ID WHERE l.OBJECT_NAME='{name}'"
@@ -173,6 +175,6 @@ async fn holders_and_waiters_block_no_tables() {
             format!("SELECT COUNT(*) FROM information_schema.INNODB_TRX WHERE trx_mysql_thread_id IN ({sessions})");
         assert_eq!(admin.number(&snapshots).await, 0, "the sessions have open transactions");
         guard.release().await.unwrap();
-        soon("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
+        with_timeout("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! The parts that the conformance runs on both servers share.
+//! Conformance suite fixtures for MariaDB and MySQL.
 
 use std::any::Any;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, LOCKER, PASSWORD};
 use pilotman_testkit::servers::{is_skipped, shared};
 use tokio::runtime::Runtime;
 
-/// The most cases that can run at the same time.
+/// The maximum number of cases that can run at the same time.
 const MAX_RUNS: u32 = 64;
 
 /// The namespace of a case: `<port>/<database>`. Locks belong to the whole server; the database only marks the sessions
@@ -37,7 +37,7 @@ impl<'a> Namespace<'a> {
     }
 }
 
-/// A session of an administrator.
+/// An admin session.
 struct Admin {
     runtime: Runtime,
     conn: Conn,
@@ -86,8 +86,8 @@ pub(crate) fn server(name: &'static str, server: &'static str, rule: NameRule) -
         })
         .names(2000)
         .lose(lose)
-        .leak_check(nothing_held)
-        .clean_up(nothing_held);
+        .leak_check(assert_no_locks)
+        .clean_up(assert_no_locks);
     Some(under_test)
 }
 
@@ -104,7 +104,7 @@ fn lose(hold: &LoseHold<'_>) -> bool {
 }
 
 /// Checks that no session of the case holds or awaits a lock.
-fn nothing_held(place: &str) {
+fn assert_no_locks(place: &str) {
     let place = Namespace::parse(place);
     let mut admin = Admin::new(place.port);
     let start = Instant::now();
