@@ -1,4 +1,4 @@
-//! Reads ADO.NET connection strings.
+//! Parses ADO.NET connection strings.
 
 use std::time::Duration;
 
@@ -93,21 +93,21 @@ enum Key {
     Certificate,
     /// A feature that must be off, because this backend doesn't support it.
     Unsupported(&'static str),
-    /// An option for the pool or driver of .NET, with no effect here.
+    /// A .NET pool or driver option, which has no effect here.
     Ignored,
 }
 
-/// Reads a connection string. Its errors quote no values.
+/// Parses a connection string. Errors never quote its values.
 pub(crate) fn read(text: &str) -> Result<MsSql> {
     let (mut host, mut user, mut password) = (None, None, None);
     let mut set: Vec<(Key, String)> = Vec::new();
     for (word, value) in pairs(text)? {
-        let key = known(&word, password.is_some())?;
+        let key = parse_keyword(&word, password.is_some())?;
         match key {
             Key::Server => host = Some(server(&value)?),
             Key::User => user = Some(value),
             Key::Password => password = Some(value),
-            // The last value counts.
+            // The last value wins.
             _ => set.push((key, value)),
         }
     }
@@ -133,7 +133,7 @@ pub(crate) fn read(text: &str) -> Result<MsSql> {
                     if seconds == 0 { Duration::from_secs(86_400) } else { Duration::from_secs(seconds.into()) };
                 mssql = mssql.connect_timeout(limit);
             }
-            Key::Trust => trusts = is_yes("TrustServerCertificate", &value)?,
+            Key::Trust => trusts = parse_bool("TrustServerCertificate", &value)?,
             Key::Encrypt => {
                 encrypt = match value.trim().to_ascii_lowercase().as_str() {
                     "strict" => TlsMode::Strict,
@@ -148,7 +148,7 @@ pub(crate) fn read(text: &str) -> Result<MsSql> {
                 )
                 .with_advice("remove it: locks on a secondary replica don't exclude clients of the primary"));
             }
-            Key::Authentication if !["sqlpassword", "notspecified", ""].contains(&plain(&value).as_str()) => {
+            Key::Authentication if !["sqlpassword", "notspecified", ""].contains(&normalize(&value).as_str()) => {
                 return Err(Error::misconfigured("the connection string asks for a Microsoft Entra login")
                     .with_advice("remove Authentication, and set a token (MsSql::entra_token_from)"));
             }
@@ -157,7 +157,7 @@ pub(crate) fn read(text: &str) -> Result<MsSql> {
                     .map_err(|error| invalid("ServerCertificate", "a readable file").with_source(error))?;
                 mssql = mssql.ca(certificate);
             }
-            Key::Unsupported(what) if is_yes("a keyword", &value)? => {
+            Key::Unsupported(what) if parse_bool("a keyword", &value)? => {
                 return Err(Error::misconfigured(format!(
                     "the connection string asks for {what}, which is not supported"
                 ))
@@ -176,7 +176,7 @@ fn invalid(key: &str, wanted: &str) -> Error {
     Error::misconfigured(format!("{key} in the connection string must be {wanted}"))
 }
 
-fn is_yes(key: &str, value: &str) -> Result<bool> {
+fn parse_bool(key: &str, value: &str) -> Result<bool> {
     match value.trim().to_ascii_lowercase().as_str() {
         "true" | "yes" | "sspi" => Ok(true),
         "false" | "no" => Ok(false),
@@ -185,12 +185,12 @@ fn is_yes(key: &str, value: &str) -> Result<bool> {
 }
 
 /// Returns a keyword without spaces and in lower case.
-fn plain(word: &str) -> String {
+fn normalize(word: &str) -> String {
     word.chars().filter(|c| !c.is_whitespace() && *c != '_').collect::<String>().to_ascii_lowercase()
 }
 
-fn known(word: &str, after_password: bool) -> Result<Key> {
-    let plain = plain(word);
+fn parse_keyword(word: &str, after_password: bool) -> Result<Key> {
+    let plain = normalize(word);
     if let Some((_, key)) = KNOWN.iter().find(|(known, _)| *known == plain) {
         return Ok(*key);
     }
@@ -237,32 +237,32 @@ fn pairs(text: &str) -> Result<Vec<(String, String)>> {
             return Err(bad("a keyword has no value"));
         }
         let value = value.trim_start();
-        let (value, behind) = match value.chars().next() {
+        let (value, remainder) = match value.chars().next() {
             Some(quote @ ('"' | '\'')) => quoted(&value[1..], quote).ok_or_else(|| bad("a quote is not closed"))?,
             _ => {
-                let (value, behind) = value.split_once(';').unwrap_or((value, ""));
-                (value.trim_end().to_owned(), behind)
+                let (value, remainder) = value.split_once(';').unwrap_or((value, ""));
+                (value.trim_end().to_owned(), remainder)
             }
         };
         found.push((word.trim().to_owned(), value));
-        rest = behind;
+        rest = remainder;
     }
 }
 
 /// Returns a value up to its closing quote, and the text after the next semicolon.
 fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
     let mut value = String::new();
-    let mut signs = text.char_indices().peekable();
-    while let Some((at, sign)) = signs.next() {
-        if sign != quote {
-            value.push(sign);
-        } else if signs.next_if(|(_, next)| *next == quote).is_some() {
+    let mut characters = text.char_indices().peekable();
+    while let Some((at, character)) = characters.next() {
+        if character != quote {
+            value.push(character);
+        } else if characters.next_if(|(_, next)| *next == quote).is_some() {
             value.push(quote);
         } else {
-            let behind = text[at + 1..].trim_start();
-            return match behind.is_empty() {
+            let remainder = text[at + 1..].trim_start();
+            return match remainder.is_empty() {
                 true => Some((value, "")),
-                false => behind.strip_prefix(';').map(|behind| (value, behind)),
+                false => remainder.strip_prefix(';').map(|remainder| (value, remainder)),
             };
         }
     }
@@ -275,30 +275,39 @@ mod tests {
 
     use super::*;
 
-    fn same(text: &str, mssql: MsSql) {
+    fn assert_parses(text: &str, mssql: MsSql) {
         assert_eq!(format!("{:?}", read(text).unwrap()), format!("{mssql:?}"), "{text}");
     }
 
     #[test]
     fn connection_strings_are_read() {
         let host = |host: &str| MsSql::host(host).unwrap();
-        same("Server=h", host("h"));
-        same("server=tcp:h,1;", host("h:1"));
-        same("Data Source=(local)", host("localhost"));
-        same(r"Server=h\I,9", host(r"h\I:9"));
-        same("Server=h;Initial Catalog=shop;Application Name=x", host("h").database("shop").application_name("x"));
-        same("Server=h;ApplicationIntent=ReadWrite;Packet Size=8000;Workstation ID=w;Enlist=false", host("h"));
-        same("Server=h;Authentication=Sql Password;UID=u;PWD=p", host("h").login("u", "p"));
+        assert_parses("Server=h", host("h"));
+        assert_parses("server=tcp:h,1;", host("h:1"));
+        assert_parses("Data Source=(local)", host("localhost"));
+        assert_parses(r"Server=h\I,9", host(r"h\I:9"));
+        assert_parses(
+            "Server=h;Initial Catalog=shop;Application Name=x",
+            host("h").database("shop").application_name("x"),
+        );
+        assert_parses("Server=h;ApplicationIntent=ReadWrite;Packet Size=8000;Workstation ID=w;Enlist=false", host("h"));
+        assert_parses("Server=h;Authentication=Sql Password;UID=u;PWD=p", host("h").login("u", "p"));
         for (refused, why) in
             [("ApplicationIntent=ReadOnly", "secondary"), ("Authentication=Active Directory Default", "Entra")]
         {
             let error = read(&format!("Server=h;{refused}")).unwrap_err();
             assert!(error.to_string().contains(why), "{error}");
         }
-        same("Server=h;UID=u;PWD=p;TrustServerCertificate=True", host("h").login("u", "p").tls(TlsMode::Require));
-        same("Server=h;Encrypt=Strict;TrustServerCertificate=yes", host("h").tls(TlsMode::Strict));
-        same("Server=h;Encrypt=false", host("h").tls(TlsMode::LoginOnly));
-        same("Server=h;Connect Timeout=7;Pooling=false;MARS=no", host("h").connect_timeout(Duration::from_secs(7)));
+        assert_parses(
+            "Server=h;UID=u;PWD=p;TrustServerCertificate=True",
+            host("h").login("u", "p").tls(TlsMode::Require),
+        );
+        assert_parses("Server=h;Encrypt=Strict;TrustServerCertificate=yes", host("h").tls(TlsMode::Strict));
+        assert_parses("Server=h;Encrypt=false", host("h").tls(TlsMode::LoginOnly));
+        assert_parses(
+            "Server=h;Connect Timeout=7;Pooling=false;MARS=no",
+            host("h").connect_timeout(Duration::from_secs(7)),
+        );
     }
 
     #[test]

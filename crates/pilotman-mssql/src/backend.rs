@@ -1,4 +1,4 @@
-//! The backend: connects the engine's interface to SQL Server.
+//! Implements the `Backend` trait for SQL Server.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::options::MsSql;
 use crate::request::MsSqlRequest;
 use crate::{doctor, inspect};
 
-/// Locks with `sp_getapplock`. See the [crate documentation](crate).
+/// The SQL Server backend, based on `sp_getapplock`. See the [crate documentation](crate).
 pub struct MsSqlBackend {
     sessions: Sessions<MsSqlDriver>,
     connector: Arc<Connector>,
@@ -25,7 +25,7 @@ impl MsSqlBackend {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if the options allow no session, or the prefix contains a NUL.
+    /// `Misconfigured` if a session limit or the heartbeat is zero, or the prefix contains a NUL.
     pub fn new(mssql: MsSql) -> Result<Self> {
         if mssql.naming.prefix.contains('\0') {
             return Err(Error::misconfigured("the prefix contains a NUL"));

@@ -1,4 +1,4 @@
-//! Opens sessions.
+//! Opens sessions, following redirects and rejecting read-only databases.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,18 +18,18 @@ use crate::socket::Socket;
 use crate::statements::IDENTITY;
 use crate::wire::{self, Tiberius};
 
-/// The most characters that the server keeps of a session's `program_name`.
+/// The maximum number of characters that the server keeps of a session's `program_name`.
 const MAX_PROGRAM_NAME: usize = 128;
-/// How often a server may redirect the login.
+/// How many times a server may redirect the login.
 const MAX_REDIRECTS: usize = 3;
-/// The shortest idle time that the operating system accepts; it counts in seconds.
+/// The shortest keepalive time that the operating system accepts.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(1);
 
 /// The state that sessions share.
 pub(crate) struct Connector {
     pub(crate) mssql: MsSql,
     pub(crate) environment: EnvironmentCell,
-    /// Whether the sequence of the fencing tokens exists and is valid.
+    /// Whether the fencing token sequence exists and is valid.
     pub(crate) has_sequence: AtomicBool,
     pub(crate) tokens: Tokens,
     /// Whether a session was opened before.
@@ -39,7 +39,7 @@ pub(crate) struct Connector {
 /// The identity of a session.
 #[derive(Debug, Clone)]
 pub(crate) struct Identity {
-    /// The session's number. When the session ends, the server gives it to another one.
+    /// The session id (SPID). The server reuses it after the session ends.
     pub(crate) id: i32,
     pub(crate) database: String,
     pub(crate) edition: i64,
@@ -75,7 +75,7 @@ impl Connector {
         config.application_name(self.environment.get()?.labelled(&mssql.application_name, MAX_PROGRAM_NAME));
         // The server's views truncate resources, possibly inside a surrogate pair.
         config.lossy_utf16_decoding(true);
-        // This crate limits the time itself, because a wait for a lock must have no limit.
+        // This crate enforces its own timeouts, because a wait for a lock must have no limit.
         config.command_timeout(None);
         config.handshake_timeout(None);
         config.authentication(match &mssql.login {
@@ -149,7 +149,7 @@ impl Connector {
     }
 
     fn refused(&self, failure: Failure) -> Error {
-        failure::of_connecting(&self.mssql.host.to_string(), failure, self.had_session.load(Ordering::Acquire))
+        failure::connect_error(&self.mssql.host.to_string(), failure, self.had_session.load(Ordering::Acquire))
     }
 
     pub(crate) async fn begin(self: &Arc<Self>) -> Result<(Tiberius, Identity)> {
@@ -161,7 +161,7 @@ impl Connector {
             .and_then(identity)
             .ok_or_else(|| Error::unavailable(format!("{host} returned no data about its session")).no_effect(true))?;
         if updates == "READ_ONLY" {
-            return Err(failure::is_read_only(&host, &identity.database));
+            return Err(failure::read_only_error(&host, &identity.database));
         }
         self.had_session.store(true, Ordering::Release);
         Ok((client, identity))
@@ -175,7 +175,7 @@ fn keep_alive(stream: &TcpStream, beat: Duration) -> std::io::Result<()> {
         .with_interval((beat / 4).max(MIN_KEEPALIVE))
         .with_retries(3);
     let socket = socket2::SockRef::from(stream);
-    // Keepalive doesn't cover a sent request. Without this limit, it is resent for a quarter of an hour.
+    // Keepalive doesn't apply while sent data is unacknowledged. Without this limit, TCP retransmits for 15 minutes.
     #[cfg(any(target_os = "linux", target_os = "android"))]
     socket.set_tcp_user_timeout(Some(beat.saturating_mul(2).max(MIN_KEEPALIVE * 4)))?;
     socket.set_tcp_keepalive(&keepalive)

@@ -14,10 +14,10 @@ const AZURE: [i64; 3] = [5, 8, 9];
 
 /// Returns the findings about a server.
 pub(crate) async fn diagnose(session: &mut MsSqlSession, (wanted, waiting): (usize, usize)) -> Result<Vec<Finding>> {
-    let rows = session.rows(SETTINGS, &[]).await.map_err(failure::of_statement)?;
+    let rows = session.rows(SETTINGS, &[]).await.map_err(failure::statement_error)?;
     let row: &[Value] = rows.first().map_or(&[], Row::as_slice);
     let number = |at: usize| row.get(at).and_then(Value::number);
-    let may = |at: usize| number(at) == Some(1);
+    let is_allowed = |at: usize| number(at) == Some(1);
     let text = |at: usize| row.get(at).and_then(Value::text).unwrap_or_default();
     let identity = session.identity().clone();
     let login = failure::shown(text(7));
@@ -30,7 +30,7 @@ pub(crate) async fn diagnose(session: &mut MsSqlSession, (wanted, waiting): (usi
                 failure::shown(&identity.database)
             ),
         ),
-        match may(0) && may(1) {
+        match is_allowed(0) && is_allowed(1) {
             true => Finding::fine("locks", format!("{login} may acquire and release application locks")),
             false => Finding::problem("locks", format!("{login} may not execute sp_getapplock and sp_releaseapplock"))
                 .advice("grant EXECUTE on both; the role public has it unless it was revoked"),
@@ -55,16 +55,18 @@ pub(crate) async fn diagnose(session: &mut MsSqlSession, (wanted, waiting): (usi
         false => Finding::fine("idle sessions", "sessions with locks are checked every half heartbeat"),
     });
     findings.push(match number(6) {
-        Some(most) if most < wanted as i64 => Finding::warning(
+        Some(max_connections) if max_connections < wanted as i64 => Finding::warning(
             "connections",
-            format!("the server accepts {most} connections, and this client may open {wanted}"),
+            format!("the server accepts {max_connections} connections, and this client may open {wanted}"),
         )
         .advice("lower max-sessions"),
-        Some(most) => Finding::fine("connections", format!("the server accepts {most} connections")),
+        Some(max_connections) => {
+            Finding::fine("connections", format!("the server accepts {max_connections} connections"))
+        }
         None => Finding::note("connections", "the server doesn't report its limit"),
     });
-    let may_end = may(2) || may(3);
-    findings.push(match (inspect::may_see(session).await, may_end) {
+    let may_end = is_allowed(2) || is_allowed(3);
+    findings.push(match (inspect::can_view_locks(session).await, may_end) {
         (true, true) => {
             Finding::fine("rights", format!("{login} may see who holds a lock, and end the holder's session"))
         }
@@ -94,7 +96,7 @@ async fn tokens(session: &mut MsSqlSession) -> Finding {
     let sequence = session.mssql().quoted_sequence();
     let schema = session.mssql().sequence_schema().map_or(Value::Null, Value::from);
     let rights = session.rows(SEQUENCE_RIGHTS, &[schema, sequence.as_str().into()]).await.unwrap_or_default();
-    let may = |at: usize| rights.first().and_then(|row| row.get(at)).and_then(Value::number) == Some(1);
+    let is_allowed = |at: usize| rights.first().and_then(|row| row.get(at)).and_then(Value::number) == Some(1);
     let next_least = session.tokens().floor(0).least();
     match tokens::settings(session, &sequence).await {
         Ok(Some(settings)) if !settings.is_increasing() => {
@@ -105,7 +107,7 @@ async fn tokens(session: &mut MsSqlSession) -> Finding {
             "tokens",
             format!("the sequence {sequence} went back; the next fencing token raises it above all known ones"),
         ),
-        Ok(Some(_)) if may(1) => {
+        Ok(Some(_)) if is_allowed(1) => {
             Finding::fine("tokens", format!("the sequence {sequence} of the fencing tokens exists and may be used"))
         }
         Ok(Some(_)) => Finding::warning(
@@ -113,7 +115,7 @@ async fn tokens(session: &mut MsSqlSession) -> Finding {
             format!("the login may not use the sequence {sequence}, so there are no fencing tokens"),
         )
         .advice(format!("GRANT UPDATE ON {sequence}")),
-        Ok(None) if may(0) => {
+        Ok(None) if is_allowed(0) => {
             Finding::note("tokens", format!("the first fencing token creates the sequence {sequence}"))
         }
         _ => Finding::note("tokens", format!("no sequence {sequence} is visible, so there are no fencing tokens"))

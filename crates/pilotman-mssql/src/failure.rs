@@ -1,9 +1,9 @@
-//! Turns errors of the server or the network into errors for the caller.
+//! Converts server and network errors into pilotman errors.
 
 use std::fmt;
 
 use pilotman_core::{Error, ErrorKind};
-use tiberius::error::Error as DriversError;
+use tiberius::error::Error as DriverError;
 
 /// Errors of this class or above end the connection.
 const FATAL: u8 = 20;
@@ -14,7 +14,7 @@ pub(crate) const NOT_HELD: u32 = 1223;
 const OBJECT_EXISTS: u32 = 2714;
 const NO_OBJECT: u32 = 208;
 
-/// An error of the server or the connection.
+/// A server or connection error.
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// The server reported an error. The connection usually stays usable.
@@ -29,16 +29,18 @@ pub(crate) enum Failure {
     /// The server redirects the login to another address.
     Redirected(String, u16),
     /// The connection is unusable.
-    Broken(DriversError),
+    Broken(DriverError),
 }
 
-impl From<DriversError> for Failure {
-    fn from(error: DriversError) -> Self {
+impl From<DriverError> for Failure {
+    fn from(error: DriverError) -> Self {
         match error {
-            DriversError::Server(said) => {
-                Self::Server { number: said.code(), class: said.class(), message: shown(said.message()) }
-            }
-            DriversError::Routing { host, port } => Self::Redirected(host, port),
+            DriverError::Server(server_error) => Self::Server {
+                number: server_error.code(),
+                class: server_error.class(),
+                message: shown(server_error.message()),
+            },
+            DriverError::Routing { host, port } => Self::Redirected(host, port),
             error => Self::Broken(error),
         }
     }
@@ -57,10 +59,10 @@ impl fmt::Display for Failure {
 impl Failure {
     /// Returns the failure for an invalid response.
     pub(crate) fn unexpected_reply(what: &'static str) -> Self {
-        Self::Broken(DriversError::Protocol(what.into()))
+        Self::Broken(DriverError::Protocol(what.into()))
     }
 
-    /// Returns the error number of the server.
+    /// Returns the server's error number.
     pub(crate) fn number(&self) -> Option<u32> {
         match self {
             Self::Server { number, .. } => Some(*number),
@@ -69,7 +71,7 @@ impl Failure {
     }
 
     /// Returns whether the session has ended.
-    pub(crate) fn is_end(&self) -> bool {
+    pub(crate) fn ends_session(&self) -> bool {
         match self {
             // The session was killed, can't be restored, or the server shuts down.
             Self::Server { number, class, .. } => *class >= FATAL || [596, 3980, 6005, 18456].contains(number),
@@ -89,15 +91,15 @@ impl Failure {
 
     /// Returns whether the login lacks a permission.
     pub(crate) fn is_denied(&self) -> bool {
-        // EXECUTE or SELECT; CREATE; the state of the server or the database; the schema; KILL; an object that is not
-        // visible.
+        // Permission denied for: EXECUTE or SELECT, CREATE, viewing server or database state, the schema, KILL, or an
+        // invisible object.
         matches!(self.number(), Some(229 | 262 | 297 | 300 | 371 | 2760 | 6102 | 15151 | 15247))
     }
 }
 
 /// Returns the error for a failed statement.
-pub(crate) fn of_statement(failure: Failure) -> Error {
-    if failure.is_end() {
+pub(crate) fn statement_error(failure: Failure) -> Error {
+    if failure.ends_session() {
         return lost(failure);
     }
     let text = |what: &str| format!("{what}: {failure}");
@@ -108,7 +110,7 @@ pub(crate) fn of_statement(failure: Failure) -> Error {
             .with_advice("grant the permissions that the backend's documentation lists"),
         Some(3906) => Error::misconfigured(text("the database is read-only"))
             .with_advice("connect to the primary, or use another database"),
-        // Cancelled by an attention, or by a lock timeout that somebody set.
+        // Cancelled by a TDS attention signal, or by a lock timeout that somebody set.
         Some(0 | 1222 | 3617) => Error::unavailable(text("the statement was cancelled")),
         _ => Error::unavailable(text("the server rejected the statement")),
     }
@@ -116,7 +118,7 @@ pub(crate) fn of_statement(failure: Failure) -> Error {
 }
 
 /// Returns the error for a status of `sp_getapplock` that means neither a grant nor a timeout.
-pub(crate) fn of_code(code: i32) -> Error {
+pub(crate) fn status_error(code: i32) -> Error {
     match code {
         -2 => Error::unavailable("the wait for the lock was cancelled on the server (-2)"),
         -3 => Error::new(ErrorKind::Deadlock, "the server found a deadlock (-3)")
@@ -129,7 +131,7 @@ pub(crate) fn of_code(code: i32) -> Error {
 }
 
 /// Returns the error for a read-only database, such as that of a secondary replica.
-pub(crate) fn is_read_only(host: &str, database: &str) -> Error {
+pub(crate) fn read_only_error(host: &str, database: &str) -> Error {
     Error::misconfigured(format!(
         "the database {} on {host} is read-only, like a secondary replica: its locks don't exclude clients of the primary",
         shown(database)
@@ -153,9 +155,9 @@ pub(crate) fn lost(failure: Failure) -> Error {
 
 /// Returns the error for a failed connect. `had_session`: a session was opened before, with the same login and
 /// database.
-pub(crate) fn of_connecting(host: &str, failure: Failure, had_session: bool) -> Error {
+pub(crate) fn connect_error(host: &str, failure: Failure, had_session: bool) -> Error {
     let text = |what: &str| format!("{host} {what}: {failure}");
-    let Some(number) = failure.number() else { return of_broken_connection(host, failure).no_effect(true) };
+    let Some(number) = failure.number() else { return broken_connection_error(host, failure).no_effect(true) };
     match number {
         18450 | 18452 | 18456 | 18463..=18468 | 18470 | 33147..=33156 | 40607 => {
             Error::misconfigured(text("refuses the login"))
@@ -186,21 +188,21 @@ pub(crate) fn of_connecting(host: &str, failure: Failure, had_session: bool) -> 
     .no_effect(true)
 }
 
-fn of_broken_connection(host: &str, failure: Failure) -> Error {
+fn broken_connection_error(host: &str, failure: Failure) -> Error {
     let misconfigured = |what: &str| Error::misconfigured(format!("{host} {what}"));
     let Failure::Broken(source) = failure else {
         return Error::unavailable(format!("{host} keeps redirecting to other hosts"));
     };
     match &source {
-        DriversError::Tls(why) if why.contains("certificate") => misconfigured(
+        DriverError::Tls(why) if why.contains("certificate") => misconfigured(
             "has a certificate that is not trusted",
         )
         .with_advice(
             "set its certificate authority or the certificate itself (ca), and connect to the name in it; or encrypt \
              without checking it (tls=require)",
         ),
-        DriversError::Tls(_) => misconfigured("and this client have no encryption method in common"),
-        DriversError::Protocol(why) if why.contains("ncrypt") => {
+        DriverError::Tls(_) => misconfigured("and this client have no encryption method in common"),
+        DriverError::Protocol(why) if why.contains("ncrypt") => {
             misconfigured("and this client don't agree on encryption").with_advice("check what the server requires, and set tls")
         }
         _ => Error::unavailable(format!("can't open a session on {host}")),
@@ -213,7 +215,7 @@ pub(crate) fn shown(message: &str) -> String {
     message.chars().take(200).flat_map(char::escape_debug).collect()
 }
 
-/// Turns a panic of the driver into an error that ends the session.
+/// Turns a driver panic into an error that ends the session.
 pub(crate) fn catch_panic<T>(
     work: impl Future<Output = tiberius::Result<T>> + Send,
 ) -> impl Future<Output = tiberius::Result<T>> {
@@ -224,7 +226,7 @@ pub(crate) fn catch_panic<T>(
 mod tests {
     use super::*;
 
-    fn said(number: u32) -> Failure {
+    fn server_error(number: u32) -> Failure {
         Failure::Server { number, class: 16, message: "so".into() }
     }
 
@@ -237,12 +239,12 @@ mod tests {
             (3906, ErrorKind::Misconfigured),
             (8152, ErrorKind::Unavailable),
         ] {
-            let error = of_statement(said(number));
+            let error = statement_error(server_error(number));
             assert_eq!(error.kind(), kind, "{error}");
             assert!(error.has_no_effect());
         }
-        for ended in [said(596), Failure::Server { number: 1, class: 20, message: String::new() }] {
-            let error = of_statement(ended);
+        for ended in [server_error(596), Failure::Server { number: 1, class: 20, message: String::new() }] {
+            let error = statement_error(ended);
             assert!(!error.has_no_effect() && error.kind() == ErrorKind::Unavailable, "{error}");
         }
     }
@@ -255,7 +257,7 @@ mod tests {
             (-999, ErrorKind::Misconfigured),
             (-7, ErrorKind::Unavailable),
         ] {
-            let error = of_code(code);
+            let error = status_error(code);
             assert_eq!(error.kind(), kind, "{error}");
             assert!(error.has_no_effect() && error.to_string().contains(&code.to_string()), "{error}");
         }
@@ -271,7 +273,7 @@ mod tests {
             (916, ErrorKind::Misconfigured),
             (40615, ErrorKind::Misconfigured),
         ] {
-            let error = of_connecting("db:1433", said(number), false);
+            let error = connect_error("db:1433", server_error(number), false);
             assert_eq!(error.kind(), kind, "{error}");
             assert!(error.to_string().contains("db:1433"), "{error}");
         }
@@ -283,19 +285,19 @@ mod tests {
             615, 921, 922, 926, 927, 952, 976, 4221, 6005, 10928, 10936, 17142, 17187, 17188, 17197, 17892, 18401,
             18451, 18461, 40143, 40197, 40501, 40540, 40613, 40642, 42108, 42109, 49918, 49919, 49920,
         ] {
-            let error = of_connecting("db:1433", said(number), false);
+            let error = connect_error("db:1433", server_error(number), false);
             assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
             assert!(error.has_no_effect() && error.to_string().contains("db:1433"), "{error}");
         }
         // The database existed before.
-        assert_eq!(of_connecting("db:1433", said(4060), true).kind(), ErrorKind::Unavailable);
-        assert_eq!(of_connecting("db:1433", said(18456), true).kind(), ErrorKind::Misconfigured);
+        assert_eq!(connect_error("db:1433", server_error(4060), true).kind(), ErrorKind::Unavailable);
+        assert_eq!(connect_error("db:1433", server_error(18456), true).kind(), ErrorKind::Misconfigured);
     }
 
     #[test]
     fn missing_permissions_are_reported() {
         for number in [229, 262, 297, 300, 371, 2760, 6102, 15151, 15247] {
-            let error = of_statement(said(number));
+            let error = statement_error(server_error(number));
             assert!(error.to_string().contains("the login lacks a permission"), "{error}");
         }
     }

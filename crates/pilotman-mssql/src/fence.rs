@@ -1,7 +1,7 @@
-//! Writes that SQL Server refuses after a newer holder of the lock has written.
+//! Fenced writes: SQL Server rejects a write once a newer lock holder has written.
 //!
-//! Call [`admit`] first in the transaction that writes. It compares the [`Fence`] of the lock with the newest one that
-//! has written in this database, which is stored in the table `pilotman_fence`.
+//! Call [`admit`] first in the transaction that writes. It compares the lock's [`Fence`] with the newest fence recorded
+//! in this database's `pilotman_fence` table.
 //!
 //! ```no_run
 //! use futures_util::{AsyncRead, AsyncWrite};
@@ -21,11 +21,11 @@
 //! ```
 //!
 //! **Call `admit` before you read what the write depends on.** `admit` waits for open transactions of earlier holders,
-//! so earlier reads may be outdated.
+//! so anything read before the call may be stale.
 //!
-//! **Unverified against a real server**: no SQL Server was available, and the stand-in of the tests has no tables.
-//! `PILOTMAN_TEST_MSSQL_URL=mssql://user:password@host/database cargo test -p pilotman --all-features --test fencing mssql` runs the
-//! tests of fenced writes on yours.
+//! **Unverified against a real server**: no SQL Server was available, and the test stand-in has no tables. To test
+//! fenced writes on your server, run
+//! `PILOTMAN_TEST_MSSQL_URL=mssql://user:password@host/database cargo test -p pilotman --all-features --test fencing mssql`.
 //!
 //! # Rows that contain the token
 //!
@@ -37,7 +37,8 @@
 //!     fence_token bigint NOT NULL DEFAULT 0;
 //! ```
 //!
-//! [`SET_ROW`] and [`ROW_IS_NOT_NEWER`] then go into the `UPDATE`. If it changes no row, the write was late, or the row is missing:
+//! [`SET_ROW`] and [`ROW_IS_NOT_NEWER`] then go into the `UPDATE`. If it changes no row, a newer holder has written, or
+//! the row is missing:
 //!
 //! ```
 //! use pilotman_mssql::fence::{ROW_IS_NOT_NEWER, SET_ROW};
@@ -74,13 +75,13 @@ CREATE TABLE pilotman_fence (
     PRIMARY KEY (lock_name, source)
 )";
 
-/// Stores a fence, unless a newer one is stored, and blocks other writers until the transaction ends. Run it first in the
-/// transaction.
+/// Stores a fence, unless a newer one is stored, and blocks other writers until the transaction ends. Run it first in
+/// the transaction.
 ///
 /// Parameters: [`lock`](Fence::lock) and [`source`](Fence::source) as `nvarchar`, [`epoch`](Fence::epoch) and
-/// [`token`](Fence::token) as `bigint`. It returns a row with the epoch and token of the newest fence. If they differ from
-/// those of the transaction's own fence, a newer holder has written, and you must roll back. [`Fence::ensure_current`]
-/// compares them.
+/// [`token`](Fence::token) as `bigint`. It returns a row with the epoch and token of the newest fence. If they differ
+/// from those of the transaction's own fence, a newer holder has written, and you must roll back.
+/// [`Fence::ensure_current`] compares them.
 // The hints also lock the key of a missing row, so that two first writers can't both insert it.
 pub const ADMIT: &str = "\
 IF @@TRANCOUNT = 0 THROW 50042, N'pilotman: there is no transaction', 1;
@@ -97,7 +98,7 @@ SELECT epoch, token FROM pilotman_fence WHERE lock_name = @P1 AND source = @P2;"
 /// The part of an `UPDATE` that stores the fence in the row. Parameters: epoch and token, as `bigint`.
 pub const SET_ROW: &str = "fence_epoch = @P1, fence_token = @P2";
 
-/// The condition that belongs to [`SET_ROW`]: no newer holder has written the row. It takes the same parameters.
+/// The condition to use with [`SET_ROW`]: no newer holder has written the row. It takes the same parameters.
 pub const ROW_IS_NOT_NEWER: &str = "(fence_epoch < @P1 OR fence_epoch = @P1 AND fence_token <= @P2)";
 
 /// Creates the table `pilotman_fence` with [`CREATE_TABLE`], in the default schema of the user.
@@ -120,25 +121,26 @@ where
     match wire::rows(client, CREATE_TABLE, &[]).await.map_err(Failure::from) {
         // Another client has just created it.
         Err(failure) if failure.exists() => Ok(()),
-        made => made.map(drop).map_err(|failure| of(failure).with_backend("mssql")),
+        made => made.map(drop).map_err(|failure| convert_error(failure).with_backend("mssql")),
     }
 }
 
-/// Lets the transaction of this connection write, unless a newer holder of the lock has written in this database. Call it first
-/// in the transaction, before the reads that the write depends on.
+/// Lets the transaction of this connection write, unless a newer holder of the lock has written in this database. Call
+/// it first in the transaction, before the reads that the write depends on.
 ///
-/// The call waits for open transactions with a fence of this lock, up to `SET LOCK_TIMEOUT`.
+/// The call waits for open transactions that are fenced by the same lock, up to `SET LOCK_TIMEOUT`.
 ///
 /// # Errors
 ///
-/// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written: roll back. `Misconfigured` if the connection has no
-/// transaction, or the table is missing: see [`create_table`]. `Deadlock` if the server rolled the transaction back: run it again.
-/// `Unavailable` if the connection failed. `InvalidName` if the name of the lock is longer than 350 characters, or ends with a
-/// space, which SQL Server ignores.
+/// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written: roll back. `Misconfigured` if the
+/// connection has no transaction, or the table is missing: see [`create_table`]. `Deadlock` if the server rolled the
+/// transaction back: run it again. `Unavailable` if the connection failed. `InvalidName` if the name of the lock is
+/// longer than 350 characters, or ends with a space, which SQL Server ignores.
 ///
 /// # Cancel safety
 ///
-/// Not cancel safe: dropping the future leaves the connection in the middle of a statement. Close it, which rolls the transaction back.
+/// Not cancel safe: dropping the future leaves the connection in the middle of a statement. Close it, which rolls the
+/// transaction back.
 ///
 /// # Cost
 ///
@@ -160,7 +162,7 @@ where
     }
     let token = signed_token(fence)?;
     let values = [fence.lock().into(), fence.source().into(), Value::Big(fence.epoch().into()), Value::Big(token)];
-    let rows = wire::rows(client, ADMIT, &values).await.map_err(|error| of(error.into()))?;
+    let rows = wire::rows(client, ADMIT, &values).await.map_err(|error| convert_error(error.into()))?;
     let number = |at: usize| rows.last().and_then(|row| row.get(at)).and_then(Value::number);
     let newest =
         number(0).and_then(|epoch| epoch.try_into().ok()).zip(number(1).and_then(|token| token.try_into().ok()));
@@ -169,11 +171,11 @@ where
     fence.ensure_current(epoch, token)
 }
 
-fn of(failure: Failure) -> Error {
+fn convert_error(failure: Failure) -> Error {
     match failure.number() {
         Some(NO_TRANSACTION_ERROR) => Error::misconfigured("this connection has no transaction")
             .with_advice("begin one, admit the fence first, write, and commit"),
         _ if failure.is_missing() => missing_table("mssql"),
-        _ => failure::of_statement(failure),
+        _ => failure::statement_error(failure),
     }
 }

@@ -1,13 +1,13 @@
-//! Exchanges the first messages of a connection, in which both sides agree on encryption.
+//! The TDS pre-login exchange, in which client and server negotiate encryption.
 //!
-//! The driver could do this itself. But [`Transport`] must see the decrypted messages to join two of them that the
-//! driver takes for one. So the driver sees an unencrypted connection.
+//! The driver could do this itself, but [`Transport`] needs the decrypted stream to merge the two messages that answer
+//! a cancellation. So TLS is set up here, and the driver sees an unencrypted connection.
 //!
 
 use std::sync::Arc;
 
 use rustls::pki_types::ServerName;
-use tiberius::error::Error as DriversError;
+use tiberius::error::Error as DriverError;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 
@@ -24,7 +24,7 @@ const OFF: u8 = 0;
 const NOT_SUPPORTED: u8 = 2;
 const REQUIRED: u8 = 3;
 
-// The options of the message.
+// The pre-login option tokens.
 const VERSION: u8 = 0;
 const ENCRYPTION: u8 = 1;
 const INSTANCE: u8 = 2;
@@ -33,18 +33,18 @@ const MARS: u8 = 4;
 const FEDERATED: u8 = 6;
 const END: u8 = 0xFF;
 
-fn protocol_error(what: &'static str) -> DriversError {
-    DriversError::Protocol(what.into())
+fn protocol_error(what: &'static str) -> DriverError {
+    DriverError::Protocol(what.into())
 }
 
-/// Exchanges the first messages with the server, and encrypts the connection as `mssql.tls` requires. `is_federated`:
-/// the login uses a token.
+/// Performs the pre-login exchange, and encrypts the connection as `mssql.tls` requires. `is_federated`: the login uses
+/// a token.
 pub(crate) async fn greet(
     socket: Socket,
     mssql: &MsSql,
     host: &str,
     is_federated: bool,
-) -> Result<Transport, DriversError> {
+) -> Result<Transport, DriverError> {
     let wanted = match mssql.tls {
         TlsMode::Disable => NOT_SUPPORTED,
         TlsMode::LoginOnly => OFF,
@@ -52,15 +52,15 @@ pub(crate) async fn greet(
     };
     // The server checks the instance name only if the port came from the browser service.
     let instance = mssql.host.instance.as_deref().filter(|_| mssql.host.known_port().is_none());
-    let hello = hello(wanted, instance, is_federated);
+    let prelogin = prelogin(wanted, instance, is_federated);
     if mssql.tls == TlsMode::Strict {
         let mut stream = Stream::Encrypted(encrypt(TlsSocket::new(socket.clone(), false), mssql, host).await?);
-        let (answer, _) = ask(&mut stream, &hello).await?;
+        let (answer, _) = exchange_prelogin(&mut stream, &prelogin).await?;
         return Ok(Transport::new(stream, socket, answer, false));
     }
     let mut plain = Stream::Plain(socket.clone());
-    let (answer, server_encryption) = ask(&mut plain, &hello).await?;
-    let (is_encrypted, is_for_login) = match (wanted, server_encryption) {
+    let (answer, server_encryption) = exchange_prelogin(&mut plain, &prelogin).await?;
+    let (is_encrypted, is_login_only) = match (wanted, server_encryption) {
         (NOT_SUPPORTED, NOT_SUPPORTED) => (false, false),
         (OFF, OFF) => (true, true),
         (REQUIRED, OFF | NOT_SUPPORTED) => return Err(protocol_error("the server does not encrypt connections")),
@@ -70,53 +70,56 @@ pub(crate) async fn greet(
         true => Stream::Encrypted(encrypt(TlsSocket::new(socket.clone(), true), mssql, host).await?),
         false => plain,
     };
-    Ok(Transport::new(stream, socket, answer, is_for_login))
+    Ok(Transport::new(stream, socket, answer, is_login_only))
 }
 
 /// Encrypts the connection to this host.
-async fn encrypt(stream: TlsSocket, mssql: &MsSql, host: &str) -> Result<Encrypted, DriversError> {
-    let config = tls::config(mssql).map_err(|error| DriversError::Tls(error.to_string()))?;
+async fn encrypt(stream: TlsSocket, mssql: &MsSql, host: &str) -> Result<Encrypted, DriverError> {
+    let config = tls::config(mssql).map_err(|error| DriverError::Tls(error.to_string()))?;
     let name = mssql.tls_name.as_deref().unwrap_or(host);
     // A name that no certificate can contain fails the certificate check.
     let name = ServerName::try_from(name.to_owned())
         .or_else(|_| ServerName::try_from("invalid.invalid"))
-        .map_err(|error| DriversError::Tls(error.to_string()))?;
+        .map_err(|error| DriverError::Tls(error.to_string()))?;
     let connected = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
     let mut encrypted =
         connected.map_err(|error| match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
             Some(rustls::Error::InvalidCertificate(why)) => {
-                DriversError::Tls(format!("the certificate was rejected: {why}"))
+                DriverError::Tls(format!("the certificate was rejected: {why}"))
             }
-            Some(why) => DriversError::Tls(why.to_string()),
+            Some(why) => DriverError::Tls(why.to_string()),
             None => error.into(),
         })?;
-    encrypted.get_mut().0.handshake_is_over();
+    encrypted.get_mut().0.finish_handshake();
     Ok(Box::new(encrypted))
 }
 
-/// Sends the first message. Returns the response as the driver must see it, and the server's encryption option.
-async fn ask(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), hello: &[u8]) -> Result<(Vec<u8>, u8), DriversError> {
-    stream.write_all(&packet(PRELOGIN, hello)).await?;
+/// Sends the pre-login message. Returns the response as the driver must see it, and the server's encryption option.
+async fn exchange_prelogin(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    prelogin: &[u8],
+) -> Result<(Vec<u8>, u8), DriverError> {
+    stream.write_all(&packet(PRELOGIN, prelogin)).await?;
     stream.flush().await?;
     let mut header = [0; HEADER];
     stream.read_exact(&mut header).await?;
     let length = length(&header).filter(|_| header[0] == REPLY && header[1] & LAST != 0);
     let mut body = vec![0; length.ok_or_else(|| protocol_error("this is not a response of SQL Server"))? - HEADER];
     stream.read_exact(&mut body).await?;
-    let place = encryption(&body).ok_or_else(|| protocol_error("this is not a response of SQL Server"))?;
-    let server_encryption = std::mem::replace(&mut body[place], NOT_SUPPORTED);
+    let offset = encryption(&body).ok_or_else(|| protocol_error("this is not a response of SQL Server"))?;
+    let server_encryption = std::mem::replace(&mut body[offset], NOT_SUPPORTED);
     Ok((packet(REPLY, &body), server_encryption))
 }
 
 /// Returns the offset of the encryption option's value.
 fn encryption(body: &[u8]) -> Option<usize> {
     let entry = body.chunks_exact(5).take_while(|entry| entry[0] != END).find(|entry| entry[0] == ENCRYPTION)?;
-    let place = usize::from(u16::from_be_bytes([entry[1], entry[2]]));
-    (place < body.len()).then_some(place)
+    let offset = usize::from(u16::from_be_bytes([entry[1], entry[2]]));
+    (offset < body.len()).then_some(offset)
 }
 
-/// Returns the first message: a table of the options, and their values.
-fn hello(encryption: u8, instance: Option<&str>, is_federated: bool) -> Vec<u8> {
+/// Builds the pre-login message: an option table followed by the option values.
+fn prelogin(encryption: u8, instance: Option<&str>, is_federated: bool) -> Vec<u8> {
     let (encryption, instance) = ([encryption], [instance.unwrap_or_default().as_bytes(), &[0]].concat());
     let mut options: Vec<(u8, &[u8])> =
         vec![(VERSION, &[0; 6]), (ENCRYPTION, &encryption), (INSTANCE, &instance), (THREAD, &[0; 4]), (MARS, &[0])];
@@ -126,10 +129,10 @@ fn hello(encryption: u8, instance: Option<&str>, is_federated: bool) -> Vec<u8> 
     let (mut table, mut data) = (Vec::new(), Vec::new());
     for (option, value) in &options {
         // The longest value is the instance name, with up to 255 bytes.
-        let place = u16::try_from(options.len() * 5 + 1 + data.len()).unwrap_or(0);
+        let offset = u16::try_from(options.len() * 5 + 1 + data.len()).unwrap_or(0);
         let length = u16::try_from(value.len()).unwrap_or(0);
         table.push(*option);
-        table.extend(place.to_be_bytes());
+        table.extend(offset.to_be_bytes());
         table.extend(length.to_be_bytes());
         data.extend_from_slice(value);
     }
@@ -144,7 +147,7 @@ mod tests {
 
     #[test]
     fn encryption_option_is_found_or_missing() {
-        let message = hello(REQUIRED, Some("I"), true);
+        let message = prelogin(REQUIRED, Some("I"), true);
         assert_eq!(message[encryption(&message).unwrap()], REQUIRED);
         for bad in [
             &[][..],

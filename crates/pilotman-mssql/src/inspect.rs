@@ -1,4 +1,4 @@
-//! Finds the holders of locks, as far as the login may see them.
+//! Finds lock holders, as far as the login's permissions allow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::session::MsSqlSession;
 use crate::statements::{LOCKS, TEST, kill};
 use crate::tokens;
 
-/// The error for an unknown session number.
+/// The error for an unknown session id.
 const NO_SUCH_SESSION: u32 = 6106;
 const KILL_ADVICE: &str =
     "to end sessions of others, grant the login ALTER ANY CONNECTION (Azure SQL: KILL DATABASE CONNECTION)";
@@ -23,8 +23,8 @@ pub(crate) const VIEW_PERMISSIONS: &str =
 /// is a different lock.
 const PUBLIC: &str = "0:";
 
-/// The resources of a name, each with its primitive. For a semaphore, the common start of its permits' resources, and
-/// its gate.
+/// The resources that a name maps to, each with its primitive. A semaphore is represented by its gate and the common
+/// prefix of its permits.
 #[derive(Debug, Clone)]
 pub(crate) struct Resources {
     kinds: Vec<(&'static str, String, bool)>,
@@ -66,18 +66,18 @@ fn visible(resource: &str) -> String {
 }
 
 /// Returns the resource in a description such as `0:[name]:(1a2b3c4d)`.
-fn described(description: &str) -> &str {
+fn resource_in_description(description: &str) -> &str {
     let inner = description.split_once('[').map_or(description, |(_, rest)| rest);
     inner.rfind("]:(").map_or(inner, |end| &inner[..end])
 }
 
-/// A row about a lock.
+/// A row of `sys.dm_tran_locks`.
 #[derive(Debug, Clone)]
 struct LockRow {
     session: i32,
     mode: String,
     granted: bool,
-    /// Whether it is held while the session waits for a stronger mode.
+    /// Whether the lock is held while the session waits for a stronger mode.
     converts: bool,
     /// The resource as the server shows it, with a hash that makes it unique.
     description: String,
@@ -94,7 +94,7 @@ fn parse_row(row: &Row) -> Option<LockRow> {
         return None;
     }
     let mut owner = format!("session {session}");
-    // The server reuses session numbers at once, so only the login time distinguishes two runs of one job.
+    // The server reuses session ids at once, so only the login time distinguishes two runs of one job.
     for (at, what) in [(4, ""), (5, "from "), (6, "login "), (7, "connected ")] {
         if let Some(text) = text(at) {
             owner += &format!(", {what}{}", shown(&text.chars().take(100).collect::<String>()));
@@ -107,13 +107,13 @@ fn parse_row(row: &Row) -> Option<LockRow> {
         granted: text(2)? != "WAIT",
         converts: text(2)? == "CONVERT",
         description: description.to_owned(),
-        resource: described(description).to_owned(),
+        resource: resource_in_description(description).to_owned(),
         owner,
     })
 }
 
 impl LockRow {
-    /// Returns the end of the description, which makes it unique.
+    /// Returns the hash suffix that makes the description unique.
     fn hash(&self) -> &str {
         self.description.rfind("]:(").map_or(&self.description, |at| &self.description[at..])
     }
@@ -135,20 +135,21 @@ impl LockRow {
     }
 }
 
-/// Removes rows of other locks whose names begin alike, if possible: the views truncate long resources. Returns whether
-/// some rows may belong to another lock.
+/// Removes rows of other locks whose names share a prefix, if possible: the views truncate long resources. Returns
+/// whether some rows may belong to another lock.
 async fn remove_other_locks(
     session: &mut MsSqlSession,
     rows: &mut Vec<(Option<&'static str>, LockRow)>,
     resources: &Resources,
 ) -> Result<bool, Failure> {
-    let mut is_unclear = false;
-    for (kind, resource, several) in &resources.kinds {
-        if *several || resource.encode_utf16().count() <= VISIBLE_UNITS {
+    let mut is_ambiguous = false;
+    for (kind, resource, is_semaphore) in &resources.kinds {
+        if *is_semaphore || resource.encode_utf16().count() <= VISIBLE_UNITS {
             continue;
         }
-        let is_it = |row: &(Option<&'static str>, LockRow)| row.0 == Some(*kind);
-        let shown: BTreeSet<_> = rows.iter().filter(|row| is_it(row)).map(|(_, found)| &found.description).collect();
+        let matches_kind = |row: &(Option<&'static str>, LockRow)| row.0 == Some(*kind);
+        let shown: BTreeSet<_> =
+            rows.iter().filter(|row| matches_kind(row)).map(|(_, found)| &found.description).collect();
         if shown.is_empty() {
             continue;
         }
@@ -156,15 +157,15 @@ async fn remove_other_locks(
         let is_free =
             session.value(TEST, &[resource.as_str().into()]).await?.as_ref().and_then(Value::number) == Some(1);
         match is_free {
-            true => rows.retain(|row| !is_it(row)),
-            false => is_unclear |= shown.len() > 1,
+            true => rows.retain(|row| !matches_kind(row)),
+            false => is_ambiguous |= shown.len() > 1,
         }
     }
-    Ok(is_unclear)
+    Ok(is_ambiguous)
 }
 
 /// Returns whether the login may see who holds a lock. Reading the view is the only reliable check.
-pub(crate) async fn may_see(session: &mut MsSqlSession) -> bool {
+pub(crate) async fn can_view_locks(session: &mut MsSqlSession) -> bool {
     all(session).await.is_ok()
 }
 
@@ -172,17 +173,17 @@ async fn all(session: &mut MsSqlSession) -> Result<Vec<LockRow>, Failure> {
     let mut all: Vec<LockRow> = session.rows(LOCKS, &[]).await?.iter().filter_map(parse_row).collect();
     // A session that converts its lock may have two rows, but is one holder.
     let held: BTreeSet<_> = all.iter().filter(|found| found.granted && !found.converts).map(LockRow::key).collect();
-    let is_again: Vec<bool> = all.iter().map(|found| found.converts && held.contains(&found.key())).collect();
-    let mut is_again = is_again.into_iter();
-    all.retain(|_| is_again.next() != Some(true));
+    let is_duplicate: Vec<bool> = all.iter().map(|found| found.converts && held.contains(&found.key())).collect();
+    let mut is_duplicate = is_duplicate.into_iter();
+    all.retain(|_| is_duplicate.next() != Some(true));
     Ok(all)
 }
 
 /// Returns the rows of these resources.
 fn rows_of(all: Vec<LockRow>, resources: &Resources) -> Vec<(Option<&'static str>, LockRow)> {
     let kind_of = |found: &LockRow| {
-        resources.kinds.iter().find_map(|(kind, resource, several)| {
-            let is = match several {
+        resources.kinds.iter().find_map(|(kind, resource, is_semaphore)| {
+            let is_match = match is_semaphore {
                 // The view may have truncated the permit's number.
                 true => {
                     let start = visible(resource);
@@ -190,7 +191,7 @@ fn rows_of(all: Vec<LockRow>, resources: &Resources) -> Vec<(Option<&'static str
                 }
                 false => found.resource == visible(resource),
             };
-            is.then_some(*kind)
+            is_match.then_some(*kind)
         })
     };
     let gate = visible(&resources.gate);
@@ -210,29 +211,32 @@ pub(crate) async fn inspect(session: &mut MsSqlSession, target: &Target, resourc
     inspection.physical.clone_from(&resources.physical);
     match all(session).await {
         Ok(all) => {
-            let (mut waiters, mut in_line) = (0, 0);
+            let (mut waiters, mut gate_waiters) = (0, 0);
             let mut rows = rows_of(all, resources);
-            let is_unclear = remove_other_locks(session, &mut rows, resources).await.map_err(failure::of_statement)?;
+            let is_ambiguous =
+                remove_other_locks(session, &mut rows, resources).await.map_err(failure::statement_error)?;
             for (kind, mut found) in rows {
-                if is_unclear {
+                if is_ambiguous {
                     found.owner += " (of this lock, or of another one that begins with the same 32 characters)";
                 }
                 match kind {
-                    // A session that has the gate or waits for it waits for a permit.
-                    None => in_line += 1,
+                    // Sessions that hold or await the gate are waiting for a permit.
+                    None => gate_waiters += 1,
                     Some("permit") if !found.granted => {}
                     Some(_) if !found.granted => waiters += 1,
                     kind => inspection.holders.push(found.holder(kind)),
                 }
             }
-            inspection.waiters = Some(waiters + in_line);
+            inspection.waiters = Some(waiters + gate_waiters);
         }
         Err(failure) if failure.is_denied() => {
-            for (kind, resource, several) in &resources.kinds {
+            for (kind, resource, is_semaphore) in &resources.kinds {
                 // The number of permits is unknown.
-                let answer = match several {
+                let answer = match is_semaphore {
                     true => None,
-                    false => session.value(TEST, &[resource.as_str().into()]).await.map_err(failure::of_statement)?,
+                    false => {
+                        session.value(TEST, &[resource.as_str().into()]).await.map_err(failure::statement_error)?
+                    }
                 };
                 if answer.as_ref().and_then(Value::number) == Some(0) {
                     let mut holder = Holder::default();
@@ -242,7 +246,7 @@ pub(crate) async fn inspect(session: &mut MsSqlSession, target: &Target, resourc
                 }
             }
         }
-        Err(failure) => return Err(failure::of_statement(failure)),
+        Err(failure) => return Err(failure::statement_error(failure)),
     }
     let sequence = session.mssql().quoted_sequence();
     // Show no token if the sequence doesn't exist or isn't visible.
@@ -253,7 +257,7 @@ pub(crate) async fn inspect(session: &mut MsSqlSession, target: &Target, resourc
 /// Returns all application locks of the database, with the visible part of their resources.
 pub(crate) async fn list(session: &mut MsSqlSession, rule: NameRule) -> Result<Vec<Inspection>> {
     let all = all(session).await.map_err(|failure| {
-        failure::of_statement(failure).with_advice(format!("to list locks, grant {VIEW_PERMISSIONS}"))
+        failure::statement_error(failure).with_advice(format!("to list locks, grant {VIEW_PERMISSIONS}"))
     })?;
     let mut locks: BTreeMap<String, Vec<LockRow>> = BTreeMap::new();
     for found in all {
@@ -276,10 +280,10 @@ pub(crate) async fn list(session: &mut MsSqlSession, rule: NameRule) -> Result<V
 /// lost.
 pub(crate) async fn end_holders(session: &mut MsSqlSession, resources: &Resources) -> Result<Vec<Holder>> {
     let all = all(session).await.map_err(|failure| {
-        failure::of_statement(failure).with_advice(format!("to see who holds a lock, grant {VIEW_PERMISSIONS}"))
+        failure::statement_error(failure).with_advice(format!("to see who holds a lock, grant {VIEW_PERMISSIONS}"))
     })?;
     let mut rows = rows_of(all.clone(), resources);
-    if remove_other_locks(session, &mut rows, resources).await.map_err(failure::of_statement)? {
+    if remove_other_locks(session, &mut rows, resources).await.map_err(failure::statement_error)? {
         return Err(Error::misconfigured(
             "several locks begin with the same 32 characters, and the server shows no more, so the holder of this one is unknown",
         )
@@ -309,9 +313,9 @@ pub(crate) async fn end_holders(session: &mut MsSqlSession, resources: &Resource
             // The session has already ended.
             Err(failure) if failure.number() == Some(NO_SUCH_SESSION) => {}
             Err(failure) => {
-                let is_end = failure.is_end();
+                let ends_session = failure.ends_session();
                 failed = Some((found.session, failure));
-                if is_end {
+                if ends_session {
                     break;
                 }
             }
@@ -319,8 +323,8 @@ pub(crate) async fn end_holders(session: &mut MsSqlSession, resources: &Resource
     }
     match failed {
         None => Ok(holders),
-        Some((_, failure)) if ended.is_empty() => Err(failure::of_statement(failure).with_advice(KILL_ADVICE)),
-        // Report the sessions that were ended in any case.
+        Some((_, failure)) if ended.is_empty() => Err(failure::statement_error(failure).with_advice(KILL_ADVICE)),
+        // Despite the failure, report the sessions that were ended.
         Some((session, failure)) => Err(Error::unavailable(format!(
             "can't end session {session} ({failure}), after ending {}",
             ended.join(", ")
@@ -338,7 +342,7 @@ mod tests {
     use crate::testing::{connection, get};
     use crate::wire;
 
-    /// The session number may belong to a new session by now.
+    /// The session id may belong to a new session by now.
     #[tokio::test]
     async fn session_without_the_lock_is_not_ended() {
         let server = StandIn::start().unwrap();
@@ -347,19 +351,19 @@ mod tests {
         let mut admin = connection(&server).await;
         let hash = |locks: Vec<Row>| super::parse_row(&locks[0]).unwrap().hash().to_owned();
         get(&mut other, "n").await;
-        let of_other = hash(wire::rows(&mut admin, LOCKS, &[]).await.unwrap());
+        let hash_n = hash(wire::rows(&mut admin, LOCKS, &[]).await.unwrap());
         get(&mut admin, "m").await;
         let free = [("@Resource", "n".into()), ("@LockOwner", "Session".into())];
         wire::call(&mut other, crate::statements::RELEASE, &free).await.unwrap();
-        let of_m = hash(wire::rows(&mut admin, LOCKS, &[]).await.unwrap());
-        assert_ne!(of_other, of_m);
-        wire::rows(&mut admin, &kill(number), &[of_other.as_str().into()]).await.unwrap();
+        let hash_m = hash(wire::rows(&mut admin, LOCKS, &[]).await.unwrap());
+        assert_ne!(hash_n, hash_m);
+        wire::rows(&mut admin, &kill(number), &[hash_n.as_str().into()]).await.unwrap();
         assert!(server.sessions().iter().any(|session| session.id == number), "a session without the lock was ended");
         get(&mut other, "o").await;
-        wire::rows(&mut admin, &kill(number), &[of_other.as_str().into()]).await.unwrap();
+        wire::rows(&mut admin, &kill(number), &[hash_n.as_str().into()]).await.unwrap();
         assert!(server.sessions().iter().any(|session| session.id == number), "a session with another lock was ended");
         get(&mut other, "n").await;
-        wire::rows(&mut admin, &kill(number), &[of_other.as_str().into()]).await.unwrap();
+        wire::rows(&mut admin, &kill(number), &[hash_n.as_str().into()]).await.unwrap();
         drop(admin);
         assert!(server.wait_until(std::time::Duration::from_secs(30), |server| server.locks().is_empty()));
         assert!(wire::rows(&mut other, "SELECT 1", &[]).await.is_err());
@@ -371,7 +375,7 @@ mod tests {
         for (description, resource) in
             [("0:[a]:(12ab34cd)", "a"), ("0:[a]:(b]:(c)]:(12ab34cd)", "a]:(b]:(c)"), ("odd", "odd"), ("", "")]
         {
-            assert_eq!(described(description), resource);
+            assert_eq!(resource_in_description(description), resource);
         }
     }
 

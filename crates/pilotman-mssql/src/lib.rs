@@ -10,14 +10,14 @@
 // - `socket`, `transport`, `greeting`, `tls`: the connection below the driver
 // - `connect`: opens sessions
 // - `session`: the state of one session, and its calls to the server
-// - `locking`: acquires, waits and releases, as the session pool calls them
+// - `locking`: the acquire, wait and release operations that the session pool calls
 // - `permits`: semaphores
 // - `tokens`: fencing tokens
 // - `statements`: the SQL
-// - `failure`: errors, and panics of the driver
+// - `failure`: errors, and driver panics
 // - `fence`: fenced writes
-// - `inspect`, `doctor`: holders of locks, and checks of the configuration
-// - `user_connection`: locks in connections and transactions of the user
+// - `inspect`, `doctor`: lock holders and configuration checks
+// - `user_connection`: locking on caller-supplied connections and transactions
 mod ado;
 mod backend;
 mod connect;

@@ -1,4 +1,4 @@
-//! Implements the traits of the session pool: acquires, waits and releases on one session.
+//! Implements the session pool's traits: acquiring, waiting for and releasing locks on one session.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::session::{LockResult, Millis, MsSqlSession};
 use crate::statements::PING;
 use crate::{permits, tokens};
 
-/// The most locks that one statement releases.
+/// The maximum number of locks that one statement releases.
 const MAX_RELEASES: usize = 32;
 
 /// Opens sessions for [`Sessions`](pilotman_session::Sessions). Cheap to clone.
@@ -68,9 +68,9 @@ impl Session for MsSqlSession {
         let name = &request.resource.name;
         let permit = match request.mode {
             Mode::Permit(permits) => permits::attempt(self, &request.resource, permits).await?,
-            // Another request of this process holds the lock, which the server couldn't tell apart.
+            // This session holds the lock for another request, and the server would grant it again.
             _ if self.held.contains(&**name) => return Ok(Attempted::Elsewhere),
-            mode => match self.ask(name, mode.name(), Millis::NONE, None).await? {
+            mode => match self.request_lock(name, mode.name(), Millis::NONE, None).await? {
                 LockResult::Granted => Some(0),
                 LockResult::Refused | LockResult::Stopped => None,
             },
@@ -86,14 +86,14 @@ impl Session for MsSqlSession {
             Mode::Permit(permits) => permits::wait(self, &request.resource, permits, &mut stop).await?,
             mode => {
                 let name = &request.resource.name;
-                let asked = self.ask(name, mode.name(), Millis::FOREVER, Some(&mut stop)).await?;
-                if asked == LockResult::Stopped {
+                let outcome = self.request_lock(name, mode.name(), Millis::FOREVER, Some(&mut stop)).await?;
+                if outcome == LockResult::Stopped {
                     self.undo(name).await;
                 }
-                if asked == LockResult::Refused {
+                if outcome == LockResult::Refused {
                     return Err(Error::unavailable("the server ended a wait that has no time limit").no_effect(true));
                 }
-                (asked == LockResult::Granted).then_some(0)
+                (outcome == LockResult::Granted).then_some(0)
             }
         };
         match permit {
@@ -109,7 +109,7 @@ impl Session for MsSqlSession {
     async fn upgrade(&mut self, request: &MsSqlRequest, _: &Cookie, stop: Option<Stop>) -> Result<bool> {
         let name = &request.resource.name;
         let is_upgraded = match stop {
-            None => self.ask(name, Mode::Exclusive.name(), Millis::NONE, None).await? == LockResult::Granted,
+            None => self.request_lock(name, Mode::Exclusive.name(), Millis::NONE, None).await? == LockResult::Granted,
             Some(stop) => self.upgrade_in_slices(name, &stop).await?,
         };
         self.upgrades += usize::from(is_upgraded);
@@ -154,8 +154,8 @@ impl Session for MsSqlSession {
     }
 
     fn end_remotely(&self) -> BoxFuture<'static, ()> {
-        // The server ends the session when its connection closes. Ending it by its number could hit a new session with
-        // the same number.
+        // The server ends the session when its connection closes. Ending it with `KILL` could hit a new session that
+        // reuses the id.
         Box::pin(async {})
     }
 

@@ -1,4 +1,4 @@
-//! Maps names to resources of the server.
+//! Maps lock names to `sp_getapplock` resource names.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -12,21 +12,21 @@ use sha2::{Digest, Sha256, Sha512};
 const MAX_UNITS: usize = 255;
 /// The length of the hash that the .NET library appends to long names.
 const DOTNET_HASH: usize = 88;
-/// The length of the readable start of the .NET library's semaphores.
+/// The length of the readable prefix in the .NET library's semaphore names.
 const DOTNET_READABLE: usize = 12;
-/// The end of the .NET library's semaphores.
+/// The suffix of the .NET library's semaphore names.
 const DOTNET_SEMAPHORE: &str = "semaphore";
-/// Stands for the hidden rest of a resource.
+/// Marks a truncated resource name.
 const CUT: char = '…';
-/// The length that the server's own views show of a resource. Resources of this backend are no longer.
+/// How much of a resource name the server's views show. This backend's hashed names fit within it.
 pub(crate) const VISIBLE_UNITS: usize = 32;
-/// The most digits of a permit's number.
+/// The maximum number of digits in a permit number.
 const MAX_PERMIT_DIGITS: usize = 10;
 
 /// The resource of a target on the server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Resource {
-    /// The resource. For a semaphore, the common start of its permits' resources.
+    /// The resource. For a semaphore, the common prefix of its permits' resources.
     pub(crate) name: Arc<str>,
     /// The resource at which waiters for a permit queue.
     pub(crate) gate: Option<Arc<str>>,
@@ -100,7 +100,7 @@ fn dotnet_gate(base: &str) -> String {
     format!("busyWait_{base}")
 }
 
-/// Returns the part of a resource that the server's views show, with a mark if there may be more.
+/// Returns the part of a resource that the server's views show, with an ellipsis if it may be truncated.
 pub(crate) fn shown(resource: &str) -> String {
     let is_base32 = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let is_ours = resource.starts_with(['m', 'r', 's', 'g']) && resource.chars().all(is_base32);
@@ -133,7 +133,7 @@ fn dotnet(name: &str) -> String {
     String::from_utf16_lossy(&start) + &BASE64_STANDARD.encode(Sha512::digest(name.as_bytes()))
 }
 
-/// Maps a semaphore's name like the .NET library: the escaped start, a hash, and a suffix.
+/// Maps a semaphore's name like the .NET library: the escaped prefix, a hash, and a suffix.
 fn dotnet_semaphore(name: &str) -> String {
     let mut text = String::new();
     for unit in name.encode_utf16() {

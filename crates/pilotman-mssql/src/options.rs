@@ -71,7 +71,7 @@ type LoginSource = Arc<dyn Fn() -> BoxFuture<'static, Result<(String, String)>> 
 pub(crate) enum Login {
     #[default]
     Missing,
-    /// A user and password of SQL Server.
+    /// A SQL Server user name and password.
     Password(String, Source<String>),
     /// A function that returns the user and password.
     From(LoginSource),
@@ -96,7 +96,7 @@ pub(crate) struct Host {
     pub(crate) name: String,
     /// `None` means the default port, or that of the instance.
     pub(crate) port: Option<u16>,
-    /// The instance. Without a port, the SQL Server Browser service is asked for it.
+    /// The named instance. If no port is set, the SQL Server Browser service supplies one.
     pub(crate) instance: Option<String>,
 }
 
@@ -249,15 +249,15 @@ impl MsSql {
         tls,
         /// Sets the name that the server's certificate must have. Default: the host.
         tls_name,
-        /// Adds trusted certificate authorities, in PEM or DER, to those of the system. A server whose own certificate is
-        /// in this list is accepted, whatever its name.
+        /// Adds trusted certificate authorities, in PEM or DER, to those of the system. A server whose own certificate
+        /// is in this list is accepted, whatever its name.
         ca,
-        /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and must
-        /// not block for long.
+        /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and
+        /// must not block for long.
         ca_from,
         /// Sets the time limit for a connect, including TLS and login. Default: 5 s.
         connect_timeout,
-        /// Sets limits and timeouts of the sessions.
+        /// Sets the session limits and timeouts.
         sessions,
     }
 
@@ -280,8 +280,8 @@ impl MsSql {
         self
     }
 
-    /// Sets the sequence of the fencing tokens, as `sequence` or `schema.sequence`. The first token creates it.
-    /// Default: `dbo.pilotman_fencing_token`.
+    /// Sets the fencing token sequence, as `sequence` or `schema.sequence`. The first token creates it. Default:
+    /// `dbo.pilotman_fencing_token`.
     ///
     /// # Errors
     ///

@@ -1,11 +1,11 @@
 //! Semaphores: one lock for each permit, and a gate at which waiters queue.
 //!
-//! An attempt without waiting shares the gate with other attempts. A waiter has the gate alone, so nobody overtakes it.
-//! Meanwhile it waits on the server for one permit, and regularly tries the others, because the server can't wait for
-//! several locks at once.
+//! An attempt that doesn't wait takes the gate in shared mode. The first waiter holds the gate exclusively, so nobody
+//! overtakes it. Meanwhile it waits on the server for one permit, and regularly tries the others, because the server
+//! can't wait for several locks at once.
 //!
-//! Clients may use one name with different numbers of permits. A caller gets a permit only while fewer permits are held
-//! than its own number.
+//! Clients may configure different limits for the same semaphore. A caller gets a permit only while the number of
+//! holders is below its own limit.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ async fn acquire(
         }
         Err(failure) => {
             session.mark_lost();
-            Err(failure::of_statement(failure))
+            Err(failure::statement_error(failure))
         }
     }
 }
@@ -67,7 +67,7 @@ pub(crate) async fn wait(
     stop: &mut Stop,
 ) -> Result<Option<Cookie>> {
     let gate = gate(resource);
-    if session.ask(gate, Mode::Exclusive.name(), Millis::FOREVER, Some(stop)).await? != LockResult::Granted {
+    if session.request_lock(gate, Mode::Exclusive.name(), Millis::FOREVER, Some(stop)).await? != LockResult::Granted {
         session.undo(gate).await;
         return Ok(None);
     }
@@ -93,7 +93,7 @@ async fn wait_at_gate(
         let answer = within(&clock, limit, Box::pin(attempt)).await;
         match session.check_step(answer)? {
             NO_PERMIT => {}
-            // A wait on the server would get the free permit at once.
+            // Sleep, because a wait on the server would be granted the free permit immediately and spin.
             TOO_MANY_HOLDERS => {
                 session.connector.environment.sleep(COUNT_INTERVAL)?.await;
                 continue;
@@ -102,16 +102,16 @@ async fn wait_at_gate(
         }
         let number = (session.connector.environment.random() % u64::from(permits)).cast_signed();
         let waited = resource.permit(number);
-        // A single permit needs no time limit. One of several is waited for only briefly, so that wait needs no `stop`.
-        let asked = match permits {
-            1 => session.ask(&waited, Mode::Exclusive.name(), Millis::FOREVER, Some(stop)).await?,
+        // With a single permit, wait indefinitely. With several, each wait is too short to need `stop`.
+        let outcome = match permits {
+            1 => session.request_lock(&waited, Mode::Exclusive.name(), Millis::FOREVER, Some(stop)).await?,
             _ => {
-                let ask = session.ask(&waited, Mode::Exclusive.name(), PERMIT_TIMEOUT, None);
-                let answer = within(&clock, wait_limit, Box::pin(ask)).await;
+                let request_lock = session.request_lock(&waited, Mode::Exclusive.name(), PERMIT_TIMEOUT, None);
+                let answer = within(&clock, wait_limit, Box::pin(request_lock)).await;
                 session.check_step(answer)?
             }
         };
-        match asked {
+        match outcome {
             LockResult::Granted => granted = number,
             LockResult::Refused => {}
             LockResult::Stopped => session.undo(&waited).await,

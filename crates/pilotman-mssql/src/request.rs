@@ -1,4 +1,4 @@
-//! Requests for locks.
+//! The lock request that the backend passes to the session pool.
 
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ impl MsSqlRequest {
         Self { resource: Arc::new(resource), mode, token }
     }
 
-    /// Returns the resource of a hold of this request.
+    /// Returns the resource that this request locks when it is granted.
     pub(crate) fn held(&self, permit: Cookie) -> String {
         match self.mode {
             Mode::Permit(_) => self.resource.permit(permit),

@@ -1,4 +1,4 @@
-//! A session of this backend.
+//! The state of one SQL Server session, and its calls to the server.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::request::Mode;
 use crate::statements::{GET, MODE, RELEASE, release_all};
 use crate::wire::Tiberius;
 
-/// The longest wait of one call for an upgrade.
+/// The maximum wait per call during an upgrade.
 const UPGRADE_SLICE: Duration = Duration::from_millis(250);
 /// The server's value for no time limit.
 const FOREVER: i32 = -1;
@@ -30,9 +30,9 @@ pub(crate) struct MsSqlSession {
     identity: Identity,
     /// The resources that this session holds. The server would grant them again.
     pub(crate) held: HashSet<String>,
-    /// How often the upgradeable read was upgraded. Each upgrade needs its own release.
+    /// How many times the upgradeable read was upgraded. Each upgrade needs its own release.
     pub(crate) upgrades: usize,
-    /// Whether the session's holds, or the next bytes of its connection, are unknown.
+    /// Whether the session's holds or its protocol state are unknown.
     pub(crate) is_lost: bool,
 }
 
@@ -46,7 +46,7 @@ pub(crate) enum LockResult {
     Stopped,
 }
 
-/// A time limit of the server, in milliseconds.
+/// A server-side lock timeout, in milliseconds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Millis(pub(crate) i32);
 
@@ -68,16 +68,16 @@ impl MsSqlSession {
         &self.identity
     }
 
-    /// Returns whether the sequence of the fencing tokens still has to be checked.
+    /// Returns whether the fencing token sequence still has to be checked.
     pub(crate) fn needs_sequence(&self) -> bool {
         !self.connector.has_sequence.load(Ordering::Acquire)
     }
 
-    pub(crate) fn has_sequence(&self) {
+    pub(crate) fn mark_sequence_checked(&self) {
         self.connector.has_sequence.store(true, Ordering::Release);
     }
 
-    /// Returns the rule for numbers of that sequence.
+    /// Returns the tracker that validates sequence values as fencing tokens.
     pub(crate) fn tokens(&self) -> &Tokens {
         &self.connector.tokens
     }
@@ -92,7 +92,8 @@ impl MsSqlSession {
         Ok((self.connector.environment.get()?.clock.clone(), self.mssql().sessions.heartbeat))
     }
 
-    /// Returns the result of such a step. Marks the session as lost if there is none.
+    /// Returns the result of a step that ran under [`Self::step_limit`]. Marks the session as lost if the step timed
+    /// out.
     pub(crate) fn check_step<T>(&mut self, answer: Option<Result<T>>) -> Result<T> {
         answer.unwrap_or_else(|| {
             self.mark_lost();
@@ -100,14 +101,14 @@ impl MsSqlSession {
         })
     }
 
-    fn check_end<T>(&mut self, answer: Result<T, Failure>) -> Result<T, Failure> {
-        answer.inspect_err(|failure| self.is_lost |= failure.is_end())
+    fn mark_lost_if_fatal<T>(&mut self, answer: Result<T, Failure>) -> Result<T, Failure> {
+        answer.inspect_err(|failure| self.is_lost |= failure.ends_session())
     }
 
     /// Runs a statement, and returns its rows.
     pub(crate) async fn rows(&mut self, sql: &str, parameters: &[Value]) -> Result<Vec<Row>, Failure> {
         let answer = self.client.rows(sql, parameters).await;
-        self.check_end(answer)
+        self.mark_lost_if_fatal(answer)
     }
 
     /// Runs a statement, and returns its only value.
@@ -116,7 +117,7 @@ impl MsSqlSession {
     }
 
     /// Requests a lock. Without `stop`, the time limit must be short.
-    pub(crate) async fn ask(
+    pub(crate) async fn request_lock(
         &mut self,
         resource: &str,
         mode: &'static str,
@@ -133,20 +134,20 @@ impl MsSqlSession {
             None => (self.client.call(GET, &arguments).await.map(Some), false),
             Some(stop) => (self.client.call_until(GET, &arguments, stop).await, stop.is_requested()),
         };
-        match self.check_end(status) {
+        match self.mark_lost_if_fatal(status) {
             Ok(Some(-1)) => Ok(LockResult::Refused),
             Ok(Some(code)) if code >= 0 => Ok(LockResult::Granted),
             // Either somebody else cancelled the call, or this session did, and a grant may have come first.
             Ok(Some(code)) => {
                 self.undo(resource).await;
-                if code == -2 && was_stopped { Ok(LockResult::Stopped) } else { Err(failure::of_code(code)) }
+                if code == -2 && was_stopped { Ok(LockResult::Stopped) } else { Err(failure::status_error(code)) }
             }
             Ok(None) => {
                 self.cancel().await;
                 Ok(LockResult::Stopped)
             }
             Err(failure) => {
-                let error = failure::of_statement(failure);
+                let error = failure::statement_error(failure);
                 self.undo(resource).await;
                 Err(error)
             }
@@ -194,7 +195,7 @@ impl MsSqlSession {
     pub(crate) async fn release_once(&mut self, resource: &str) -> Result<bool> {
         let arguments = [("@Resource", resource.into()), ("@LockOwner", "Session".into())];
         let status = self.client.call(RELEASE, &arguments).await;
-        match self.check_end(status) {
+        match self.mark_lost_if_fatal(status) {
             Ok(0) => Ok(true),
             Ok(code) => {
                 self.mark_lost();
@@ -203,7 +204,7 @@ impl MsSqlSession {
             Err(failure) if failure.number() == Some(NOT_HELD) => Ok(false),
             Err(failure) => {
                 self.mark_lost();
-                Err(failure::of_statement(failure))
+                Err(failure::statement_error(failure))
             }
         }
     }
@@ -224,25 +225,25 @@ impl MsSqlSession {
                 let failure = answer
                     .err()
                     .unwrap_or_else(|| Failure::unexpected_reply("the server didn't report what it released"));
-                Err(failure::of_statement(failure).no_effect(false))
+                Err(failure::statement_error(failure).no_effect(false))
             }
         }
     }
 
-    /// Waits for an upgrade with many short calls. So a server that hangs is noticed, and the loss of the hold is
-    /// reported. And nothing has to be cancelled, which could lose the hold. If a grant arrives as the upgrade is
-    /// stopped, it stays, because the server can only release the whole lock.
+    /// Waits for an upgrade in a series of short calls. This detects a hung server, and avoids cancellation, which
+    /// could lose the hold. An upgrade that is granted just as the wait is stopped is kept, because the server can't
+    /// downgrade a lock.
     pub(crate) async fn upgrade_in_slices(&mut self, name: &str, stop: &Stop) -> Result<bool> {
         let (clock, beat) = self.step_limit()?;
         let slice = UPGRADE_SLICE.min(beat / 4);
         let limit = Millis(i32::try_from(slice.as_millis()).unwrap_or(i32::MAX).max(1));
         while !stop.is_requested() {
-            let ask = self.ask(name, Mode::Exclusive.name(), limit, None);
-            let Some(asked) = within(&clock, beat.saturating_add(slice), ask).await else {
+            let request_lock = self.request_lock(name, Mode::Exclusive.name(), limit, None);
+            let Some(outcome) = within(&clock, beat.saturating_add(slice), request_lock).await else {
                 self.mark_lost();
                 return Err(failure::lost(Failure::unexpected_reply("the server didn't answer an upgrade in time")));
             };
-            if asked? == LockResult::Granted {
+            if outcome? == LockResult::Granted {
                 return Ok(true);
             }
         }

@@ -1,4 +1,4 @@
-//! The socket below the driver. It shows whether a reply has begun, and whether the server is gone.
+//! A TCP socket wrapper that tracks whether a reply has begun and whether the server has disconnected.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-/// The request may not be sent yet.
+/// The request may not have been fully sent yet.
 const SENDING: u8 = 0;
 /// The request was sent, and no reply has begun.
 const SENT: u8 = 1;
@@ -62,15 +62,15 @@ impl Traffic {
     /// Waits until the request was sent and no reply has begun. Only then can it be stopped, because the next bytes are
     /// the start of a reply.
     pub(crate) async fn awaiting_reply(&self) {
-        self.is(SENT).await;
+        self.wait_for_state(SENT).await;
     }
 
     /// Waits until a reply has begun.
     pub(crate) async fn reply_begun(&self) {
-        self.is(REPLYING).await;
+        self.wait_for_state(REPLYING).await;
     }
 
-    async fn is(&self, state: u8) {
+    async fn wait_for_state(&self, state: u8) {
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
@@ -81,14 +81,14 @@ impl Traffic {
         }
     }
 
-    fn waits(&self) {
+    fn mark_sent(&self) {
         // After the first read, the state stays until the next request.
         if self.state.compare_exchange(SENDING, SENT, Ordering::AcqRel, Ordering::Acquire).is_ok() {
             self.changed.notify_waiters();
         }
     }
 
-    fn reads(&self) {
+    fn mark_replying(&self) {
         if self.state.swap(REPLYING, Ordering::AcqRel) != REPLYING {
             self.changed.notify_waiters();
         }
@@ -118,7 +118,7 @@ pub(crate) fn closed(stream: Arc<TcpStream>, clock: Arc<dyn Clock>) -> BoxFuture
                 Ok(0) | Err(_) => return,
                 Ok(_) => {}
             }
-            // Only some systems report a closed connection behind unread data.
+            // Only some systems report a closed connection while data is still unread.
             match stream.ready(Interest::READABLE).await {
                 Ok(ready) if !ready.is_read_closed() => Sleep::new(clock.clone(), UNREAD_CHECK_INTERVAL).await,
                 _ => return,
@@ -131,14 +131,14 @@ impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             let Poll::Ready(ready) = self.stream.poll_read_ready(cx) else {
-                self.traffic.waits();
+                self.traffic.mark_sent();
                 return Poll::Pending;
             };
             ready?;
             match self.stream.try_read(buf.initialize_unfilled()) {
                 Ok(read) => {
                     buf.advance(read);
-                    self.traffic.reads();
+                    self.traffic.mark_replying();
                     return Poll::Ready(Ok(()));
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

@@ -1,4 +1,4 @@
-//! The SQL statements. Each has a fixed text, with parameters for what differs.
+//! The T-SQL statements that the backend sends.
 
 /// Acquires an application lock.
 pub(crate) const GET: &str = "sys.sp_getapplock";
@@ -8,7 +8,7 @@ pub(crate) const RELEASE: &str = "sys.sp_releaseapplock";
 /// Checks that the server answers.
 pub(crate) const PING: &str = "SELECT 1";
 
-/// Returns the session's identity. Also stops procedures from reporting each of their statements.
+/// Returns the session's identity. Also turns off row count messages.
 pub(crate) const IDENTITY: &str = "SET NOCOUNT ON; SELECT CAST(@@SPID AS int), DB_NAME(), CAST(DATABASEPROPERTYEX(DB_NAME(), \
      'Updateability') AS nvarchar(30)), CAST(SERVERPROPERTY('EngineEdition') AS int), \
      CAST(SERVERPROPERTY('ProductVersion') AS nvarchar(30))";
@@ -26,15 +26,16 @@ pub(crate) const TRANSACTION_STATE: &str = "IF XACT_STATE() = 0 SELECT 0, APPLOC
 
 /// The result of [`any_permit`] if no permit is free.
 pub(crate) const NO_PERMIT: i64 = -1;
-/// The result of [`any_permit`] if a permit is free, but the semaphore already has as many holders as the caller allows.
+/// The result of [`any_permit`] if a permit is free, but the semaphore already has as many holders as the caller
+/// allows.
 pub(crate) const TOO_MANY_HOLDERS: i64 = -2;
 /// The search for holders beyond the caller's own permits ends after this many free permits in a row.
 const LOOKAHEAD: u32 = 32;
 
 /// Acquires the lowest free permit, and releases it again if that makes too many holders. Returns its number.
 ///
-/// Parameters: start of the permits' resources, number of permits, the permit that a wait has just acquired or
-/// [`NO_PERMIT`], gate. The statement passes the gate unless the session has it.
+/// Parameters: the permits' resource prefix, the number of permits, the permit that a wait has just acquired (or
+/// [`NO_PERMIT`]), and the gate. Unless `has_gate` is set, the statement holds the gate in shared mode while it runs.
 pub(crate) fn any_permit(has_gate: bool) -> String {
     let get = |resource: &str, mode: &str| {
         format!(
@@ -108,8 +109,8 @@ pub(crate) fn next(sequence: &str) -> String {
     format!("SELECT NEXT VALUE FOR {sequence}")
 }
 
-/// Releases `count` application locks. Returns a text with one character for each: 1 if it was held, 0 if it wasn't, x
-/// if that is unknown.
+/// Releases `count` application locks. Returns a string with one character for each: 1 if it was held, 0 if it wasn't,
+/// x if that is unknown.
 pub(crate) fn release_all(count: usize) -> String {
     let mut sql = "DECLARE @r int, @a nvarchar(100) = N''; ".to_owned();
     for number in 1..=count {
@@ -127,8 +128,8 @@ pub(crate) fn make(sequence: &str, first: i64) -> String {
     format!("CREATE SEQUENCE {sequence} AS bigint START WITH {first} INCREMENT BY 1 MINVALUE 1 NO CYCLE")
 }
 
-/// Ends another session if it still has the lock whose description ends with the parameter. Otherwise the session's
-/// number may belong to a new session. `KILL` accepts no parameters.
+/// Ends another session if it still has the lock whose description ends with the parameter. Otherwise the session id
+/// may belong to a new session. `KILL` accepts no parameters.
 pub(crate) fn kill(session: i32) -> String {
     format!(
         "IF EXISTS (SELECT 1 FROM sys.dm_tran_locks WHERE resource_type = 'APPLICATION' AND resource_database_id = DB_ID() \

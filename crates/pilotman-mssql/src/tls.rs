@@ -6,7 +6,7 @@ use rustls::ClientConfig;
 
 use crate::options::{MsSql, TlsMode};
 
-/// The ALPN protocol of TDS with encryption from the first byte on.
+/// The ALPN protocol id of TDS 8, which encrypts from the first byte.
 const TDS_8: &[u8] = b"tds/8.0";
 
 /// Returns the TLS settings for one connection.
@@ -17,7 +17,7 @@ pub(crate) fn config(mssql: &MsSql) -> Result<ClientConfig> {
         _ if mssql.certificates.authorities.is_some() => CertificateCheck::AuthorityAndName,
         _ => CertificateCheck::Nothing,
     };
-    // TLS 1.3 sends messages after its handshake, which have no place in TDS packets.
+    // TLS 1.3 sends messages after its handshake, which can't be wrapped in TDS packets.
     let versions = if is_strict { rustls::ALL_VERSIONS } else { &[&rustls::version::TLS12] };
     let mut config = mssql.certificates.config(check, versions)?;
     if is_strict {

@@ -7,7 +7,7 @@ use crate::failure;
 use crate::session::MsSqlSession;
 use crate::statements::{self, SEQUENCE, TIME};
 
-/// How often a dropped or reset sequence is repaired for one token.
+/// How many times a dropped or reset sequence is repaired for one token.
 const MAX_REPAIRS: usize = 3;
 
 /// Returns a new token for a lock that this session holds.
@@ -31,7 +31,7 @@ pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
                 let step = time(session).await?.max(floor.least()).saturating_sub(number).max(1);
                 let raised = statements::raise(&sequence, i64::try_from(step).unwrap_or(1));
                 session.rows(&raised, &[]).await.map_err(|failure| {
-                    failure::of_statement(failure).with_advice(format!(
+                    failure::statement_error(failure).with_advice(format!(
                         "the sequence {sequence} went back, as after a restore: restart it above {}, or grant ALTER on it",
                         floor.least()
                     ))
@@ -46,7 +46,7 @@ pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
                 );
                 make(session, &sequence, floor.least()).await?;
             }
-            Err(failure) => return Err(failure::of_statement(failure)),
+            Err(failure) => return Err(failure::statement_error(failure)),
         }
     }
     Err(Error::unavailable(format!("the sequence {sequence} of the fencing tokens keeps being dropped or reset")))
@@ -62,7 +62,7 @@ async fn ensure(session: &mut MsSqlSession) -> Result<()> {
     }
     match settings {
         Some(settings) if settings.is_increasing() => {
-            session.has_sequence();
+            session.mark_sequence_checked();
             Ok(())
         }
         _ => Err(Error::misconfigured(format!("the sequence {sequence} can't be used for fencing tokens"))
@@ -88,7 +88,7 @@ impl Settings {
 
 /// Returns the settings of a sequence, or `None` if it doesn't exist or isn't visible to the login.
 pub(crate) async fn settings(session: &mut MsSqlSession, sequence: &str) -> Result<Option<Settings>> {
-    let rows = session.rows(SEQUENCE, &[sequence.into()]).await.map_err(failure::of_statement)?;
+    let rows = session.rows(SEQUENCE, &[sequence.into()]).await.map_err(failure::statement_error)?;
     let Some(row) = rows.first() else { return Ok(None) };
     let number = |at: usize| row.get(at).and_then(Value::number);
     Ok(Some(Settings {
@@ -99,10 +99,10 @@ pub(crate) async fn settings(session: &mut MsSqlSession, sequence: &str) -> Resu
     }))
 }
 
-/// Returns the server's time in microseconds since 1970. A sequence that starts there is above all numbers of an
-/// earlier one, unless that returned more than one number per microsecond.
+/// Returns the server's time in microseconds since 1970. A sequence that starts there exceeds all values of an earlier
+/// sequence, unless that sequence issued more than one value per microsecond.
 async fn time(session: &mut MsSqlSession) -> Result<u64> {
-    let time = session.value(TIME, &[]).await.map_err(failure::of_statement)?;
+    let time = session.value(TIME, &[]).await.map_err(failure::statement_error)?;
     let millis = time.as_ref().and_then(Value::number).and_then(|millis| u64::try_from(millis).ok());
     let millis = millis.ok_or_else(|| Error::unavailable("the server returned no time").no_effect(true))?;
     Ok(millis.saturating_mul(1000))
@@ -116,7 +116,7 @@ async fn make(session: &mut MsSqlSession, sequence: &str, least: u64) -> Result<
     match session.rows(&sql, &[]).await {
         Ok(_) => Ok(()),
         Err(failure) if failure.exists() => Ok(()),
-        Err(failure) => Err(failure::of_statement(failure).with_advice(format!(
+        Err(failure) => Err(failure::statement_error(failure).with_advice(format!(
             "fencing tokens need a sequence: let an administrator create it ({sql}), and grant UPDATE on it"
         ))),
     }

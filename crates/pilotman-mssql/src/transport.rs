@@ -18,15 +18,15 @@ use crate::socket::{Socket, Traffic};
 pub(crate) const HEADER: usize = 8;
 /// The header flag of the last packet of a message.
 pub(crate) const LAST: u8 = 1;
-/// The type of packets with the TLS handshake.
+/// The packet type that carries the TLS handshake.
 const PRELOGIN: u8 = 0x12;
 /// The token at the end of a statement, which is all that an acknowledgement contains.
 const DONE: u8 = 0xFD;
 const DONE_LENGTH: usize = 13;
-/// The flag of that token which acknowledges a cancellation.
+/// The `DONE` status flag that acknowledges a cancellation.
 const ATTENTION: u8 = 0x20;
 
-/// Returns a message of one packet.
+/// Builds a single-packet message.
 pub(crate) fn packet(kind: u8, body: &[u8]) -> Vec<u8> {
     let length = u16::try_from(body.len() + HEADER).unwrap_or(u16::MAX).to_be_bytes();
     [&[kind, LAST, length[0], length[1], 0, 0, 1, 0], body].concat()
@@ -61,7 +61,7 @@ impl TlsSocket {
         Self { socket, in_packets, header: Vec::new(), left: 0, collected: Vec::new(), written: (Vec::new(), 0) }
     }
 
-    pub(crate) fn handshake_is_over(&mut self) {
+    pub(crate) fn finish_handshake(&mut self) {
         self.in_packets = false;
     }
 }
@@ -92,7 +92,7 @@ impl AsyncRead for TlsSocket {
     }
 }
 
-/// Reads more bytes, until `into` has `length`. Returns how many were read; 0 means the end.
+/// Reads once, filling `into` up to `length` bytes. Returns the number of bytes read, or 0 at the end of the stream.
 fn fill(
     stream: &mut (impl AsyncRead + Unpin),
     cx: &mut Context<'_>,
@@ -111,7 +111,7 @@ impl AsyncWrite for TlsSocket {
         if !self.in_packets {
             return Pin::new(&mut self.socket).poll_write(cx, buf);
         }
-        // Collect the packet, because its header contains its length.
+        // Buffer the packet, because its header contains its length.
         self.collected.extend_from_slice(buf);
         Poll::Ready(Ok(buf.len()))
     }
@@ -176,14 +176,14 @@ impl AsyncWrite for Stream {
 
 /// Finds the end of a message in the bytes that are written.
 #[derive(Debug, Default)]
-struct Message {
+struct MessageTracker {
     header: Vec<u8>,
     left: usize,
     is_over: bool,
 }
 
-impl Message {
-    fn pass(&mut self, mut bytes: &[u8]) {
+impl MessageTracker {
+    fn feed(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && !self.is_over {
             let missing = if self.left > 0 { self.left } else { HEADER - self.header.len() };
             let (part, rest) = bytes.split_at(bytes.len().min(missing));
@@ -209,25 +209,26 @@ pub(crate) struct Transport {
     stream: Stream,
     socket: Socket,
     traffic: Arc<Traffic>,
-    /// Bytes that the driver reads before those of the server, and how many it has read.
+    /// Buffered bytes to pass to the driver before reading from the server, and the read position.
     ready: (Vec<u8>, usize),
     /// Whether the driver is still in its pre-login exchange, which this crate has already completed with the server.
     is_greeting: bool,
-    /// The login message, if only that is encrypted.
-    login: Option<Message>,
+    /// Tracks the end of the login message, if only the login is encrypted.
+    login: Option<MessageTracker>,
     /// A packet of the response to a cancellation.
     packet: Vec<u8>,
 }
 
 impl Transport {
-    /// Creates the stream. `greeting`: the server's first message. `is_for_login`: only the login is encrypted.
-    pub(crate) fn new(stream: Stream, socket: Socket, greeting: Vec<u8>, is_for_login: bool) -> Self {
-        let login = is_for_login.then(Message::default);
+    /// Creates the stream. `greeting`: the server's first message. `is_login_only`: only the login is encrypted.
+    pub(crate) fn new(stream: Stream, socket: Socket, greeting: Vec<u8>, is_login_only: bool) -> Self {
+        let login = is_login_only.then(MessageTracker::default);
         let traffic = socket.traffic();
         Self { stream, socket, traffic, ready: (greeting, 0), is_greeting: true, login, packet: Vec::new() }
     }
 
-    /// Reads the next packet of the response to a cancellation, and makes it part of one message.
+    /// Reads the next packet of a cancellation response. Clears its end-of-message flag unless it is the
+    /// acknowledgement.
     fn poll_joined(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             let whole = match self.packet.len() {
@@ -291,7 +292,7 @@ impl AsyncWrite for Transport {
         }
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, buf))?;
         if let Some(login) = &mut self.login {
-            login.pass(&buf[..written]);
+            login.feed(&buf[..written]);
         }
         Poll::Ready(Ok(written))
     }
@@ -320,8 +321,8 @@ mod tests {
         first[1] = 0;
         let bytes = [first, packet(1, b""), packet(1, b"x")].concat();
         for cut in 1..bytes.len() {
-            let mut message = Message::default();
-            let over: Vec<bool> = bytes.chunks(cut).map(|part| (message.pass(part), message.is_over).1).collect();
+            let mut message = MessageTracker::default();
+            let over: Vec<bool> = bytes.chunks(cut).map(|part| (message.feed(part), message.is_over).1).collect();
             let at = (HEADER + 3 + HEADER).div_ceil(cut);
             assert_eq!(over.iter().position(|over| *over), Some(at - 1), "in parts of {cut}");
         }

@@ -1,4 +1,4 @@
-//! The URLs of SQL Server and Azure SQL.
+//! Parses `mssql://` and `sqlserver://` URLs.
 
 use std::sync::Arc;
 
@@ -54,7 +54,7 @@ impl MsSql {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL, an unknown option, or an option of the locks such as `lease`.
+    /// `Misconfigured` for an invalid URL, an unknown option, or a lock option such as `lease`.
     pub fn from_url(url: &str) -> Result<Self> {
         URL_FORMAT.read(url, read)
     }

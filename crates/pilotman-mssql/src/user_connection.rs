@@ -1,4 +1,5 @@
-//! Locks in connections and transactions of the user. They have no guard: they end with the connection or transaction.
+//! Locking on caller-supplied connections and transactions. These locks have no guard: they end with the connection or
+//! transaction.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::failure::{self, Failure};
 use crate::statements::{GET, TRANSACTION_STATE, release_all};
 use crate::wire;
 
-/// How long to wait for a lock in a user's connection.
+/// How long to wait for a lock on a caller-supplied connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
     /// Don't wait.
@@ -102,7 +103,7 @@ where
     acquire(client, resource, wait, Owner::Session).await.map_err(|error| with_context(error, resource))
 }
 
-/// Releases a lock of [`lock_on`]. Returns whether it was held.
+/// Releases a lock acquired with [`lock_on`]. Returns whether it was held.
 ///
 /// # Errors
 ///
@@ -121,7 +122,7 @@ where
 {
     // Releasing a lock that isn't held is an error, which may roll back the user's transaction (`XACT_ABORT`).
     let rows = wire::rows(client, &release_all(1), &[resource.into()]).await.map_err(Failure::from);
-    let rows = rows.map_err(|failure| with_context(failure::of_statement(failure), resource))?;
+    let rows = rows.map_err(|failure| with_context(failure::statement_error(failure), resource))?;
     match rows.first().and_then(|row| row.first()).and_then(Value::text) {
         Some("1") => Ok(true),
         Some("0") => Ok(false),
@@ -146,7 +147,7 @@ where
         .with_advice("map the name with resource_name"));
     }
     let rows = wire::rows(client, TRANSACTION_STATE, &[resource.into()]).await.map_err(Failure::from);
-    let rows = rows.map_err(failure::of_statement)?;
+    let rows = rows.map_err(failure::statement_error)?;
     let row: &[Value] = rows.first().map_or(&[], Row::as_slice);
     if owner == Owner::Transaction {
         let ended = |what: &str, advice: &'static str| {
@@ -180,9 +181,9 @@ where
         ("@LockOwner", owner.name().into()),
         ("@LockTimeout", Value::Int(millis)),
     ];
-    match wire::call(client, GET, &arguments).await.map_err(Failure::from).map_err(failure::of_statement)? {
+    match wire::call(client, GET, &arguments).await.map_err(Failure::from).map_err(failure::statement_error)? {
         -1 => Ok(false),
         code if code >= 0 => Ok(true),
-        code => Err(failure::of_code(code)),
+        code => Err(failure::status_error(code)),
     }
 }

@@ -1,4 +1,4 @@
-//! The driver: tiberius.
+//! Implements the driver interface with tiberius.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -31,7 +31,7 @@ fn main() -> std::process::ExitCode {
         .names(2000)
         .settle(Duration::from_millis(400))
         .lose(lose)
-        .leak_check(nothing_held);
+        .leak_check(assert_no_locks);
     pilotman_conformance::main_all([stand_in].into_iter().chain(real::under_test()))
 }
 
@@ -42,7 +42,7 @@ fn connect(namespace: &str) -> MsSqlBackend {
     // Each read and upgradeable read needs its own session, and some cases hold many.
     let mut sessions = SessionOptions::default();
     sessions.max_sessions = 256;
-    // The server truncates longer names of the .NET library's rule, so the suite couldn't break the right lock.
+    // The server's views truncate long `names=dotnet` resources, so the suite couldn't force-release the right lock.
     let mssql = mssql.names(NameRule::Strict).sessions(sessions);
     MsSqlBackend::new(mssql.database("locks").tls(TlsMode::Require)).expect("the options are invalid")
 }
@@ -56,11 +56,12 @@ fn server(namespace: &str) -> Arc<StandIn> {
 fn lose(hold: &LoseHold<'_>) -> bool {
     let server = server(hold.place);
     let rows = server.locks().into_iter();
-    let is_it = |resource: &str| match hold.primitive {
+    let matches_hold = |resource: &str| match hold.primitive {
         Primitive::Permit(_) => resource.starts_with(hold.physical),
         _ => resource == hold.physical,
     };
-    let sessions: Vec<_> = rows.filter(|row| row.granted && is_it(&row.resource)).map(|row| row.session).collect();
+    let sessions: Vec<_> =
+        rows.filter(|row| row.granted && matches_hold(&row.resource)).map(|row| row.session).collect();
     // With several holders, the guard's session is unknown.
     match sessions[..] {
         [session] => server.kill(session),
@@ -69,7 +70,7 @@ fn lose(hold: &LoseHold<'_>) -> bool {
 }
 
 /// Checks that the server has no locks left.
-fn nothing_held(namespace: &str) {
+fn assert_no_locks(namespace: &str) {
     let server = server(namespace);
     let is_free = server.wait_until(TIMEOUT, |server| server.locks().is_empty());
     assert!(is_free, "locks are left: {:?}", server.locks());

@@ -7,7 +7,7 @@ use pilotman_core::{ErrorKind, NameRule};
 use pilotman_mssql::{MsSql, TlsMode};
 use pilotman_testkit_mssql::{Fault, SqlError, StandIn};
 
-use crate::common::{heartbeat, locks, locks_of, nothing_left, options, says, server, soon};
+use crate::common::{assert_error, assert_no_locks, heartbeat, locks, locks_with, options, server, with_timeout};
 
 #[tokio::test]
 async fn wrong_logins_are_refused() {
@@ -18,14 +18,14 @@ async fn wrong_logins_are_refused() {
         (options(&server).login("guest", "pw-guest"), ["use the database", "4060"]),
         (options(&server).database("nowhere"), ["use the database", "4060"]),
     ] {
-        let error = locks_of(mssql).mutex("m").acquire().await.unwrap_err();
-        says(&error, ErrorKind::Misconfigured, &parts);
+        let error = locks_with(mssql).mutex("m").acquire().await.unwrap_err();
+        assert_error(&error, ErrorKind::Misconfigured, &parts);
         assert!(error.has_no_effect() && !format!("{error:?}").contains("hunter2"), "{error:?}");
     }
     let mssql = MsSql::host(server.address().to_string()).unwrap().tls(TlsMode::Disable);
-    let error = locks_of(mssql).mutex("m").acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["no login is set"]);
-    nothing_left(&server).await;
+    let error = locks_with(mssql).mutex("m").acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["no login is set"]);
+    assert_no_locks(&server).await;
 }
 
 /// A starting server or a database in recovery is not a configuration error.
@@ -34,51 +34,51 @@ async fn temporary_login_errors_are_retryable() {
     let server = server();
     let (known, fresh) = (locks(&server), locks(&server));
     server.fail_logins(Some(SqlError::new(921, "Database 'locks' has not been recovered yet.")));
-    let error = soon("an error", known.mutex("m").acquire()).await.unwrap_err();
-    says(&error, ErrorKind::Unavailable, &["accepts no sessions at the moment", "921"]);
+    let error = with_timeout("an error", known.mutex("m").acquire()).await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, &["accepts no sessions at the moment", "921"]);
     assert!(error.has_no_effect());
     server.fail_logins(None);
     let guard = known.mutex("m").acquire().await.unwrap();
     // The same error means that the database doesn't exist, or that it can't be opened yet.
     server.fail_logins(Some(SqlError::new(4060, "Cannot open database \"locks\" requested by the login.")));
     assert_eq!(server.kill_all(), 1);
-    soon("the loss is reported", guard.lost()).await;
-    let error = soon("an error", known.mutex("m").acquire()).await.unwrap_err();
-    says(&error, ErrorKind::Unavailable, &["can't open the database at the moment", "4060"]);
-    let error = soon("an error", fresh.mutex("m").acquire()).await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["use the database", "4060"]);
+    with_timeout("the loss is reported", guard.lost()).await;
+    let error = with_timeout("an error", known.mutex("m").acquire()).await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, &["can't open the database at the moment", "4060"]);
+    let error = with_timeout("an error", fresh.mutex("m").acquire()).await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["use the database", "4060"]);
     server.fail_logins(None);
     known.mutex("m").acquire().await.unwrap().release().await.unwrap();
     drop(guard);
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 #[tokio::test]
 async fn entra_tokens_log_in() {
     let server = StandIn::builder().token("a-token", "app@example").start().unwrap();
     let mssql = options(&server);
-    let locks = locks_of(mssql.clone().entra_token("a-token"));
+    let locks = locks_with(mssql.clone().entra_token("a-token"));
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     assert!(server.sessions().iter().any(|session| session.login == "app@example"));
-    let error = locks_of(mssql.clone().entra_token("hunter2")).mutex("m").acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["refuses the login"]);
+    let error = locks_with(mssql.clone().entra_token("hunter2")).mutex("m").acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["refuses the login"]);
     assert!(!format!("{error:?}").contains("hunter2"));
     let none = || Box::pin(async { Err(pilotman_core::Error::unavailable("no token today")) }) as _;
-    let error = locks_of(mssql.entra_token_from(none)).mutex("m").acquire().await.unwrap_err();
-    says(&error, ErrorKind::Unavailable, &["no token today"]);
+    let error = locks_with(mssql.entra_token_from(none)).mutex("m").acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, &["no token today"]);
 }
 
 #[tokio::test]
 async fn too_long_exact_name_is_refused() {
     let server = server();
     let long = "x".repeat(256);
-    let exact = locks_of(options(&server).names(NameRule::Exact));
+    let exact = locks_with(options(&server).names(NameRule::Exact));
     let error = exact.mutex(&long).acquire().await.unwrap_err();
-    says(&error, ErrorKind::InvalidName, &["255", "names=dotnet"]);
+    assert_error(&error, ErrorKind::InvalidName, &["255", "names=dotnet"]);
     assert!(server.statements().is_empty(), "a statement was sent");
     exact.mutex(&long[1..]).acquire().await.unwrap().release().await.unwrap();
     locks(&server).mutex(&long).acquire().await.unwrap().release().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn secondary_replica_is_refused() {
     let server = server();
     server.read_only(true);
     let error = locks(&server).mutex("m").acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["read-only", "primary"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["read-only", "primary"]);
     assert!(error.has_no_effect());
 }
 
@@ -111,9 +111,9 @@ async fn other_services_cause_an_error() {
             let _ = stream.write_all(&answer);
         });
         let mssql = MsSql::host(address.to_string()).unwrap().login("u", "p").tls(TlsMode::Disable);
-        let locks = locks_of(mssql.connect_timeout(Duration::from_secs(10)));
-        let error = soon("an error", locks.mutex("m").acquire()).await.unwrap_err();
-        says(&error, ErrorKind::Unavailable, &["can't open a session on"]);
+        let locks = locks_with(mssql.connect_timeout(Duration::from_secs(10)));
+        let error = with_timeout("an error", locks.mutex("m").acquire()).await.unwrap_err();
+        assert_error(&error, ErrorKind::Unavailable, &["can't open a session on"]);
         assert!(error.has_no_effect());
         peer.join().unwrap();
     }
@@ -121,21 +121,21 @@ async fn other_services_cause_an_error() {
     let taken = tokio::net::TcpSocket::new_v4().unwrap();
     taken.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let mssql = MsSql::host(taken.local_addr().unwrap().to_string()).unwrap().login("u", "p");
-    let error = locks_of(mssql).mutex("m").acquire().await.unwrap_err();
-    says(&error, ErrorKind::Unavailable, &["can't be reached"]);
+    let error = locks_with(mssql).mutex("m").acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, &["can't be reached"]);
 }
 
-/// Invalid data instead of each kind of reply causes an error or a new session, never a panic, and leaves no lock.
+/// Replacing any reply with garbage causes an error or a reconnect. It never panics or leaves a lock behind.
 #[tokio::test]
 async fn invalid_replies_leave_no_lock() {
     let server = server();
     let other = locks(&server);
     for on in ["SELECT CAST(@@SPID", "sp_getapplock", "APPLOCK_MODE", "sp_releaseapplock", "DECLARE @r", "NEXT VALUE"] {
         for garbage in [vec![0; 40], vec![0xFF; 40], vec![0xD1; 40], [0x79, 0, 0, 0, 0].repeat(8)] {
-            for headed in [8, 9] {
+            for offset in [8, 9] {
                 let quick = options(&server).sessions(heartbeat(Duration::from_millis(300)));
-                let locks = locks_of(quick.connect_timeout(Duration::from_millis(500)));
-                server.fault(on, Fault::Garbage(headed, garbage.clone()));
+                let locks = locks_with(quick.connect_timeout(Duration::from_millis(500)));
+                server.fault(on, Fault::Garbage(offset, garbage.clone()));
                 let work = async {
                     if let Ok(Some(guard)) = locks.mutex("m").try_acquire().await {
                         let _ = guard.release().await;
@@ -149,12 +149,12 @@ async fn invalid_replies_leave_no_lock() {
                         let _ = guard.release().await;
                     }
                 };
-                soon("an end", work).await;
+                with_timeout("an end", work).await;
                 locks.close().await;
                 server.clear_faults();
                 other.mutex("m").acquire().await.unwrap().release().await.unwrap();
             }
         }
     }
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }

@@ -10,37 +10,40 @@ use pilotman_testkit_mssql::{Fault, StandIn};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::common::{TIMEOUT, has, heartbeat, locks, locks_of, nothing_left, options, server, soon, until};
+use crate::common::{
+    TIMEOUT, assert_no_locks, has_holders_and_waiters, heartbeat, locks, locks_with, options, server, until,
+    with_timeout,
+};
 
-/// Longer than the reply to a wait or a cancellation.
+/// The number of byte offsets at which faults are injected. It exceeds the length of any wait or cancellation reply.
 const BYTES: usize = 48;
 /// The number of waits that are dropped at once. With more, a slow machine would look like a server that hangs.
 const MAX_CONCURRENT: usize = 8;
 
 /// Returns how the stand-in logs a wait for this resource.
-fn wait_for(name: &str) -> String {
+fn wait_statement(name: &str) -> String {
     format!("@Resource = N'{name}', @LockMode = N'Exclusive', @LockOwner = N'Session', @LockTimeout = -1")
 }
 
 fn with_short_heartbeat(server: &StandIn) -> Locks {
-    locks_of(options(server).sessions(heartbeat(Duration::from_secs(2))))
+    locks_with(options(server).sessions(heartbeat(Duration::from_secs(2))))
 }
 
 /// Checks that the locks still work and exclude each other, which shows that replies match their requests.
-async fn still_works(server: &StandIn, these: &Locks, others: &Locks, name: &str) {
+async fn assert_still_works(server: &StandIn, these: &Locks, others: &Locks, name: &str) {
     for name in [name.to_owned(), format!("{name}-after")] {
         let guard = loop {
             let acquired = tokio::time::timeout(TIMEOUT, these.mutex(&name).acquire()).await;
             let guard = acquired.unwrap_or_else(|_| panic!("{name}: {:?}", server.locks())).unwrap();
-            if has(server, &name, 1, 0) {
+            if has_holders_and_waiters(server, &name, 1, 0) {
                 break guard;
             }
             // The connection was cut after the reply, so the loss is reported.
-            soon("the loss is reported", guard.lost()).await;
+            with_timeout("the loss is reported", guard.lost()).await;
         };
         assert!(others.mutex(&name).try_acquire().await.unwrap().is_none(), "{name} is held");
         guard.release().await.unwrap();
-        let other = soon("the lock is released", others.mutex(&name).acquire()).await.unwrap();
+        let other = with_timeout("the lock is released", others.mutex(&name).acquire()).await.unwrap();
         other.release().await.unwrap();
     }
 }
@@ -53,19 +56,19 @@ async fn cancelled_waits_reuse_connections() {
         let holder = locks(&server);
         let guard = holder.mutex("m").acquire().await.unwrap();
         server.clear_statements();
-        let waiter = locks_of(options(&server).tls(mode));
+        let waiter = locks_with(options(&server).tls(mode));
         for _ in 0..20 {
             let mutex = waiter.mutex("m");
             let waiting = tokio::spawn(async move { mutex.acquire().await });
-            until("it waits", || has(&server, "m", 1, 1)).await;
+            until("it waits", || has_holders_and_waiters(&server, "m", 1, 1)).await;
             waiting.abort();
-            until("its wait is ended", || has(&server, "m", 1, 0)).await;
+            until("its wait is ended", || has_holders_and_waiters(&server, "m", 1, 0)).await;
         }
         let logins = server.statements().iter().filter(|statement| statement.text.starts_with("LOGIN")).count();
         assert!(logins <= 4, "{logins} connections with {mode:?}");
         guard.release().await.unwrap();
-        soon("it is free", waiter.mutex("m").acquire()).await.unwrap().release().await.unwrap();
-        nothing_left(&server).await;
+        with_timeout("it is free", waiter.mutex("m").acquire()).await.unwrap().release().await.unwrap();
+        assert_no_locks(&server).await;
     }
 }
 
@@ -80,25 +83,28 @@ async fn drop_wait_during_grant(fault: impl Fn(usize) -> Fault) {
             let _room = room.acquire().await.unwrap();
             let (waiter, name) = (with_short_heartbeat(&server), format!("m{byte:02}"));
             let guard = holder.mutex(&name).acquire().await.unwrap();
-            server.fault(&wait_for(&name), fault);
+            server.fault(&wait_statement(&name), fault);
             let mutex = waiter.mutex(&name);
             let waiting = tokio::spawn(async move { mutex.acquire().await });
-            until("it waits", || has(&server, &name, 1, 1)).await;
+            until("it waits", || has_holders_and_waiters(&server, &name, 1, 1)).await;
             guard.release().await.unwrap();
             // The server has granted the lock. The fault decides what the waiter knows.
-            until("it is granted, or lost", || has(&server, &name, 1, 0) || has(&server, &name, 0, 0)).await;
+            until("it is granted, or lost", || {
+                has_holders_and_waiters(&server, &name, 1, 0) || has_holders_and_waiters(&server, &name, 0, 0)
+            })
+            .await;
             waiting.abort();
             let _ = waiting.await;
             // A new waiter would take over the wait, so check this first.
-            until("the lock is released", || has(&server, &name, 0, 0)).await;
-            still_works(&server, &waiter, &holder, &name).await;
+            until("the lock is released", || has_holders_and_waiters(&server, &name, 0, 0)).await;
+            assert_still_works(&server, &waiter, &holder, &name).await;
             waiter.close().await;
         });
     }
-    while let Some(done) = soon("all are through", tries.join_next()).await {
+    while let Some(done) = with_timeout("all are through", tries.join_next()).await {
         done.unwrap();
     }
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -136,19 +142,19 @@ async fn drop_wait_with_faulty_acknowledgement(fault: impl Fn(usize) -> Fault) {
             let guard = holder.mutex(&name).acquire().await.unwrap();
             let mutex = waiter.mutex(&name);
             let waiting = tokio::spawn(async move { mutex.acquire().await });
-            until("it waits", || has(&server, &name, 1, 1)).await;
+            until("it waits", || has_holders_and_waiters(&server, &name, 1, 1)).await;
             waiting.abort();
             let _ = waiting.await;
-            until("its wait is ended", || has(&server, &name, 1, 0)).await;
+            until("its wait is ended", || has_holders_and_waiters(&server, &name, 1, 0)).await;
             guard.release().await.unwrap();
-            still_works(&server, &waiter, &holder, &name).await;
+            assert_still_works(&server, &waiter, &holder, &name).await;
             waiter.close().await;
         });
     }
-    while let Some(done) = soon("all are through", tries.join_next()).await {
+    while let Some(done) = with_timeout("all are through", tries.join_next()).await {
         done.unwrap();
     }
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -173,18 +179,18 @@ async fn wait_continues_after_an_incomplete_reply() {
     let (holder, waiter) = (locks(&server), with_short_heartbeat(&server));
     for byte in [1, 8, 9, 20] {
         let guard = holder.mutex("m").acquire().await.unwrap();
-        server.fault(&wait_for("m"), Fault::StallAfter(byte));
+        server.fault(&wait_statement("m"), Fault::StallAfter(byte));
         let mutex = waiter.mutex("m");
         let waiting = tokio::spawn(async move { mutex.acquire().await });
-        until("it waits", || has(&server, "m", 1, 1)).await;
+        until("it waits", || has_holders_and_waiters(&server, "m", 1, 1)).await;
         guard.release().await.unwrap();
-        let guard = soon("the lock is acquired", waiting).await.unwrap().unwrap();
+        let guard = with_timeout("the lock is acquired", waiting).await.unwrap().unwrap();
         guard.release().await.unwrap();
     }
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
-/// Attempts without waiting and releases are cut at every byte too.
+/// Replies to single attempts and to releases are also cut at every byte.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cut_attempts_and_releases_leave_no_lock() {
     let server = server();
@@ -198,10 +204,10 @@ async fn cut_attempts_and_releases_leave_no_lock() {
             }
             server.clear_faults();
             until("it is free", || server.locks().is_empty()).await;
-            still_works(&server, &these, &others, "m").await;
+            assert_still_works(&server, &these, &others, "m").await;
         }
     }
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// The usual case: the session is reused after a cancelled wait.
@@ -213,10 +219,10 @@ async fn cancelled_wait_leaves_no_lock_and_a_usable_session() {
     for _ in 0..10 {
         let mutex = waiter.mutex("m");
         let waiting = tokio::spawn(async move { mutex.acquire().await });
-        until("it waits", || has(&server, "m", 1, 1)).await;
+        until("it waits", || has_holders_and_waiters(&server, "m", 1, 1)).await;
         waiting.abort();
         let _ = waiting.await;
-        until("its wait is ended", || has(&server, "m", 1, 0)).await;
+        until("its wait is ended", || has_holders_and_waiters(&server, "m", 1, 0)).await;
     }
     let sessions = server.sessions().len();
     // A wait that starts while the last one is still being cancelled gets another session. All are reused.
@@ -224,5 +230,5 @@ async fn cancelled_wait_leaves_no_lock_and_a_usable_session() {
     guard.release().await.unwrap();
     let guard = waiter.mutex("m").acquire().await.unwrap();
     guard.release().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }

@@ -10,7 +10,7 @@ use pilotman_testkit_mssql::StandIn;
 use tokio::net::TcpStream;
 use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt};
 
-/// The time limit for everything that should happen.
+/// How long tests wait for an expected event.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn server() -> StandIn {
@@ -25,10 +25,10 @@ pub(crate) fn options(server: &StandIn) -> MsSql {
 }
 
 pub(crate) fn locks(server: &StandIn) -> Locks {
-    locks_of(options(server))
+    locks_with(options(server))
 }
 
-pub(crate) fn locks_of(mssql: MsSql) -> Locks {
+pub(crate) fn locks_with(mssql: MsSql) -> Locks {
     Locks::new(MsSqlBackend::new(mssql).unwrap())
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn heartbeat(time: Duration) -> SessionOptions {
 
 pub(crate) type Connection = Client<Compat<TcpStream>>;
 
-/// Opens a connection of the user.
+/// Opens a plain driver connection, as an application would.
 pub(crate) async fn connection(server: &StandIn) -> Connection {
     let mut config = Config::new();
     let (user, password) = server.credentials();
@@ -53,21 +53,21 @@ pub(crate) async fn connection(server: &StandIn) -> Connection {
 }
 
 /// Returns the future's output, or panics after the time limit.
-pub(crate) async fn soon<T>(what: &str, work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("never: {what}"))
 }
 
 /// Waits until the condition is true.
-pub(crate) async fn until(what: &str, mut so: impl FnMut() -> bool) {
+pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
-    while !so() {
+    while !condition() {
         assert!(start.elapsed() < TIMEOUT, "never: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 /// Returns whether a resource has this many holders and waiters.
-pub(crate) fn has(server: &StandIn, resource: &str, held: usize, waiting: usize) -> bool {
+pub(crate) fn has_holders_and_waiters(server: &StandIn, resource: &str, held: usize, waiting: usize) -> bool {
     let rows: Vec<_> = server.locks().into_iter().filter(|row| row.resource == resource).collect();
     let granted = rows.iter().filter(|row| row.granted).count();
     (granted, rows.len() - granted) == (held, waiting)
@@ -80,13 +80,13 @@ pub(crate) fn holder(server: &StandIn, resource: &str) -> i32 {
 }
 
 /// Checks that there are no holders and waiters, and that the stand-in knew all statements.
-pub(crate) async fn nothing_left(server: &StandIn) {
+pub(crate) async fn assert_no_locks(server: &StandIn) {
     until("nothing is left", || server.locks().is_empty()).await;
     assert_eq!(server.unknown_statements(), Vec::<String>::new());
 }
 
 #[track_caller]
-pub(crate) fn says(error: &Error, kind: ErrorKind, parts: &[&str]) {
+pub(crate) fn assert_error(error: &Error, kind: ErrorKind, parts: &[&str]) {
     let text = format!("{error} {}", error.advice().unwrap_or_default());
     assert_eq!(error.kind(), kind, "{text}");
     for part in parts {

@@ -1,17 +1,17 @@
-//! Tests that each finding of `doctor` appears and disappears with its cause.
+//! Tests that each `doctor` finding appears and disappears with its cause.
 
 use pilotman_core::backend::{Finding, Severity};
 use pilotman_testkit_mssql::{Permissions, StandIn};
 
-use crate::common::{connection, heartbeat, locks, locks_of, nothing_left, options, server};
+use crate::common::{assert_no_locks, connection, heartbeat, locks, locks_with, options, server};
 
 const ALL: Permissions =
     Permissions { execute: true, kill: true, view_server_state: true, create_sequence: true, use_sequence: true };
 
 type Change = fn(&StandIn);
 
-/// For each finding: its code, its text on a well configured server, a change of the server, and the severity and text
-/// after it.
+/// Each row has a finding's code, its text on a healthy server, a configuration change, and the resulting severity and
+/// text.
 const FINDINGS: [(&str, &str, Change, (Severity, &str)); 6] = [
     (
         "locks",
@@ -41,7 +41,7 @@ const FINDINGS: [(&str, &str, Change, (Severity, &str)); 6] = [
     ("version", "SQL Server 15", |_| {}, (Severity::Fine, "SQL Server 15")),
 ];
 
-fn of<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
+fn finding_about<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
     findings.iter().find(|finding| finding.about == about).unwrap_or_else(|| panic!("{about}: {findings:?}"))
 }
 
@@ -49,7 +49,11 @@ fn of<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
 async fn findings_appear_and_vanish() {
     let server = server();
     let locks = locks(&server);
-    assert!(of(&locks.diagnose().await.unwrap(), "waiting").what.contains("worker thread of the server, up to 16"));
+    assert!(
+        finding_about(&locks.diagnose().await.unwrap(), "waiting")
+            .what
+            .contains("worker thread of the server, up to 16")
+    );
     for (about, usual, change, (severity, then)) in FINDINGS {
         for is_changed in [false, true, false] {
             server.permissions(ALL);
@@ -58,21 +62,21 @@ async fn findings_appear_and_vanish() {
                 change(&server);
             }
             let findings = locks.diagnose().await.unwrap();
-            let finding = of(&findings, about);
+            let finding = finding_about(&findings, about);
             let expected = if is_changed { then } else { usual };
             assert!(finding.what.contains(expected), "{about}: {expected:?} in {finding:?}");
             assert!(!is_changed || finding.severity == severity, "{finding:?}");
         }
     }
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
-/// The sequence exists, may not be used, and then goes back.
+/// Covers a usable sequence, one that the login may not use, and one that was reset.
 #[tokio::test]
 async fn doctor_checks_the_token_sequence() {
     let server = server();
     let (locks, mut admin) = (locks(&server), connection(&server).await);
-    let tokens = async || of(&locks.diagnose().await.unwrap(), "tokens").clone();
+    let tokens = async || finding_about(&locks.diagnose().await.unwrap(), "tokens").clone();
     locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
     assert_eq!(tokens().await.severity, Severity::Fine);
     server.permissions(Permissions { use_sequence: false, ..ALL });
@@ -87,7 +91,7 @@ async fn doctor_checks_the_token_sequence() {
     assert!(tokens().await.what.contains("lost fencing tokens"), "this process remembers the loss");
     let findings = crate::common::locks(&server).diagnose().await.unwrap();
     assert!(findings.iter().any(|finding| finding.about == "tokens" && finding.severity == Severity::Fine));
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// Findings for Azure, availability groups, and more sessions than the server accepts.
@@ -96,7 +100,7 @@ async fn doctor_notes_azure_and_availability_groups() {
     let azure = StandIn::builder().engine_edition(5).always_on(true).start().unwrap();
     let mut sessions = heartbeat(std::time::Duration::from_secs(5));
     sessions.max_sessions = 40_000;
-    let many = locks_of(options(&azure).sessions(sessions)).diagnose().await.unwrap();
+    let many = locks_with(options(&azure).sessions(sessions)).diagnose().await.unwrap();
     for (about, severity, part) in [
         ("idle sessions", Severity::Note, "half an hour"),
         ("failover", Severity::Note, "are not replicated"),
@@ -104,7 +108,7 @@ async fn doctor_notes_azure_and_availability_groups() {
         ("connections", Severity::Warning, "40000"),
         ("waiting", Severity::Note, "up to 16"),
     ] {
-        let finding = of(&many, about);
+        let finding = finding_about(&many, about);
         assert!(finding.severity == severity && finding.what.contains(part), "{part:?} in {finding:?}");
     }
 }

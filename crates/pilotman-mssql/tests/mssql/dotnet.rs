@@ -1,4 +1,4 @@
-//! Tests of the .NET library that apply here, under their original names.
+//! Tests ported from the .NET library DistributedLock. The doc comments give their original names.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -8,7 +8,10 @@ use pilotman_core::{LossReason, Release};
 use pilotman_mssql::{SessionOptions, Wait, lock_on};
 use pilotman_testkit_mssql::StandIn;
 
-use crate::common::{connection, has, heartbeat, holder, locks, locks_of, nothing_left, options, server, soon, until};
+use crate::common::{
+    assert_no_locks, connection, has_holders_and_waiters, heartbeat, holder, locks, locks_with, options, server, until,
+    with_timeout,
+};
 
 /// `TestConnectionDoesNotLeak`
 #[tokio::test]
@@ -30,7 +33,7 @@ async fn connection_does_not_leak() {
 #[tokio::test]
 async fn keepalive_protects_from_idle_session_killer() {
     let server = StandIn::builder().idle_limit(Duration::from_secs(4)).start().unwrap();
-    let locks = locks_of(options(&server).sessions(heartbeat(Duration::from_secs(2))));
+    let locks = locks_with(options(&server).sessions(heartbeat(Duration::from_secs(2))));
     let guard = locks.mutex("m").acquire().await.unwrap();
     tokio::time::sleep(Duration::from_secs(9)).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
@@ -42,7 +45,7 @@ async fn idle_session_killer() {
     let server = StandIn::builder().idle_limit(Duration::from_secs(2)).start().unwrap();
     let mut idle = connection(&server).await;
     assert!(lock_on(&mut idle, "m", Wait::No).await.unwrap());
-    until("it is ended", || has(&server, "m", 0, 0)).await;
+    until("it is ended", || has_holders_and_waiters(&server, "m", 0, 0)).await;
 }
 
 /// `TestKeepaliveDoesNotCreateRaceCondition`
@@ -50,7 +53,7 @@ async fn idle_session_killer() {
 async fn keepalive_does_not_create_race_condition() {
     let server = server();
     // The server has another second to answer.
-    let locks = locks_of(options(&server).sessions(heartbeat(Duration::from_secs(2))));
+    let locks = locks_with(options(&server).sessions(heartbeat(Duration::from_secs(2))));
     for _ in 0..4 {
         let guard = locks.mutex("m").acquire().await.unwrap();
         tokio::time::sleep(Duration::from_millis(1010)).await;
@@ -58,11 +61,11 @@ async fn keepalive_does_not_create_race_condition() {
     }
 }
 
-/// The same with upgrades. After a failed upgrade, the session is still kept alive.
+/// Repeats the keepalive tests with upgrades. After a failed upgrade, the session is still kept alive.
 #[tokio::test]
 async fn keepalive_and_upgrades() {
     let server = StandIn::builder().idle_limit(Duration::from_secs(4)).start().unwrap();
-    let locks = locks_of(options(&server).sessions(heartbeat(Duration::from_secs(2))));
+    let locks = locks_with(options(&server).sessions(heartbeat(Duration::from_secs(2))));
     let reader = locks.rw_lock("r").read().await.unwrap();
     let mut upgradeable = locks.rw_lock("r").upgradeable_read().await.unwrap();
     assert!(!upgradeable.try_upgrade_for(Duration::from_millis(100)).await.unwrap());
@@ -86,11 +89,11 @@ async fn lock_abandonment_with_time_based_cleanup_run() {
     let server = server();
     let (one, other) = (locks(&server), locks(&server));
     drop(one.mutex("m").acquire().await.unwrap());
-    soon("the lock is released", other.mutex("m").acquire()).await.unwrap().release().await.unwrap();
+    with_timeout("the lock is released", other.mutex("m").acquire()).await.unwrap().release().await.unwrap();
     // The same if the `Locks` is dropped with the guard.
     drop((one.mutex("m").acquire().await.unwrap(), one));
-    soon("the lock is released", other.mutex("m").acquire()).await.unwrap().release().await.unwrap();
-    nothing_left(&server).await;
+    with_timeout("the lock is released", other.mutex("m").acquire()).await.unwrap().release().await.unwrap();
+    assert_no_locks(&server).await;
 }
 
 /// `TestHighConcurrencyWithSmallPool`
@@ -99,7 +102,7 @@ async fn high_concurrency_with_small_pool() {
     let server = server();
     let mut sessions = SessionOptions::default();
     (sessions.max_sessions, sessions.max_waiting) = (2, 1);
-    let locks = locks_of(options(&server).sessions(sessions));
+    let locks = locks_with(options(&server).sessions(sessions));
     let work: Vec<_> = (0..200_usize)
         .map(|number| {
             let mutex = locks.mutex(format!("m{}", number * 7 % 20));
@@ -113,10 +116,10 @@ async fn high_concurrency_with_small_pool() {
         })
         .collect();
     for done in work {
-        soon("it ends", done).await.unwrap();
+        with_timeout("it ends", done).await.unwrap();
     }
     assert!(server.sessions().len() <= 2);
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// `TestBrokenConnectionDoesNotCorruptPool`
@@ -128,11 +131,11 @@ async fn broken_connection_does_not_corrupt_pool() {
     server.kill(holder(&server, "m"));
     // The next caller gets the lock, whether the loss is already known or not.
     locks.mutex("m-2").acquire().await.unwrap().release().await.unwrap();
-    assert_eq!(soon("the loss is reported", broken.lost()).await, LossReason::SessionEnded);
+    assert_eq!(with_timeout("the loss is reported", broken.lost()).await, LossReason::SessionEnded);
     for name in ["m", "m-2", "m-3"] {
         locks.mutex(name).acquire().await.unwrap().release().await.unwrap();
     }
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// `TestMultipleConnectionsCannotTriggerSelfDeadlock`: several waiters of one program cause no deadlock.
@@ -154,10 +157,10 @@ async fn multiple_connections_cannot_trigger_self_deadlock() {
         })
         .collect();
     for done in work {
-        soon("it ends", done).await.unwrap();
+        with_timeout("it ends", done).await.unwrap();
     }
     assert!((1..=2).contains(&most.load(Ordering::SeqCst)));
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// `TestSelfDeadlockWaitsOnSpecifiedTime`, `TestSelfDeadlockWaitRespectsCancellation`: a holder of all permits can wait
@@ -173,12 +176,12 @@ async fn self_deadlock_waits_on_specified_time_and_respects_cancellation() {
     for permit in permits {
         permit.release().await.unwrap();
     }
-    soon("the lock is acquired", semaphore.acquire()).await.unwrap().release().await.unwrap();
-    nothing_left(&server).await;
+    with_timeout("the lock is acquired", semaphore.acquire()).await.unwrap().release().await.unwrap();
+    assert_no_locks(&server).await;
 }
 
-/// `TestSameNameDifferentCounts`: there are never more holders than the larger number, and each caller's own number
-/// counts for it.
+/// `TestSameNameDifferentCounts`: there are never more holders than the larger permit count, and each caller is bound
+/// by its own count.
 #[tokio::test]
 async fn same_name_different_counts() {
     let server = server();
@@ -191,7 +194,7 @@ async fn same_name_different_counts() {
     for permit in of_two.into_iter().chain(of_five) {
         permit.release().await.unwrap();
     }
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 #[tokio::test]
@@ -223,13 +226,13 @@ async fn caller_gets_no_permit_while_its_own_number_is_held() {
     let waiter = tokio::spawn(async move { two.acquire().await });
     until("it has the gate", || server.locks().len() > 2).await;
     held.next().unwrap().release().await.unwrap();
-    drop((soon("one holder is left", waiter).await.unwrap().unwrap(), held));
-    nothing_left(&server).await;
+    drop((with_timeout("one holder is left", waiter).await.unwrap().unwrap(), held));
+    assert_no_locks(&server).await;
 }
 
-/// The permits have the .NET library's resources.
+/// Permits use the same resource names as the .NET library's semaphore tickets.
 #[tokio::test]
-async fn permits_are_tickets_of_dotnet() {
+async fn permits_use_dotnet_resource_names() {
     let server = server();
     let permit = locks(&server).semaphore("a", 1).acquire().await.unwrap();
     let rows = server.locks();

@@ -1,10 +1,10 @@
-//! Tests fenced writes as far as the stand-in allows, which has no tables. The tests of the crate `pilotman` cover the
-//! rest on a real server.
+//! Tests fence validation. The stand-in has no tables, so the `pilotman` crate tests the writes themselves on a real
+//! server.
 
 use pilotman_core::{ErrorKind, Fence};
 use pilotman_mssql::fence;
 
-use crate::common::{connection, says, server};
+use crate::common::{assert_error, connection, server};
 
 #[tokio::test]
 async fn invalid_fences_are_refused_before_a_statement() {
@@ -17,7 +17,7 @@ async fn invalid_fences_are_refused_before_a_statement() {
         (fence("invoice", 1 << 63), ErrorKind::Misconfigured, "too large"),
     ] {
         let error = fence::admit(&mut mine, &bad).await.unwrap_err();
-        says(&error, kind, &[words]);
+        assert_error(&error, kind, &[words]);
         assert_eq!(error.lock(), Some(bad.lock()));
     }
     assert!(server.unknown_statements().is_empty());

@@ -5,7 +5,10 @@ use std::time::{Duration, Instant};
 use pilotman_core::{ErrorKind, LossReason, Release};
 use pilotman_testkit_mssql::Fault;
 
-use crate::common::{has, heartbeat, holder, locks, locks_of, nothing_left, options, server, soon, until};
+use crate::common::{
+    assert_no_locks, has_holders_and_waiters, heartbeat, holder, locks, locks_with, options, server, until,
+    with_timeout,
+};
 
 /// Use the median, because the machine may delay single attempts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -18,14 +21,14 @@ async fn killed_session_is_reported_within_a_second() {
         let guard = locks.mutex(&name).acquire().await.unwrap();
         let killed = Instant::now();
         assert!(server.kill(holder(&server, &name)));
-        assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+        assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
         times.push(killed.elapsed());
         assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(_)));
     }
     times.sort();
     println!("reported after {times:?}");
     assert!(times[2] < Duration::from_secs(1), "{times:?}");
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// A killed session loses all its holds, and no others.
@@ -42,23 +45,23 @@ async fn killed_session_loses_all_its_holds() {
     assert_eq!(server.locks().iter().filter(|row| row.session == session).count(), 5);
     server.kill(session);
     for guard in &guards {
-        assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+        assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
     }
     read.ensure_held().unwrap();
     read.release().await.unwrap();
     drop(guards);
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 #[tokio::test]
 async fn hanging_server_is_reported_within_two_heartbeats() {
     let server = server();
     let beat = Duration::from_secs(1);
-    let locks = locks_of(options(&server).sessions(heartbeat(beat)));
+    let locks = locks_with(options(&server).sessions(heartbeat(beat)));
     let guard = locks.mutex("m").acquire().await.unwrap();
     let start = Instant::now();
     server.freeze();
-    assert_eq!(soon("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
+    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
     let elapsed = start.elapsed();
     assert!(elapsed >= beat / 2, "it had time to answer: {elapsed:?}");
     assert!(elapsed < 10 * beat, "{elapsed:?}");
@@ -69,7 +72,7 @@ async fn hanging_server_is_reported_within_two_heartbeats() {
     assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
     drop(guard);
     server.thaw();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// A session releases many holds with few round trips.
@@ -84,7 +87,7 @@ async fn many_holds_are_released_together() {
     assert_eq!(server.sessions().len(), 1);
     server.clear_statements();
     drop(guards);
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
     let releases = server.statements().iter().filter(|statement| statement.text.contains("sp_releaseapplock")).count();
     assert!((1..=50).contains(&releases), "{releases}");
 }
@@ -97,21 +100,21 @@ async fn wait_continues_after_its_session_is_killed() {
     let guard = one.mutex("m").acquire().await.unwrap();
     let mutex = other.mutex("m");
     let waiting = tokio::spawn(async move { mutex.acquire().await });
-    until("it waits", || has(&server, "m", 1, 1)).await;
+    until("it waits", || has_holders_and_waiters(&server, "m", 1, 1)).await;
     let waiter = server.locks().into_iter().find(|row| !row.granted).unwrap().session;
     server.clear_statements();
     assert!(server.kill(waiter));
-    // The wait has ended by now. The next one may use the same session number.
+    // The wait has ended by now. The next one may use the same session id.
     let asks = |text: &str| text.contains("@Resource = N'm'") && text.contains("@LockTimeout = -1");
     until("it asks again", || server.statements().iter().any(|statement| asks(&statement.text))).await;
-    until("it waits again", || has(&server, "m", 1, 1)).await;
+    until("it waits again", || has_holders_and_waiters(&server, "m", 1, 1)).await;
     guard.release().await.unwrap();
-    let guard = soon("the lock is acquired", waiting).await.unwrap().unwrap();
+    let guard = with_timeout("the lock is acquired", waiting).await.unwrap().unwrap();
     guard.release().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
-/// Errors of the server that have a meaning of their own.
+/// Server error numbers map to the matching `ErrorKind`.
 #[tokio::test]
 async fn server_errors_have_a_kind() {
     use pilotman_testkit_mssql::SqlError;
@@ -126,5 +129,5 @@ async fn server_errors_have_a_kind() {
         assert_eq!(locks.mutex("m").try_acquire().await.unwrap_err().kind(), kind);
         other.mutex("m").acquire().await.unwrap().release().await.unwrap();
     }
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }

@@ -1,11 +1,11 @@
-//! Tests physical names: those of the .NET library, and resources of other programs.
+//! Tests that physical names interoperate with the .NET library and other programs.
 
 use pilotman_core::{ErrorKind, Primitive};
 
-use crate::common::{connection, has, locks, nothing_left, server, soon, until};
+use crate::common::{assert_no_locks, connection, has_holders_and_waiters, locks, server, until, with_timeout};
 
-/// Resources that the .NET library produced for 511 names. Each line is `[name, physical name]`, without the second if
-/// they are equal.
+/// Resources that the .NET library produced for 511 names. Each line is `[name, physical name]`; the physical name is
+/// omitted if it equals the name.
 #[test]
 fn names_match_the_dotnet_library() {
     let server = server();
@@ -31,7 +31,7 @@ async fn resource_of_another_program_is_a_physical_name() {
         assert_eq!(physical.inspect(resource, Primitive::Mutex).await.unwrap().holders.len(), 1);
         let listed = &ours.list().await.unwrap()[0].physical;
         match resource == long {
-            // The server shows only the start, which would be a different lock.
+            // The server shows only a prefix, which would name a different lock.
             true => {
                 let error = physical.mutex(listed).try_acquire().await.unwrap_err();
                 assert_eq!(error.kind(), ErrorKind::InvalidName, "{listed}: {error}");
@@ -39,11 +39,11 @@ async fn resource_of_another_program_is_a_physical_name() {
             false => assert_eq!(listed, resource),
         }
         let waiting = tokio::spawn(async move { mutex.acquire().await });
-        until("it waits", || has(&server, resource, 1, 1)).await;
+        until("it waits", || has_holders_and_waiters(&server, resource, 1, 1)).await;
         let release = format!("DECLARE @r int; EXEC @r = sp_releaseapplock N'{resource}', 'Session'; SELECT @r");
         other.simple_query(release).await.unwrap().into_results().await.unwrap();
-        soon("it follows", waiting).await.unwrap().unwrap().release().await.unwrap();
+        with_timeout("it follows", waiting).await.unwrap().unwrap().release().await.unwrap();
     }
     other.close().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }

@@ -1,16 +1,17 @@
-//! Tests logins without some permissions: errors name the missing ones.
+//! Tests the operations that need extra permissions (inspection, force release and tokens), and the errors when a
+//! permission is missing.
 
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_testkit_mssql::{Fault, Permissions, SqlError, StandIn};
 
-use crate::common::{connection, holder, locks, nothing_left, says, server, soon, until};
+use crate::common::{assert_error, assert_no_locks, connection, holder, locks, server, until, with_timeout};
 
 #[tokio::test]
 async fn force_release_ends_the_holders_session() {
     let server = server();
     let (one, other) = (locks(&server), locks(&server));
     let guard = one.mutex("m").acquire().await.unwrap();
-    let beside = one.mutex("n").acquire().await.unwrap();
+    let bystander = one.mutex("n").acquire().await.unwrap();
     let found = other.inspect("m", Primitive::Mutex).await.unwrap();
     assert_eq!((found.physical.as_str(), found.holders.len(), found.waiters), ("m", 1, Some(0)));
     let owner = &found.holders[0].owner;
@@ -19,9 +20,9 @@ async fn force_release_ends_the_holders_session() {
     let broken = other.force_release("m", Primitive::Mutex).await.unwrap();
     assert!(broken[0].owner.contains("1 other locks"), "{broken:?}");
     guard.lost().await;
-    beside.lost().await;
-    drop((guard, beside));
-    nothing_left(&server).await;
+    bystander.lost().await;
+    drop((guard, bystander));
+    assert_no_locks(&server).await;
 }
 
 /// The server's views show 32 characters of a resource.
@@ -40,12 +41,12 @@ async fn names_with_the_same_start_are_not_confused() {
     assert!(inspect(&names[1]).await.iter().all(|holder| holder.owner.contains("same 32 characters")));
     assert!(inspect(&names[2]).await.is_empty(), "it is free");
     let error = locks.force_release(&names[0], Primitive::Mutex).await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["same 32 characters", "names=strict"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["same 32 characters", "names=strict"]);
     second.release().await.unwrap();
     assert_eq!(locks.force_release(&names[0], Primitive::Mutex).await.unwrap().len(), 1);
     first.lost().await;
     drop(first);
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// The views truncate resources after 32 UTF-16 units, here inside a surrogate pair.
@@ -55,16 +56,16 @@ async fn name_truncated_inside_a_surrogate_pair_is_found() {
     let (one, other) = (locks(&server), locks(&server));
     let name = format!("{}\u{1F512}", "x".repeat(31));
     let guard = one.mutex(&name).acquire().await.unwrap();
-    let beside = other.mutex("beside").acquire().await.unwrap();
+    let bystander = other.mutex("beside").acquire().await.unwrap();
     let found = other.inspect(&name, Primitive::Mutex).await.unwrap();
     assert_eq!(found.holders.len(), 1, "{found:?}");
     let cut = format!("{}\u{FFFD}…", &name[..31]);
     assert!(other.list().await.unwrap().iter().any(|lock| lock.physical == cut && lock.name.is_none()));
-    beside.ensure_held().unwrap();
+    bystander.ensure_held().unwrap();
     assert_eq!(other.force_release(&name, Primitive::Mutex).await.unwrap().len(), 1);
     guard.lost().await;
-    beside.release().await.unwrap();
-    nothing_left(&server).await;
+    bystander.release().await.unwrap();
+    assert_no_locks(&server).await;
 }
 
 /// If one of two sessions can't be ended, the error still names the other one.
@@ -74,21 +75,21 @@ async fn partly_failed_force_release_names_ended_sessions() {
         let server = server();
         let (one, other, admin) = (locks(&server), locks(&server), locks(&server));
         let first = one.rw_lock("r").read().await.unwrap();
-        let of_first = server.locks()[0].session;
+        let first_session = server.locks()[0].session;
         let second = other.rw_lock("r").read().await.unwrap();
-        let of_second = server.locks().iter().find(|row| row.session != of_first).unwrap().session;
-        let (kept, gone) = if keeps_first { (of_first, of_second) } else { (of_second, of_first) };
+        let second_session = server.locks().iter().find(|row| row.session != first_session).unwrap().session;
+        let (kept, gone) = if keeps_first { (first_session, second_session) } else { (second_session, first_session) };
         server.fault(&format!("KILL {kept}"), Fault::Error(SqlError::new(6102, "not today").class(14)));
         let error = admin.force_release("r", Primitive::Read).await.unwrap_err();
         let parts = [format!("can't end session {kept}"), format!("after ending session {gone}")];
-        says(&error, ErrorKind::Unavailable, &[&parts[0], &parts[1], "not today", "ALTER ANY CONNECTION"]);
+        assert_error(&error, ErrorKind::Unavailable, &[&parts[0], &parts[1], "not today", "ALTER ANY CONNECTION"]);
         assert!(!error.has_no_effect());
         let (keeps, loses) = if keeps_first { (first, second) } else { (second, first) };
-        soon("the loss is reported", loses.lost()).await;
+        with_timeout("the loss is reported", loses.lost()).await;
         keeps.ensure_held().unwrap();
         keeps.release().await.unwrap();
         drop(loses);
-        nothing_left(&server).await;
+        assert_no_locks(&server).await;
     }
 }
 
@@ -101,16 +102,16 @@ async fn missing_permissions_are_named() {
     server.permissions(Permissions { view_server_state: false, ..all });
     let found = locks.inspect("m", Primitive::Mutex).await.unwrap();
     assert!(found.holders[0].owner.contains("VIEW SERVER STATE"), "{found:?}");
-    says(&locks.list().await.unwrap_err(), ErrorKind::Misconfigured, &["VIEW SERVER STATE"]);
+    assert_error(&locks.list().await.unwrap_err(), ErrorKind::Misconfigured, &["VIEW SERVER STATE"]);
     server.permissions(Permissions { kill: false, ..all });
     let error = locks.force_release("m", Primitive::Mutex).await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["ALTER ANY CONNECTION"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["ALTER ANY CONNECTION"]);
     server.permissions(Permissions { execute: false, ..all });
-    says(&locks.mutex("n").try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, &["lacks a permission"]);
+    assert_error(&locks.mutex("n").try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, &["lacks a permission"]);
     server.permissions(all);
     guard.ensure_held().unwrap();
     guard.release().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 #[tokio::test]
@@ -120,7 +121,7 @@ async fn token_sequence_is_created_and_shared() {
     let locks = locks(&server);
     let fenced = locks.mutex("m").fenced().unwrap();
     let error = fenced.acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["CREATE SEQUENCE [dbo].[pilotman_fencing_token]", "grant UPDATE"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["CREATE SEQUENCE [dbo].[pilotman_fencing_token]", "grant UPDATE"]);
     assert!(server.locks().is_empty(), "the lock is held without a token");
     server.permissions(Permissions::default());
     let mut last = 0;
@@ -135,7 +136,7 @@ async fn token_sequence_is_created_and_shared() {
     let guard = other.mutex("n").fenced().unwrap().acquire().await.unwrap();
     assert!(guard.token() > last);
     guard.release().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// If the sequence is dropped or reset, tokens still increase.
@@ -165,7 +166,7 @@ async fn dropped_or_reset_sequence_is_repaired() {
     let guard = locks(&server).mutex("n").fenced().unwrap().acquire().await.unwrap();
     assert!(guard.token() > last, "{} after {last}", guard.token());
     drop(guard);
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// The same resource with another principal is a different lock.
@@ -184,7 +185,7 @@ async fn lock_of_another_principal_is_not_broken() {
     guard.lost().await;
     assert_eq!(server.locks().len(), 1, "{:?}", server.locks());
     other.close().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// A changed password is used for the next session.
@@ -193,16 +194,16 @@ async fn login_is_read_for_each_session() {
     let server = server();
     let password = std::sync::Arc::new(std::sync::Mutex::new("wrong"));
     let asked = password.clone();
-    let locks = crate::common::locks_of(crate::common::options(&server).login_from(move || {
+    let locks = crate::common::locks_with(crate::common::options(&server).login_from(move || {
         let password = *asked.lock().unwrap();
         Box::pin(async move { Ok(("pilotman".to_owned(), password.to_owned())) })
     }));
-    says(&locks.mutex("m").acquire().await.unwrap_err(), ErrorKind::Misconfigured, &["refuses the login"]);
+    assert_error(&locks.mutex("m").acquire().await.unwrap_err(), ErrorKind::Misconfigured, &["refuses the login"]);
     *password.lock().unwrap() = server.credentials().1;
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
-/// The second holder has the session number, program, host and login of the first.
+/// The second holder has the session id, program, host and login of the first.
 #[tokio::test]
 async fn force_release_spares_holder_that_was_not_shown() {
     let server = server();
@@ -220,6 +221,6 @@ async fn force_release_spares_holder_that_was_not_shown() {
     assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap(), []);
     let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
     assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap().len(), 1);
-    soon("the loss is reported", second.lost()).await;
-    nothing_left(&server).await;
+    with_timeout("the loss is reported", second.lost()).await;
+    assert_no_locks(&server).await;
 }

@@ -4,10 +4,10 @@ use pilotman_core::ErrorKind;
 use pilotman_mssql::{MsSql, TlsMode};
 use pilotman_testkit_mssql::{Encryption, StandIn};
 
-use crate::common::{locks_of, options, says, server};
+use crate::common::{assert_error, locks_with, options, server};
 
-async fn works(mssql: MsSql) {
-    locks_of(mssql).mutex("m").acquire().await.unwrap().release().await.unwrap();
+async fn assert_can_lock(mssql: MsSql) {
+    locks_with(mssql).mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
 fn at_localhost(server: &StandIn) -> MsSql {
@@ -21,10 +21,10 @@ async fn all_tls_modes_connect() {
     let server = server();
     let ca = std::fs::read(server.ca_file()).unwrap();
     for mode in [TlsMode::Disable, TlsMode::LoginOnly, TlsMode::Require] {
-        works(at_localhost(&server).tls(mode)).await;
+        assert_can_lock(at_localhost(&server).tls(mode)).await;
     }
     for mode in [TlsMode::Require, TlsMode::VerifyFull, TlsMode::Strict] {
-        works(at_localhost(&server).ca(&ca).tls(mode)).await;
+        assert_can_lock(at_localhost(&server).ca(&ca).tls(mode)).await;
     }
     let connections = server.sessions();
     assert!(connections.iter().all(|session| session.program == "pilotman"), "{connections:?}");
@@ -39,8 +39,8 @@ async fn untrusted_certificates_are_refused() {
         at_localhost(&server).tls(TlsMode::Strict),
         at_localhost(&server).ca(&ca).tls_name("elsewhere.example"),
     ] {
-        let error = locks_of(mssql).mutex("m").acquire().await.unwrap_err();
-        says(&error, ErrorKind::Misconfigured, &["certificate", "tls=require"]);
+        let error = locks_with(mssql).mutex("m").acquire().await.unwrap_err();
+        assert_error(&error, ErrorKind::Misconfigured, &["certificate", "tls=require"]);
     }
     assert!(server.sessions().is_empty());
 }
@@ -51,23 +51,23 @@ async fn server_certificate_can_be_pinned() {
     let server = server();
     let certificate = std::fs::read(server.certificates().join("server.pem")).unwrap();
     for mode in [TlsMode::VerifyFull, TlsMode::Strict] {
-        works(at_localhost(&server).ca(&certificate).tls(mode).tls_name("elsewhere.example")).await;
+        assert_can_lock(at_localhost(&server).ca(&certificate).tls(mode).tls_name("elsewhere.example")).await;
     }
 }
 
 #[tokio::test]
 async fn client_and_server_agree_on_encryption() {
     let demanding = StandIn::builder().encryption(Encryption::Required).start().unwrap();
-    works(options(&demanding).tls(TlsMode::Require)).await;
-    works(options(&demanding).tls(TlsMode::LoginOnly)).await;
+    assert_can_lock(options(&demanding).tls(TlsMode::Require)).await;
+    assert_can_lock(options(&demanding).tls(TlsMode::LoginOnly)).await;
     let without = StandIn::builder().encryption(Encryption::NotSupported).start().unwrap();
-    works(options(&without).tls(TlsMode::Disable)).await;
-    let error = locks_of(options(&without).tls(TlsMode::Require)).mutex("m").acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["ncrypt"]);
+    assert_can_lock(options(&without).tls(TlsMode::Disable)).await;
+    let error = locks_with(options(&without).tls(TlsMode::Require)).mutex("m").acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["ncrypt"]);
 }
 
 #[tokio::test]
 async fn ado_connection_string_connects() {
     let server = server();
-    works(MsSql::ado(server.ado()).unwrap()).await;
+    assert_can_lock(MsSql::ado(server.ado()).unwrap()).await;
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::{LossReason, Primitive, Release};
 use pilotman_testkit_mssql::{Fault, LockRow, Mode};
 
-use crate::common::{connection, heartbeat, locks, locks_of, nothing_left, options, server, soon, until};
+use crate::common::{assert_no_locks, connection, heartbeat, locks, locks_with, options, server, until, with_timeout};
 
 #[tokio::test]
 async fn upgradeable_read_has_its_own_session() {
@@ -21,7 +21,7 @@ async fn upgradeable_read_has_its_own_session() {
         guard.release().await.unwrap();
     }
     upgradeable.release().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// A dropped upgrade ends its wait on the server, and the hold stays an upgradeable read.
@@ -45,10 +45,10 @@ async fn dropped_upgrade_keeps_the_upgradeable_read() {
         other.rw_lock("r").read().await.unwrap().release().await.unwrap();
     }
     reader.release().await.unwrap();
-    soon("it is upgraded", upgradeable.upgrade()).await.unwrap();
+    with_timeout("it is upgraded", upgradeable.upgrade()).await.unwrap();
     assert!(other.rw_lock("r").try_read().await.unwrap().is_none());
     upgradeable.release().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// The reader releases just as the upgrade times out. In either order, the hold is not lost.
@@ -78,7 +78,7 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
         assert!(rows.iter().any(is_held), "{is_upgraded}: {rows:?}");
         if !is_upgraded {
             // The hold can still be upgraded, even if the server has already granted the upgrade.
-            soon("it is upgraded", upgradeable.upgrade()).await.unwrap();
+            with_timeout("it is upgraded", upgradeable.upgrade()).await.unwrap();
             assert!(other.rw_lock("r").try_read().await.unwrap().is_none());
         }
         assert_eq!(upgradeable.release().await.unwrap(), Release::Released);
@@ -87,7 +87,7 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
     println!("not upgraded and upgraded: {upgraded:?}");
     assert_eq!(server.pending_faults(), 1, "a cancellation was sent");
     server.clear_faults();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// If the server hangs while an upgrade waits, the loss of the hold is reported.
@@ -95,7 +95,7 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
 async fn hanging_server_ends_an_upgrade() {
     let server = server();
     let beat = Duration::from_secs(2);
-    let (one, other) = (locks_of(options(&server).sessions(heartbeat(beat))), locks(&server));
+    let (one, other) = (locks_with(options(&server).sessions(heartbeat(beat))), locks(&server));
     let reader = other.rw_lock("r").read().await.unwrap();
     let mut upgradeable = one.rw_lock("r").upgradeable_read().await.unwrap();
     let upgraded = async {
@@ -106,14 +106,14 @@ async fn hanging_server_ends_an_upgrade() {
         });
         (upgraded, frozen.elapsed())
     };
-    let (upgraded, elapsed) = soon("the loss is reported", upgraded).await;
+    let (upgraded, elapsed) = with_timeout("the loss is reported", upgraded).await;
     let error = upgraded.unwrap_err();
     assert_eq!(error.loss(), Some(&LossReason::SessionEnded), "{error}");
     assert!(elapsed >= beat / 2 && elapsed < 10 * beat, "{elapsed:?}");
-    assert_eq!(soon("the loss is reported", upgradeable.lost()).await, LossReason::SessionEnded);
+    assert_eq!(with_timeout("the loss is reported", upgradeable.lost()).await, LossReason::SessionEnded);
     server.thaw();
     drop((upgradeable, reader));
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// Releases the hold while its upgrade is still being cancelled.
@@ -129,7 +129,7 @@ async fn hold_is_released_during_a_cancelled_upgrade() {
         until("only the reader is left", || server.locks().len() == 1).await;
     }
     reader.release().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 #[tokio::test]
@@ -146,18 +146,18 @@ async fn killed_session_ends_an_upgrade() {
         });
         upgraded
     };
-    let error = soon("it ends", upgraded).await.unwrap_err();
+    let error = with_timeout("it ends", upgraded).await.unwrap_err();
     assert_eq!(error.loss(), Some(&LossReason::SessionEnded), "{error}");
     drop(upgradeable);
     reader.release().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// With `dotnet_rw`, reader-writer locks share the resources of the .NET library's mutexes.
 #[tokio::test]
 async fn dotnet_rw_locks_exclude_mutexes() {
     let server = server();
-    let dotnet = locks_of(options(&server).dotnet_rw(true));
+    let dotnet = locks_with(options(&server).dotnet_rw(true));
     let read = dotnet.rw_lock("m").read().await.unwrap();
     assert_eq!(server.locks()[0].resource, "m");
     assert!(dotnet.mutex("m").try_acquire().await.unwrap().is_none());
@@ -165,13 +165,13 @@ async fn dotnet_rw_locks_exclude_mutexes() {
     let mutex = dotnet.mutex("m").acquire().await.unwrap();
     assert!(dotnet.rw_lock("m").try_write().await.unwrap().is_none(), "the same program got both locks");
     mutex.release().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 #[tokio::test]
 async fn holder_that_waits_for_its_upgrade_is_counted_once() {
     let server = server();
-    let locks = locks_of(options(&server).dotnet_rw(true));
+    let locks = locks_with(options(&server).dotnet_rw(true));
     let _read = locks.rw_lock("r").read().await.unwrap();
     let mut other = connection(&server).await;
     let sql = "EXEC sp_getapplock 'r', 'Update', 'Session'; EXEC sp_getapplock 'r', 'Exclusive', 'Session'";

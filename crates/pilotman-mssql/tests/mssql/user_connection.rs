@@ -1,11 +1,11 @@
-//! Tests locks in connections and transactions of the user.
+//! Tests locking on caller-supplied connections and transactions.
 
 use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, NameRule};
 use pilotman_mssql::{Wait, lock_in, lock_on, resource_name, unlock_on};
 
-use crate::common::{connection, has, locks, nothing_left, says, server, until};
+use crate::common::{assert_error, assert_no_locks, connection, has_holders_and_waiters, locks, server, until};
 
 #[tokio::test]
 async fn lock_ends_with_its_transaction() {
@@ -22,11 +22,11 @@ async fn lock_ends_with_its_transaction() {
         }
         locks.mutex("m").try_acquire().await.unwrap().unwrap().release().await.unwrap();
     }
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 #[tokio::test]
-async fn wait_is_limited_in_milliseconds() {
+async fn wait_timeout_has_millisecond_precision() {
     let server = server();
     let (mut user, locks) = (connection(&server).await, locks(&server));
     let guard = locks.mutex("m").acquire().await.unwrap();
@@ -37,7 +37,7 @@ async fn wait_is_limited_in_milliseconds() {
     guard.release().await.unwrap();
     assert!(lock_in(&mut user, "m", Wait::Forever).await.unwrap());
     user.rollback_transaction().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 #[tokio::test]
@@ -45,21 +45,29 @@ async fn invalid_calls_are_refused() {
     let server = server();
     let mut user = connection(&server).await;
     // There is no transaction, or it has ended.
-    says(&lock_in(&mut user, "m", Wait::No).await.unwrap_err(), ErrorKind::Misconfigured, &["has no transaction"]);
+    assert_error(
+        &lock_in(&mut user, "m", Wait::No).await.unwrap_err(),
+        ErrorKind::Misconfigured,
+        &["has no transaction"],
+    );
     user.begin_transaction().await.unwrap();
     user.rollback_transaction().await.unwrap();
     let error = lock_in(&mut user, "m", Wait::Forever).await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["it has ended", "lock_on"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["it has ended", "lock_on"]);
     assert!(error.has_no_effect() && error.lock() == Some("m"));
     for bad in ["", &"x".repeat(256)] {
-        says(&lock_on(&mut user, bad, Wait::No).await.unwrap_err(), ErrorKind::InvalidName, &["255", "resource_name"]);
+        assert_error(
+            &lock_on(&mut user, bad, Wait::No).await.unwrap_err(),
+            ErrorKind::InvalidName,
+            &["255", "resource_name"],
+        );
     }
     let error = lock_on(&mut user, "m", Wait::For(Duration::from_secs(1 << 40))).await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["longer than SQL Server can wait"]);
-    nothing_left(&server).await;
+    assert_error(&error, ErrorKind::Misconfigured, &["longer than SQL Server can wait"]);
+    assert_no_locks(&server).await;
 }
 
-/// `TestReAcquireLockOnSameConnection`, `TestScopedToTransactionOnly`
+/// Corresponds to DistributedLock's `TestReAcquireLockOnSameConnection` and `TestScopedToTransactionOnly`.
 #[tokio::test]
 async fn connection_does_not_wait_for_itself() {
     let server = server();
@@ -69,15 +77,15 @@ async fn connection_does_not_wait_for_itself() {
     assert!(!lock_in(&mut user, "m", Wait::No).await.unwrap());
     assert!(!lock_on(&mut user, "m", Wait::No).await.unwrap(), "the connection got the lock twice");
     for wait in [Wait::Forever, Wait::For(Duration::from_millis(50))] {
-        says(&lock_in(&mut user, "m", wait).await.unwrap_err(), ErrorKind::Deadlock, &["wait for itself"]);
-        says(&lock_on(&mut user, "m", wait).await.unwrap_err(), ErrorKind::Deadlock, &["wait for itself"]);
+        assert_error(&lock_in(&mut user, "m", wait).await.unwrap_err(), ErrorKind::Deadlock, &["wait for itself"]);
+        assert_error(&lock_on(&mut user, "m", wait).await.unwrap_err(), ErrorKind::Deadlock, &["wait for itself"]);
     }
     user.commit_transaction().await.unwrap();
     assert!(lock_on(&mut user, "m", Wait::No).await.unwrap());
     assert!(!lock_on(&mut user, "m", Wait::No).await.unwrap());
     assert!(unlock_on(&mut user, "m").await.unwrap());
     assert!(!unlock_on(&mut user, "m").await.unwrap());
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
 /// With `XACT_ABORT`, any error rolls back the transaction, so a release must cause none.
@@ -89,12 +97,12 @@ async fn release_of_a_free_lock_keeps_the_transaction() {
     user.begin_transaction().await.unwrap();
     assert!(lock_in(&mut user, "m", Wait::No).await.unwrap());
     assert!(!unlock_on(&mut user, "n").await.unwrap());
-    assert!(has(&server, "m", 1, 0), "{:?}", server.locks());
+    assert!(has_holders_and_waiters(&server, "m", 1, 0), "{:?}", server.locks());
     user.commit_transaction().await.unwrap();
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
-/// `TestIsNotScopedToTransaction`, `TestCloseLockOnClosedConnection`
+/// Corresponds to DistributedLock's `TestIsNotScopedToTransaction` and `TestCloseLockOnClosedConnection`.
 #[tokio::test]
 async fn lock_ends_with_its_connection() {
     let server = server();
@@ -104,15 +112,15 @@ async fn lock_ends_with_its_connection() {
     user.rollback_transaction().await.unwrap();
     assert!(locks.mutex("m").try_acquire().await.unwrap().is_none());
     user.close().await.unwrap();
-    until("it is free", || has(&server, "m", 0, 0)).await;
+    until("it is free", || has_holders_and_waiters(&server, "m", 0, 0)).await;
     let mut user = connection(&server).await;
     server.kill_all();
     let error = lock_on(&mut user, "m", Wait::No).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    nothing_left(&server).await;
+    assert_no_locks(&server).await;
 }
 
-/// `TestDeadlockDetection`
+/// Corresponds to DistributedLock's `TestDeadlockDetection`.
 #[tokio::test]
 async fn deadlock_is_reported() {
     let server = server();
@@ -136,8 +144,8 @@ async fn deadlock_is_reported() {
         };
         tokio::join!(one, other)
     };
-    let both = crate::common::soon("one of them fails", crossed).await;
+    let both = crate::common::with_timeout("one of them fails", crossed).await;
     let failed: Vec<_> = [both.0, both.1].into_iter().filter_map(Result::err).collect();
     assert_eq!(failed.len(), 1, "{failed:?}");
-    says(&failed[0], ErrorKind::Deadlock, &["deadlock", "same order"]);
+    assert_error(&failed[0], ErrorKind::Deadlock, &["deadlock", "same order"]);
 }
