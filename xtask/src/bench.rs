@@ -33,7 +33,7 @@ pub(crate) struct Options {
     record: bool,
 }
 
-/// The rows, each with the program of the package `pilotman-bench` that measures it.
+/// Each benchmark row, and the `pilotman-bench` binary that measures it.
 const ROWS: [(&str, &str); 11] = [
     ("azure", "bench-azure"),
     ("file", "bench-file"),
@@ -48,18 +48,18 @@ const ROWS: [(&str, &str); 11] = [
     ("zookeeper", "bench-zookeeper"),
 ];
 
-/// With `--check`, a row above a ceiling is measured again: what counts is the best run, because other work on the
-/// machine can make a figure worse and hardly ever better. The ceilings are not widened for it.
-const MOST_RUNS: usize = 3;
+/// How many times `--check` measures a row that exceeds a ceiling. The best run counts, because other load on the
+/// machine can make a figure worse but hardly ever better. The ceilings include no margin for such noise.
+const MAX_RUNS: usize = 3;
 
-/// The row that needs other lock libraries. They are downloaded and built for it alone.
+/// The row that needs other lock libraries. They are downloaded and built only when it is selected.
 const PEERS: &str = "peers";
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     if options.rows == [PEERS] {
         return run_peers(options);
     }
-    let rows = chosen(&options.rows)?;
+    let rows = select_rows(&options.rows)?;
     let budgets = Budgets::read(&workspace::root().join("budgets.toml"))?;
     budgets.check_rows(&ROWS.map(|(name, _)| name))?;
     let target = workspace::metadata()?.target_directory;
@@ -75,7 +75,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         done.push(row);
     }
     if options.record {
-        report::record(&recorded(), done.clone())?;
+        report::record(&figures_path(), done.clone())?;
     }
     if options.json {
         println!("{}", serde_json::to_string_pretty(&done)?);
@@ -105,12 +105,12 @@ fn run_peers(options: &Options) -> Result<()> {
     shell::run(&mut run)
 }
 
-/// The figures that the documentation shows.
-pub(crate) fn recorded() -> PathBuf {
+/// Returns the path of the recorded figures that the documentation shows.
+pub(crate) fn figures_path() -> PathBuf {
     workspace::root().join("benches/figures.json")
 }
 
-fn chosen(names: &[String]) -> Result<Vec<(&'static str, &'static str)>> {
+fn select_rows(names: &[String]) -> Result<Vec<(&'static str, &'static str)>> {
     if names.is_empty() {
         return Ok(ROWS.to_vec());
     }
@@ -124,13 +124,13 @@ fn chosen(names: &[String]) -> Result<Vec<(&'static str, &'static str)>> {
 
 fn measure(row: &str, program: &Path, budgets: &Budgets, check: bool) -> Result<BTreeMap<String, Measure>> {
     let mut best = BTreeMap::new();
-    for run in 1..=if check { MOST_RUNS } else { 1 } {
+    for run in 1..=if check { MAX_RUNS } else { 1 } {
         measure::keep_better(&mut best, measure::run(program)?);
         let above = budgets.above(row, &best);
         if above.is_empty() {
             break;
         }
-        if check && run < MOST_RUNS {
+        if check && run < MAX_RUNS {
             eprintln!("{row}: {} above the ceiling in run {run}; once more", above.join(", "));
         }
     }
@@ -143,10 +143,10 @@ mod tests {
 
     #[test]
     fn an_unknown_row_lists_the_known_ones() {
-        let error = chosen(&["files".to_owned()]).unwrap_err().to_string();
+        let error = select_rows(&["files".to_owned()]).unwrap_err().to_string();
         let known = ROWS.map(|(row, _)| row).join(", ");
         assert!(error.contains("files") && error.contains(&known), "{error}");
-        assert_eq!(chosen(&["run".to_owned()]).unwrap(), [("run", "bench-run")]);
-        assert_eq!(chosen(&[]).unwrap().len(), ROWS.len());
+        assert_eq!(select_rows(&["run".to_owned()]).unwrap(), [("run", "bench-run")]);
+        assert_eq!(select_rows(&[]).unwrap().len(), ROWS.len());
     }
 }

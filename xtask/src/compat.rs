@@ -21,7 +21,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let directory = workspace::root().join("testing/compat");
     inventory::check(&directory)?;
 
-    // The versions of the main workspace, so that nothing is built twice.
+    // Reuse the main workspace's dependency versions, so that nothing is built twice.
     let lock = directory.join("Cargo.lock");
     fs::copy(workspace::root().join("Cargo.lock"), &lock)
         .with_context(|| format!("cannot write {}", lock.display()))?;
@@ -42,7 +42,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     if options.full { beside_release::run(&target) } else { Ok(()) }
 }
 
-/// The packages of programs, each named after its directory.
+/// Returns the packages that contain the compatibility programs, each named after its directory.
 fn packages(directory: &std::path::Path) -> Result<Vec<String>> {
     let mut packages = Vec::new();
     for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {

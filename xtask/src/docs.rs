@@ -1,4 +1,4 @@
-//! `cargo xtask docs`: the API documentation without a warning, and the generated parts of the Markdown files.
+//! `cargo xtask docs`: builds the API docs with warnings denied, and updates the generated parts of the Markdown files.
 
 mod backends;
 mod blocks;

@@ -1,4 +1,4 @@
-//! `cargo xtask faults`: the long forms of the tests that break processes, servers and connections.
+//! `cargo xtask faults`: runs the long versions of the tests that break processes, servers and connections.
 
 use anyhow::{Result, bail};
 use clap::Args;
@@ -18,7 +18,7 @@ pub(crate) struct Options {
     seconds: u32,
 }
 
-/// The name of a run, its crate without `pilotman-`, and the filters of its tests.
+/// The name of a run, its crate without `pilotman-`, and its test filters.
 type Run = (&'static str, &'static str, &'static [&'static str]);
 
 const RUNS: [Run; 7] = [
@@ -32,7 +32,7 @@ const RUNS: [Run; 7] = [
 ];
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    for (_, program, filters) in chosen(&options.runs)? {
+    for (_, program, filters) in select_runs(&options.runs)? {
         let mut test = shell::cargo();
         test.args(["test", "--package", &format!("pilotman-{program}"), "--test", program, "--"]).args(filters);
         // One test at a time, because they measure how soon others get the lock.
@@ -44,7 +44,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn chosen(names: &[String]) -> Result<Vec<Run>> {
+fn select_runs(names: &[String]) -> Result<Vec<Run>> {
     let known = RUNS.map(|(name, ..)| name);
     if let Some(name) = names.iter().find(|name| !known.contains(&name.as_str())) {
         bail!("there is no run {name:?} (known: {})", known.join(", "));
@@ -58,10 +58,10 @@ mod tests {
 
     #[test]
     fn runs_are_chosen_by_name() {
-        let error = chosen(&["oss".to_owned()]).unwrap_err().to_string();
+        let error = select_runs(&["oss".to_owned()]).unwrap_err().to_string();
         assert!(error.contains("oss") && error.contains("known: os, elections"), "{error}");
-        assert_eq!(chosen(&[]).unwrap(), RUNS);
-        assert_eq!(chosen(&["os".to_owned()]).unwrap(), RUNS[..1]);
+        assert_eq!(select_runs(&[]).unwrap(), RUNS);
+        assert_eq!(select_runs(&["os".to_owned()]).unwrap(), RUNS[..1]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `cargo xtask guide`: the examples, the code in the documentation, and the book.
+//! `cargo xtask guide`: runs the examples and the code in the documentation, and builds the book.
 
 mod book;
 pub(crate) mod chapters;
@@ -22,13 +22,13 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     if !options.book_only {
-        code(options)?;
+        run_examples(options)?;
     }
     book::build(options.install)
 }
 
 /// Runs the examples and the code of all pages.
-fn code(options: &Options) -> Result<()> {
+fn run_examples(options: &Options) -> Result<()> {
     let backends: Vec<_> = ["redis", "postgres"].into_iter().filter_map(needs::of).collect();
     test::prepare(&backends, &test::Options { install: options.install, ..test::Options::default() })?;
     shell::run(shell::cargo().args(["build", "--package", "pilotman-cli"]))?;
@@ -42,7 +42,7 @@ fn code(options: &Options) -> Result<()> {
         "--test",
         "guide",
     ]))?;
-    // The packages of the default tests, for which cargo has built everything.
+    // Select the same packages as the default tests, so that cargo can reuse their build.
     let packages = test::packages(&test::Options::default(), &[])?;
     shell::run(shell::cargo().args(["test", "--quiet", "--doc"]).args(&packages))
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask lint`: format, clippy, and the rules of this repository.
+//! `cargo xtask lint`: runs rustfmt, clippy, and this repository's own lints.
 
 mod backends;
 mod clippy;
@@ -33,7 +33,7 @@ pub(crate) struct Options {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Finding {
     file: String,
-    /// From 1; 0 when it concerns the whole file.
+    /// The 1-based line number, or 0 if the finding concerns the whole file.
     line: usize,
     message: String,
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask servers`: what the tests can start, and starting one by hand.
+//! `cargo xtask servers`: lists the test servers, or starts one for manual use.
 
 use std::path::PathBuf;
 

@@ -8,11 +8,11 @@ use anyhow::{Context, Result, bail};
 
 use crate::workspace;
 
-/// The cargo that runs this task, at the root of the workspace.
+/// Returns a command that runs the current cargo in the workspace root.
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo")));
     command.current_dir(workspace::root());
-    // These tasks build many crates once. Recording for incremental builds would slow that down.
+    // These tasks build many crates once. Incremental compilation would slow that down.
     if env::var_os("CARGO_INCREMENTAL").is_none() {
         command.env("CARGO_INCREMENTAL", "0");
     }
@@ -49,11 +49,11 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// Runs a command with this program's own input and output.
+/// Runs a command with inherited standard streams.
 ///
 /// # Errors
 ///
-/// When it can't be started or doesn't succeed.
+/// Fails if it can't be started or doesn't succeed.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let line = line(command);
     eprintln!("$ {line}");
@@ -68,7 +68,7 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
 ///
 /// # Errors
 ///
-/// When it can't be started, doesn't succeed, or prints something that is not text.
+/// Fails if it can't be started, doesn't succeed, or prints something that is not text.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let line = line(command);
     let output = command.stderr(Stdio::inherit()).output().with_context(|| format!("cannot start `{line}`"))?;

@@ -38,7 +38,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let backends = chosen(&options.backend)?;
+    let backends = select_backends(&options.backend)?;
     let packages = packages(options, &backends)?;
     let interrupt = Interrupt::catch()?;
     let (done, built) = mpsc::channel();
@@ -54,7 +54,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     build?;
     let mut summary = tests?;
     if options.full {
-        summary.add(documentation(&packages));
+        summary.add(run_doctests(&packages));
     }
     if !options.full {
         let ran = summary.passed + summary.failed;
@@ -67,7 +67,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Gets what the tests need, then runs the programs that the build hands over.
+/// Sets up the prerequisites and servers, then runs each test binary as soon as it is built.
 fn tests(
     options: &Options,
     backends: &[&BackendNeeds],
@@ -80,20 +80,20 @@ fn tests(
     let mut environment = servers.environment()?;
     // Tests that need these servers are skipped. Any other missing server is a failure.
     environment.push((SKIP_VARIABLE.to_owned(), skipped.join(",").into()));
-    // Most tests wait for something most of the time, but those of the full tier alone keep two processors busy.
+    // Most tests are mostly idle, but the full-tier tests keep two CPUs busy, so run fewer binaries at once there.
     let (arguments, programs): (&[&str], _) = if options.full { (&["--include-ignored"], 2) } else { (&[], 3) };
     run::run(built, &Settings { programs, arguments, environment: &environment, interrupt })
 }
 
-/// The documentation tests, which cargo builds and runs itself.
-fn documentation(packages: &[String]) -> Summary {
+/// Runs the doctests through cargo.
+fn run_doctests(packages: &[String]) -> Summary {
     match shell::run(shell::cargo().args(["test", "--doc"]).args(packages)) {
         Ok(()) => Summary::default(),
         Err(_) => Summary { failed: 1, programs: vec!["the documentation".to_owned()], ..Summary::default() },
     }
 }
 
-fn chosen(names: &[String]) -> Result<Vec<&'static BackendNeeds>> {
+fn select_backends(names: &[String]) -> Result<Vec<&'static BackendNeeds>> {
     if names.is_empty() {
         return Ok(BACKENDS.iter().collect());
     }
@@ -122,7 +122,7 @@ pub(crate) fn packages(options: &Options, backends: &[&BackendNeeds]) -> Result<
     Ok(names.into_iter().flat_map(|name| ["--package".to_owned(), name.to_owned()]).collect())
 }
 
-/// Makes sure that everything is there, and returns the servers whose tests are left out.
+/// Checks that the prerequisites are installed, and returns the servers whose tests are skipped.
 pub(crate) fn prepare(backends: &[&BackendNeeds], options: &Options) -> Result<Vec<String>> {
     let skips = skips::read(&workspace::root().join("skips.toml"))?;
     let unknown: Vec<&str> = skips.servers().filter(|name| servers::find(name).is_none()).collect();
@@ -130,14 +130,15 @@ pub(crate) fn prepare(backends: &[&BackendNeeds], options: &Options) -> Result<V
         bail!("skips.toml names servers that don't exist: {}", unknown.join(", "));
     }
     let search = programs::search_path()?;
-    let look = || plan::missing(backends, options.full, &skips, |program| needs::find(program, &search).is_some());
-    let mut missing = look();
+    let find_missing =
+        || plan::missing(backends, options.full, &skips, |program| needs::find(program, &search).is_some());
+    let mut missing = find_missing();
     if options.install && !missing.is_empty() {
         install::install(&missing.packages())?;
         if let Err(error) = install::install(&missing.optional_packages()) {
             eprintln!("warning: {error:#}");
         }
-        missing = look();
+        missing = find_missing();
     }
     if !missing.required.is_empty() {
         let hint =
@@ -159,7 +160,7 @@ mod tests {
 
     #[test]
     fn an_unknown_backend_lists_the_known_ones() {
-        let error = chosen(&["redix".to_owned()]).unwrap_err().to_string();
+        let error = select_backends(&["redix".to_owned()]).unwrap_err().to_string();
         assert!(error.contains("redix") && error.contains("memory, file"), "{error}");
     }
 
@@ -171,8 +172,8 @@ mod tests {
     fn a_backend_chooses_its_crates_once() {
         let options = options(false, &["file", "file"]);
         let crates = ["--package", "pilotman", "--package", "pilotman-cli", "--package", "pilotman-file"];
-        assert_eq!(packages(&options, &chosen(&options.backend).unwrap()).unwrap(), crates);
-        assert_eq!(chosen(&[]).unwrap().len(), BACKENDS.len());
+        assert_eq!(packages(&options, &select_backends(&options.backend).unwrap()).unwrap(), crates);
+        assert_eq!(select_backends(&[]).unwrap().len(), BACKENDS.len());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The workspace on disk: where it is, its packages, its files.
+//! Locates the workspace, its packages and its files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,7 +31,7 @@ pub(crate) struct Package {
     pub(crate) dependencies: Vec<Dependency>,
     pub(crate) targets: Vec<Target>,
     pub(crate) features: BTreeMap<String, Vec<String>>,
-    /// The registries that it may be published to: an empty list means none, nothing means all.
+    /// The registries that it may be published to: an empty list means none, `None` means any.
     pub(crate) publish: Option<Vec<String>>,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct Package {
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Dependency {
     pub(crate) name: String,
-    /// `dev`, `build` or nothing.
+    /// `dev`, `build`, or `None` for a normal dependency.
     pub(crate) kind: Option<String>,
 }
 
@@ -61,17 +61,17 @@ impl Package {
         self.publish.as_ref().is_none_or(|registries| !registries.is_empty())
     }
 
-    /// Its dependencies of one kind (`None`: the usual ones).
+    /// Returns the dependencies of one kind. `None` selects normal dependencies.
     pub(crate) fn depends_on(&self, kind: Option<&str>) -> impl Iterator<Item = &str> {
         self.dependencies.iter().filter(move |d| d.kind.as_deref() == kind).map(|d| d.name.as_str())
     }
 }
 
-/// Asks cargo about the workspace.
+/// Runs `cargo metadata`.
 ///
 /// # Errors
 ///
-/// When cargo fails.
+/// Fails if cargo fails.
 pub(crate) fn metadata() -> Result<Metadata> {
     let json = shell::output(shell::cargo().args(["metadata", "--no-deps", "--format-version", "1"]))?;
     serde_json::from_str(&json).context("cargo metadata printed something unexpected")
@@ -81,7 +81,7 @@ pub(crate) fn metadata() -> Result<Metadata> {
 ///
 /// # Errors
 ///
-/// When a directory can't be read.
+/// Fails if a directory can't be read.
 pub(crate) fn files(extension: &str) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     collect(root(), extension, &mut found)?;
@@ -107,7 +107,7 @@ fn collect(directory: &Path, extension: &str, found: &mut Vec<PathBuf>) -> Resul
     Ok(())
 }
 
-/// A path as messages show it: from the root, with forward slashes.
+/// Formats a path for messages: relative to the root, with forward slashes.
 pub(crate) fn display(path: &Path) -> String {
     path.strip_prefix(root()).unwrap_or(path).to_string_lossy().replace('\\', "/")
 }

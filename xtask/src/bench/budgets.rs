@@ -1,4 +1,4 @@
-//! `budgets.toml`: the ceilings.
+//! Reads `budgets.toml`, which sets a ceiling for each benchmark measure.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -29,19 +29,19 @@ pub(crate) struct Budget {
     pub(crate) at_most: f64,
     pub(crate) reason: Option<String>,
     /// Another measure of the same row. If that measure is low enough, this ceiling doesn't apply.
-    pub(crate) or: Option<Or>,
+    pub(crate) or: Option<Alternative>,
 }
 
 /// An alternative way to meet a budget.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Or {
+pub(crate) struct Alternative {
     pub(crate) measure: String,
     pub(crate) at_most: f64,
 }
 
 impl Budget {
-    fn is_kept(&self, name: &str, measures: &BTreeMap<String, Measure>) -> bool {
+    fn is_met(&self, name: &str, measures: &BTreeMap<String, Measure>) -> bool {
         let within = |name: &str, at_most| measures.get(name).is_some_and(|measure| measure.value <= at_most);
         let or = self.or.as_ref().is_some_and(|or| within(&or.measure, or.at_most));
         within(name, self.at_most) || or && measures.contains_key(name)
@@ -53,7 +53,7 @@ impl Budgets {
     ///
     /// # Errors
     ///
-    /// When it can't be read or understood, or a ceiling was raised without a reason.
+    /// Fails if it can't be read or parsed, or a ceiling was raised without a reason.
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         Self::parse(&text).with_context(|| format!("{} is not right", path.display()))
@@ -78,15 +78,15 @@ impl Budgets {
     }
 
     /// The ceiling of a measure.
-    pub(crate) fn of(&self, row: &str, name: &str) -> Option<&Budget> {
+    pub(crate) fn find_budget(&self, row: &str, name: &str) -> Option<&Budget> {
         self.rows.get(row)?.get(name)
     }
 
-    /// Refuses ceilings of rows that nothing measures.
+    /// Checks that every row with a budget has a benchmark.
     ///
     /// # Errors
     ///
-    /// When there are some.
+    /// Fails if a row is not in `known`.
     pub(super) fn check_rows(&self, known: &[&str]) -> Result<()> {
         let unknown: Vec<&str> = self.rows.keys().map(String::as_str).filter(|row| !known.contains(row)).collect();
         if !unknown.is_empty() {
@@ -95,10 +95,10 @@ impl Budgets {
         Ok(())
     }
 
-    /// The names of the measures of this row that are above their ceilings, or were not measured at all.
+    /// Returns the names of this row's measures that exceed their ceilings, or were not measured at all.
     pub(super) fn above(&self, row: &str, measures: &BTreeMap<String, Measure>) -> Vec<String> {
         let budgets = self.rows.get(row).into_iter().flatten();
-        budgets.filter(|(name, budget)| !budget.is_kept(name, measures)).map(|(name, _)| name.clone()).collect()
+        budgets.filter(|(name, budget)| !budget.is_met(name, measures)).map(|(name, _)| name.clone()).collect()
     }
 }
 

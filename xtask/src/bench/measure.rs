@@ -1,4 +1,4 @@
-//! Runs a measuring program and reads its figures: one JSON object a line.
+//! Runs a benchmark binary and reads its figures: one JSON object per line.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -27,7 +27,7 @@ struct Line {
 ///
 /// # Errors
 ///
-/// When it fails or prints something else.
+/// Fails if the program fails or its output can't be parsed.
 pub(super) fn run(program: &Path) -> Result<BTreeMap<String, Measure>> {
     let text = shell::output(&mut Command::new(program))?;
     parse(&text).with_context(|| format!("{} printed something unexpected", program.display()))

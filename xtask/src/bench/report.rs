@@ -1,4 +1,4 @@
-//! The figures as a table for the documentation, and as JSON.
+//! Formats benchmark results as a table for the documentation, and as JSON.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +24,7 @@ struct Figure {
     /// `None`: there is a ceiling, but nothing was measured.
     value: Option<f64>,
     unit: String,
-    /// `None`: for information.
+    /// `None` if the figure is informational and has no ceiling.
     at_most: Option<f64>,
     within: bool,
 }
@@ -38,7 +38,7 @@ impl Row {
         let all = measures.into_iter().map(|(name, measure)| (name, Some(measure))).chain(unmeasured);
         let mut figures: Vec<Figure> = all
             .map(|(name, measure)| {
-                let budget = budgets.of(row, &name);
+                let budget = budgets.find_budget(row, &name);
                 Figure {
                     within: !above.contains(&name),
                     at_most: budget.map(|budget| budget.at_most),
@@ -62,7 +62,13 @@ impl Row {
         let above = self.figures.iter().filter(|figure| !figure.within);
         above
             .map(|f| {
-                format!("{}.{}: {}, at most {}", self.row, f.name, shown(f.value, &f.unit), shown(f.at_most, &f.unit))
+                format!(
+                    "{}.{}: {}, at most {}",
+                    self.row,
+                    f.name,
+                    format_value(f.value, &f.unit),
+                    format_value(f.at_most, &f.unit)
+                )
             })
             .collect()
     }
@@ -71,7 +77,7 @@ impl Row {
     ///
     /// # Errors
     ///
-    /// When a figure is not a number.
+    /// Fails if a figure is not a number.
     pub(super) fn json(&self) -> Result<String> {
         Ok(serde_json::to_string_pretty(self)?)
     }
@@ -87,9 +93,9 @@ pub(crate) fn table(rows: &[Row]) -> String {
                 (Some(_), true) => "ok",
                 (Some(_), false) => "ABOVE",
             };
-            let limit = figure.at_most.map_or_else(String::new, |_| shown(figure.at_most, &figure.unit));
+            let limit = figure.at_most.map_or_else(String::new, |_| format_value(figure.at_most, &figure.unit));
             let name = format!("{} {}", row.row, figure.name);
-            lines.push([name, shown(figure.value, &figure.unit), limit, verdict.to_owned()]);
+            lines.push([name, format_value(figure.value, &figure.unit), limit, verdict.to_owned()]);
         }
     }
     let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or_default();
@@ -107,14 +113,16 @@ pub(crate) fn headlines(rows: &[Row], budgets: &Budgets) -> String {
     let mut table = "| | what is measured | figure | at most |\n|---|---|---|---|\n".to_owned();
     for row in rows {
         for figure in &row.figures {
-            let Some(budget) = budgets.of(&row.row, &figure.name).filter(|budget| budget.headline) else { continue };
+            let Some(budget) = budgets.find_budget(&row.row, &figure.name).filter(|budget| budget.headline) else {
+                continue;
+            };
             let above = if figure.within { "" } else { " (**above**)" };
             table.push_str(&format!(
                 "| {} | {} | {}{above} | {} |\n",
                 row.row,
                 budget.about,
-                shown(figure.value, &figure.unit),
-                shown(figure.at_most, &figure.unit),
+                format_value(figure.value, &figure.unit),
+                format_value(figure.at_most, &figure.unit),
             ));
         }
     }
@@ -125,7 +133,7 @@ pub(crate) fn headlines(rows: &[Row], budgets: &Budgets) -> String {
 ///
 /// # Errors
 ///
-/// When it can't be read or understood.
+/// Fails if it can't be read or parsed.
 pub(crate) fn read(file: &Path) -> Result<Vec<Row>> {
     match fs::read_to_string(file) {
         Ok(text) => serde_json::from_str(&text).with_context(|| format!("{} is not as expected", file.display())),
@@ -138,7 +146,7 @@ pub(crate) fn read(file: &Path) -> Result<Vec<Row>> {
 ///
 /// # Errors
 ///
-/// When it can't be read, understood or written.
+/// Fails if it can't be read, parsed or written.
 pub(super) fn record(file: &Path, rows: Vec<Row>) -> Result<()> {
     let mut all = read(file)?;
     all.retain(|old| rows.iter().all(|new| new.row != old.row));
@@ -148,7 +156,7 @@ pub(super) fn record(file: &Path, rows: Vec<Row>) -> Result<()> {
     fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
 }
 
-fn shown(value: Option<f64>, unit: &str) -> String {
+fn format_value(value: Option<f64>, unit: &str) -> String {
     let Some(value) = value else { return "not measured".to_owned() };
     let decimals = if value.fract() == 0.0 && value.abs() < 1e15 || value.abs() >= 100.0 { 0 } else { 2 };
     let decimals = if value != 0.0 && value.abs() < 0.1 { 3 } else { decimals };

@@ -1,4 +1,5 @@
-//! Builds the first release from the repository's history, and runs its command beside today's on every backend.
+//! Builds the first release from the repository's history, and runs its command alongside the current one on every
+//! backend.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,14 +13,14 @@ use crate::{shell, test, workspace};
 
 /// The first release with users.
 const COMMIT: &str = "83581d7";
-/// Both commands need the backends of all tests; the other ones are defaults.
+/// Both binaries need every tested backend. Oracle is the only one that isn't a default feature.
 const FEATURES: [&str; 2] = ["--features", "oracle"];
 
 /// Runs the tests that start both commands.
 ///
 /// # Errors
 ///
-/// When a server that they need is missing, the release can't be built, or a test fails.
+/// Fails if a server that they need is missing, the release can't be built, or a test fails.
 pub(super) fn run(target: &Path) -> Result<()> {
     let options = test::Options { full: true, ..test::Options::default() };
     let skipped = test::prepare(&BACKENDS.iter().collect::<Vec<_>>(), &options)?;
@@ -30,7 +31,7 @@ pub(super) fn run(target: &Path) -> Result<()> {
     shell::run(&mut tests)
 }
 
-/// The released command. It is built once and kept in the build directory.
+/// Returns the path of the released binary. It is built once and kept in the build directory.
 fn released_command(directory: &Path) -> Result<PathBuf> {
     let program = directory.join(format!("pilotman-{COMMIT}"));
     if program.exists() {

@@ -28,7 +28,7 @@ pub(super) fn check(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The names that a line of the inventory introduces: of the item, of its variants and of its fields.
+/// Returns the item, variant and field names that an inventory line declares.
 fn names(line: &str) -> Vec<&str> {
     let mut line = line.trim_start();
     loop {

@@ -1,4 +1,4 @@
-//! The tables of backends, from `pilotman backends --json`.
+//! Generates the backend capability tables from `pilotman backends --json`.
 
 use anyhow::{Context, Result};
 use serde::Deserialize;
@@ -63,33 +63,37 @@ impl Table {
     }
 
     /// The cells after the backend's name. `None`: it has no row in this table.
-    fn row(self, backend: &Backend, can: &Capabilities) -> Option<Vec<String>> {
+    fn row(self, backend: &Backend, caps: &Capabilities) -> Option<Vec<String>> {
         Some(match self {
             Self::Locks => vec![
                 format!("`{}`", backend.example_url),
-                chosen([
-                    (can.mutex, "mutex"),
-                    (can.rw_lock, "reader-writer"),
-                    (can.upgradeable, "upgradeable"),
-                    (can.semaphore, "semaphore"),
+                join_enabled([
+                    (caps.mutex, "mutex"),
+                    (caps.rw_lock, "reader-writer"),
+                    (caps.upgradeable, "upgradeable"),
+                    (caps.semaphore, "semaphore"),
                 ]),
-                can.waiting.clone(),
-                if can.fifo { "first come, first served" } else { "none" }.to_owned(),
+                caps.waiting.clone(),
+                if caps.fifo { "first come, first served" } else { "none" }.to_owned(),
             ],
             Self::Holds => vec![
-                can.lease_ms.as_ref().and_then(Lease::shown).unwrap_or_else(|| "none".to_owned()),
-                can.freed(),
-                chosen([(can.inspect, "`status`"), (can.list, "`list`"), (can.force_release, "`release --force`")]),
-                if can.records { "yes" } else { "no records" }.to_owned(),
+                caps.lease_ms.as_ref().and_then(Lease::describe).unwrap_or_else(|| "none".to_owned()),
+                caps.dead_holder_text(),
+                join_enabled([
+                    (caps.inspect, "`status`"),
+                    (caps.list, "`list`"),
+                    (caps.force_release, "`release --force`"),
+                ]),
+                if caps.records { "yes" } else { "no records" }.to_owned(),
             ],
-            Self::Tokens => vec![can.fencing.clone(), can.fencing_scope.clone()],
-            Self::Unverified => vec![can.unverified.clone()?],
+            Self::Tokens => vec![caps.fencing.clone(), caps.fencing_scope.clone()],
+            Self::Unverified => vec![caps.unverified.clone()?],
         })
     }
 }
 
 impl Capabilities {
-    fn freed(&self) -> String {
+    fn dead_holder_text(&self) -> String {
         match (self.lease_ms.as_ref().and_then(|lease| lease.default), self.frees_dead_holder_within_ms) {
             (Some(_), _) => "when its lease ends".to_owned(),
             (None, 0.0) => "at once".to_owned(),
@@ -99,8 +103,8 @@ impl Capabilities {
 }
 
 impl Lease {
-    /// `None`: holds don't expire unless a lock asks for it.
-    fn shown(&self) -> Option<String> {
+    /// Formats the default lease and its range. Returns `None` if holds have no lease by default.
+    fn describe(&self) -> Option<String> {
         Some(format!("{} ({} to {})", duration(self.default?), duration(self.min), duration(self.max)))
     }
 }
@@ -109,27 +113,27 @@ impl Lease {
 ///
 /// # Errors
 ///
-/// When the JSON is not as expected, or a backend is not in this build.
+/// Fails if the JSON is not as expected, or a backend is not in this build.
 pub(super) fn table(json: &str, table: Table) -> Result<String> {
     let all: Vec<Backend> = serde_json::from_str(json).context("`pilotman backends --json` is not as expected")?;
     let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
     let head: Vec<String> = table.head().iter().map(|title| (*title).to_owned()).collect();
     let mut text = line(&head) + &format!("|{}\n", "---|".repeat(head.len()));
     for backend in &all {
-        let can = backend.capabilities.as_ref();
-        let can = can.with_context(|| format!("the backend {} is not in a build with all features", backend.kind))?;
-        if let Some(cells) = table.row(backend, can) {
+        let caps = backend.capabilities.as_ref();
+        let caps = caps.with_context(|| format!("the backend {} is not in a build with all features", backend.kind))?;
+        if let Some(cells) = table.row(backend, caps) {
             text.push_str(&line(&[vec![backend.kind.clone()], cells].concat()));
         }
     }
     Ok(text)
 }
 
-fn chosen<const N: usize>(all: [(bool, &str); N]) -> String {
-    all.into_iter().filter_map(|(there, name)| there.then_some(name)).collect::<Vec<_>>().join(", ")
+fn join_enabled<const N: usize>(all: [(bool, &str); N]) -> String {
+    all.into_iter().filter_map(|(is_enabled, name)| is_enabled.then_some(name)).collect::<Vec<_>>().join(", ")
 }
 
-/// The largest unit that shows the time without a fraction, or milliseconds.
+/// Formats a duration in the largest unit that needs no fraction, falling back to milliseconds.
 fn duration(ms: f64) -> String {
     let units = [(86_400_000.0, "days"), (60_000.0, "min"), (1000.0, "s")];
     let unit = units.into_iter().find(|(length, _)| ms >= *length && ms % length == 0.0);

@@ -1,15 +1,15 @@
-//! The generated parts of a Markdown file: between `<!-- generated: NAME -->` and `<!-- end of generated: NAME -->`.
+//! Fills in the Markdown between `<!-- generated: NAME -->` and `<!-- end of generated: NAME -->`.
 
 use anyhow::{Context, Result, bail};
 
 const START: &str = "<!-- generated: ";
 const END: &str = "<!-- end of generated: ";
 
-/// The text with every generated part replaced by what `generate` says for its name.
+/// Replaces each generated part of `text` with what `generate` returns for its name.
 ///
 /// # Errors
 ///
-/// When a part has no start or no end, or `generate` fails.
+/// Fails if a part has no start or no end, or `generate` fails.
 pub(super) fn fill(text: &str, mut generate: impl FnMut(&str) -> Result<String>) -> Result<String> {
     let mut new = String::new();
     let mut lines = text.split_inclusive('\n');
@@ -19,11 +19,11 @@ pub(super) fn fill(text: &str, mut generate: impl FnMut(&str) -> Result<String>)
             bail!("the part {name} has an end and no start");
         }
         let Some(name) = marker(line, START) else { continue };
-        // Up to the next marker of any kind: a part whose end is missing must not swallow what follows it.
+        // Stop at the next marker of any kind: a part whose end is missing must not swallow what follows it.
         let next = lines.find(|line| marker(line, START).or(marker(line, END)).is_some());
         let end = next.filter(|line| marker(line, END) == Some(name));
         let end = end.with_context(|| format!("the part {name} has no `{END}{name} -->`"))?;
-        // The empty lines let Markdown see a table beside the comment.
+        // Without the blank lines, Markdown wouldn't recognize a table next to the comment.
         new.push_str(&format!("\n{}\n\n", generate(name)?.trim_end()));
         new.push_str(end);
     }

@@ -1,4 +1,4 @@
-//! The parts of the documentation that are taken from the code.
+//! Generates the parts of the documentation that come from the code.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,21 +15,21 @@ use crate::{bench, shell, workspace};
 /// Generates and caches the parts.
 #[derive(Default)]
 pub(super) struct Tables {
-    made: BTreeMap<String, String>,
+    cache: BTreeMap<String, String>,
 }
 
 impl Tables {
-    /// The part of this name.
+    /// Returns the generated part with this name.
     ///
     /// # Errors
     ///
-    /// When there is none, or it can't be made.
+    /// Fails if the name is unknown or generation fails.
     pub(super) fn get(&mut self, name: &str) -> Result<String> {
-        if let Some(part) = self.made.get(name) {
+        if let Some(part) = self.cache.get(name) {
             return Ok(part.clone());
         }
         let part = make(name)?;
-        self.made.insert(name.to_owned(), part.clone());
+        self.cache.insert(name.to_owned(), part.clone());
         Ok(part)
     }
 }
@@ -38,8 +38,8 @@ fn make(name: &str) -> Result<String> {
     let json = || pilotman(&["backends", "--json"]);
     let backends = |table| backends::table(&json()?, table);
     match name.split(' ').collect::<Vec<_>>()[..] {
-        ["bench"] => bench(&report::read(&bench::recorded())?),
-        ["bench", "headlines"] => Ok(report::headlines(&report::read(&bench::recorded())?, &all_budgets()?)),
+        ["bench"] => bench(&report::read(&bench::figures_path())?),
+        ["bench", "headlines"] => Ok(report::headlines(&report::read(&bench::figures_path())?, &all_budgets()?)),
         ["bench", part @ ("results" | "summary")] => {
             fs::read_to_string(workspace::root().join(format!("benches/peers/{part}.txt")))
                 .context("no figures are recorded: run `cargo xtask bench peers --record`")
@@ -55,7 +55,7 @@ fn make(name: &str) -> Result<String> {
             fs::read_to_string(workspace::root().join("crates/pilotman-core/src/metrics.md")).context("no metrics")
         }
         ["exit-status"] => exit_status(&pilotman(&["--help"])?),
-        ["help", ref command @ ..] => Ok(fenced(&pilotman(&[command, &["--help"]].concat())?)),
+        ["help", ref command @ ..] => Ok(code_block(&pilotman(&[command, &["--help"]].concat())?)),
         _ => bail!(
             "nothing generates {name:?} (known: backends [holds | tokens | unverified], bench [headlines | results | summary], \
              example NAME, metrics, exit-status, help [COMMAND], urls [BACKEND])"
@@ -98,13 +98,13 @@ fn pilotman(arguments: &[&str]) -> Result<String> {
     String::from_utf8(output.stdout).context("pilotman printed something that is not text")
 }
 
-/// The table at the end of the help.
+/// Extracts the exit status table from the end of the help text.
 fn exit_status(help: &str) -> Result<String> {
     let start = help.find("Exit status:").context("the help of pilotman has no table of exit statuses")?;
-    Ok(fenced(&help[start..]))
+    Ok(code_block(&help[start..]))
 }
 
-fn fenced(text: &str) -> String {
+fn code_block(text: &str) -> String {
     let text: Vec<&str> = text.trim_end().lines().map(str::trim_end).collect();
     format!("```text\n{}\n```\n", text.join("\n"))
 }

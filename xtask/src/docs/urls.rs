@@ -1,4 +1,4 @@
-//! The tables of URLs and their options, from `pilotman backends --json`.
+//! Generates the tables of URLs and their options from `pilotman backends --json`.
 
 use std::collections::BTreeSet;
 

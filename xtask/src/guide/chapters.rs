@@ -1,6 +1,6 @@
 //! An mdBook preprocessor that adds pages from outside `docs` to the book and rewrites links to match.
 //!
-//! The pages themselves have the links that work in the repository.
+//! The source pages keep links that work in the repository.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use serde_json::Value;
 
-use super::site::normal;
+use super::site::normalize;
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -24,38 +24,38 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     let (_, mut book): (Value, Value) =
         serde_json::from_reader(io::stdin().lock()).context("mdBook sent something unexpected")?;
-    let mut places = BTreeMap::new();
-    each(&mut book["items"], &mut |chapter| {
+    let mut page_names = BTreeMap::new();
+    for_each_chapter(&mut book["items"], &mut |chapter| {
         if let Some(source) = chapter["source_path"].as_str().map(PathBuf::from) {
-            places.insert(from_root(&source), place(&source));
+            page_names.insert(from_root(&source), page_name(&source));
         }
     });
-    each(&mut book["items"], &mut |chapter| {
+    for_each_chapter(&mut book["items"], &mut |chapter| {
         let Some(source) = chapter["source_path"].as_str().map(PathBuf::from) else { return };
         let content = chapter["content"].as_str().unwrap_or_default();
-        chapter["content"] = relink(content, |link| target(&source, link, &places)).into();
-        chapter["path"] = place(&source).into();
+        chapter["content"] = relink(content, |link| target(&source, link, &page_names)).into();
+        chapter["path"] = page_name(&source).into();
     });
     serde_json::to_writer(io::stdout().lock(), &book).context("cannot answer mdBook")
 }
 
 /// Calls `change` for all chapters.
-fn each(items: &mut Value, change: &mut dyn FnMut(&mut Value)) {
+fn for_each_chapter(items: &mut Value, change: &mut dyn FnMut(&mut Value)) {
     for item in items.as_array_mut().into_iter().flatten() {
         if let Some(chapter) = item.get_mut("Chapter") {
             change(chapter);
-            each(&mut chapter["sub_items"], change);
+            for_each_chapter(&mut chapter["sub_items"], change);
         }
     }
 }
 
 /// Converts mdBook's path, which is relative to `docs`, to a path from the repository root.
 fn from_root(source: &Path) -> PathBuf {
-    normal(&Path::new("docs").join(source))
+    normalize(&Path::new("docs").join(source))
 }
 
 /// Returns a page's name in the book, which is flat. A crate's `README.md` is named after the crate.
-fn place(source: &Path) -> String {
+fn page_name(source: &Path) -> String {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     match (name(source).as_str(), source.parent()) {
         ("readme.md", Some(directory)) => format!("{}.md", name(directory)),
@@ -63,37 +63,39 @@ fn place(source: &Path) -> String {
     }
 }
 
-/// Where a link leads in the book; `None` if not into the book.
-fn target(source: &Path, link: &str, places: &BTreeMap<PathBuf, String>) -> Option<String> {
+/// Rewrites a link for the book. Returns `None` if it points to a file outside the book.
+fn target(source: &Path, link: &str, page_names: &BTreeMap<PathBuf, String>) -> Option<String> {
     if link.starts_with('#') || link.contains("://") {
-        return Some(documented(link, places).unwrap_or(link).to_owned());
+        return Some(page_for_docs_rs_link(link, page_names).unwrap_or(link).to_owned());
     }
     let (file, anchor) =
         link.split_once('#').map_or((link, String::new()), |(file, anchor)| (file, format!("#{anchor}")));
-    let place = places.get(&from_root(&source.with_file_name("").join(file)))?;
-    Some(format!("{place}{anchor}"))
+    let page_name = page_names.get(&from_root(&source.with_file_name("").join(file)))?;
+    Some(format!("{page_name}{anchor}"))
 }
 
 /// Maps a docs.rs link to a crate or module to the matching page of the book.
-fn documented<'a>(link: &str, places: &'a BTreeMap<PathBuf, String>) -> Option<&'a str> {
+fn page_for_docs_rs_link<'a>(link: &str, page_names: &'a BTreeMap<PathBuf, String>) -> Option<&'a str> {
     let (_, name) = link.strip_prefix("https://docs.rs/")?.rsplit_once('/').or(link.rsplit_once('/'))?;
-    let is_named = |place: &&String| {
-        place.strip_suffix(".md").is_some_and(|place| place == name || name.strip_prefix("pilotman-") == Some(place))
+    let is_named = |page_name: &&String| {
+        page_name
+            .strip_suffix(".md")
+            .is_some_and(|page_name| page_name == name || name.strip_prefix("pilotman-") == Some(page_name))
     };
-    places.values().find(is_named).map(String::as_str)
+    page_names.values().find(is_named).map(String::as_str)
 }
 
 /// Replaces the targets of all links outside of code. A link without a target becomes its text.
 fn relink(text: &str, target: impl Fn(&str) -> Option<String>) -> String {
     let mut new = text.to_owned();
-    for middle in middles(text).into_iter().rev() {
-        let Some(length) = text[middle + 2..].find(')') else { continue };
-        let end = middle + 2 + length;
-        match target(&text[middle + 2..end]) {
-            Some(target) => new.replace_range(middle + 2..end, &target),
+    for separator in link_separators(text).into_iter().rev() {
+        let Some(length) = text[separator + 2..].find(')') else { continue };
+        let end = separator + 2 + length;
+        match target(&text[separator + 2..end]) {
+            Some(target) => new.replace_range(separator + 2..end, &target),
             None => {
-                new.replace_range(middle..=end, "");
-                if let Some(start) = start(&text[..middle]) {
+                new.replace_range(separator..=end, "");
+                if let Some(start) = start(&text[..separator]) {
                     new.remove(start);
                 }
             }
@@ -103,13 +105,13 @@ fn relink(text: &str, target: impl Fn(&str) -> Option<String>) -> String {
 }
 
 /// The positions of `](` outside of code.
-fn middles(text: &str) -> Vec<usize> {
+fn link_separators(text: &str) -> Vec<usize> {
     let (mut found, mut position, mut fenced, mut code) = (Vec::new(), 0, false, false);
     for line in text.split_inclusive('\n') {
         if line.trim_start().starts_with("```") {
             fenced = !fenced;
         } else if line.trim().is_empty() {
-            // A backtick without a partner ends with its paragraph.
+            // An unclosed code span ends with its paragraph.
             code = false;
         } else if !fenced {
             for (index, character) in line.char_indices() {
@@ -144,9 +146,9 @@ mod tests {
 
     #[test]
     fn links_follow_pages_into_the_book() {
-        let page = |path: &str| (from_root(Path::new(path)), place(Path::new(path)));
-        let places = BTreeMap::from([page("a.md"), page("../crates/x/README.md"), page("../crates/x/b.md")]);
-        let relinked = |source: &str, text: &str| relink(text, |link| target(Path::new(source), link, &places));
+        let page = |path: &str| (from_root(Path::new(path)), page_name(Path::new(path)));
+        let page_names = BTreeMap::from([page("a.md"), page("../crates/x/README.md"), page("../crates/x/b.md")]);
+        let relinked = |source: &str, text: &str| relink(text, |link| target(Path::new(source), link, &page_names));
         assert_eq!(relinked("a.md", "[x](../crates/x/README.md#y) [`b`](../crates/x/b.md)"), "[x](x.md#y) [`b`](b.md)");
         assert_eq!(relinked("../crates/x/b.md", "[a](../../docs/a.md), [top](#top)"), "[a](a.md), [top](#top)");
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Links between the pages of the built book.
+//! Checks the links between the pages of the built book.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,7 +18,7 @@ pub(super) fn broken_links(book: &Path) -> Result<Vec<String>> {
         }
         for link in attributes(text, " href=\"").filter(|link| !link.contains(':')) {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { path.clone() } else { normal(&path.with_file_name("").join(file)) };
+            let target = if file.is_empty() { path.clone() } else { normalize(&path.with_file_name("").join(file)) };
             let found = match pages.get(&target) {
                 Some(text) => anchor.is_empty() || attributes(text, " id=\"").any(|id| id == anchor),
                 None => target.exists(),
@@ -44,14 +44,14 @@ fn collect(directory: &Path, pages: &mut BTreeMap<PathBuf, String>) -> Result<()
     Ok(())
 }
 
-/// The values of an attribute, each once.
+/// Returns the distinct values of an attribute.
 fn attributes<'a>(text: &'a str, start: &str) -> impl Iterator<Item = &'a str> {
     let values: BTreeSet<&str> = text.split(start).skip(1).filter_map(|rest| rest.split('"').next()).collect();
     values.into_iter()
 }
 
-/// Resolves `..` without asking the disk.
-pub(super) fn normal(path: &Path) -> PathBuf {
+/// Resolves `..` without accessing the file system.
+pub(super) fn normalize(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for part in path.components() {
         match part {

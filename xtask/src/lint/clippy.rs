@@ -1,29 +1,29 @@
-//! Clippy, for the combinations of features that users choose.
+//! Runs clippy with the feature combinations that users choose.
 
 use anyhow::Result;
 
 use crate::workspace::Package;
 use crate::{shell, workspace};
 
-/// Everything at once.
+/// The arguments that check all crates, targets and features at once.
 const ALL: &[&str] = &["--workspace", "--all-targets", "--all-features"];
 
-/// Further combinations for the whole workspace and for single crates. Those of the facade and of the command with one
-/// feature each come from their manifests, so that a new backend is checked alone as soon as it has a feature.
-const FURTHER: [&[&str]; 3] = [
+/// Extra combinations for `--full`. The single-feature combinations for the facade and the CLI are read from their
+/// manifests, so that a new backend is checked alone as soon as it has a feature.
+const EXTRA: [&[&str]; 3] = [
     &["--workspace", "--all-targets"],
     &["--package", "pilotman-core", "--no-default-features"],
     &["--package", "pilotman", "--no-default-features"],
 ];
 
 /// The crates whose features users select.
-const CHOSEN: [&str; 2] = ["pilotman", "pilotman-cli"];
+const USER_FACING_CRATES: [&str; 2] = ["pilotman", "pilotman-cli"];
 
 /// Runs clippy on everything, and with `full` in all other combinations; returns what failed.
 ///
 /// # Errors
 ///
-/// When cargo can't say what the workspace has.
+/// Fails if `cargo metadata` fails.
 pub(super) fn run(full: bool) -> Result<Vec<String>> {
     let mut failed = Vec::new();
     let further = if full { combinations(&workspace::metadata()?.packages) } else { Vec::new() };
@@ -37,8 +37,8 @@ pub(super) fn run(full: bool) -> Result<Vec<String>> {
 
 fn combinations(packages: &[Package]) -> Vec<Vec<String>> {
     let owned = |words: &[&str]| words.iter().map(ToString::to_string).collect::<Vec<_>>();
-    let mut all: Vec<Vec<String>> = FURTHER.iter().map(|words| owned(words)).collect();
-    for package in packages.iter().filter(|package| CHOSEN.contains(&package.name.as_str())) {
+    let mut all: Vec<Vec<String>> = EXTRA.iter().map(|words| owned(words)).collect();
+    for package in packages.iter().filter(|package| USER_FACING_CRATES.contains(&package.name.as_str())) {
         let single = package.features.keys().filter(|feature| !matches!(feature.as_str(), "default" | "full"));
         let with = |feature| owned(&["--package", &package.name, "--no-default-features", "--features", feature]);
         all.extend(single.map(|feature| with(feature)));

@@ -22,7 +22,7 @@ const BANNED: [(&str, &str); 4] = [
 pub(super) enum Role<'a> {
     Core,
     Session,
-    /// One coordination technology, by its name.
+    /// A backend crate, with the backend's name.
     Backend(&'a str),
     Facade,
     Command,
@@ -65,7 +65,7 @@ fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
     };
     let tests = match to {
         Conformance | Testkit => true,
-        // The facade's and the command's tests look at what is below them.
+        // The facade's and the command's tests may use the lower layers directly.
         Core | Backend(_) => matches!(from, Facade | Command | Conformance),
         _ => false,
     };
@@ -97,7 +97,7 @@ pub(super) fn check_directions(packages: &[Package]) -> Vec<Finding> {
 ///
 /// # Errors
 ///
-/// When cargo fails.
+/// Fails if cargo fails.
 pub(super) fn tree() -> Result<String> {
     let arguments = ["--workspace", "--all-features", "--target", "all", "--edges", "all", "--prefix", "none"];
     let output = shell::cargo().arg("tree").args(arguments).args(["--format", "{p}"]).output()?;

@@ -3,7 +3,7 @@
 use proc_macro2::TokenTree;
 
 use super::Finding;
-use super::source::{self, Source, bracketed, is_sign, is_word};
+use super::source::{self, Source, bracketed, is_ident, is_punct};
 
 /// The marker for broken code, split in two so that this file passes its own lint.
 const REMARK: &str = concat!("FIX", "ME");
@@ -16,7 +16,7 @@ pub(super) fn check(source: &Source) -> Vec<Finding> {
             findings.push(Finding::new(&source.path, index + 1, format!("a {REMARK} remark: repair it")));
         }
     }
-    // Tokens, not text: a string that only mentions them is fine, and one in the body of a macro is seen.
+    // Scan tokens rather than text, to ignore mentions in strings but still find uses in macro bodies.
     source::each_list(&source.tokens, &mut |list| {
         for (at, tree) in list.iter().enumerate() {
             if let Some(message) = forbidden(list, at) {
@@ -29,18 +29,18 @@ pub(super) fn check(source: &Source) -> Vec<Finding> {
 
 fn forbidden(list: &[TokenTree], at: usize) -> Option<String> {
     for name in ["todo", "unimplemented"] {
-        if is_word(list.get(at), name) && is_sign(list.get(at + 1), '!') {
+        if is_ident(list.get(at), name) && is_punct(list.get(at + 1), '!') {
             return Some(format!("`{name}!`: write the code"));
         }
     }
-    if is_sign(list.get(at), '#') {
+    if is_punct(list.get(at), '#') {
         let attribute = bracketed(list.get(at + 1))?;
-        let conditional = is_word(attribute.first(), "cfg_attr")
+        let conditional = is_ident(attribute.first(), "cfg_attr")
             && matches!(attribute.get(1), Some(TokenTree::Group(group))
-                if group.stream().into_iter().any(|tree| is_word(Some(&tree), "ignore")));
+                if group.stream().into_iter().any(|tree| is_ident(Some(&tree), "ignore")));
         // Tests that are merely slow run in the full tier.
         let is_long = matches!(attribute.get(2), Some(reason) if reason.to_string().starts_with("\"long: "));
-        if (is_word(attribute.first(), "ignore") && !is_long) || conditional {
+        if (is_ident(attribute.first(), "ignore") && !is_long) || conditional {
             return Some(
                 "an ignored test: make it run, or say `#[ignore = \"long: …\"]` if it is just slow".to_owned(),
             );

@@ -1,5 +1,5 @@
-//! Links in the documentation lead somewhere: to a file that exists, and to a heading that it has.
-//! A link from the name of a Rust item leads to a file that defines it.
+//! Checks that links in the documentation point to existing files and headings.
+//! A link whose text names a Rust item must point to a file that defines it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,13 +8,13 @@ use anyhow::{Context, Result};
 
 use super::Finding;
 
-/// Checks all links of these Markdown files that stay in the repository.
+/// Checks the repository-local links in these Markdown files.
 pub(super) fn check(files: &[PathBuf]) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for file in files {
         let text = fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
         for (line, target) in links(&text) {
-            if let Some(message) = broken(file, &target)? {
+            if let Some(message) = check_link(file, &target)? {
                 findings.push(Finding::new(file, line, message));
             }
         }
@@ -48,8 +48,8 @@ fn missing_items(file: &Path, text: &str) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-fn broken(file: &Path, target: &str) -> Result<Option<String>> {
-    // Paths of Rust items stand in pages that are also crate documentation: rustdoc checks those.
+fn check_link(file: &Path, target: &str) -> Result<Option<String>> {
+    // Rust item paths appear in pages that are also crate documentation: rustdoc checks those.
     if target.contains("://") || target.contains("::") || target.starts_with("mailto:") {
         return Ok(None);
     }
@@ -86,7 +86,7 @@ fn links(text: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// The anchors of all headings: the rule of the common code hosts.
+/// Returns the heading anchors, derived as on GitHub and similar hosts.
 fn anchors(text: &str) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
     for (_, line) in prose(text).filter(|(_, line)| line.starts_with('#')) {
@@ -147,9 +147,14 @@ mod tests {
         let file = directory.path().join("a.md");
         fs::write(directory.path().join("b.md"), "# Title\n").unwrap();
         fs::write(&file, "# Here\n").unwrap();
-        let broken = |target: &str| broken(&file, target).unwrap().is_some();
-        assert!(!broken("b.md") && !broken("b.md#title") && !broken("#here") && !broken("https://example.org/x"));
-        assert!(!broken("crate::Locks"));
-        assert!(broken("c.md") && broken("b.md#other") && broken("#there"));
+        let is_broken = |target: &str| check_link(&file, target).unwrap().is_some();
+        assert!(
+            !is_broken("b.md")
+                && !is_broken("b.md#title")
+                && !is_broken("#here")
+                && !is_broken("https://example.org/x")
+        );
+        assert!(!is_broken("crate::Locks"));
+        assert!(is_broken("c.md") && is_broken("b.md#other") && is_broken("#there"));
     }
 }

@@ -1,4 +1,4 @@
-//! Retired names stay out of the modules that once used them.
+//! Keeps retired names out of the modules that once used them.
 //!
 //! The same word remains legal elsewhere: a database client is a driver, and Redis has slots.
 
@@ -7,7 +7,7 @@ use std::path::Path;
 use proc_macro2::TokenTree;
 
 use super::Finding;
-use super::source::{self, Source, is_sign, is_word};
+use super::source::{self, Source, is_ident, is_punct};
 use crate::workspace;
 
 /// Modules below `crates/`, each with its retired identifiers and their replacements. Submodules are included.
@@ -128,7 +128,7 @@ pub(super) fn check(source: &Source) -> Vec<Finding> {
     source::each_list(&source.tokens, &mut |list| {
         for (at, tree) in list.iter().enumerate().filter(|(at, _)| !is_qualified(&list[..*at])) {
             if let Some((old, new)) =
-                retired.iter().find(|(old, _)| old.split(' ').zip(at..).all(|(word, at)| is_word(list.get(at), word)))
+                retired.iter().find(|(old, _)| old.split(' ').zip(at..).all(|(word, at)| is_ident(list.get(at), word)))
             {
                 let message = format!("`{old}` is retired in this module: use `{new}`");
                 findings.push(Finding::new(&source.path, source::line_of(tree), message));
@@ -140,7 +140,7 @@ pub(super) fn check(source: &Source) -> Vec<Finding> {
 
 /// Returns whether these tokens end with `::`. The next name is then checked where it is defined.
 fn is_qualified(before: &[TokenTree]) -> bool {
-    matches!(before, [.., first, second] if is_sign(Some(first), ':') && is_sign(Some(second), ':'))
+    matches!(before, [.., first, second] if is_punct(Some(first), ':') && is_punct(Some(second), ':'))
 }
 
 #[cfg(test)]

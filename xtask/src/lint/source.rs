@@ -19,7 +19,7 @@ impl Source {
     ///
     /// # Errors
     ///
-    /// When it can't be read or is not Rust.
+    /// Fails if it can't be read or is not Rust.
     pub(super) fn read(path: &Path) -> Result<Self> {
         let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         Self::parse(path, text)
@@ -29,38 +29,39 @@ impl Source {
     ///
     /// # Errors
     ///
-    /// When it is not Rust.
+    /// Fails if it is not Rust.
     pub(super) fn parse(path: &Path, text: String) -> Result<Self> {
-        let wrong = |line: usize, what: String| anyhow!("{}:{line}: not understood: {what}", path.display());
-        let tokens: TokenStream =
-            text.parse().map_err(|error: proc_macro2::LexError| wrong(error.span().start().line, error.to_string()))?;
-        let tree = syn::parse_file(&text).map_err(|error| wrong(error.span().start().line, error.to_string()))?;
+        let parse_error = |line: usize, what: String| anyhow!("{}:{line}: not understood: {what}", path.display());
+        let tokens: TokenStream = text
+            .parse()
+            .map_err(|error: proc_macro2::LexError| parse_error(error.span().start().line, error.to_string()))?;
+        let tree = syn::parse_file(&text).map_err(|error| parse_error(error.span().start().line, error.to_string()))?;
         Ok(Self { path: path.to_owned(), text, tokens, tree })
     }
 }
 
-/// Calls `see` for every list of sibling tokens: the file's own, and those inside each pair of brackets.
-pub(super) fn each_list(tokens: &TokenStream, see: &mut impl FnMut(&[TokenTree])) {
+/// Calls `visit` for every list of sibling tokens: the file's own, and those inside each pair of brackets.
+pub(super) fn each_list(tokens: &TokenStream, visit: &mut impl FnMut(&[TokenTree])) {
     let list: Vec<TokenTree> = tokens.clone().into_iter().collect();
-    see(&list);
+    visit(&list);
     for tree in &list {
         if let TokenTree::Group(group) = tree {
-            each_list(&group.stream(), see);
+            each_list(&group.stream(), visit);
         }
     }
 }
 
-/// Whether this token is the given word.
-pub(super) fn is_word(tree: Option<&TokenTree>, word: &str) -> bool {
+/// Whether this token is the given identifier or keyword.
+pub(super) fn is_ident(tree: Option<&TokenTree>, word: &str) -> bool {
     matches!(tree, Some(TokenTree::Ident(ident)) if ident == word)
 }
 
-/// Whether this token is the given sign.
-pub(super) fn is_sign(tree: Option<&TokenTree>, sign: char) -> bool {
+/// Whether this token is the given punctuation character.
+pub(super) fn is_punct(tree: Option<&TokenTree>, sign: char) -> bool {
     matches!(tree, Some(TokenTree::Punct(punct)) if punct.as_char() == sign)
 }
 
-/// The tokens in the square brackets of an attribute, if this token is that.
+/// Returns the inner tokens if this token is a `[…]` group, as in an attribute.
 pub(super) fn bracketed(tree: Option<&TokenTree>) -> Option<Vec<TokenTree>> {
     match tree {
         Some(TokenTree::Group(group)) if group.delimiter() == Delimiter::Bracket => {
@@ -70,7 +71,7 @@ pub(super) fn bracketed(tree: Option<&TokenTree>) -> Option<Vec<TokenTree>> {
     }
 }
 
-/// The line of a token, from 1.
+/// Returns the 1-based line number of a token.
 pub(super) fn line_of(tree: &TokenTree) -> usize {
     tree.span().start().line
 }

@@ -1,7 +1,7 @@
-//! Unsafe code only in the crates that make system calls, and forbidden by the compiler everywhere else.
+//! Checks that only crates that make system calls use unsafe code, and that all others forbid it.
 
 use super::Finding;
-use super::source::{self, Source, is_word};
+use super::source::{self, Source, is_ident};
 use crate::workspace::Package;
 
 /// The crates that may contain unsafe code, and why.
@@ -17,8 +17,8 @@ const ALLOWED: [(&str, &str); 5] = [
 pub(super) fn check(packages: &[Package], sources: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for package in packages.iter().filter(|package| ALLOWED.iter().all(|(name, _)| *name != package.name)) {
-        let mine = || sources.iter().filter(|source| source.path.starts_with(package.directory()));
-        findings.extend(mine().flat_map(|source| uses(source, &package.name)));
+        let package_sources = || sources.iter().filter(|source| source.path.starts_with(package.directory()));
+        findings.extend(package_sources().flat_map(|source| find_unsafe(source, &package.name)));
         // Tests, benchmarks and examples are crates of their own; for them the search above is enough.
         if package.name == "examples" {
             continue;
@@ -26,16 +26,17 @@ pub(super) fn check(packages: &[Package], sources: &[Source]) -> Vec<Finding> {
         let roots =
             package.targets.iter().filter(|target| target.kind.iter().any(|kind| kind == "lib" || kind == "bin"));
         for root in roots {
-            findings.extend(mine().find(|source| source.path == root.src_path).and_then(root_without_forbid));
+            findings
+                .extend(package_sources().find(|source| source.path == root.src_path).and_then(root_without_forbid));
         }
     }
     findings
 }
 
-fn uses(source: &Source, package: &str) -> Vec<Finding> {
+fn find_unsafe(source: &Source, package: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     source::each_list(&source.tokens, &mut |list| {
-        for tree in list.iter().filter(|tree| is_word(Some(tree), "unsafe")) {
+        for tree in list.iter().filter(|tree| is_ident(Some(tree), "unsafe")) {
             let message = format!("unsafe code in {package}, which is not on the list of crates that may have it");
             findings.push(Finding::new(&source.path, source::line_of(tree), message));
         }
@@ -46,7 +47,7 @@ fn uses(source: &Source, package: &str) -> Vec<Finding> {
 fn root_without_forbid(source: &Source) -> Option<Finding> {
     let forbids = source.tree.attrs.iter().any(|attribute| match &attribute.meta {
         syn::Meta::List(list) if list.path.is_ident("forbid") => {
-            list.tokens.clone().into_iter().any(|tree| is_word(Some(&tree), "unsafe_code"))
+            list.tokens.clone().into_iter().any(|tree| is_ident(Some(&tree), "unsafe_code"))
         }
         _ => false,
     });

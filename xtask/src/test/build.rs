@@ -45,9 +45,9 @@ struct Profile {
 ///
 /// # Errors
 ///
-/// When cargo can't be started or fails, or a signal came.
+/// Fails if cargo can't be started or fails, or a signal arrives.
 pub(super) fn build(packages: &[String], done: &Sender<Program>, interrupt: &Interrupt) -> Result<()> {
-    let mut command = behind_tests(shell::cargo());
+    let mut command = with_low_priority(shell::cargo());
     command.args(["test", "--no-run", "--message-format=json-render-diagnostics", "--lib", "--bins", "--tests"]);
     command.args(packages);
     let line = shell::line(&command);
@@ -57,9 +57,9 @@ pub(super) fn build(packages: &[String], done: &Sender<Program>, interrupt: &Int
     let reader = std::thread::spawn({
         let done = done.clone();
         move || {
-            let mut ready = Ready::default();
+            let mut ready = ReadyQueue::default();
             for line in BufReader::new(output).lines().map_while(Result::ok) {
-                for program in ready.after(&line) {
+                for program in ready.handle_line(&line) {
                     // The receiver is gone after a signal.
                     let _ = done.send(program);
                 }
@@ -75,16 +75,16 @@ pub(super) fn build(packages: &[String], done: &Sender<Program>, interrupt: &Int
     Ok(())
 }
 
-/// Holds back the tests of a command until the command itself is linked: they start it.
+/// Holds back a package's tests until its binary is linked, because the tests run it.
 #[derive(Default)]
-struct Ready {
+struct ReadyQueue {
     commands: Vec<PathBuf>,
     held_back: Vec<Program>,
 }
 
-impl Ready {
+impl ReadyQueue {
     /// The test programs that can run now that cargo has printed this line.
-    fn after(&mut self, line: &str) -> Vec<Program> {
+    fn handle_line(&mut self, line: &str) -> Vec<Program> {
         let Some((program, is_test)) = program(line) else { return Vec::new() };
         if is_test {
             self.held_back.push(program);
@@ -115,7 +115,7 @@ fn program(line: &str) -> Option<(Program, bool)> {
 }
 
 /// Lowers the build's priority in favour of running tests.
-fn behind_tests(cargo: Command) -> Command {
+fn with_low_priority(cargo: Command) -> Command {
     if cfg!(windows) {
         return cargo;
     }
@@ -153,14 +153,18 @@ mod tests {
 
     #[test]
     fn only_test_programs_are_run() {
-        let (mut ready, directory) = (Ready::default(), Path::new("/a/pilotman-file"));
-        let found = ready.after(&line(directory, "compiler-artifact", true, "/t/conformance-1"));
+        let (mut ready, directory) = (ReadyQueue::default(), Path::new("/a/pilotman-file"));
+        let found = ready.handle_line(&line(directory, "compiler-artifact", true, "/t/conformance-1"));
         assert_eq!(found.len(), 1);
         assert_eq!((&*found[0].name, &*found[0].directory), ("pilotman-file::conformance", directory));
-        assert_eq!(ready.after(&line(directory, "compiler-artifact", false, "/t/x")), [], "a program of the package");
-        assert_eq!(ready.after(&line(directory, "compiler-artifact", true, "")), [], "not linked");
-        assert_eq!(ready.after(&line(directory, "build-finished", true, "")), []);
-        assert_eq!(ready.after("not JSON"), []);
+        assert_eq!(
+            ready.handle_line(&line(directory, "compiler-artifact", false, "/t/x")),
+            [],
+            "a program of the package"
+        );
+        assert_eq!(ready.handle_line(&line(directory, "compiler-artifact", true, "")), [], "not linked");
+        assert_eq!(ready.handle_line(&line(directory, "build-finished", true, "")), []);
+        assert_eq!(ready.handle_line("not JSON"), []);
     }
 
     #[test]
@@ -168,9 +172,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join("src")).unwrap();
         std::fs::write(directory.path().join("src/main.rs"), "").unwrap();
-        let mut ready = Ready::default();
-        assert_eq!(ready.after(&line(directory.path(), "compiler-artifact", true, "/t/cli-1")), []);
-        assert_eq!(ready.after(&line(directory.path(), "compiler-artifact", false, "/t/pilotman")).len(), 1);
-        assert_eq!(ready.after(&line(directory.path(), "compiler-artifact", true, "/t/released-1")).len(), 1);
+        let mut ready = ReadyQueue::default();
+        assert_eq!(ready.handle_line(&line(directory.path(), "compiler-artifact", true, "/t/cli-1")), []);
+        assert_eq!(ready.handle_line(&line(directory.path(), "compiler-artifact", false, "/t/pilotman")).len(), 1);
+        assert_eq!(ready.handle_line(&line(directory.path(), "compiler-artifact", true, "/t/released-1")).len(), 1);
     }
 }

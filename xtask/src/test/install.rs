@@ -1,4 +1,4 @@
-//! Installs packages, or says how.
+//! Installs the packages that the tests need, or lists the commands to do so.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,11 @@ use pilotman_testkit::Package;
 use super::programs;
 use crate::shell;
 
-/// Installs the packages: Debian's for the whole machine, all others into the build directory.
+/// Installs the packages: Debian packages system-wide, all others into the build directory.
 ///
 /// # Errors
 ///
-/// When a package manager fails or is missing. The other package managers still run.
+/// Fails if a package manager fails or is missing. The other package managers still run.
 pub(crate) fn install(packages: &BTreeSet<Package>) -> Result<()> {
     let (build, mut outcome) = (programs::build()?, Ok(()));
     for mut command in commands(packages, &build) {
@@ -24,7 +24,7 @@ pub(crate) fn install(packages: &BTreeSet<Package>) -> Result<()> {
     outcome
 }
 
-/// The commands that [`install`] runs, to be shown.
+/// Returns the command lines that [`install`] would run, for display.
 pub(super) fn lines(packages: &BTreeSet<Package>) -> Vec<String> {
     let build = programs::build().unwrap_or_else(|_| PathBuf::from("target"));
     commands(packages, &build).iter().map(shell::line).collect()
@@ -51,7 +51,7 @@ fn commands(packages: &BTreeSet<Package>, build: &Path) -> Vec<Command> {
         command.args(["install", "--no-audit", "--no-fund", "--prefix"]).arg(build.join("npm")).args(npm);
         commands.push(command);
     }
-    // Releases of one program can't share a directory.
+    // Each version of a program needs its own conda prefix.
     for package in packages {
         if let Package::Conda(package) = package {
             let mut command = Command::new("micromamba");
@@ -64,7 +64,7 @@ fn commands(packages: &BTreeSet<Package>, build: &Path) -> Vec<Command> {
 }
 
 fn apt_get(arguments: &[&str]) -> Command {
-    // `env`, because sudo doesn't pass the environment on. If another apt is running, wait for it.
+    // Use `env`, because sudo doesn't pass the environment on. If another apt is running, wait for it.
     let mut command = Command::new(if is_root() { "env" } else { "sudo" });
     if !is_root() {
         command.arg("env");

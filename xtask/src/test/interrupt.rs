@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Records the first signal instead of exiting. A second signal kills the process as usual.
 #[derive(Debug, Default)]
 pub(super) struct Interrupt {
-    asked: Arc<AtomicBool>,
+    is_interrupted: Arc<AtomicBool>,
 }
 
 impl Interrupt {
@@ -21,30 +21,30 @@ impl Interrupt {
     ///
     /// # Errors
     ///
-    /// When the system refuses the handlers.
+    /// Fails if the system refuses the handlers.
     pub(super) fn catch() -> Result<Self> {
-        let asked = Arc::new(AtomicBool::new(false));
-        // A job in the background of a script is started with some of these ignored, and its children would ignore them too.
+        let is_interrupted = Arc::new(AtomicBool::new(false));
+        // A script's background job starts with some of these signals ignored, and its children would ignore them too.
         #[cfg(unix)]
         for signal in {
             use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
             [SIGHUP, SIGINT, SIGQUIT, SIGTERM]
         } {
             // The order matters: the first signal must see the flag unset.
-            signal_hook::flag::register_conditional_default(signal, asked.clone())
-                .and_then(|_| signal_hook::flag::register(signal, asked.clone()))
+            signal_hook::flag::register_conditional_default(signal, is_interrupted.clone())
+                .and_then(|_| signal_hook::flag::register(signal, is_interrupted.clone()))
                 .context("cannot wait for Ctrl-C")?;
         }
-        Ok(Self { asked })
+        Ok(Self { is_interrupted })
     }
 
     /// Checks for an interruption.
     ///
     /// # Errors
     ///
-    /// When a signal has arrived.
+    /// Fails if a signal has arrived.
     pub(super) fn check(&self) -> Result<()> {
-        if self.asked.load(Ordering::SeqCst) {
+        if self.is_interrupted.load(Ordering::SeqCst) {
             bail!("interrupted");
         }
         Ok(())
@@ -54,21 +54,21 @@ impl Interrupt {
     ///
     /// # Errors
     ///
-    /// When a system call fails.
+    /// Fails if a system call fails.
     pub(super) fn wait(&self, child: &mut Child, limit: Option<Duration>) -> std::io::Result<ExitStatus> {
-        let (start, mut is_told) = (Instant::now(), false);
+        let (start, mut is_signalled) = (Instant::now(), false);
         loop {
             if let Some(status) = child.try_wait()? {
                 return Ok(status);
             }
-            if !is_told && self.asked.load(Ordering::SeqCst) {
-                is_told = true;
+            if !is_signalled && self.is_interrupted.load(Ordering::SeqCst) {
+                is_signalled = true;
                 end(child)?;
             }
             if limit.is_some_and(|limit| start.elapsed() > limit) {
                 child.kill()?;
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -98,7 +98,7 @@ mod tests {
         assert!(!interrupt.wait(&mut sleep(), Some(Duration::from_millis(50))).unwrap().success(), "it was killed");
         interrupt.check().unwrap();
 
-        interrupt.asked.store(true, Ordering::SeqCst);
+        interrupt.is_interrupted.store(true, Ordering::SeqCst);
         assert!(!interrupt.wait(&mut sleep(), None).unwrap().success());
         assert!(interrupt.check().is_err());
     }

@@ -1,4 +1,4 @@
-//! What is missing on this machine, and whether that is allowed.
+//! Finds the missing test prerequisites, and decides which of them may be skipped.
 
 use std::collections::BTreeSet;
 
@@ -7,14 +7,14 @@ use pilotman_testkit::{BackendNeeds, Package, Program, ServerKind, servers};
 use super::install;
 use super::skips::Skips;
 
-/// The outcome of looking for everything that the chosen tests need.
+/// The prerequisites of the selected tests that are not installed.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Missing {
     /// Required programs that are missing, each with the reason it is needed.
     pub(super) required: Vec<(Program, String)>,
-    /// Servers that are not there and may be skipped.
+    /// Servers that are not installed and may be skipped.
     pub(super) skipped: Vec<String>,
-    /// The programs of those servers: installed when asked for, like the others.
+    /// The programs of the skipped servers. `--install` tries to install these too.
     optional: Vec<Program>,
 }
 
@@ -25,10 +25,10 @@ pub(super) fn missing(
     skips: &Skips,
     installed: impl Fn(&Program) -> bool,
 ) -> Missing {
-    missing_of(backends, full, skips, installed, servers::find)
+    missing_with_lookup(backends, full, skips, installed, servers::find)
 }
 
-fn missing_of<'a>(
+fn missing_with_lookup<'a>(
     backends: &[&BackendNeeds],
     full: bool,
     skips: &Skips,
@@ -42,15 +42,15 @@ fn missing_of<'a>(
             missing.require(*program, format!("the {} tests", needs.backend));
         }
         for kind in needs.servers_of(full).filter_map(&find).filter(|kind| seen.insert(kind.name)) {
-            let gone = kind.programs.iter().filter(|program| !installed(program));
+            let absent = kind.programs.iter().filter(|program| !installed(program));
             if skips.allows(kind.name) {
-                let gone: Vec<Program> = gone.copied().collect();
-                if !gone.is_empty() {
+                let absent: Vec<Program> = absent.copied().collect();
+                if !absent.is_empty() {
                     missing.skipped.push(kind.name.to_owned());
-                    missing.optional.extend(gone);
+                    missing.optional.extend(absent);
                 }
             } else {
-                gone.for_each(|program| missing.require(*program, format!("the server {}", kind.name)));
+                absent.for_each(|program| missing.require(*program, format!("the server {}", kind.name)));
             }
         }
     }
@@ -74,12 +74,12 @@ impl Missing {
         self.required.iter().map(|(program, _)| program.package).collect()
     }
 
-    /// The packages of servers that may be skipped: to be installed where that works.
+    /// The packages of servers that may be skipped. Failing to install them is not an error.
     pub(super) fn optional_packages(&self) -> BTreeSet<Package> {
         self.optional.iter().map(|program| program.package).collect()
     }
 
-    /// What is required and missing, and the commands that install it.
+    /// Lists the missing required programs, and the commands that install it.
     pub(super) fn report(&self) -> String {
         let mut text = "the tests need programs that are not installed:\n".to_owned();
         for (program, user) in &self.required {
@@ -117,9 +117,9 @@ mod tests {
 
     static KIND: ServerKind = ServerKind { name: "db-server", about: "", programs: &[SERVER], start: never };
 
-    fn look(skips: &str, installed: &[Program]) -> Missing {
+    fn find_missing(skips: &str, installed: &[Program]) -> Missing {
         let skips = Skips::parse(skips).unwrap();
-        missing_of(
+        missing_with_lookup(
             &[&BACKEND, &BACKEND],
             true,
             &skips,
@@ -130,12 +130,12 @@ mod tests {
 
     #[test]
     fn nothing_is_missing_when_all_is_installed() {
-        assert!(look("", &[CLIENT, SERVER]).is_empty());
+        assert!(find_missing("", &[CLIENT, SERVER]).is_empty());
     }
 
     #[test]
     fn a_missing_server_is_required_and_the_report_says_how_to_get_it() {
-        let missing = look("", &[]);
+        let missing = find_missing("", &[]);
         assert_eq!(missing.required.len(), 2, "each once: {missing:?}");
         assert_eq!(missing.packages(), BTreeSet::from([CLIENT.package, SERVER.package]));
         let report = missing.report();
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_listed_server_is_skipped_but_still_worth_installing() {
-        let missing = look("[[skip]]\nserver = \"db-server\"\nreason = \"can't be had\"\n", &[CLIENT]);
+        let missing = find_missing("[[skip]]\nserver = \"db-server\"\nreason = \"can't be had\"\n", &[CLIENT]);
         assert_eq!((missing.required.len(), &missing.skipped[..]), (0, &["db-server".to_owned()][..]));
         assert!(missing.packages().is_empty());
         assert_eq!(missing.optional_packages(), BTreeSet::from([SERVER.package]));
@@ -154,13 +154,13 @@ mod tests {
 
     #[test]
     fn a_listed_server_that_is_there_is_not_skipped() {
-        let missing = look("[[skip]]\nserver = \"db-server\"\nreason = \"can't be had\"\n", &[CLIENT, SERVER]);
+        let missing = find_missing("[[skip]]\nserver = \"db-server\"\nreason = \"can't be had\"\n", &[CLIENT, SERVER]);
         assert!(missing.skipped.is_empty());
     }
 
     #[test]
     fn a_listed_server_does_not_excuse_a_program_of_the_tests() {
-        let missing = look("[[skip]]\nserver = \"db-server\"\nreason = \"can't be had\"\n", &[]);
+        let missing = find_missing("[[skip]]\nserver = \"db-server\"\nreason = \"can't be had\"\n", &[]);
         assert_eq!(missing.required.len(), 1);
         assert_eq!(missing.required[0].0, CLIENT);
     }

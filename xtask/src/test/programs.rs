@@ -11,7 +11,7 @@ use crate::workspace;
 ///
 /// # Errors
 ///
-/// When cargo can't say where it builds.
+/// Fails if `cargo metadata` fails.
 pub(super) fn build() -> Result<PathBuf> {
     Ok(workspace::metadata()?.target_directory.clone())
 }
@@ -20,7 +20,7 @@ pub(super) fn build() -> Result<PathBuf> {
 ///
 /// # Errors
 ///
-/// When cargo can't say where it builds.
+/// Fails if `cargo metadata` fails.
 pub(crate) fn search_path() -> Result<Vec<PathBuf>> {
     Ok(servers::installed_in(&workspace::metadata()?.target_directory).to_vec())
 }

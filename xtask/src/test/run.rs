@@ -17,7 +17,7 @@ use super::interrupt::Interrupt;
 const THREADS: usize = 4;
 
 /// A program that runs longer than this is considered hung.
-const LIMIT: Duration = Duration::from_secs(30 * 60);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// The results of a run.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -25,14 +25,14 @@ pub(super) struct Summary {
     pub(super) passed: usize,
     pub(super) failed: usize,
     pub(super) ignored: usize,
-    /// The tests of both tiers.
+    /// The total number of tests in both tiers.
     pub(super) all: usize,
     /// The programs that failed.
     pub(super) programs: Vec<String>,
 }
 
-/// How the closing line of a test harness begins.
-const CLOSING: &str = "test result: ";
+/// The prefix of a test harness's summary line.
+const SUMMARY_PREFIX: &str = "test result: ";
 
 /// How the programs are run.
 pub(super) struct Settings<'a> {
@@ -43,11 +43,11 @@ pub(super) struct Settings<'a> {
     pub(super) interrupt: &'a Interrupt,
 }
 
-/// Runs the programs as they come, and prints what each one printed when it has ended.
+/// Runs the programs as they are built, and reports each result when the program exits.
 ///
 /// # Errors
 ///
-/// When a program can't be started, or a signal came.
+/// Fails if a program can't be started, or a signal arrives.
 pub(super) fn run(programs: Receiver<Program>, settings: &Settings<'_>) -> Result<Summary> {
     let (programs, summary) = (Mutex::new(programs), Mutex::new(Summary::default()));
     thread::scope(|scope| {
@@ -81,11 +81,11 @@ fn run_one(program: &Program, settings: &Settings<'_>) -> Result<Summary> {
         .stderr(output)
         .spawn()
         .with_context(what)?;
-    let status = settings.interrupt.wait(&mut child, Some(LIMIT)).with_context(what)?;
+    let status = settings.interrupt.wait(&mut child, Some(PROGRAM_TIMEOUT)).with_context(what)?;
     let text = String::from_utf8_lossy(&fs::read(&log).with_context(what)?).into_owned();
     // Some tests re-run their own binary, which prints an extra summary line.
-    let closing = text.lines().rfind(|line| line.starts_with(CLOSING)).unwrap_or_default();
-    let mut summary = Summary { all: count(program).with_context(what)?, ..Summary::of(closing) };
+    let summary_line = text.lines().rfind(|line| line.starts_with(SUMMARY_PREFIX)).unwrap_or_default();
+    let mut summary = Summary { all: count(program).with_context(what)?, ..Summary::from_output(summary_line) };
     if !status.success() {
         summary.programs.push(program.name.clone());
         // A program that was killed, or failed before its first test, reports no counts.
@@ -102,17 +102,17 @@ fn run_one(program: &Program, settings: &Settings<'_>) -> Result<Summary> {
     Ok(summary)
 }
 
-/// How many tests a program has, with those of the full tier.
+/// Counts a program's tests, including full-tier tests.
 fn count(program: &Program) -> Result<usize> {
     let list = Command::new(&program.path).arg("--list").current_dir(&program.directory).output()?;
     Ok(String::from_utf8_lossy(&list.stdout).lines().filter(|line| line.ends_with(": test")).count())
 }
 
 impl Summary {
-    /// Adds up the closing lines of test harnesses: `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
-    fn of(text: &str) -> Self {
+    /// Adds up the summary lines of test harnesses: `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
+    fn from_output(text: &str) -> Self {
         let mut summary = Self::default();
-        for line in text.lines().filter(|line| line.starts_with(CLOSING)) {
+        for line in text.lines().filter(|line| line.starts_with(SUMMARY_PREFIX)) {
             let count = |what: &str| -> usize {
                 let number = |part: &str| part.trim().strip_suffix(what)?.rsplit(' ').nth(1)?.parse().ok();
                 line.split(';').find_map(number).unwrap_or(0)
@@ -142,7 +142,7 @@ mod tests {
     fn closing_lines_are_added_up() {
         let text = "test a ... ok\ntest result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.00s\n\
                     test result: FAILED. 10 passed; 2 failed; 0 ignored; 0 measured; 5 filtered out\n";
-        let summary = Summary::of(text);
+        let summary = Summary::from_output(text);
         assert_eq!((summary.passed, summary.failed, summary.ignored), (13, 2, 1));
     }
 

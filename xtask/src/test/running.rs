@@ -1,4 +1,4 @@
-//! The servers that all tests of a run share, and what stops them early.
+//! Starts the servers that all tests in a run share.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ pub(super) struct Servers {
     search: Vec<PathBuf>,
 }
 
-/// The servers that the tests of these backends need in a tier, each once, without those that are skipped.
+/// Returns the distinct servers that these backends need in a tier, excluding skipped ones.
 pub(super) fn needed(backends: &[&BackendNeeds], full: bool, skipped: &[String]) -> Vec<&'static ServerKind> {
     let mut kinds: Vec<&'static ServerKind> = Vec::new();
     for kind in backends.iter().flat_map(|needs| needs.servers_of(full)).filter_map(servers::find) {
@@ -28,11 +28,11 @@ pub(super) fn needed(backends: &[&BackendNeeds], full: bool, skipped: &[String])
 }
 
 impl Servers {
-    /// Starts them all at the same time and waits until each answers.
+    /// Starts the servers in parallel and waits until each answers.
     ///
     /// # Errors
     ///
-    /// When one doesn't come up; the others are stopped then.
+    /// Fails if a server doesn't start, and stops the others.
     pub(super) fn start(kinds: &[&'static ServerKind], search: Vec<PathBuf>) -> Result<Self> {
         if !kinds.is_empty() {
             let names: Vec<&str> = kinds.iter().map(|kind| kind.name).collect();
@@ -51,11 +51,11 @@ impl Servers {
         Ok(Self { running: started.into_iter().collect::<Result<_>>()?, search })
     }
 
-    /// The environment by which tests find them.
+    /// Returns the environment variables that point tests to the servers.
     ///
     /// # Errors
     ///
-    /// When a directory to look for programs in can't be written there.
+    /// Fails if the search directories can't be joined into a `PATH`-style list.
     pub(super) fn environment(&self) -> Result<Vec<(String, OsString)>> {
         let search = std::env::join_paths(&self.search).context("the build directory's path can't be in a PATH")?;
         let mut variables = vec![(SEARCH_VARIABLE.to_owned(), search)];

@@ -1,4 +1,4 @@
-//! `skips.toml`: the servers whose tests may be left out where they can't be installed.
+//! `skips.toml`: the servers whose tests may be skipped if the server isn't installed.
 
 use std::fs;
 use std::path::Path;
@@ -25,7 +25,7 @@ struct Skip {
 ///
 /// # Errors
 ///
-/// When the file can't be read, is malformed, or an entry gives no reason.
+/// Fails if the file can't be read, is malformed, or an entry gives no reason.
 pub(super) fn read(path: &Path) -> Result<Skips> {
     let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     Skips::parse(&text).with_context(|| format!("{} is not right", path.display()))
@@ -36,7 +36,7 @@ impl Skips {
     ///
     /// # Errors
     ///
-    /// When it is malformed, or an entry gives no reason.
+    /// Fails if it is malformed, or an entry gives no reason.
     pub(super) fn parse(text: &str) -> Result<Self> {
         let skips: Self = toml::from_str(text)?;
         for skip in &skips.skip {
