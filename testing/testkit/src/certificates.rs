@@ -15,7 +15,7 @@ pub const HOST: &str = "localhost";
 /// The PEM files of one authority. They are removed with their directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificates {
-    /// The certificate of the authority, which the other side must trust.
+    /// The CA certificate, which the peer must trust.
     pub ca: PathBuf,
     /// The server certificate, for `localhost` and `127.0.0.1`.
     pub server: PathBuf,

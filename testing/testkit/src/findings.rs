@@ -1,17 +1,17 @@
-//! Checks that the tests of a backend cover each finding of its doctor.
+//! Checks that a backend's tests cover every `doctor` finding.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// Panics unless the table contains exactly the problems, warnings and notes of the doctor in this crate. Each row has
-/// the subject of the findings, what makes one appear, and what makes it vanish.
+/// Panics unless the table contains exactly the problems, warnings and notes that the crate's `doctor` can report. Each
+/// row gives a finding's subject, what triggers it, and what clears it.
 ///
 /// # Panics
 ///
 /// If the table and the source differ, or the source can't be read.
 #[track_caller]
-pub fn assert_all_made(crate_directory: &str, made: &[(&str, &str, &str)]) {
+pub fn assert_all_made(crate_directory: &str, listed: &[(&str, &str, &str)]) {
     let sources = Path::new(crate_directory).join("src");
     let parts = fs::read_dir(sources.join("doctor")).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut found = BTreeSet::new();
@@ -23,6 +23,6 @@ pub fn assert_all_made(crate_directory: &str, made: &[(&str, &str, &str)]) {
             }
         }
     }
-    let made: BTreeSet<String> = made.iter().map(|(about, ..)| (*about).to_owned()).collect();
-    assert_eq!(found, made, "the findings of the doctor, and those in the table");
+    let listed: BTreeSet<String> = listed.iter().map(|(about, ..)| (*about).to_owned()).collect();
+    assert_eq!(found, listed, "the findings of the doctor, and those in the table");
 }

@@ -5,7 +5,7 @@
 //! - [`process`]: a child process that tests can freeze and kill, and that never outlives them.
 //! - [`proxy`]: a TCP proxy that loses, delays and cuts traffic.
 //! - [`certificates`]: a certificate authority for tests.
-//! - [`findings`]: checks that tests cover each finding of a doctor.
+//! - [`findings`]: checks that tests cover every `doctor` finding.
 //! - [`net`]: free loopback ports.
 //! - `plain_lock`: a program that polls for a lock.
 //! - [`timing`]: time limits that hold on a busy machine.
@@ -38,7 +38,7 @@ pub use needs::{BackendNeeds, Package, Program};
 pub use process::Process;
 pub use servers::{Running, Scratch, ServerKind, Shared};
 
-/// Returns a unique word of letters and digits, for the place or prefix of a test.
+/// Returns a unique alphanumeric string, for use as a test's namespace or prefix.
 pub fn unique() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_nanos();

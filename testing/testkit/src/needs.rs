@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 /// The package that contains a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Package {
-    /// A package of Debian 12.
+    /// A Debian 12 package.
     Debian(&'static str),
     /// An npm package, with its exact version: `name@1.2.3`.
     Npm(&'static str),
-    /// A package of conda-forge with the start of its version: `redis-server=8`. Each one has its own directory in the
+    /// A conda-forge package with a version prefix: `redis-server=8`. Each one has its own directory in the
     /// build directory.
     Conda(&'static str),
 }
@@ -38,7 +38,7 @@ pub struct Program {
 }
 
 impl Program {
-    /// A program of a conda-forge package, by its path.
+    /// Describes the program at this path in a conda-forge package.
     pub(crate) const fn of_conda(package: &'static str, command: &'static str) -> Self {
         Self { command, package: Package::Conda(package), also_in: &[] }
     }
@@ -53,7 +53,7 @@ pub struct BackendNeeds {
     pub crates: &'static [&'static str],
     /// Programs that the tests run themselves.
     pub programs: &'static [Program],
-    /// Programs and libraries that only the full tier uses, such as the clients of other languages.
+    /// Programs and libraries that only the full tier uses, such as clients written in other languages.
     pub further_programs: &'static [Program],
     /// The names of its servers in [`crate::servers::SERVERS`].
     pub servers: &'static [&'static str],
@@ -62,12 +62,12 @@ pub struct BackendNeeds {
 }
 
 impl BackendNeeds {
-    /// Returns the programs of a tier.
+    /// Returns the programs that the default or full tier needs.
     pub fn programs_of(&self, full: bool) -> impl Iterator<Item = &'static Program> {
         self.programs.iter().chain(if full { self.further_programs } else { &[] })
     }
 
-    /// Returns the servers of a tier.
+    /// Returns the servers that the default or full tier needs.
     pub fn servers_of(&self, full: bool) -> impl Iterator<Item = &'static str> {
         let further = if full { self.further_servers } else { &[] };
         self.servers.iter().chain(further).copied()
@@ -136,7 +136,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         servers: &[],
         further_servers: &[],
     },
-    // Its tests contain a fake database.
+    // No server is needed: the tests use a fake database.
     BackendNeeds {
         backend: "oracle",
         crates: &["pilotman-session", "pilotman-testkit-oracle", "pilotman-oracle", "pilotman"],
@@ -185,7 +185,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
             &[]
         },
     },
-    // Its tests contain a stand-in. PILOTMAN_TEST_MSSQL_URL selects a real server.
+    // No server is needed: the tests use a stand-in. PILOTMAN_TEST_MSSQL_URL selects a real server.
     BackendNeeds {
         backend: "mssql",
         crates: &["pilotman-session", "pilotman-testkit-mssql", "pilotman-mssql", "pilotman", "pilotman-cli"],

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-/// Returns `count` different free TCP ports of 127.0.0.1.
+/// Returns `count` different free TCP ports on 127.0.0.1.
 ///
 /// The ports are not reserved, so another process may take one before the server does. If a start fails because its
 /// port is in use, try again with other ports.
@@ -19,7 +19,7 @@ pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
     listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
-/// Returns whether something accepts connections on this port of 127.0.0.1.
+/// Returns whether something accepts connections on this port on 127.0.0.1.
 pub fn is_listening(port: u16) -> bool {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let Ok(stream) = TcpStream::connect_timeout(&address, Duration::from_millis(500)) else { return false };

@@ -1,4 +1,4 @@
-//! A lock as programs in other languages use it: they poll, and don't join a queue.
+//! Imitates lock clients in other languages, which poll instead of joining a queue.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -84,8 +84,8 @@ impl PlainLock {
         }
     }
 
-    /// Polls for the lock for this time, and returns how often it got it. `during` runs at the start and end of each
-    /// hold.
+    /// Polls for the lock until `time` has passed, and returns the number of acquisitions. `during` runs at the start
+    /// and end of each hold.
     ///
     /// # Errors
     ///

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 pub const GRACE: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The maximum size of the log in an error, in bytes.
+/// The maximum size of the log excerpt in an error, in bytes.
 const LOG_TAIL_BYTES: usize = 2000;
 
 /// A running child process, whose output goes to a file. Dropping it kills the process, and on Unix also its group. On
-/// Unix, these also end if this process is killed.
+/// Unix, they are also killed if the test process is killed.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -129,7 +129,7 @@ impl Process {
         }
     }
 
-    /// Kills and reaps it, and on Unix also kills its group. Does nothing if it has ended.
+    /// Kills and reaps the process, and on Unix also kills its group. Does nothing if the process has exited.
     ///
     /// # Errors
     ///
@@ -199,11 +199,11 @@ impl Process {
 #[cfg(unix)]
 impl Process {
     /// Freezes the process with `SIGSTOP` to its group, like a hung server, and returns when it has stopped.
-    /// [`Self::thaw`] continues it.
+    /// [`Self::thaw`] resumes it.
     ///
     /// # Errors
     ///
-    /// Fails if the process has ended.
+    /// Fails if the process has exited.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.signal_running(rustix::process::Signal::STOP)?;
         let stopped = self.stop_children()?;
@@ -214,11 +214,11 @@ impl Process {
         crate::tree::wait_stopped(rustix::process::Pid::from_child(&self.child))
     }
 
-    /// Continues a frozen process.
+    /// Resumes a frozen process.
     ///
     /// # Errors
     ///
-    /// Fails if the process has ended.
+    /// Fails if the process has exited.
     pub fn thaw(&mut self) -> io::Result<()> {
         if let Some(stopped) = self.children.as_mut().and_then(|children| children.stopped.take()) {
             stopped.thaw()?;
@@ -226,7 +226,7 @@ impl Process {
         self.signal_running(rustix::process::Signal::CONT)
     }
 
-    /// Sends `SIGTERM` to its group, and kills it after [`GRACE`].
+    /// Sends `SIGTERM` to the process group, and kills it after [`GRACE`].
     ///
     /// # Errors
     ///
@@ -242,9 +242,9 @@ impl Process {
         }
     }
 
-    /// For a server whose children leave its group, such as PostgreSQL. [`Self::freeze`], [`Self::thaw`] and
-    /// [`Self::kill`] then signal them one by one (only on Linux). A drop first sends `quit` to the server, and gives
-    /// it [`GRACE`].
+    /// Marks this as a server whose children leave its process group, such as PostgreSQL. [`Self::freeze`],
+    /// [`Self::thaw`] and [`Self::kill`] then signal them one by one (only on Linux). A drop first sends `quit` to the
+    /// server, and gives it [`GRACE`].
     pub(crate) fn with_children(mut self, quit: rustix::process::Signal) -> Self {
         self.children = Some(Children { quit, stopped: None });
         self

@@ -16,35 +16,35 @@ pub fn mostly_within(what: &str, limit: Duration, times: &[Duration]) {
     sorted.sort();
     println!("{what}: {sorted:?}, limit {limit:?}");
     assert!(!sorted.is_empty(), "{what}: nothing was measured");
-    let middle = sorted[sorted.len() / 2];
-    assert!(middle <= limit, "{what}: {sorted:?} is not mostly within {limit:?}");
+    let median = sorted[sorted.len() / 2];
+    assert!(median <= limit, "{what}: {sorted:?} is not mostly within {limit:?}");
 }
 
 /// Measures the longest stall of this process, until it is dropped.
 #[derive(Debug)]
-pub struct Stalls(Arc<Watched>);
+pub struct Stalls(Arc<StallState>);
 
 #[derive(Debug, Default)]
-struct Watched {
+struct StallState {
     longest: AtomicU64,
     is_over: AtomicBool,
 }
 
 impl Stalls {
-    /// Starts a thread that should run every 10 ms.
+    /// Starts a thread that wakes every 10 ms and records how late it is.
     pub fn watch() -> Self {
         const PAUSE: Duration = Duration::from_millis(10);
-        let watched = Arc::new(Watched::default());
-        let (seen, mut last) = (watched.clone(), Instant::now());
+        let state = Arc::new(StallState::default());
+        let (shared, mut last) = (state.clone(), Instant::now());
         std::thread::spawn(move || {
-            while !seen.is_over.load(Ordering::Relaxed) {
+            while !shared.is_over.load(Ordering::Relaxed) {
                 std::thread::sleep(PAUSE);
                 let late = last.elapsed().saturating_sub(PAUSE);
-                seen.longest.fetch_max(late.as_nanos() as u64, Ordering::Relaxed);
+                shared.longest.fetch_max(late.as_nanos() as u64, Ordering::Relaxed);
                 last = Instant::now();
             }
         });
-        Self(watched)
+        Self(state)
     }
 
     /// Returns the longest stall so far.

@@ -1,4 +1,4 @@
-//! The descendants of a process, for servers whose children have their own groups and so need their own signals.
+//! Stops, resumes and kills a process's descendants, for servers whose children run in separate process groups.
 
 use std::fs;
 use std::io;
@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// An uninterruptible sleep that lasts longer than this is assumed not to be disk I/O.
 const MAX_DISK_WAIT: Duration = Duration::from_millis(300);
-/// The time limit for actions of the kernel.
+/// How long to wait for signalled processes to stop or exit.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -31,7 +31,7 @@ pub(crate) struct Stopped {
 impl Stopped {
     /// Stops all descendants of a process that has received `SIGSTOP`, and waits until all have stopped.
     ///
-    /// Registers their groups at the watchdog, because frozen processes can't notice the end of their server.
+    /// Registers their groups with the watchdog, because frozen processes can't notice that their server has exited.
     pub(crate) fn below(root: Pid) -> io::Result<Self> {
         let (root, start) = (root.as_raw_nonzero().get(), Instant::now());
         let mut stopped = Self::default();
@@ -39,9 +39,9 @@ impl Stopped {
             let all = processes()?;
             let tree = below(&all, root);
             let asleep = start.elapsed() > MAX_DISK_WAIT;
-            let mut all_stopped = all.iter().all(|entry| entry.id != root || is_still(entry, asleep));
+            let mut all_stopped = all.iter().all(|entry| entry.id != root || is_stopped(entry, asleep));
             for entry in tree {
-                all_stopped &= is_still(&entry, asleep);
+                all_stopped &= is_stopped(&entry, asleep);
                 if stopped.entries.iter().all(|known| known.id != entry.id) {
                     all_stopped = false;
                     stopped.entries.push(entry);
@@ -93,7 +93,7 @@ impl Stopped {
 /// Waits until all processes of a group that has received `SIGSTOP` have stopped. Until then, they still respond.
 pub(crate) fn wait_stopped(group: Pid) -> io::Result<()> {
     let (group, start) = (group.as_raw_nonzero().get(), Instant::now());
-    while processes()?.iter().any(|entry| entry.group == group && !is_still(entry, start.elapsed() > MAX_DISK_WAIT)) {
+    while processes()?.iter().any(|entry| entry.group == group && !is_stopped(entry, start.elapsed() > MAX_DISK_WAIT)) {
         if start.elapsed() > TIMEOUT {
             return Err(io::Error::new(io::ErrorKind::TimedOut, format!("not all of group {group} has stopped")));
         }
@@ -104,12 +104,12 @@ pub(crate) fn wait_stopped(group: Pid) -> io::Result<()> {
 
 /// Returns whether no thread of a process runs any more. With `asleep`, a long uninterruptible wait also counts: a
 /// parent of a `vfork` whose child was stopped before `exec` never stops, but doesn't run either.
-fn is_still(entry: &Entry, asleep: bool) -> bool {
-    let is_still = |state| matches!(state, 'T' | 't' | 'Z' | 'X') || asleep && state == 'D';
+fn is_stopped(entry: &Entry, asleep: bool) -> bool {
+    let is_stopped = |state| matches!(state, 'T' | 't' | 'Z' | 'X') || asleep && state == 'D';
     let threads = || fs::read_dir(format!("/proc/{}/task", entry.id)).into_iter().flatten().flatten();
     // A thread that can't be read has ended.
     let state = |thread: fs::DirEntry| Some(parse(0, &fs::read_to_string(thread.path().join("stat")).ok()?)?.state);
-    is_still(entry.state) && threads().filter_map(state).all(is_still)
+    is_stopped(entry.state) && threads().filter_map(state).all(is_stopped)
 }
 
 fn signal(id: i32, signal: Signal) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! Runs servers that refuse to run as root as another user.
+//! Drops privileges for servers that refuse to run as root.
 
 use std::fs;
 use std::io;
@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-/// The ids of `nobody` on Linux, if the list of users doesn't contain it.
+/// The ids of `nobody` on Linux, used if `/etc/passwd` has no such entry.
 const NOBODY: (u32, u32) = (65534, 65534);
 
 /// Returns the user and group of the servers. `None`: this process is not root, so they run as its user.
@@ -16,10 +16,10 @@ pub(crate) fn unprivileged() -> Option<(u32, u32)> {
         return None;
     }
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    Some(nobody_of(&users).unwrap_or(NOBODY))
+    Some(parse_nobody(&users).unwrap_or(NOBODY))
 }
 
-fn nobody_of(users: &str) -> Option<(u32, u32)> {
+fn parse_nobody(users: &str) -> Option<(u32, u32)> {
     let mut fields = users.lines().find_map(|line| line.strip_prefix("nobody:"))?.split(':').skip(1);
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }
@@ -28,24 +28,24 @@ fn nobody_of(users: &str) -> Option<(u32, u32)> {
 pub(crate) fn drop_privileges(command: &mut Command, directory: &Path) {
     command.current_dir(directory).env("HOME", directory);
     if let Some((user, group)) = unprivileged() {
-        // This also drops the other groups of root.
+        // This also drops root's supplementary groups.
         command.uid(user).gid(group);
     }
 }
 
-/// Creates a directory that belongs to the user of the server. That user must have access to its parents.
+/// Creates a directory that belongs to the server's user. That user must have access to its parents.
 pub(crate) fn make_directory(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     change_owner(directory)
 }
 
-/// Creates a file that only the user of the server can read.
+/// Creates a file that only the server's user can read.
 pub(crate) fn write_secret(file: &Path, text: &str) -> io::Result<()> {
     fs::write(file, text)?;
     keep_secret(file)
 }
 
-/// Makes a file readable only for the user of the server.
+/// Makes a file readable only by the server's user.
 pub(crate) fn keep_secret(file: &Path) -> io::Result<()> {
     fs::set_permissions(file, fs::Permissions::from_mode(0o600))?;
     change_owner(file)
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn nobody_is_found_among_the_users() {
         let users = "root:x:0:0:root:/root:/bin/bash\nnobody:x:99:98:nobody:/:/sbin/nologin\n";
-        assert_eq!(nobody_of(users), Some((99, 98)));
-        assert_eq!(nobody_of("root:x:0:0:root:/root:/bin/bash\n"), None);
+        assert_eq!(parse_nobody(users), Some((99, 98)));
+        assert_eq!(parse_nobody("root:x:0:0:root:/root:/bin/bash\n"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Ends the child processes if this process is killed and can't do so itself.
+//! A helper process that cleans up child processes and directories if the test process is killed.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Keeps lists of process groups and directories. When its input ends, this process has ended: the script then kills
-/// the groups and removes the directories. (The parent-death signal of Linux doesn't help: it is sent when the *thread*
+/// the groups and removes the directories. (Linux's parent-death signal doesn't help: it is sent when the *thread*
 /// that started the child ends.)
 const SCRIPT: &str = r#"
 trap '' HUP INT QUIT TERM
@@ -36,7 +36,7 @@ done
 
 static WATCHDOG: Mutex<Option<Child>> = Mutex::new(None);
 
-/// Registers a process group, which is killed if this process ends without a call of [`forget`].
+/// Registers a process group, which is killed if this process ends without calling [`forget`].
 pub(crate) fn watch(group: u32) -> io::Result<()> {
     let mut watchdog = lock();
     if watchdog.is_none() {
@@ -67,8 +67,8 @@ fn lock() -> MutexGuard<'static, Option<Child>> {
 fn start() -> io::Result<Child> {
     let mut command = Command::new("sh");
     command.args(["-c", SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-    // Use a separate group, so that the watchdog survives a signal to the group of this process, such as a timeout of a
-    // test runner.
+    // Use a separate group, so that the watchdog survives a signal to this process's group, as when a test runner times
+    // out.
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
     command.spawn().map_err(|error| io::Error::new(error.kind(), format!("cannot start the watchdog (sh): {error}")))
 }

@@ -8,10 +8,10 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Cut, Flow, POLL_INTERVAL, State, Way};
+use super::{Cut, Direction, Flow, POLL_INTERVAL, State};
 
 /// A server that is silent for this long has sent its complete reply.
-const QUIET: Duration = Duration::from_millis(20);
+const QUIET_PERIOD: Duration = Duration::from_millis(20);
 /// How often a blocked write checks whether the connection was cut.
 const WRITE_SLICE: Duration = Duration::from_millis(20);
 
@@ -24,22 +24,22 @@ pub(super) struct Connection {
     /// Whether all traffic is blocked, whatever the rules are.
     is_stuck: AtomicBool,
     /// Whether replies are lost, for [`super::Proxy::lose_reply`].
-    is_losing: AtomicBool,
+    is_dropping_replies: AtomicBool,
     // The last field, so that the connection counts as open until its sockets are closed.
-    open: Open,
+    open: OpenGuard,
 }
 
 #[derive(Debug)]
-struct Open(Arc<State>);
+struct OpenGuard(Arc<State>);
 
-impl Drop for Open {
+impl Drop for OpenGuard {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 /// What a reader sends to its writer.
-enum Piece {
+enum Chunk {
     Bytes(Vec<u8>, Instant),
     End,
 }
@@ -52,8 +52,9 @@ pub(super) fn start(state: Arc<State>, client: TcpStream, server: TcpStream) -> 
         stream.set_write_timeout(Some(WRITE_SLICE))?;
     }
     state.open.fetch_add(1, Ordering::SeqCst);
-    let [is_cut, is_stuck, is_losing] = [(); 3].map(|()| AtomicBool::new(false));
-    let connection = Arc::new(Connection { client, server, is_cut, is_stuck, is_losing, open: Open(state) });
+    let [is_cut, is_stuck, is_dropping_replies] = [(); 3].map(|()| AtomicBool::new(false));
+    let connection =
+        Arc::new(Connection { client, server, is_cut, is_stuck, is_dropping_replies, open: OpenGuard(state) });
     let started = start_threads(&connection);
     if started.is_err() {
         connection.cut(Cut::Close);
@@ -62,11 +63,11 @@ pub(super) fn start(state: Arc<State>, client: TcpStream, server: TcpStream) -> 
 }
 
 fn start_threads(connection: &Arc<Connection>) -> io::Result<()> {
-    for way in [Way::Requests, Way::Replies] {
+    for direction in [Direction::Requests, Direction::Replies] {
         let (sender, receiver) = mpsc::channel();
         let (reading, writing) = (connection.clone(), connection.clone());
-        thread::Builder::new().name("proxy-read".to_owned()).spawn(move || reading.read(way, &sender))?;
-        thread::Builder::new().name("proxy-write".to_owned()).spawn(move || writing.write(way, &receiver))?;
+        thread::Builder::new().name("proxy-read".to_owned()).spawn(move || reading.read(direction, &sender))?;
+        thread::Builder::new().name("proxy-write".to_owned()).spawn(move || writing.write(direction, &receiver))?;
     }
     Ok(())
 }
@@ -80,7 +81,7 @@ impl Connection {
             // An error means that the peer has closed the connection, so it is cut.
             let _ = match how {
                 Cut::Close => stream.shutdown(Shutdown::Both),
-                // The close at the end of the threads becomes a reset. Until then, only wake the readers.
+                // The reset is sent when the threads exit and close the socket. Until then, only wake the readers.
                 Cut::Reset => reset_at_close(stream).and_then(|()| stream.shutdown(Shutdown::Read)),
             };
         }
@@ -90,10 +91,10 @@ impl Connection {
         self.is_stuck.store(is_stuck, Ordering::SeqCst);
     }
 
-    fn flow(&self, way: Way) -> Flow {
+    fn flow(&self, direction: Direction) -> Flow {
         match self.is_stuck.load(Ordering::SeqCst) {
             true => Flow::Hold,
-            false => self.open.0.rules().flow[way as usize],
+            false => self.open.0.rules().flow[direction as usize],
         }
     }
 
@@ -101,64 +102,64 @@ impl Connection {
         self.is_cut.load(Ordering::SeqCst)
     }
 
-    fn source(&self, way: Way) -> &TcpStream {
-        if way == Way::Requests { &self.client } else { &self.server }
+    fn source(&self, direction: Direction) -> &TcpStream {
+        if direction == Direction::Requests { &self.client } else { &self.server }
     }
 
-    fn destination(&self, way: Way) -> &TcpStream {
-        if way == Way::Requests { &self.server } else { &self.client }
+    fn destination(&self, direction: Direction) -> &TcpStream {
+        if direction == Direction::Requests { &self.server } else { &self.client }
     }
 
-    fn read(&self, way: Way, pieces: &Sender<Piece>) {
+    fn read(&self, direction: Direction, chunks: &Sender<Chunk>) {
         let mut buffer = vec![0; 64 * 1024];
-        let mut source = self.source(way);
+        let mut source = self.source(direction);
         loop {
-            let piece = match source.read(&mut buffer) {
-                Ok(0) => Piece::End,
-                Ok(length) => Piece::Bytes(buffer[..length].to_vec(), Instant::now()),
+            let chunk = match source.read(&mut buffer) {
+                Ok(0) => Chunk::End,
+                Ok(length) => Chunk::Bytes(buffer[..length].to_vec(), Instant::now()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 // Forward a reset as a reset.
                 Err(_) => return self.cut(Cut::Reset),
             };
-            let is_end = matches!(piece, Piece::End);
+            let is_end = matches!(chunk, Chunk::End);
             // The writer has ended if the connection was cut.
-            if pieces.send(piece).is_err() || is_end || self.is_cut() {
+            if chunks.send(chunk).is_err() || is_end || self.is_cut() {
                 return;
             }
         }
     }
 
-    fn write(&self, way: Way, pieces: &Receiver<Piece>) {
+    fn write(&self, direction: Direction, chunks: &Receiver<Chunk>) {
         let mut search = Search::default();
         let mut has_replied = false;
         loop {
-            // Without a lost reply, no time limit is needed.
-            let limit = if has_replied { QUIET } else { Duration::MAX };
-            match pieces.recv_timeout(limit) {
-                Ok(Piece::End) | Err(_) if has_replied => {
+            // Only time out while discarding a reply, to detect its end.
+            let limit = if has_replied { QUIET_PERIOD } else { Duration::MAX };
+            match chunks.recv_timeout(limit) {
+                Ok(Chunk::End) | Err(_) if has_replied => {
                     self.cut(Cut::Close);
                     self.open.0.lost_replies.fetch_add(1, Ordering::SeqCst);
                     return;
                 }
                 Err(_) => return,
-                Ok(Piece::Bytes(bytes, read_at)) => {
-                    let Some(passes) = self.wait_turn(way, read_at) else { return };
-                    if way == Way::Replies && self.is_losing.load(Ordering::SeqCst) {
+                Ok(Chunk::Bytes(bytes, read_at)) => {
+                    let Some(passes) = self.wait_turn(direction, read_at) else { return };
+                    if direction == Direction::Replies && self.is_dropping_replies.load(Ordering::SeqCst) {
                         has_replied = true;
                     } else if passes {
-                        if way == Way::Requests && search.finds(&self.open.0, &bytes) {
+                        if direction == Direction::Requests && search.finds(&self.open.0, &bytes) {
                             // Set this before the server gets the request, and so before it can reply.
-                            self.is_losing.store(true, Ordering::SeqCst);
+                            self.is_dropping_replies.store(true, Ordering::SeqCst);
                         }
-                        if self.write_all(way, &bytes).is_err() {
+                        if self.write_all(direction, &bytes).is_err() {
                             return self.cut(Cut::Reset);
                         }
                     }
                 }
-                Ok(Piece::End) => {
-                    if self.wait_open(way) {
+                Ok(Chunk::End) => {
+                    if self.wait_open(direction) {
                         // This fails if the peer has closed the connection, too.
-                        let _ = self.destination(way).shutdown(Shutdown::Write);
+                        let _ = self.destination(direction).shutdown(Shutdown::Write);
                     }
                     return;
                 }
@@ -166,27 +167,27 @@ impl Connection {
         }
     }
 
-    /// Waits until bytes that were read at this time can be forwarded. `Some(false)`: they are lost. `None`: the
+    /// Waits until bytes that were read at `read_at` can be forwarded. `Some(false)`: they are lost. `None`: the
     /// connection was cut.
-    fn wait_turn(&self, way: Way, read_at: Instant) -> Option<bool> {
+    fn wait_turn(&self, direction: Direction, read_at: Instant) -> Option<bool> {
         loop {
             if self.is_cut() {
                 return None;
             }
-            let (flow, delay) = (self.flow(way), self.open.0.rules().delay[way as usize]);
-            let early = delay.saturating_sub(read_at.elapsed());
+            let (flow, delay) = (self.flow(direction), self.open.0.rules().delay[direction as usize]);
+            let remaining = delay.saturating_sub(read_at.elapsed());
             match flow {
                 Flow::Drop => return Some(false),
-                Flow::Pass if early.is_zero() => return Some(true),
-                Flow::Pass => thread::sleep(early.min(POLL_INTERVAL)),
+                Flow::Pass if remaining.is_zero() => return Some(true),
+                Flow::Pass => thread::sleep(remaining.min(POLL_INTERVAL)),
                 Flow::Hold => thread::sleep(POLL_INTERVAL),
             }
         }
     }
 
     /// Waits until a close can be forwarded. `false`: the connection was cut.
-    fn wait_open(&self, way: Way) -> bool {
-        while self.flow(way) != Flow::Pass {
+    fn wait_open(&self, direction: Direction) -> bool {
+        while self.flow(direction) != Flow::Pass {
             if self.is_cut() {
                 return false;
             }
@@ -195,10 +196,10 @@ impl Connection {
         !self.is_cut()
     }
 
-    fn write_all(&self, way: Way, mut bytes: &[u8]) -> io::Result<()> {
+    fn write_all(&self, direction: Direction, mut bytes: &[u8]) -> io::Result<()> {
         use io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
-        let mut destination = self.destination(way);
-        let passed = &self.open.0.passed[way as usize];
+        let mut destination = self.destination(direction);
+        let passed = &self.open.0.passed[direction as usize];
         while !bytes.is_empty() {
             // Count first, so that a test that sees the effect of a byte also sees it counted.
             passed.fetch_add(bytes.len(), Ordering::SeqCst);

@@ -1,4 +1,4 @@
-//! A TCP proxy between a client and a server, which loses, delays and cuts traffic for a test.
+//! A TCP proxy between a client and a server, which drops, delays and cuts traffic for a test.
 
 mod connection;
 
@@ -13,7 +13,7 @@ use connection::Connection;
 
 /// How often an idle thread checks for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// The time limit for a connect to the server, and for a port to become free again.
+/// The time limit for connecting to the server, and for a port to become free again.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of one direction.
@@ -31,7 +31,7 @@ pub enum Flow {
 /// How to cut connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
-    /// Like an orderly close of the other side.
+    /// Like an orderly close by the peer.
     Close,
     /// Like a crash: the peers see a reset. (On Windows, the same as [`Self::Close`].)
     Reset,
@@ -39,7 +39,7 @@ pub enum Cut {
 
 /// The directions of a connection, as indexes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum Direction {
     /// From the client to the server.
     Requests,
     /// From the server to the client.
@@ -50,11 +50,11 @@ enum Way {
 struct Rules {
     flow: [Flow; 2],
     delay: [Duration; 2],
-    lose: Option<Lose>,
+    lose: Option<LoseReplyRule>,
 }
 
 #[derive(Debug)]
-struct Lose {
+struct LoseReplyRule {
     needle: Vec<u8>,
     skip: usize,
 }
@@ -72,7 +72,7 @@ struct State {
     lost_replies: AtomicUsize,
 }
 
-/// A proxy on a port of 127.0.0.1. It forwards everything at first. Changes apply to existing and new connections.
+/// A proxy on a port on 127.0.0.1. It forwards everything at first. Changes apply to existing and new connections.
 /// Dropping it closes all connections.
 ///
 /// If the server is down, the proxy accepts clients and cuts them at once.
@@ -84,7 +84,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Starts a proxy for the server on this port of 127.0.0.1.
+    /// Starts a proxy for the server on this port on 127.0.0.1.
     ///
     /// # Errors
     ///
@@ -107,7 +107,7 @@ impl Proxy {
         Ok(Self { state, port, acceptor: Some(acceptor) })
     }
 
-    /// Returns the port of 127.0.0.1 to which clients connect.
+    /// Returns the port on 127.0.0.1 to which clients connect.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -122,14 +122,14 @@ impl Proxy {
         self.accept_again()
     }
 
-    /// Sets the state of the direction from clients to the server. It also applies to bytes on their way.
+    /// Sets how client-to-server traffic is handled. It also applies to bytes in flight.
     pub fn requests(&self, flow: Flow) {
-        self.state.rules().flow[Way::Requests as usize] = flow;
+        self.state.rules().flow[Direction::Requests as usize] = flow;
     }
 
-    /// Sets the state of the direction from the server to clients. It also applies to bytes on their way.
+    /// Sets how server-to-client traffic is handled. It also applies to bytes in flight.
     pub fn replies(&self, flow: Flow) {
-        self.state.rules().flow[Way::Replies as usize] = flow;
+        self.state.rules().flow[Direction::Replies as usize] = flow;
     }
 
     /// Sets the delay of each direction.
@@ -137,9 +137,10 @@ impl Proxy {
         self.state.rules().delay = [requests, replies];
     }
 
-    /// Loses the reply to a request, though the server gets the request. That is the first one that contains `needle`,
-    /// after `skip` others. From then on, all replies on its connection are lost. The connection is cut when the server
-    /// has replied and then been silent for 20 ms. This happens once; see [`Self::lost_replies`].
+    /// Loses the reply to a request, although the server receives the request. The target is the first request that
+    /// contains `needle` after `skip` earlier matches. From then on, all replies on its connection are lost. The
+    /// connection is cut when the server has replied and then been silent for 20 ms. This happens once; see
+    /// [`Self::lost_replies`].
     ///
     /// # Panics
     ///
@@ -147,15 +148,15 @@ impl Proxy {
     pub fn lose_reply(&self, needle: impl Into<Vec<u8>>, skip: usize) {
         let needle = needle.into();
         assert!(!needle.is_empty(), "the needle is empty");
-        self.state.rules().lose = Some(Lose { needle, skip });
+        self.state.rules().lose = Some(LoseReplyRule { needle, skip });
     }
 
-    /// Returns how many replies [`Self::lose_reply`] has lost, with their connections cut.
+    /// Returns how many replies [`Self::lose_reply`] has dropped. Each counts once its connection is cut.
     pub fn lost_replies(&self) -> usize {
         self.state.lost_replies.load(Ordering::SeqCst)
     }
 
-    /// Waits until [`Self::lose_reply`] has lost this many replies. `false`: that took too long.
+    /// Waits until [`Self::lose_reply`] has lost this many replies. Returns `false` on timeout.
     pub fn wait_lost_replies(&self, count: usize, within: Duration) -> bool {
         wait(within, || self.lost_replies() >= count)
     }
@@ -176,15 +177,15 @@ impl Proxy {
 
     /// Blocks all existing connections until [`Self::unstick`]. New ones work.
     pub fn stick(&self) {
-        self.each(|connection| connection.set_stuck(true));
+        self.for_each_connection(|connection| connection.set_stuck(true));
     }
 
     /// Forwards the waiting bytes of blocked connections.
     pub fn unstick(&self) {
-        self.each(|connection| connection.set_stuck(false));
+        self.for_each_connection(|connection| connection.set_stuck(false));
     }
 
-    fn each(&self, change: impl Fn(&Connection)) {
+    fn for_each_connection(&self, change: impl Fn(&Connection)) {
         lock(&self.state.connections).iter().filter_map(Weak::upgrade).for_each(|connection| change(&connection));
     }
 
@@ -204,7 +205,7 @@ impl Proxy {
         while listener.is_none() {
             match listen(self.port) {
                 Ok(again) => *listener = Some(again),
-                // The socket of a client may have this port. Most are short-lived.
+                // A client socket may be using this port, but most are short-lived.
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse && start.elapsed() < TIMEOUT => {
                     thread::sleep(POLL_INTERVAL);
                 }
@@ -226,12 +227,12 @@ impl Proxy {
 
     /// Returns the number of bytes forwarded to the server.
     pub fn request_bytes(&self) -> usize {
-        self.state.passed[Way::Requests as usize].load(Ordering::SeqCst)
+        self.state.passed[Direction::Requests as usize].load(Ordering::SeqCst)
     }
 
     /// Returns the number of bytes forwarded to clients.
     pub fn reply_bytes(&self) -> usize {
-        self.state.passed[Way::Replies as usize].load(Ordering::SeqCst)
+        self.state.passed[Direction::Replies as usize].load(Ordering::SeqCst)
     }
 }
 
@@ -295,7 +296,7 @@ fn accept_one(state: &Arc<State>, target: SocketAddr) -> bool {
     state.accepted.fetch_add(1, Ordering::SeqCst);
     let connection = TcpStream::connect_timeout(&target, TIMEOUT)
         .and_then(|server| connection::start(state.clone(), client, server));
-    // The server is down, so drop the client.
+    // If the server is down, the client connection is dropped.
     if let Ok(connection) = connection {
         let mut connections = lock(&state.connections);
         connections.retain(|connection| connection.strong_count() > 0);

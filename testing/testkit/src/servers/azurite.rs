@@ -1,4 +1,4 @@
-//! Azurite, an emulator of Azure Storage: as a URL for tests that only use it, and as a type for tests that break it.
+//! Starts Azurite, the Azure Storage emulator. Most tests share one instance; fault tests start their own.
 //!
 //! It keeps everything in memory, so its data is lost when it ends.
 
@@ -25,7 +25,7 @@ pub const KEY: &str = "cHctbG9ja2VyLXB3LWxvY2tlci1wdy1sb2NrZXItcHc=";
 pub const CONTAINER: &str = "locks";
 
 /// The startup timeout. Azurite is a large Node.js program and starts slowly.
-const READY: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const PROGRAM: Program = Program { command: "azurite-blob", package: Package::Npm("azurite@3.35.0"), also_in: &[] };
 
@@ -49,7 +49,7 @@ pub enum Mode {
     Tokens,
 }
 
-/// An Azurite on a loopback port. It ends when this is dropped. It can be killed, frozen and restarted on the same
+/// An Azurite on a loopback port. Dropping it stops the server. It can be killed, frozen and restarted on the same
 /// port, but a restart loses its data.
 #[derive(Debug)]
 pub struct Azurite {
@@ -106,7 +106,7 @@ impl Azurite {
         self.port
     }
 
-    /// Returns the server's certificates, and the authority that a client must trust. `None`: it has no TLS.
+    /// Returns the server's certificates, and the CA that a client must trust. `None` if TLS is off.
     pub fn certificates(&self) -> Option<Certificates> {
         let home = self.home.as_ref().filter(|_| self.mode == Mode::Tokens)?;
         Some(Certificates::of(home.path()))
@@ -116,16 +116,16 @@ impl Azurite {
     ///
     /// # Errors
     ///
-    /// Fails if the server has ended.
+    /// Fails if the server has exited.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
 
-    /// Continues a frozen server.
+    /// Resumes a frozen server.
     ///
     /// # Errors
     ///
-    /// Fails if the server has ended.
+    /// Fails if the server has exited.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
@@ -172,7 +172,7 @@ fn run(programs: &[std::path::PathBuf; 2], mode: Mode, directory: &Path, port: u
     user::drop_privileges(&mut command, directory);
     command.env("AZURITE_ACCOUNTS", format!("{ACCOUNT}:{KEY}"));
     let program = program.canonicalize()?;
-    command.arg("--require").arg(without_collection(&program, directory)?).arg(&program);
+    command.arg("--require").arg(write_no_gc_script(&program, directory)?).arg(&program);
     command.args(["--blobHost", "127.0.0.1", "--blobPort", &port.to_string(), "--inMemoryPersistence"]);
     // Disable telemetry.
     command.args(["--disableTelemetry", "--disableProductStyleUrl", "--silent", "--skipApiVersionCheck"]);
@@ -182,13 +182,14 @@ fn run(programs: &[std::path::PathBuf; 2], mode: Mode, directory: &Path, port: u
     }
     let mut process = Process::spawn("azurite", command, &directory.join("azurite.log"))?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    process.wait_ready(READY, || TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok())?;
+    process.wait_ready(STARTUP_TIMEOUT, || TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok())?;
     Ok(process)
 }
 
-/// A script that Node.js runs first. Every ten minutes, Azurite searches for unreferenced data, and doesn't respond
-/// meanwhile. After many tests, that took more than a minute. No test lasts long enough to need it.
-fn without_collection(program: &Path, directory: &Path) -> io::Result<std::path::PathBuf> {
+/// Writes a preload script that disables Azurite's garbage collection. Every ten minutes, Azurite searches for
+/// unreferenced data, and doesn't respond meanwhile. After many tests, that took more than a minute. No test lasts long
+/// enough to need it.
+fn write_no_gc_script(program: &Path, directory: &Path) -> io::Result<std::path::PathBuf> {
     let constants = program.with_file_name("utils").join("constants.js");
     if !constants.exists() {
         return Err(io::Error::other(format!(
@@ -197,7 +198,7 @@ fn without_collection(program: &Path, directory: &Path) -> io::Result<std::path:
         )));
     }
     let script = directory.join("without-collection.js");
-    // The `Debug` form of these paths is a valid JavaScript string. The value is the longest timer of Node.js.
+    // The `Debug` form of these paths is a valid JavaScript string. The value is the longest delay that Node.js allows.
     std::fs::write(&script, format!("require({constants:?}).DEFAULT_GC_INTERVAL_MS = 2147483647;\n"))?;
     Ok(script)
 }

@@ -75,7 +75,7 @@ pub const SERVERS: &[ServerKind] = &[
 pub struct ServerKind {
     /// The name of the server.
     pub name: &'static str,
-    /// A description of one line.
+    /// A one-line description.
     pub about: &'static str,
     /// The programs that it needs.
     pub programs: &'static [Program],
@@ -134,7 +134,7 @@ pub fn program(program: &Program) -> io::Result<PathBuf> {
     needs::find(program, &search()).ok_or_else(|| not_installed(program))
 }
 
-/// Creates a directory for a server that a test keeps as a typed value.
+/// Creates a directory for a server that a test owns.
 #[cfg(unix)]
 fn home(what: &str) -> io::Result<std::sync::Arc<TempDir>> {
     Ok(std::sync::Arc::new(tempfile::Builder::new().prefix(&format!("pilotman-{what}-")).tempdir()?))
@@ -167,7 +167,7 @@ impl Running {
         &mut self.started.processes
     }
 
-    /// Returns the directory with its data and logs.
+    /// Returns the directory that holds the server's data and logs.
     pub fn directory(&self) -> &Path {
         self.scratch.path()
     }
@@ -180,7 +180,7 @@ impl Running {
     }
 }
 
-/// Returns the server of this name.
+/// Returns the server with this name.
 pub fn find(name: &str) -> Option<&'static ServerKind> {
     SERVERS.iter().find(|kind| kind.name == name)
 }

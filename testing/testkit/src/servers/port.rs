@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::net;
 
-/// How often to try a start with another port.
+/// The maximum number of start attempts, each on a different port.
 const MAX_TRIES: usize = 5;
 /// How long a restarted server waits for its port.
 const PORT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,7 +24,7 @@ pub(super) fn on_free<T>(mut start: impl FnMut(u16) -> io::Result<T>) -> io::Res
     }
 }
 
-/// Starts a server on its previous port. The socket of a client may have that port now. Most are short-lived.
+/// Starts a server on its previous port. A client socket may be using that port, but most are short-lived.
 pub(super) fn on_same<T>(mut start: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let begin = Instant::now();
     loop {

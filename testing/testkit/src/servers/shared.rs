@@ -45,7 +45,7 @@ impl Shared {
     }
 }
 
-/// Returns the server of this name: the one that `cargo xtask test` has started, or a new one that lives as long as
+/// Returns the server with this name: the one that `cargo xtask test` has started, or a new one that lives as long as
 /// this process.
 ///
 /// # Errors
@@ -83,7 +83,7 @@ pub fn shared(name: &str) -> io::Result<Shared> {
     Ok(Shared { urls: running.urls().to_vec(), directory: running.directory().to_owned() })
 }
 
-/// Returns the [`shared`] server of this name. If its tests are skipped, prints that and returns `None`.
+/// Returns the [`shared`] server with this name. If its tests are skipped, prints that and returns `None`.
 ///
 /// # Panics
 ///
@@ -116,7 +116,8 @@ fn variable_names(name: &str) -> [String; 2] {
     [urls, directory]
 }
 
-/// Returns the directories to search before `PATH`: those in [`SEARCH_VARIABLE`], and those of `cargo xtask test
+/// Returns the directories to search before `PATH`: those in [`SEARCH_VARIABLE`], and those created by
+/// `cargo xtask test
 /// --install` in the build directory that contains this program.
 pub fn search() -> Vec<PathBuf> {
     let mut directories: Vec<PathBuf> =
@@ -129,8 +130,8 @@ pub fn search() -> Vec<PathBuf> {
     directories
 }
 
-/// Returns the directories in the build directory into which `cargo xtask test --install` installs programs. Those of
-/// conda-forge are found by their path below the second one, libraries of npm below the third.
+/// Returns the directories in the build directory into which `cargo xtask test --install` installs programs. They hold
+/// npm executables, conda-forge packages and npm libraries, in that order.
 pub fn installed_in(build: &Path) -> [PathBuf; 3] {
     [build.join("npm/node_modules/.bin"), build.join("conda"), build.join("npm/node_modules")]
 }

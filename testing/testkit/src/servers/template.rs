@@ -1,5 +1,5 @@
-//! Data directories of new database servers. Initializing one takes a second of processor time, so each process does it
-//! once and copies the result.
+//! Caches the initial data directories of database servers. Initializing one takes a second of processor time, so each
+//! process does it once and copies the result.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,7 +25,7 @@ pub(super) fn create(program: &Path, data: &Path, initialize: impl FnOnce() -> i
     Ok(())
 }
 
-/// Keeps owners and modes, which the servers check.
+/// Copies a directory, preserving owners and modes, which the servers check.
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     process::output(Command::new("cp").arg("-Rp").arg(from).arg(to)).map(drop)
 }

@@ -8,7 +8,7 @@ use pilotman_testkit::servers::azurite::{Azurite, Mode, endpoint_of};
 use pilotman_testkit::servers::{is_skipped, shared};
 
 /// Returns the first line of the reply to a request without credentials.
-fn answer(port: u16) -> Option<String> {
+fn status_line(port: u16) -> Option<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
     stream.write_all(b"GET /locker/locks/x HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").ok()?;
@@ -26,7 +26,7 @@ fn a_shared_server_answers_at_its_url() {
     let endpoint = endpoint_of(server.url()).unwrap();
     let port = endpoint.rsplit(':').next().unwrap().trim_end_matches("/locker").parse().unwrap();
     // Without credentials, the service hides what exists.
-    assert!(answer(port).unwrap().starts_with("HTTP/1.1 40"), "{:?}", answer(port));
+    assert!(status_line(port).unwrap().starts_with("HTTP/1.1 40"), "{:?}", status_line(port));
 }
 
 #[test]
@@ -37,16 +37,16 @@ fn a_server_can_be_frozen_killed_and_restarted() {
     let mut server = Azurite::start(Mode::Plain).unwrap();
     let port = server.port();
     assert!(server.url().contains(&server.endpoint()) && server.certificates().is_none());
-    assert!(answer(port).is_some());
+    assert!(status_line(port).is_some());
     server.freeze().unwrap();
-    assert_eq!(answer(port), None, "a frozen server is silent");
+    assert_eq!(status_line(port), None, "a frozen server is silent");
     server.thaw().unwrap();
-    assert!(answer(port).is_some());
+    assert!(status_line(port).is_some());
     server.kill().unwrap();
     assert!(TcpStream::connect(("127.0.0.1", port)).is_err());
     server.restart().unwrap();
     assert_eq!(server.port(), port);
-    assert!(answer(port).is_some());
+    assert!(status_line(port).is_some());
 }
 
 #[test]

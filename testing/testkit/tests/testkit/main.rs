@@ -1,4 +1,4 @@
-//! Tests of the servers and processes that tests start and break.
+//! Tests the test kit's server, process and proxy helpers.
 
 #[cfg(target_os = "linux")]
 mod azurite;

@@ -30,7 +30,7 @@ fn client(url: &str) -> Command {
     command
 }
 
-fn ask(url: &str, text: &str) -> Result<String, String> {
+fn query(url: &str, text: &str) -> Result<String, String> {
     outcome(client(url).args(["-c", text]).output().unwrap())
 }
 
@@ -48,7 +48,7 @@ impl Session {
     }
 
     /// Returns the only value of the result. Hangs if there is none, until the time limit of the tests.
-    fn ask(&mut self, text: &str) -> String {
+    fn query(&mut self, text: &str) -> String {
         writeln!(self.0.stdin.as_mut().unwrap(), "{text};").unwrap();
         let (mut line, mut byte) = (Vec::new(), [0]);
         while self.0.stdout.as_mut().unwrap().read(&mut byte).unwrap() == 1 && byte != *b"\n" {
@@ -86,9 +86,9 @@ fn shared_servers_answer_at_their_urls() {
         }
         let server = shared(name).unwrap();
         assert_eq!(server.url(), format!("postgres://locker:pw-locker@127.0.0.1:{}/postgres", server.ports()[0]));
-        let answer = ask(server.url(), "SELECT current_user, current_setting('server_version')").unwrap();
+        let answer = query(server.url(), "SELECT current_user, current_setting('server_version')").unwrap();
         assert!(answer.starts_with(&format!("locker|{version}")), "{name}: {answer}");
-        let refusal = ask(&server.url().replace("pw-locker", "wrong"), "SELECT 1").unwrap_err();
+        let refusal = query(&server.url().replace("pw-locker", "wrong"), "SELECT 1").unwrap_err();
         assert!(refusal.contains("password authentication failed"), "{refusal}");
     }
 }
@@ -102,17 +102,17 @@ fn a_pool_in_transaction_mode_breaks_exclusion() {
     {
         let (mut first, mut second) = (Session::open(direct), Session::open(direct));
         assert_eq!(
-            (&first.ask(&attempt)[..], &second.ask(&attempt)[..]),
+            (&first.query(&attempt)[..], &second.query(&attempt)[..]),
             ("t", "f"),
             "without the pool, the lock must exclude"
         );
-        assert_eq!(first.ask(&format!("SELECT pg_advisory_unlock({key})")), "t");
+        assert_eq!(first.query(&format!("SELECT pg_advisory_unlock({key})")), "t");
     }
     let (mut first, mut second) = (Session::open(pooled), Session::open(pooled));
-    assert_eq!(first.ask(&attempt), "t");
-    assert_eq!(second.ask(&attempt), "t", "both clients use the same connection to the server");
+    assert_eq!(first.query(&attempt), "t");
+    assert_eq!(second.query(&attempt), "t", "both clients use the same connection to the server");
     for _ in 0..2 {
-        assert_eq!(first.ask(&format!("SELECT pg_advisory_unlock({key})")), "t");
+        assert_eq!(first.query(&format!("SELECT pg_advisory_unlock({key})")), "t");
     }
 }
 
@@ -124,15 +124,15 @@ fn a_pool_in_session_mode_keeps_exclusion() {
     {
         let (mut first, mut second) = (Session::open(&url), Session::open(&url));
         let attempt = "SELECT pg_try_advisory_lock(1)";
-        assert_eq!((&first.ask(attempt)[..], &second.ask(attempt)[..]), ("t", "f"));
+        assert_eq!((&first.query(attempt)[..], &second.query(attempt)[..]), ("t", "f"));
         pool.freeze().unwrap();
         pool.thaw().unwrap();
-        assert_eq!(first.ask("SELECT 5"), "5");
+        assert_eq!(first.query("SELECT 5"), "5");
     }
     pool.kill().unwrap();
-    assert!(ask(&url, "SELECT 1").is_err());
+    assert!(query(&url, "SELECT 1").is_err());
     pool.restart().unwrap();
-    assert_eq!(ask(&url, "SELECT 2").unwrap(), "2");
+    assert_eq!(query(&url, "SELECT 2").unwrap(), "2");
     assert!(fs::read_to_string(pool.log()).unwrap().contains("process up"));
 }
 
@@ -143,15 +143,15 @@ fn a_killed_server_keeps_its_port_settings_and_data() {
     server.sql("CREATE TABLE kept AS SELECT 7 AS value").unwrap();
     assert!(server.sql("SELECT nonsense").unwrap_err().to_string().contains("nonsense"));
     let mut session = Session::open(&server.url());
-    assert_eq!(session.ask("SELECT 1"), "1");
+    assert_eq!(session.query("SELECT 1"), "1");
     server.kill().unwrap();
-    assert_eq!(session.ask("SELECT 1"), "", "the connection must end");
+    assert_eq!(session.query("SELECT 1"), "", "the connection must end");
     assert!(server.sql("SELECT 1").is_err());
     for _ in 0..2 {
         server.restart().unwrap();
         assert_eq!(server.port(), port);
         assert_eq!(
-            ask(&server.url(), "SELECT value, current_setting('deadlock_timeout') FROM kept").unwrap(),
+            query(&server.url(), "SELECT value, current_setting('deadlock_timeout') FROM kept").unwrap(),
             "7|123ms"
         );
     }
@@ -165,7 +165,7 @@ fn a_killed_server_keeps_its_port_settings_and_data() {
 fn freeze_stops_all_connections() {
     let mut server = Postgres::start(&[]).unwrap();
     let mut session = Session::open(&server.url());
-    assert_eq!(session.ask("SELECT 1"), "1");
+    assert_eq!(session.query("SELECT 1"), "1");
     assert!(states(&mut server).len() > 2);
     server.freeze().unwrap();
     assert!(states(&mut server).iter().all(|state| *state == 'T'), "{:?}", states(&mut server));
@@ -174,11 +174,11 @@ fn freeze_stops_all_connections() {
     server.freeze().unwrap();
     server.thaw().unwrap();
     eventually("all processes run again", || states(&mut server).iter().all(|state| *state != 'T'));
-    assert_eq!(session.ask("SELECT 2"), "2");
+    assert_eq!(session.query("SELECT 2"), "2");
 
     server.freeze().unwrap();
     server.restart().unwrap();
-    assert_eq!(session.ask("SELECT 3"), "", "the frozen connection must end");
+    assert_eq!(session.query("SELECT 3"), "", "the frozen connection must end");
     server.freeze().unwrap();
     let (pid, directory) = (server.process().id(), server.directory().to_owned());
     drop(server);
@@ -224,23 +224,23 @@ fn tls_is_required_offered_or_refused() {
     for (encryption, server) in &servers {
         let ca = server.certificates().map(|certificates: Certificates| certificates.ca);
         assert_eq!(ca.is_some(), *encryption != Encryption::Off);
-        let plain = ask(&format!("{}?sslmode=disable", server.url()), "SELECT 1");
+        let plain = query(&format!("{}?sslmode=disable", server.url()), "SELECT 1");
         let speaks_plain = !matches!(encryption, Encryption::Demanded);
         assert_eq!(plain.is_ok(), speaks_plain, "{encryption:?}: {plain:?}");
         let ca = ca.unwrap_or_else(|| "/nowhere".into());
         let url = format!("{}?sslmode=verify-full&sslrootcert={}", server.url_by_name(), ca.display());
-        let secret = ask(&url, "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()");
+        let encrypted = query(&url, "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()");
         if matches!(encryption, Encryption::Offered | Encryption::Demanded) {
-            assert_eq!(secret.unwrap(), "t", "{encryption:?}");
+            assert_eq!(encrypted.unwrap(), "t", "{encryption:?}");
         } else {
-            secret.unwrap_err();
+            encrypted.unwrap_err();
         }
         assert_eq!(server.sql("SELECT 1").unwrap(), "1", "administration needs no TLS");
     }
     let [_, (_, offered), (_, demanded), _] = &servers;
     let foreign = offered.certificates().unwrap().ca;
     let url = format!("{}?sslmode=verify-full&sslrootcert={}", demanded.url_by_name(), foreign.display());
-    let refusal = ask(&url, "SELECT 1").unwrap_err();
+    let refusal = query(&url, "SELECT 1").unwrap_err();
     assert!(refusal.contains("SSL error"), "{refusal}");
 }
 
@@ -253,19 +253,19 @@ fn a_standby_is_a_read_only_copy() {
     assert_eq!(primary.sql("SELECT pg_is_in_recovery()").unwrap(), "f");
     primary.sql("INSERT INTO copied VALUES (2)").unwrap();
     eventually("the copy is complete", || standby.sql("SELECT count(*) FROM copied").unwrap() == "2");
-    let refusal = ask(&standby.url(), "INSERT INTO copied VALUES (3)").unwrap_err();
+    let refusal = query(&standby.url(), "INSERT INTO copied VALUES (3)").unwrap_err();
     assert!(refusal.contains("read-only transaction"), "{refusal}");
     let url = format!(
         "{}?sslmode=verify-full&sslrootcert={}",
         standby.url_by_name(),
         standby.certificates().unwrap().ca.display()
     );
-    assert_eq!(ask(&url, "SELECT 1").unwrap(), "1");
+    assert_eq!(query(&url, "SELECT 1").unwrap(), "1");
     primary.kill().unwrap();
     standby.restart().unwrap();
     assert_eq!(standby.sql("SELECT count(*) FROM copied").unwrap(), "2");
     standby.sql("SELECT pg_promote()").unwrap();
-    assert_eq!(ask(&standby.url(), "INSERT INTO copied VALUES (3) RETURNING value").unwrap(), "3");
+    assert_eq!(query(&standby.url(), "INSERT INTO copied VALUES (3) RETURNING value").unwrap(), "3");
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn frozen_connections_end_with_a_killed_test() {
     if let Some(file) = std::env::var_os(CHILD) {
         let mut server = Postgres::start(&[]).unwrap();
         let mut session = Session::open(&server.url());
-        let backend = session.ask("SELECT pg_backend_pid()");
+        let backend = session.query("SELECT pg_backend_pid()");
         server.freeze().unwrap();
         fs::write(file, format!("{} {backend} {} .", server.process().id(), server.directory().display())).unwrap();
         std::thread::sleep(TIMEOUT);

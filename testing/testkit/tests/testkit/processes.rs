@@ -19,13 +19,13 @@ fn shell(script: &str) -> Command {
     command
 }
 
-fn printed(log: &Path, what: &str) -> bool {
+fn log_contains(log: &Path, what: &str) -> bool {
     fs::read_to_string(log).unwrap_or_default().contains(what)
 }
 
-fn ready(process: &mut Process) {
+fn wait_until_ready(process: &mut Process) {
     let log = process.log().to_owned();
-    process.wait_ready(TIMEOUT, || printed(&log, "ready")).unwrap();
+    process.wait_ready(TIMEOUT, || log_contains(&log, "ready")).unwrap();
 }
 
 /// Returns the kernel's letter for the state of a process, or `None` if there is no such process.
@@ -74,9 +74,9 @@ fn terminate_lets_a_process_clean_up() {
     let directory = tempfile::tempdir().unwrap();
     let script = "trap 'echo bye; exit 7' TERM; echo ready; while :; do sleep 0.01; done";
     let mut process = Process::spawn("polite", shell(script), &directory.path().join("log")).unwrap();
-    ready(&mut process);
+    wait_until_ready(&mut process);
     assert_eq!(process.terminate().unwrap().code(), Some(7));
-    assert!(printed(process.log(), "bye"));
+    assert!(log_contains(process.log(), "bye"));
     assert_eq!(process.terminate().unwrap().code(), Some(7), "a second call returns the same");
 }
 
@@ -85,7 +85,7 @@ fn kill_ends_a_frozen_process_that_ignores_signals() {
     let directory = tempfile::tempdir().unwrap();
     let script = "trap '' TERM INT; echo ready; while :; do sleep 0.01; done";
     let mut process = Process::spawn("stubborn", shell(script), &directory.path().join("log")).unwrap();
-    ready(&mut process);
+    wait_until_ready(&mut process);
     process.freeze().unwrap();
     assert_eq!(process.kill().unwrap().signal(), Some(9));
     assert!(process.freeze().is_err(), "an ended process can't be frozen");
@@ -98,7 +98,7 @@ fn a_shell_that_keeps_starting_programs_can_be_frozen() {
     // A shell that uses `vfork` waits for its child without interruption, and the child may be stopped first.
     let script = "echo ready; while :; do /bin/true; done";
     let mut process = Process::spawn("busy", shell(script), &directory.path().join("log")).unwrap();
-    ready(&mut process);
+    wait_until_ready(&mut process);
     for _ in 0..20 {
         process.freeze().unwrap();
         process.thaw().unwrap();
@@ -111,7 +111,7 @@ fn freeze_and_thaw_stop_and_resume_a_process() {
     let directory = tempfile::tempdir().unwrap();
     let mut process =
         Process::spawn("cat", shell("echo ready; exec sleep 600"), &directory.path().join("log")).unwrap();
-    ready(&mut process);
+    wait_until_ready(&mut process);
     process.freeze().unwrap();
     eventually("stopped", || state(process.id()) == Some('T'));
     process.thaw().unwrap();
@@ -125,7 +125,7 @@ fn drop_ends_child_processes_too() {
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("log");
     let mut process = Process::spawn("parent", shell("sleep 600 & echo child=$!; echo ready; wait"), &log).unwrap();
-    ready(&mut process);
+    wait_until_ready(&mut process);
     let text = fs::read_to_string(&log).unwrap();
     let child: u32 = text.lines().find_map(|line| line.strip_prefix("child=")).unwrap().parse().unwrap();
     let parent = process.id();
@@ -142,7 +142,7 @@ fn processes_end_with_a_killed_test() {
     // The test runs itself again in a child process, which can be killed.
     if let Some(log) = std::env::var_os(CHILD) {
         let mut kept = Process::spawn("kept", shell("echo ready; exec sleep 600"), Path::new(&log)).unwrap();
-        ready(&mut kept);
+        wait_until_ready(&mut kept);
         let ended = Process::spawn("ended", shell("exec sleep 600"), &Path::new(&log).with_extension("2")).unwrap();
         drop(ended);
         fs::write(Path::new(&log).with_extension("pid"), format!("{} ", kept.id())).unwrap();
@@ -154,7 +154,7 @@ fn processes_end_with_a_killed_test() {
     command.args(["--exact", "processes::processes_end_with_a_killed_test"]).env(CHILD, &log);
     let mut test = Process::spawn("test", command, &directory.path().join("test")).unwrap();
     let pid_file = log.with_extension("pid");
-    eventually("the process of the other test runs", || printed(&pid_file, " "));
+    eventually("the process of the other test runs", || log_contains(&pid_file, " "));
     let pid: u32 = fs::read_to_string(pid_file).unwrap().trim().parse().unwrap();
     assert!(state(pid).is_some_and(|state| state != 'Z'));
     // Its children are in groups of their own, so this signal doesn't reach them.
@@ -167,7 +167,7 @@ fn start_shell_server(scratch: &Scratch) -> std::io::Result<Started> {
     command.args(["-c", "echo ready; exec sleep 600"]);
     let log = scratch.path().join("log");
     let mut process = Process::spawn("shell", command, &log)?;
-    process.wait_ready(TIMEOUT, || printed(&log, "ready"))?;
+    process.wait_ready(TIMEOUT, || log_contains(&log, "ready"))?;
     Ok(Started { processes: vec![process], urls: vec!["test://127.0.0.1".to_owned()] })
 }
 

@@ -103,7 +103,7 @@ fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-fn both() -> (Server, Proxy) {
+fn server_and_proxy() -> (Server, Proxy) {
     let server = Server::start();
     let proxy = Proxy::before(server.port).unwrap();
     (server, proxy)
@@ -111,7 +111,7 @@ fn both() -> (Server, Proxy) {
 
 #[test]
 fn everything_passes_and_is_counted() {
-    let (server, proxy) = both();
+    let (server, proxy) = server_and_proxy();
     let mut clients = [Client::connect(&proxy), Client::connect(&proxy)];
     for client in &mut clients {
         client.request("hello");
@@ -127,7 +127,7 @@ fn everything_passes_and_is_counted() {
 
 #[test]
 fn large_transfers_pass_in_both_directions() {
-    let (_server, proxy) = both();
+    let (_server, proxy) = server_and_proxy();
     let mut client = Client::connect(&proxy);
     let line = format!("{}\n", "x".repeat(999));
     let mut sender = Client(client.0.try_clone().unwrap());
@@ -140,7 +140,7 @@ fn large_transfers_pass_in_both_directions() {
 
 #[test]
 fn dropped_replies_never_reach_the_client() {
-    let (server, proxy) = both();
+    let (server, proxy) = server_and_proxy();
     let mut client = Client::connect(&proxy);
     client.request("one");
     proxy.replies(Flow::Drop);
@@ -153,7 +153,7 @@ fn dropped_replies_never_reach_the_client() {
 
 #[test]
 fn dropped_requests_never_reach_the_server() {
-    let (server, proxy) = both();
+    let (server, proxy) = server_and_proxy();
     let mut client = Client::connect(&proxy);
     client.request("one");
     proxy.requests(Flow::Drop);
@@ -166,7 +166,7 @@ fn dropped_requests_never_reach_the_server() {
 
 #[test]
 fn held_data_arrives_later() {
-    let (server, proxy) = both();
+    let (server, proxy) = server_and_proxy();
     let mut client = Client::connect(&proxy);
     proxy.requests(Flow::Hold);
     client.send("one\n");
@@ -182,7 +182,7 @@ fn held_data_arrives_later() {
 
 #[test]
 fn a_delay_does_not_limit_throughput() {
-    let (_server, proxy) = both();
+    let (_server, proxy) = server_and_proxy();
     let mut client = Client::connect(&proxy);
     let (there, back) = (Duration::from_millis(60), Duration::from_millis(90));
     proxy.delay(there, back);
@@ -202,7 +202,7 @@ fn a_delay_does_not_limit_throughput() {
 
 #[test]
 fn a_cut_ends_all_connections_but_new_ones_work() {
-    let (server, proxy) = both();
+    let (server, proxy) = server_and_proxy();
     for (how, seen) in [(Cut::Close, ErrorKind::UnexpectedEof), (Cut::Reset, ErrorKind::ConnectionReset)] {
         let mut clients = [Client::connect(&proxy), Client::connect(&proxy)];
         for client in &mut clients {
@@ -223,7 +223,7 @@ fn a_cut_ends_all_connections_but_new_ones_work() {
 
 #[test]
 fn a_cut_ends_held_and_delayed_connections() {
-    let (_server, proxy) = both();
+    let (_server, proxy) = server_and_proxy();
     let mut client = Client::connect(&proxy);
     client.request("one");
     proxy.requests(Flow::Hold);
@@ -235,7 +235,7 @@ fn a_cut_ends_held_and_delayed_connections() {
 
 #[test]
 fn refuse_affects_only_new_connections() {
-    let (_server, proxy) = both();
+    let (_server, proxy) = server_and_proxy();
     let mut client = Client::connect(&proxy);
     client.request("one");
     proxy.refuse();
@@ -248,12 +248,12 @@ fn refuse_affects_only_new_connections() {
 
 #[test]
 fn lose_reply_drops_one_reply_and_its_connection() {
-    let (server, proxy) = both();
+    let (server, proxy) = server_and_proxy();
     let (mut client, mut other) = (Client::connect(&proxy), Client::connect(&proxy));
     proxy.lose_reply("acquire", 1);
     client.request("acquire first");
     client.request("renew");
-    // In two pieces, like packets of a network.
+    // Split the needle across two writes, as a network might.
     let sent = proxy.request_bytes();
     client.send("acq");
     eventually("the first piece has passed", || proxy.request_bytes() == sent + 3);
@@ -275,7 +275,7 @@ fn connections_to_a_stopped_server_end() {
 
 #[test]
 fn a_dropped_proxy_closes_its_port_and_connections() {
-    let (server, proxy) = both();
+    let (server, proxy) = server_and_proxy();
     let mut client = Client::connect(&proxy);
     client.request("one");
     proxy.requests(Flow::Hold);

@@ -117,9 +117,9 @@ fn the_port_requires_tls() {
     assert!(plain.is_err(), "{plain:?}");
     assert_eq!(server.node.cli(&["PING"]).unwrap(), text("PONG"), "administrators connect through the socket");
 
-    let strangers = tempfile::tempdir().unwrap();
-    let strangers = Certificates::make(strangers.path()).unwrap();
-    let answer = redis_cli(server.node.port(), &strangers, LOCKER, LOCKER_PASSWORD, &["PING"]);
+    let other_ca = tempfile::tempdir().unwrap();
+    let other_ca = Certificates::make(other_ca.path()).unwrap();
+    let answer = redis_cli(server.node.port(), &other_ca, LOCKER, LOCKER_PASSWORD, &["PING"]);
     assert!(!answer.contains("PONG"), "{answer}");
 }
 

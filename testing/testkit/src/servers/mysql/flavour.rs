@@ -67,20 +67,20 @@ impl Programs {
         })
     }
 
-    /// Returns the command of the server, without its options.
+    /// Returns the server command, without its options.
     pub(super) fn server(&self, directory: &Path) -> Command {
         let mut command = Command::new(&self.server);
         user::drop_privileges(&mut command, directory);
-        // On start, a server removes temporary tables, even those of others in a shared directory.
+        // On start, a server removes temporary tables, even those of other servers in a shared directory.
         command.arg("--no-defaults").env("TMPDIR", directory);
         if self.flavour == Flavour::MySql {
-            // Otherwise it requires a directory of the system.
+            // Otherwise MySQL requires a system directory to exist.
             command.arg("--secure-file-priv=");
         }
         command
     }
 
-    /// Returns the command of the client, without the settings of the current user.
+    /// Returns the client command, without the current user's settings.
     pub(super) fn bare_client(&self) -> Command {
         let mut command = Command::new(&self.client);
         command.arg("--no-defaults").env_remove("MYSQL_PWD");
@@ -98,7 +98,7 @@ impl Programs {
         command
     }
 
-    /// Returns the command of the client with the final password of the administrator.
+    /// Returns the client command for use once the administrator's password is set.
     pub(super) fn admin(&self, socket: &Path, text: &str) -> Command {
         self.client(socket, Some(ADMIN_PASSWORD), text)
     }

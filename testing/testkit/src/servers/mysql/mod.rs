@@ -1,4 +1,4 @@
-//! MariaDB and MySQL: as URLs for tests that only use them, and as types for tests that break them.
+//! Starts MariaDB and MySQL. Most tests share one server; fault tests start their own.
 //!
 //! If the tests run as root, the servers run as nobody, because they refuse to run as root.
 
@@ -20,7 +20,7 @@ pub const LOCKER: &str = "locker";
 pub const PASSWORD: &str = "pw-locker";
 /// The database in all URLs, which is empty.
 pub const DATABASE: &str = "locks";
-/// The user with all permissions, also from 127.0.0.1.
+/// The user with all permissions, who can also connect from 127.0.0.1.
 pub const ADMIN: &str = "root";
 /// The password of [`ADMIN`].
 pub const ADMIN_PASSWORD: &str = "pw-admin";

@@ -15,8 +15,8 @@ use crate::process::{self, Process};
 use crate::servers::port;
 use crate::{servers, user};
 
-/// The time limit for the start of a server.
-const READY: Duration = Duration::from_secs(60);
+/// The server startup timeout.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The TLS mode of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub enum Encryption {
     Demanded,
 }
 
-/// A MariaDB or MySQL server on a loopback port. It ends when this is dropped. It can be killed, frozen and restarted
+/// A MariaDB or MySQL server on a loopback port. Dropping it stops the server. It can be killed, frozen and restarted
 /// on the same port with the same data. It doesn't flush to disk, so its data survives a crash of the server but not of
 /// the machine.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl MySql {
         Self::start_with(flavour, Encryption::Offered, extra)
     }
 
-    /// Starts a server with this TLS mode, and a certificate of a new authority if it uses TLS.
+    /// Starts a server with this TLS mode, and a certificate from a new CA if it uses TLS.
     ///
     /// # Errors
     ///
@@ -82,7 +82,7 @@ impl MySql {
         let (process, port) = port::on_free(|port| run(&programs, encryption, &extra, directory, port))?;
         let directory = directory.to_owned();
         let server = Self { process, programs, extra, encryption, directory, port, _home: home };
-        process::output(&mut server.programs.client(&socket(&server.directory), None, &first_statements()))?;
+        process::output(&mut server.programs.client(&socket(&server.directory), None, &setup_statements()))?;
         Ok(server)
     }
 
@@ -111,7 +111,7 @@ impl MySql {
         self.port
     }
 
-    /// Returns the directory with its files.
+    /// Returns the directory that holds the server's files.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
@@ -121,12 +121,12 @@ impl MySql {
         socket(&self.directory)
     }
 
-    /// Returns the log file since the last start.
+    /// Returns the log file, which each start truncates.
     pub fn log(&self) -> &Path {
         self.process.log()
     }
 
-    /// Returns the server's certificates, and the authority that a client must trust. `None`: it has no TLS.
+    /// Returns the server's certificates, and the CA that a client must trust. `None` if TLS is off.
     pub fn certificates(&self) -> Option<Certificates> {
         (self.encryption != Encryption::Off).then(|| Certificates::of(&self.directory))
     }
@@ -141,7 +141,7 @@ impl MySql {
         process::output(&mut self.programs.admin(&self.socket(), text))
     }
 
-    /// Returns the command-line client of the server, without the settings of the current user, and without host and
+    /// Returns the command-line client of the server, without the current user's settings, and without host and
     /// user.
     pub fn client(&self) -> Command {
         self.programs.bare_client()
@@ -151,16 +151,16 @@ impl MySql {
     ///
     /// # Errors
     ///
-    /// Fails if the server has ended.
+    /// Fails if the server has exited.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
 
-    /// Continues a frozen server.
+    /// Resumes a frozen server.
     ///
     /// # Errors
     ///
-    /// Fails if the server has ended.
+    /// Fails if the server has exited.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
@@ -174,7 +174,7 @@ impl MySql {
         self.process.kill()
     }
 
-    /// Shuts the server down with `SIGTERM`, as an administrator would, and waits for its end.
+    /// Shuts the server down with `SIGTERM`, as an administrator would, and waits for it to exit.
     ///
     /// # Errors
     ///
@@ -187,7 +187,7 @@ impl MySql {
     ///
     /// # Errors
     ///
-    /// Fails if the server doesn't start, or another process keeps the port.
+    /// Fails if the server doesn't start, or another process holds the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         let (programs, directory) = (&self.programs, &self.directory);
@@ -213,8 +213,8 @@ fn socket(directory: &Path) -> PathBuf {
     directory.join("sock")
 }
 
-/// Set the password last, because the administrator has none until then.
-fn first_statements() -> String {
+/// Returns the SQL that creates the database and the users. It sets the local administrator's password last.
+fn setup_statements() -> String {
     format!(
         "CREATE DATABASE {DATABASE}; \
          CREATE USER '{LOCKER}'@'%' IDENTIFIED BY '{PASSWORD}'; \
@@ -244,7 +244,7 @@ fn run(
         "--skip-name-resolve",
         "--max-connections=400",
         "--innodb-buffer-pool-size=16M",
-        // The data need not survive a crash of the machine.
+        // The data need not survive a machine crash.
         "--innodb-flush-log-at-trx-commit=2",
         "--innodb-flush-method=nosync",
         "--skip-log-bin",
@@ -279,7 +279,7 @@ fn run(
     let log = directory.join("log");
     let mut process = Process::spawn(name, command, &log)?;
     // Check the log to see that the port is bound. A response on the port could come from another process.
-    process.wait_ready(READY, || {
+    process.wait_ready(STARTUP_TIMEOUT, || {
         std::fs::read(&log).is_ok_and(|text| {
             let text = String::from_utf8_lossy(&text);
             text.lines().any(|line| line.contains("ready for connections"))

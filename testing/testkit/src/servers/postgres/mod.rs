@@ -1,4 +1,4 @@
-//! PostgreSQL and PgBouncer: as URLs for tests that only use them, and as types for tests that break them.
+//! Starts PostgreSQL and PgBouncer. Most tests share one server; fault tests start their own.
 //!
 //! If the tests run as root, the servers run as nobody, because PostgreSQL refuses to run as root.
 
@@ -33,7 +33,7 @@ const DEBIAN: &[&str] = &[
     "/usr/lib/postgresql/18/bin",
 ];
 
-/// A package that only depends on the server of the Debian release.
+/// A metapackage for the distribution's default PostgreSQL version.
 const SERVER_PACKAGE: Package = Package::Debian("postgresql");
 const INITDB: Program = Program { command: "initdb", package: SERVER_PACKAGE, also_in: DEBIAN };
 const SERVER: Program = Program { command: "postgres", package: SERVER_PACKAGE, also_in: DEBIAN };
@@ -42,16 +42,16 @@ const BASEBACKUP: Program =
 const PSQL: Program = Program { command: "psql", package: Package::Debian("postgresql-client"), also_in: DEBIAN };
 
 /// The programs of another release, from conda-forge.
-struct Other {
+struct ReleasePrograms {
     initdb: Program,
     server: Program,
 }
 
-const OLDEST_RELEASE: Other = Other {
+const OLDEST_RELEASE: ReleasePrograms = ReleasePrograms {
     initdb: Program::of_conda("postgresql=12", "postgresql-12/bin/initdb"),
     server: Program::of_conda("postgresql=12", "postgresql-12/bin/postgres"),
 };
-const NEWEST_RELEASE: Other = Other {
+const NEWEST_RELEASE: ReleasePrograms = ReleasePrograms {
     initdb: Program::of_conda("postgresql=18", "postgresql-18/bin/initdb"),
     server: Program::of_conda("postgresql=18", "postgresql-18/bin/postgres"),
 };

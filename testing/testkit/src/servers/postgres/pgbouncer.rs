@@ -1,4 +1,4 @@
-//! A connection pool for a server.
+//! Runs PgBouncer in front of a PostgreSQL server.
 
 use std::fs;
 use std::io;
@@ -9,14 +9,14 @@ use std::sync::Arc;
 use tempfile::TempDir;
 
 use super::release::Release;
-use super::server::READY;
+use super::server::STARTUP_TIMEOUT;
 use super::{Encryption, LOCKER, PASSWORD, Postgres};
 use crate::needs::PGBOUNCER;
 use crate::process::Process;
 use crate::servers::{Scratch, Started, port};
 use crate::{servers, user};
 
-/// How long a client keeps a connection of the server.
+/// How long a client keeps a server connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pooling {
     /// Until the client disconnects.
@@ -25,7 +25,7 @@ pub enum Pooling {
     Transaction,
 }
 
-/// PgBouncer on a loopback port, for a [`Postgres`]. It ends when this is dropped. It can be killed, frozen and
+/// PgBouncer on a loopback port, for a [`Postgres`]. Dropping it stops the server. It can be killed, frozen and
 /// restarted on the same port.
 #[derive(Debug)]
 pub struct PgBouncer {
@@ -34,7 +34,7 @@ pub struct PgBouncer {
     program: PathBuf,
     directory: PathBuf,
     pooling: Pooling,
-    behind: u16,
+    server_port: u16,
     port: u16,
     _home: Option<Arc<TempDir>>,
 }
@@ -54,13 +54,13 @@ impl PgBouncer {
     fn launch(
         program: PathBuf,
         pooling: Pooling,
-        behind: u16,
+        server_port: u16,
         directory: &Path,
         home: Option<Arc<TempDir>>,
     ) -> io::Result<Self> {
         user::make_directory(directory)?;
-        let (process, port) = port::on_free(|port| run(&program, pooling, behind, directory, port))?;
-        Ok(Self { process, program, directory: directory.to_owned(), pooling, behind, port, _home: home })
+        let (process, port) = port::on_free(|port| run(&program, pooling, server_port, directory, port))?;
+        Ok(Self { process, program, directory: directory.to_owned(), pooling, server_port, port, _home: home })
     }
 
     /// Returns `postgres://locker:pw-locker@127.0.0.1:PORT/postgres`.
@@ -73,12 +73,12 @@ impl PgBouncer {
         self.port
     }
 
-    /// Returns the directory with its files.
+    /// Returns the directory that holds the server's files.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Returns the log file since the last start.
+    /// Returns the log file, which each start truncates.
     pub fn log(&self) -> &Path {
         self.process.log()
     }
@@ -87,16 +87,16 @@ impl PgBouncer {
     ///
     /// # Errors
     ///
-    /// Fails if the server has ended.
+    /// Fails if the server has exited.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
 
-    /// Continues the server after a freeze.
+    /// Resumes the server after a freeze.
     ///
     /// # Errors
     ///
-    /// Fails if the server has ended.
+    /// Fails if the server has exited.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
@@ -114,10 +114,11 @@ impl PgBouncer {
     ///
     /// # Errors
     ///
-    /// Fails if the server doesn't start, or another process keeps the port.
+    /// Fails if the server doesn't start, or another process holds the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
-        self.process = port::on_same(|| run(&self.program, self.pooling, self.behind, &self.directory, self.port))?;
+        self.process =
+            port::on_same(|| run(&self.program, self.pooling, self.server_port, &self.directory, self.port))?;
         Ok(())
     }
 
@@ -127,7 +128,7 @@ impl PgBouncer {
     }
 }
 
-/// Returns the process of the pool, and then that of the server.
+/// Starts PgBouncer and its server. PgBouncer's URL and process come first in the result.
 pub(super) fn start(scratch: &Scratch) -> io::Result<Started> {
     user::make_directory(scratch.path())?;
     let release = Release::new(|program| scratch.program(program), &super::INITDB, &super::SERVER)?;
@@ -138,7 +139,7 @@ pub(super) fn start(scratch: &Scratch) -> io::Result<Started> {
     Ok(Started { urls: vec![pool.url(), server.url()], processes: vec![pool.process, server.into_process()] })
 }
 
-fn run(program: &Path, pooling: Pooling, behind: u16, directory: &Path, port: u16) -> io::Result<Process> {
+fn run(program: &Path, pooling: Pooling, server_port: u16, directory: &Path, port: u16) -> io::Result<Process> {
     let users = directory.join("users.txt");
     user::write_secret(&users, &format!("\"{LOCKER}\" \"{PASSWORD}\"\n"))?;
     let mode = match pooling {
@@ -148,7 +149,7 @@ fn run(program: &Path, pooling: Pooling, behind: u16, directory: &Path, port: u1
     let configuration = directory.join("pgbouncer.ini");
     let text = format!(
         "[databases]\n\
-         * = host=127.0.0.1 port={behind}\n\
+         * = host=127.0.0.1 port={server_port}\n\
          [pgbouncer]\n\
          listen_addr = 127.0.0.1\n\
          listen_port = {port}\n\
@@ -169,6 +170,6 @@ fn run(program: &Path, pooling: Pooling, behind: u16, directory: &Path, port: u1
     let log = directory.join("log");
     let mut process = Process::spawn("pgbouncer", command, &log)?;
     // Check the log to see that the port is bound. A response on the port could come from another process.
-    process.wait_ready(READY, || fs::read_to_string(&log).is_ok_and(|text| text.contains("process up:")))?;
+    process.wait_ready(STARTUP_TIMEOUT, || fs::read_to_string(&log).is_ok_and(|text| text.contains("process up:")))?;
     Ok(process)
 }

@@ -1,4 +1,4 @@
-//! The programs of a release of PostgreSQL.
+//! Locates and runs the binaries of one PostgreSQL release.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -48,7 +48,7 @@ impl Release {
         template::create(&self.server, data, || process::output(command.arg("--pwfile").arg(password)).map(drop))
     }
 
-    /// Returns the command of the server, without its options.
+    /// Returns the server command, without its options.
     pub(super) fn server(&self, directory: &Path) -> Command {
         self.command(&self.server, directory)
     }
@@ -56,7 +56,7 @@ impl Release {
     /// Returns a command that runs statements as the superuser through the socket in `directory`.
     pub(super) fn psql(&self, directory: &Path, port: u16, text: &str) -> Command {
         let mut command = Command::new(&self.psql);
-        // Ignore the settings of the current user.
+        // Ignore the current user's settings.
         command.args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-c", text]);
         connection(&mut command, directory, port);
         command.args(["-d", DATABASE]);

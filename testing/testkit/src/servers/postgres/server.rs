@@ -16,10 +16,10 @@ use crate::process::{self, Process};
 use crate::servers::port;
 use crate::{servers, user};
 
-/// The time limit for the start of a server.
-pub(super) const READY: Duration = Duration::from_secs(30);
+/// The server startup timeout.
+pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The number of connections, which must not be lower on a standby.
+/// The connection limit. A standby's limit must be at least its primary's.
 const CONNECTIONS: &str = "max_connections=1500";
 
 /// The TLS mode of a server.
@@ -35,7 +35,7 @@ pub enum Encryption {
     Refused,
 }
 
-/// A PostgreSQL server on a loopback port. It ends when this is dropped. It can be killed, frozen and restarted on the
+/// A PostgreSQL server on a loopback port. Dropping it stops the server. It can be killed, frozen and restarted on the
 /// same port with the same data. It doesn't flush to disk, so its data survives a crash of the server but not of the
 /// machine.
 #[derive(Debug)]
@@ -60,17 +60,17 @@ impl Postgres {
         Self::start_with(Encryption::Off, settings)
     }
 
-    /// Starts a server with this TLS mode, and a certificate of a new authority if it uses TLS.
+    /// Starts a server with this TLS mode, and a certificate from a new CA if it uses TLS.
     ///
     /// # Errors
     ///
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start_with(encryption: Encryption, settings: &[&str]) -> io::Result<Self> {
         let home = servers::home("postgres")?;
-        let super::Other { initdb, server } = match std::env::var(super::RELEASE_VARIABLE).as_deref() {
+        let super::ReleasePrograms { initdb, server } = match std::env::var(super::RELEASE_VARIABLE).as_deref() {
             Ok("postgres-oldest") => super::OLDEST_RELEASE,
             Ok("postgres-newest") => super::NEWEST_RELEASE,
-            _ => super::Other { initdb: super::INITDB, server: super::SERVER },
+            _ => super::ReleasePrograms { initdb: super::INITDB, server: super::SERVER },
         };
         let release = Release::new(servers::program, &initdb, &server)?;
         Self::launch(release, encryption, settings, home.path(), Some(home.clone()))
@@ -158,17 +158,17 @@ impl Postgres {
         self.port
     }
 
-    /// Returns the directory with its files.
+    /// Returns the directory that holds the server's files.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Returns the log file since the last start.
+    /// Returns the log file, which each start truncates.
     pub fn log(&self) -> &Path {
         self.process.log()
     }
 
-    /// Returns the server's certificates, and the authority that a client must trust. `None`: it has no TLS.
+    /// Returns the server's certificates, and the CA that a client must trust. `None` if TLS is off.
     pub fn certificates(&self) -> Option<Certificates> {
         (self.encryption != Encryption::Off).then(|| Certificates::of(&self.directory))
     }
@@ -187,16 +187,16 @@ impl Postgres {
     ///
     /// # Errors
     ///
-    /// Fails if the server has ended.
+    /// Fails if the server has exited.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
 
-    /// Continues a frozen server and its connections.
+    /// Resumes a frozen server and its connections.
     ///
     /// # Errors
     ///
-    /// Fails if the server has ended.
+    /// Fails if the server has exited.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
@@ -212,7 +212,7 @@ impl Postgres {
         Ok(status)
     }
 
-    /// Shuts the server down with `SIGINT`, which doesn't wait for clients, and waits for its end.
+    /// Shuts the server down with `SIGINT`, which doesn't wait for clients, and waits for it to exit.
     ///
     /// # Errors
     ///
@@ -225,7 +225,7 @@ impl Postgres {
     ///
     /// # Errors
     ///
-    /// Fails if the server doesn't start, or another process keeps the port.
+    /// Fails if the server doesn't start, or another process holds the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         let (release, directory) = (&self.release, &self.directory);
@@ -247,7 +247,7 @@ fn data(directory: &Path) -> PathBuf {
     directory.join("data")
 }
 
-/// The access rules: the tests use the socket, and clients use this TLS mode.
+/// Returns the `pg_hba.conf` rules: administration uses the Unix socket, and TCP clients use this TLS mode.
 fn rules(encryption: Encryption) -> String {
     let kind = match encryption {
         Encryption::Off | Encryption::Offered => "host",
@@ -274,10 +274,10 @@ fn run(
     let fixed = [
         CONNECTIONS,
         "shared_buffers=16MB",
-        // The data need not survive a crash of the machine.
+        // The data need not survive a machine crash.
         "fsync=off",
         "full_page_writes=off",
-        // In the data directory, so that it is removed with it.
+        // Keep dynamic shared memory in the data directory, so that both are removed together.
         "dynamic_shared_memory_type=mmap",
         "logging_collector=off",
     ];
@@ -298,20 +298,20 @@ fn run(
     }
     let mut process = Process::spawn("postgres", command, &directory.join("log"))?.with_children(Signal::QUIT);
     // Only this server has its socket in this directory.
-    process.wait_ready(READY, || {
+    process.wait_ready(STARTUP_TIMEOUT, || {
         directory.join(format!(".s.PGSQL.{port}")).exists()
             && process::output(&mut release.psql(directory, port, "SELECT 1")).is_ok()
     })?;
     Ok(process)
 }
 
-/// Removes the shared memory that a killed server leaves to protect its data from a second server. It would outlive the
-/// data.
+/// Removes the shared memory segment that guards the data directory against a second server. A killed server leaves it
+/// behind, and it would outlive the directory.
 fn remove_shared_memory(data: &Path) {
     let text = fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
     // The key and the id are in the seventh line.
     if let Some(id) = text.lines().nth(6).and_then(|line| line.split_whitespace().nth(1)) {
-        // A new server for the same data also removes it.
+        // Ignore a failure: a new server on the same data also removes the segment.
         let _ = Command::new("ipcrm").args(["-m", id]).output();
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::needs::FAKETIME;
 
-/// The version for programs with several threads.
+/// The thread-safe build of libfaketime.
 const LIBRARY: &str = "libfaketimeMT.so.1";
 
 /// The clock of a server, as an offset in seconds. A restart keeps it.
@@ -18,7 +18,7 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// Creates a clock with the right time, with its file in this directory.
+    /// Creates a clock with no offset, backed by a file in this directory.
     pub(super) fn new(directory: &Path) -> io::Result<Self> {
         let clock = Self { file: directory.join("clock"), preload: library()? };
         clock.set(0)?;
@@ -42,8 +42,8 @@ impl Clock {
     /// Returns the environment variables with which a process uses this clock. Its monotonic clock stays that of the
     /// system.
     pub(super) fn variables(&self) -> [(&'static str, OsString); 4] {
-        // The allocator of Redis reads the time before the library can allocate memory, which is a deadlock. So use
-        // `malloc` of libc.
+        // Redis's allocator reads the time before libfaketime can allocate memory, which deadlocks. Use libc's `malloc`
+        // instead.
         let mut preload = self.preload.clone().into_os_string();
         preload.push(" libc.so.6");
         [
@@ -55,7 +55,7 @@ impl Clock {
     }
 }
 
-/// Removes the shared memory of the library, which remains after a kill.
+/// Removes libfaketime's shared memory, which remains after a kill.
 pub(super) fn tidy_up(process: u32) {
     for name in [format!("faketime_shm_{process}"), format!("sem.faketime_sem_{process}")] {
         // Another version of the library may have none.

@@ -21,7 +21,7 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(6);
 /// A cluster. It starts with three primaries, each with a third of the slots, and without replicas.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The nodes, in the order of their start.
+    /// The nodes, in the order in which they were started.
     pub nodes: Vec<Node>,
     setup: Setup,
     directory: PathBuf,
@@ -29,7 +29,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster with these additional arguments for each node, and waits until all nodes see it complete.
+    /// Starts a cluster with these additional arguments for each node, and waits until all nodes report it as healthy.
     ///
     /// # Errors
     ///
@@ -65,8 +65,8 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the node doesn't start or can't join.
-    pub fn add_replica(&mut self, of: usize) -> io::Result<usize> {
-        let (added, primary) = (self.add()?, self.id(of)?);
+    pub fn add_replica(&mut self, primary_index: usize) -> io::Result<usize> {
+        let (added, primary) = (self.add()?, self.id(primary_index)?);
         eventually("the node becomes a replica", || {
             self.nodes[added].cli(&["CLUSTER", "REPLICATE", &primary]).map(|_| true)
         })?;
@@ -74,22 +74,22 @@ impl Cluster {
         Ok(added)
     }
 
-    /// Fails over to a replica while both servers run, and waits for the end.
+    /// Fails over to a replica while both servers run, and waits for the failover to finish.
     ///
     /// # Errors
     ///
     /// Fails if that takes more than 30 seconds.
     pub fn failover(&self, replica: usize) -> io::Result<()> {
-        let mut asked: Option<Instant> = None;
+        let mut requested_at: Option<Instant> = None;
         eventually("the replica is the primary", || {
             if self.nodes[replica].info("role")? == "master" {
                 return Ok(true);
             }
             // The node rejects this until it knows that it is a replica. On a busy machine, the others may not vote
             // within the five seconds after which it gives up.
-            if asked.is_none_or(|asked| asked.elapsed() > FAILOVER_TIMEOUT) {
+            if requested_at.is_none_or(|requested_at| requested_at.elapsed() > FAILOVER_TIMEOUT) {
                 self.nodes[replica].cli(&["CLUSTER", "FAILOVER"])?;
-                asked = Some(Instant::now());
+                requested_at = Some(Instant::now());
             }
             Ok(false)
         })?;
@@ -129,8 +129,8 @@ impl Cluster {
             first.is_some_and(|first| first <= slot.into()) && last.is_some_and(|last| last >= slot.into())
         });
         let port = number(range.and_then(|range| range.items().get(2)?.items().get(1)));
-        let place = self.nodes.iter().position(|node| Some(i64::from(node.port())) == port);
-        place.ok_or_else(|| io::Error::other(format!("no node has slot {slot}: {slots}")))
+        let index = self.nodes.iter().position(|node| Some(i64::from(node.port())) == port);
+        index.ok_or_else(|| io::Error::other(format!("no node has slot {slot}: {slots}")))
     }
 
     /// Moves slots with all their keys from one primary to another, and notifies every node.
@@ -199,7 +199,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until all responding nodes see the cluster complete, and know each other.
+    /// Waits until all responding nodes report the cluster as healthy, and know each other.
     ///
     /// # Errors
     ///

@@ -1,5 +1,4 @@
-//! Redis and Valkey in all configurations: as URLs for tests that only use them, and as types for tests that break
-//! them.
+//! Starts Redis and Valkey in each topology. Most tests share servers; fault tests start their own.
 
 mod clock;
 mod cluster;
@@ -26,7 +25,7 @@ pub use tls::{ADMIN_PASSWORD, ADMIN_SOCKET, LOCKER, LOCKER_PASSWORD, Tls};
 
 use super::{Scratch, ServerKind, Started};
 use crate::needs::{Package, Program};
-use node::{READY, Setup};
+use node::{STARTUP_TIMEOUT, Setup};
 
 /// Debian's own server.
 const REDIS: Program = Program { command: "redis-server", package: Package::Debian("redis-server"), also_in: &[] };
@@ -131,7 +130,7 @@ fn start_node(scratch: &Scratch, program: &Program) -> io::Result<Started> {
     Ok(Started { urls: vec![node.url()], processes: vec![node.into_process()] })
 }
 
-/// Creates a directory for servers that a test keeps as a typed value.
+/// Creates a directory for servers that a test owns.
 fn home() -> io::Result<Arc<TempDir>> {
     super::home("redis")
 }
@@ -148,9 +147,12 @@ fn eventually(what: &str, mut check: impl FnMut() -> io::Result<bool>) -> io::Re
         if let Ok(true) = found {
             return Ok(());
         }
-        if start.elapsed() > READY {
+        if start.elapsed() > STARTUP_TIMEOUT {
             let last = found.err().map_or_else(|| "the check returned false".to_owned(), |error| error.to_string());
-            return Err(io::Error::new(io::ErrorKind::TimedOut, format!("not within {READY:?}: {what}: {last}")));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("not within {STARTUP_TIMEOUT:?}: {what}: {last}"),
+            ));
         }
         thread::sleep(Duration::from_millis(10));
     }

@@ -17,9 +17,9 @@ use super::resp::{Client, Reply};
 use crate::net;
 use crate::process::Process;
 
-/// The time limit for the start of a server.
-pub(super) const READY: Duration = Duration::from_secs(30);
-/// How often to try a start with other ports.
+/// The server startup timeout.
+pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum number of start attempts, each on a different port.
 const PORT_TRIES: usize = 5;
 
 /// The configuration of a node.
@@ -50,7 +50,7 @@ impl Setup {
     }
 }
 
-/// A Redis, Valkey or Sentinel server on a loopback port. It ends when this is dropped. It can be killed, frozen and
+/// A Redis, Valkey or Sentinel server on a loopback port. Dropping it stops the server. It can be killed, frozen and
 /// restarted on the same port. By default, it keeps nothing on disk.
 #[derive(Debug)]
 pub struct Node {
@@ -83,7 +83,7 @@ impl Node {
         Self::launch(release.setup(extra)?, &home.path().join("node"), Some(home.clone()))
     }
 
-    /// Starts Debian's Redis with a wall clock that [`Self::step_clock`] can set. It has the right time at first.
+    /// Starts Debian's Redis with a wall clock that [`Self::step_clock`] can set. The clock starts with no offset.
     ///
     /// # Errors
     ///
@@ -128,7 +128,7 @@ impl Node {
         format!("{}://{}:{}", if self.setup.tls { "rediss" } else { "redis" }, Ipv4Addr::LOCALHOST, self.port)
     }
 
-    /// Returns the directory with its files and log.
+    /// Returns the directory that holds the server's files and log.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
@@ -171,7 +171,7 @@ impl Node {
         self.process.kill()
     }
 
-    /// Shuts the server down with `SIGTERM`, as an administrator would, and waits for its end.
+    /// Shuts the server down with `SIGTERM`, as an administrator would, and waits for it to exit.
     ///
     /// # Errors
     ///
@@ -196,16 +196,16 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails if the server has ended.
+    /// Fails if the server has exited.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
 
-    /// Continues a frozen server.
+    /// Resumes a frozen server.
     ///
     /// # Errors
     ///
-    /// Fails if the server has ended.
+    /// Fails if the server has exited.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
@@ -215,7 +215,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails if the server doesn't start, or another process keeps the port.
+    /// Fails if the server doesn't start, or another process holds the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         let start = Instant::now();
@@ -225,8 +225,10 @@ impl Node {
                     self.process = process;
                     return Ok(());
                 }
-                // The socket of a client may have this port. Most are short-lived.
-                Err(error) if port_taken(&error) && start.elapsed() < READY => thread::sleep(Duration::from_millis(50)),
+                // A client socket may be using this port, but most are short-lived.
+                Err(error) if port_taken(&error) && start.elapsed() < STARTUP_TIMEOUT => {
+                    thread::sleep(Duration::from_millis(50))
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -276,7 +278,7 @@ fn run(setup: &Setup, directory: &Path, port: u16, bus_port: u16) -> io::Result<
     }
     if setup.cluster {
         command.args(["--cluster-enabled", "yes", "--cluster-config-file", "nodes.conf", "--cluster-node-timeout"]);
-        // Without this option, the bus uses the port plus 10 000, which may not exist.
+        // Without this option, the bus uses the port plus 10 000, which may be out of range.
         command.args(["1000", "--cluster-port", &bus_text]);
     }
     command.args(&setup.extra);
@@ -286,7 +288,7 @@ fn run(setup: &Setup, directory: &Path, port: u16, bus_port: u16) -> io::Result<
     let name = setup.program.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut process = Process::spawn(&name, command, &directory.join("log"))?;
     let pid = process.id();
-    let ready = process.wait_ready(READY, || is_this(setup, directory, port, pid));
+    let ready = process.wait_ready(STARTUP_TIMEOUT, || is_ready(setup, directory, port, pid));
     if setup.clock.is_some() {
         super::clock::tidy_up(pid);
     }
@@ -296,11 +298,11 @@ fn run(setup: &Setup, directory: &Path, port: u16, bus_port: u16) -> io::Result<
 
 /// Returns whether the server responds and is the right one: another server may have taken the port. (A replica without
 /// a primary is ready, too.)
-fn is_this(setup: &Setup, directory: &Path, port: u16, pid: u32) -> bool {
+fn is_ready(setup: &Setup, directory: &Path, port: u16, pid: u32) -> bool {
     let Ok(mut client) = connect(setup, directory, port) else { return false };
-    let mut says = |section: &str, line: &str| {
-        client.call(&["INFO", section]).is_ok_and(|info| info.to_string().lines().any(|said| said == line))
+    let mut info_contains = |section: &str, line: &str| {
+        client.call(&["INFO", section]).is_ok_and(|info| info.to_string().lines().any(|actual| actual == line))
     };
     // A server that is loading its data rejects commands.
-    says("server", &format!("process_id:{pid}")) && !says("persistence", "loading:1")
+    info_contains("server", &format!("process_id:{pid}")) && !info_contains("persistence", "loading:1")
 }

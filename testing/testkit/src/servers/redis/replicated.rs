@@ -58,8 +58,9 @@ impl Replicated {
         self.replicas.iter().try_for_each(|replica| eventually("the replica is in sync", || is_synced(replica)))
     }
 
-    /// Makes replica `i` the primary, like a failover, and makes the other replicas copy it. It moves to `primary`, and
-    /// the old primary takes its place among the replicas. The old primary gets no command, and may be dead.
+    /// Makes replica `i` the primary, like a failover, and makes the other replicas replicate from it. It moves to
+    /// `primary`, and the old primary takes its place among the replicas. The old primary is not contacted, and may be
+    /// dead.
     ///
     /// # Errors
     ///

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// The time limit for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A reply of a server.
+/// A server reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     /// A status or a string. Invalid UTF-8 is replaced.
@@ -76,7 +76,7 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// Connects to a port of 127.0.0.1.
+    /// Connects to a port on 127.0.0.1.
     ///
     /// # Errors
     ///
@@ -115,11 +115,11 @@ impl Client {
         self.reply()?.map_err(io::Error::other)
     }
 
-    /// The inner error is an error reply of the server.
+    /// Reads one reply. The inner `Err` is an error reply from the server.
     fn reply(&mut self) -> io::Result<Result<Reply, String>> {
         let line = self.line()?;
-        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| strange(&line))?;
-        let number = || rest.parse::<i64>().map_err(|_| strange(&line));
+        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| invalid_reply(&line))?;
+        let number = || rest.parse::<i64>().map_err(|_| invalid_reply(&line));
         Ok(Ok(match kind {
             "+" => Reply::Text(rest.to_owned()),
             "-" => return Ok(Err(rest.to_owned())),
@@ -140,7 +140,7 @@ impl Client {
                 }
                 Err(_) => Reply::Nil,
             },
-            _ => return Err(strange(&line)),
+            _ => return Err(invalid_reply(&line)),
         }))
     }
 
@@ -161,6 +161,6 @@ impl Client {
     }
 }
 
-fn strange(line: &str) -> io::Error {
+fn invalid_reply(line: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{line:?} is not a valid reply"))
 }

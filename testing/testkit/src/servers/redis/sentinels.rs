@@ -11,7 +11,7 @@ use super::{Node, Reply, ServerRelease, Setup, eventually, is_synced};
 use crate::process::Process;
 use crate::servers::{Scratch, Started};
 
-/// The name of the primary at the sentinels.
+/// The name under which the sentinels monitor the primary.
 pub const SERVICE: &str = "mymaster";
 const SENTINELS: usize = 3;
 
@@ -75,7 +75,7 @@ impl Sentinels {
     /// Fails if no sentinel responds.
     pub fn primary(&mut self) -> io::Result<&mut Node> {
         let port = self.primary_port()?;
-        self.nodes.iter_mut().find(|node| node.port() == port).ok_or_else(|| unknown(port))
+        self.nodes.iter_mut().find(|node| node.port() == port).ok_or_else(|| unknown_port(port))
     }
 
     /// Returns the data server that is not the primary.
@@ -85,11 +85,12 @@ impl Sentinels {
     /// Fails if no sentinel responds.
     pub fn replica(&mut self) -> io::Result<&mut Node> {
         let port = self.primary_port()?;
-        self.nodes.iter_mut().find(|node| node.port() != port).ok_or_else(|| unknown(port))
+        self.nodes.iter_mut().find(|node| node.port() != port).ok_or_else(|| unknown_port(port))
     }
 
     /// Fails over to the replica while both servers run, and waits until all sentinels agree. The old primary accepts
-    /// writes for another ten seconds, which are then lost. [`Self::wait_ready`] waits for the end of that, too.
+    /// writes for another ten seconds, and those writes are lost. [`Self::wait_ready`] waits until it has become a
+    /// replica.
     ///
     /// # Errors
     ///
@@ -101,7 +102,7 @@ impl Sentinels {
         self.wait_failed_over(old)
     }
 
-    /// After the death of this primary, waits until all sentinels name another one that accepts writes.
+    /// Waits until all sentinels have replaced the primary on port `old` with one that accepts writes.
     ///
     /// # Errors
     ///
@@ -114,7 +115,7 @@ impl Sentinels {
                 }
             }
             let new = self.primary_port()?;
-            let node = self.nodes.iter().find(|node| node.port() == new).ok_or_else(|| unknown(new))?;
+            let node = self.nodes.iter().find(|node| node.port() == new).ok_or_else(|| unknown_port(new))?;
             Ok(node.info("role")? == "master")
         })
     }
@@ -126,14 +127,14 @@ impl Sentinels {
     /// Fails if that takes more than 30 seconds.
     pub fn wait_ready(&mut self) -> io::Result<()> {
         for sentinel in &self.sentinels {
-            eventually("the sentinels know each other and the replica", || agrees(sentinel))?;
+            eventually("the sentinels know each other and the replica", || knows_topology(sentinel))?;
         }
         let replica = self.replica()?;
         eventually("the replica is in sync", || is_synced(replica))
     }
 }
 
-fn agrees(sentinel: &Node) -> io::Result<bool> {
+fn knows_topology(sentinel: &Node) -> io::Result<bool> {
     let mut client = sentinel.connect()?;
     client.call(&["SENTINEL", "CKQUORUM", SERVICE])?;
     let known = client.call(&["SENTINEL", "MASTER", SERVICE])?;
@@ -149,7 +150,7 @@ fn primary_of(sentinel: &Node) -> io::Result<u16> {
     port.ok_or_else(|| io::Error::other(format!("the sentinel does not know {SERVICE}: {address}")))
 }
 
-fn unknown(port: u16) -> io::Error {
+fn unknown_port(port: u16) -> io::Error {
     io::Error::other(format!("the sentinels name port {port}, where no server of this test runs"))
 }
 

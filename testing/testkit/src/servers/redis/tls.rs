@@ -26,7 +26,7 @@ pub const ADMIN_SOCKET: &str = "admin.sock";
 pub struct Tls {
     /// The server. Its methods use no TLS.
     pub node: Node,
-    /// The certificates, with the authority that a client must trust.
+    /// The certificates, with the CA that a client must trust.
     pub certificates: Certificates,
 }
 

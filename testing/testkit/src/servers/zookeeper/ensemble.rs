@@ -15,8 +15,8 @@ use crate::net;
 use crate::servers;
 
 /// The time limit for the election of a leader.
-const READY: Duration = Duration::from_secs(90);
-/// How often to try a start with other ports.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(90);
+/// The maximum number of start attempts, each on a different port.
 const MAX_TRIES: usize = 4;
 
 /// An ensemble of three servers on loopback ports.
@@ -38,7 +38,8 @@ impl Ensemble {
     }
 
     /// Starts an ensemble with proxies between its members. `quorum_port` returns the port through which the first
-    /// member reaches the second one when that leads. Its arguments are the two members and the real port.
+    /// member reaches the second one when the second is the leader. Its arguments are the two members and the real
+    /// port.
     ///
     /// # Errors
     ///
@@ -79,14 +80,14 @@ impl Ensemble {
     ///
     /// # Errors
     ///
-    /// Fails if there is none for a long time.
+    /// Fails if no leader is elected within 90 seconds.
     pub fn leader(&self) -> io::Result<usize> {
         let start = Instant::now();
         loop {
-            if let Some(place) = self.members.iter().position(|member| member.mode() == Some(Mode::Leader)) {
-                return Ok(place);
+            if let Some(index) = self.members.iter().position(|member| member.mode() == Some(Mode::Leader)) {
+                return Ok(index);
             }
-            if start.elapsed() > READY {
+            if start.elapsed() > ELECTION_TIMEOUT {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "the ensemble has no leader"));
             }
             thread::sleep(Duration::from_millis(20));
@@ -98,10 +99,10 @@ impl Ensemble {
 pub(super) fn launch(
     java: &Path,
     home: &Path,
-    further: &[&str],
+    extra_lines: &[&str],
     quorum_port: &mut impl FnMut(usize, usize, u16) -> u16,
 ) -> io::Result<Vec<ZooKeeper>> {
-    // For clients, for followers, for elections.
+    // Each member needs a client port, a quorum port and an election port.
     let ports = net::free_ports(9)?;
     let mut members = Vec::new();
     for own in 0..3 {
@@ -111,7 +112,7 @@ pub(super) fn launch(
         crate::user::write_secret(&directory.join("data/myid"), &(own + 1).to_string())?;
         let mut lines =
             vec!["initLimit=50".to_owned(), "syncLimit=100".to_owned(), "quorumListenOnAllIPs=false".to_owned()];
-        lines.extend(further.iter().map(|&line| line.to_owned()));
+        lines.extend(extra_lines.iter().map(|&line| line.to_owned()));
         for other in 0..3 {
             let quorum = if other == own { ports[3 + other] } else { quorum_port(own, other, ports[3 + other]) };
             lines.push(format!("server.{}=127.0.0.1:{quorum}:{}", other + 1, ports[6 + other]));
@@ -121,7 +122,7 @@ pub(super) fn launch(
     }
     let ready = |setup: &Setup| setup.is_up() && super::words::mode(setup.port).is_some();
     for (process, setup) in &mut members {
-        process.wait_ready(READY, || ready(setup))?;
+        process.wait_ready(ELECTION_TIMEOUT, || ready(setup))?;
     }
     Ok(members.into_iter().map(|(process, setup)| ZooKeeper::member(process, setup)).collect())
 }

@@ -1,5 +1,5 @@
-//! ZooKeeper 3.8 of Debian: a single server and an ensemble of three. Both exist as URLs for tests that only use them,
-//! and as types for tests that break them.
+//! Starts Debian's ZooKeeper 3.8, standalone or as an ensemble of three. Most tests share servers; fault tests start
+//! their own.
 
 mod ensemble;
 mod server;
@@ -17,10 +17,10 @@ use crate::needs::{Package, Program};
 
 const JAVA: Program =
     Program { command: "java", package: Package::Debian("default-jre-headless"), also_in: &["/usr/bin"] };
-/// The package contains the classes. This program shows that it is installed.
+/// Only used to detect that the package with ZooKeeper's JARs is installed.
 const SERVER: Program =
     Program { command: "zkServer.sh", package: Package::Debian("zookeeper"), also_in: &["/usr/share/zookeeper/bin"] };
-/// The main archive on Debian. Its manifest names the others, except for those for logs and a part of TLS.
+/// The main JAR on Debian. Its manifest names the others, except for those for logs and a part of TLS.
 const CLASSES: &str = "/usr/share/java/zookeeper.jar";
 const MORE_CLASSES: [&str; 2] = ["/usr/share/java/slf4j-simple.jar", "/usr/share/java/netty-codec.jar"];
 
@@ -57,7 +57,7 @@ fn class_path() -> String {
     path
 }
 
-/// Returns the program that runs it, if all files exist.
+/// Returns the path of `java`, after checking that ZooKeeper is installed.
 fn java(find: impl Fn(&Program) -> io::Result<PathBuf>) -> io::Result<PathBuf> {
     find(&SERVER)?;
     if !Path::new(CLASSES).exists() {

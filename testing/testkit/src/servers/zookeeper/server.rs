@@ -16,8 +16,8 @@ use crate::process::Process;
 use crate::servers::port;
 use crate::{net, servers, user};
 
-/// The time limit for the start of a server.
-const READY: Duration = Duration::from_secs(60);
+/// The server startup timeout.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The configuration of all servers. It allows short session timeouts.
 const CONFIGURATION: &str = "tickTime=200
 minSessionTimeout=400
@@ -42,11 +42,11 @@ pub enum Security {
     Open,
     /// Without encryption. Clients must log in as [`SASL_USER`] with SASL (`DIGEST-MD5`).
     Sasl,
-    /// With TLS on a second port, and a certificate of a new authority. Clients need no certificate.
+    /// With TLS on a second port, and a certificate from a new CA. Clients need no certificate.
     Tls,
 }
 
-/// A ZooKeeper server on a loopback port. It ends when this is dropped. It can be killed, frozen and restarted on the
+/// A ZooKeeper server on a loopback port. Dropping it stops the server. It can be killed, frozen and restarted on the
 /// same port with the same data. It doesn't flush to disk, so its data survives a crash of the server but not of the
 /// machine.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ pub struct ZooKeeper {
     _home: Option<Arc<TempDir>>,
 }
 
-/// The configuration for the start and restarts of a server.
+/// The configuration used to start and restart a server.
 #[derive(Debug, Clone)]
 pub(super) struct Setup {
     pub(super) java: PathBuf,
@@ -98,7 +98,7 @@ impl ZooKeeper {
             Security::Sasl => sasl_lines(directory)?,
             Security::Tls => tls_lines(directory)?,
         };
-        // The last line with a key wins.
+        // If a key appears twice, the last line wins.
         all.extend(lines.iter().map(|&line| line.to_owned()));
         let (started, _) = port::on_free(|port| {
             let secure_port = if security == Security::Tls { Some(net::free_ports(1)?[0]) } else { None };
@@ -109,7 +109,7 @@ impl ZooKeeper {
         Ok(Self { process: started.0, setup: started.1, _home: None })
     }
 
-    /// Wraps a member of an ensemble that runs already.
+    /// Wraps an ensemble member that is already running.
     pub(super) fn member(process: Process, setup: Setup) -> Self {
         Self { process, setup, _home: None }
     }
@@ -134,12 +134,12 @@ impl ZooKeeper {
         self.setup.secure_port
     }
 
-    /// Returns the server's certificates, if it has any, and the authority that a client must trust.
+    /// Returns the server's certificates, if it has any, and the CA that a client must trust.
     pub fn certificates(&self) -> Certificates {
         Certificates::of(&self.setup.directory)
     }
 
-    /// Returns the log file since the last start.
+    /// Returns the log file, which each start truncates.
     pub fn log(&self) -> &Path {
         self.process.log()
     }
@@ -164,16 +164,16 @@ impl ZooKeeper {
     ///
     /// # Errors
     ///
-    /// Fails if the server has ended.
+    /// Fails if the server has exited.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
 
-    /// Continues a frozen server.
+    /// Resumes a frozen server.
     ///
     /// # Errors
     ///
-    /// Fails if the server has ended.
+    /// Fails if the server has exited.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
@@ -191,7 +191,7 @@ impl ZooKeeper {
     ///
     /// # Errors
     ///
-    /// Fails if the server doesn't start, or another process keeps the port.
+    /// Fails if the server doesn't start, or another process holds the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         self.process = port::on_same(|| self.setup.run(|_| true))?;
@@ -209,7 +209,9 @@ impl Setup {
         let mut process = self.spawn()?;
         // The server opens the port for TLS after the other one.
         let is_secure = || self.secure_port.is_none_or(net::is_listening);
-        process.wait_ready(READY, || self.is_up() && words::mode(self.port).is_some_and(&wanted) && is_secure())?;
+        process.wait_ready(STARTUP_TIMEOUT, || {
+            self.is_up() && words::mode(self.port).is_some_and(&wanted) && is_secure()
+        })?;
         Ok(process)
     }
 
@@ -239,7 +241,7 @@ impl Setup {
             "-XX:+UseSerialGC",
             "-XX:TieredStopAtLevel=1",
             "-Xshare:auto",
-            // Log only errors.
+            // Log only warnings and errors.
             "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
             "-cp",
         ]);

@@ -18,7 +18,7 @@ pub enum Mode {
     Follower,
 }
 
-/// Sends a command to the server on this port of 127.0.0.1, such as `ask(port, "srvr")`, and returns the response.
+/// Sends a command to the server on this port on 127.0.0.1, such as `ask(port, "srvr")`, and returns the response.
 ///
 /// # Errors
 ///
