@@ -107,6 +107,6 @@ impl Builder {
     ///
     /// Fails if the port can't be bound, or the certificate or threads can't be created.
     pub fn start(self) -> io::Result<StandIn> {
-        StandIn::of(self.settings)
+        StandIn::with_settings(self.settings)
     }
 }

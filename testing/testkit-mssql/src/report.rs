@@ -51,7 +51,7 @@ pub struct SessionRow {
     pub client: SocketAddr,
     /// Whether everything is encrypted.
     pub encrypted: bool,
-    /// Whether a statement runs.
+    /// Whether a statement is running.
     pub running: bool,
     /// `@@TRANCOUNT`.
     pub transactions: u32,

@@ -23,7 +23,7 @@ use crate::{Fault, Mode, Permissions, SqlError};
 /// The interval between checks for idle sessions.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The connections that are open, by a number of their own.
+/// The open connections, keyed by a serial number.
 type Streams = Arc<Mutex<BTreeMap<u64, TcpStream>>>;
 
 /// A server that runs until it is dropped.
@@ -52,7 +52,7 @@ impl StandIn {
         Builder::default()
     }
 
-    pub(crate) fn of(settings: Settings) -> io::Result<Self> {
+    pub(crate) fn with_settings(settings: Settings) -> io::Result<Self> {
         let directory = tempfile::tempdir()?;
         let certificates = Certificates::make(directory.path())?;
         let interval = settings.deadlock_interval;
@@ -75,7 +75,7 @@ impl StandIn {
         self.address
     }
 
-    /// Login and password that may do everything.
+    /// Returns the name and password of the default login.
     pub fn credentials(&self) -> (&'static str, &'static str) {
         (USER, PASSWORD)
     }
@@ -98,7 +98,7 @@ impl StandIn {
         )
     }
 
-    /// The authority of the server's certificate, which is for `localhost` and `127.0.0.1`, as PEM.
+    /// Returns the PEM file of the CA that issued the server's certificate for `localhost` and `127.0.0.1`.
     pub fn ca_file(&self) -> PathBuf {
         self.certificates.ca.clone()
     }
@@ -130,7 +130,7 @@ impl StandIn {
         rows.find(|row| row.session == session && row.resource == resource).map(|row| row.mode)
     }
 
-    /// Every session, by its number.
+    /// Returns all sessions, ordered by id.
     pub fn sessions(&self) -> Vec<SessionRow> {
         let row = |session: Arc<crate::engine::session::Session>| {
             let activity = session.activity();
@@ -154,7 +154,7 @@ impl StandIn {
         self.server.kill(session)
     }
 
-    /// Ends all sessions like `KILL`, and returns their number.
+    /// Ends all sessions like `KILL`, and returns how many there were.
     pub fn kill_all(&self) -> usize {
         self.server.sessions().into_iter().filter(|session| self.server.kill(session.id)).count()
     }

@@ -1,4 +1,4 @@
-//! A request as text, for the log and for faults.
+//! Renders a request as text, for logging and for matching faults.
 
 use std::fmt::Write;
 
@@ -18,8 +18,8 @@ pub(super) fn text(body: &Body) -> String {
 
 fn describe(call: &Call) -> String {
     let mut text = format!("EXEC {}", call.procedure);
-    for (place, Parameter { name, value, out, .. }) in call.parameters.iter().enumerate() {
-        text.push_str(if place == 0 { " " } else { ", " });
+    for (index, Parameter { name, value, out, .. }) in call.parameters.iter().enumerate() {
+        text.push_str(if index == 0 { " " } else { ", " });
         if !name.is_empty() {
             text.push_str(name);
             text.push_str(" = ");

@@ -1,4 +1,4 @@
-//! The first messages, up to a login that is accepted or refused.
+//! Handles the connection handshake: PRELOGIN, TLS and LOGIN7.
 
 use std::io;
 use std::net::TcpStream;
@@ -14,22 +14,22 @@ use crate::wire::prelogin::{self, Encryption};
 use crate::wire::tokens::{Reply, SqlError};
 use crate::wire::transport::{Receiver, Sender};
 
-/// The first byte of a TLS record of a handshake: the client speaks TDS 8.
+/// The first byte of a TLS handshake record. If a connection starts with it, the client speaks TDS 8.
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// The versions that drivers ask for: 7.4, 7.3 and 7.2.
 const VERSIONS: [u32; 4] = [0x7400_0004, 0x730b_0003, 0x730a_0003, 0x7209_0002];
 
 /// The minimum packet size.
-const SMALLEST_PACKET: usize = 512;
+const MIN_PACKET_SIZE: usize = 512;
 
 /// A login that was accepted.
 #[derive(Debug)]
 pub(super) struct Accepted {
     pub(super) identity: Identity,
     pub(super) packet_size: usize,
-    /// The reply, not sent yet: it has the number of the session in its header.
-    pub(super) welcome: Vec<u8>,
+    /// The login reply. The caller sends it, because the packet header needs the session id.
+    pub(super) login_reply: Vec<u8>,
 }
 
 /// Runs the handshake. Returns `None` if the login is refused or the client disconnects.
@@ -63,14 +63,14 @@ pub(super) fn accept(
         return Err(malformed("the message after PRELOGIN isn't LOGIN7"));
     }
     let login = login::parse(&message.body)?;
-    let everything = strict || matches!(answer, Encryption::On | Encryption::Required);
-    if !everything {
+    let is_fully_encrypted = strict || matches!(answer, Encryption::On | Encryption::Required);
+    if !is_fully_encrypted {
         receiver.decrypt();
     }
-    decide(server, &settings, login, everything, sender)
+    process_login(server, &settings, login, is_fully_encrypted, sender)
 }
 
-fn decide(
+fn process_login(
     server: &Server,
     settings: &Settings,
     login: Login,
@@ -79,8 +79,8 @@ fn decide(
 ) -> io::Result<Option<Accepted>> {
     server.log(0, format!("LOGIN {} TO {}", login.user, login.database));
     let size = usize::try_from(login.packet_size).unwrap_or(0);
-    let packet_size = if size == 0 { FIRST_SIZE } else { size }.clamp(SMALLEST_PACKET, 32_767);
-    match check(settings, &login) {
+    let packet_size = if size == 0 { FIRST_SIZE } else { size }.clamp(MIN_PACKET_SIZE, 32_767);
+    match authenticate(settings, &login) {
         Err(errors) => {
             let mut reply = Reply::default();
             for error in &errors {
@@ -91,15 +91,15 @@ fn decide(
             Ok(None)
         }
         Ok((name, database)) => {
-            let welcome = welcome(settings, &login, &database, packet_size);
+            let login_reply = login_reply(settings, &login, &database, packet_size);
             let Login { host, program, .. } = login;
             let identity = Identity { login: name, host, program, database, encrypted };
-            Ok(Some(Accepted { identity, packet_size, welcome }))
+            Ok(Some(Accepted { identity, packet_size, login_reply }))
         }
     }
 }
 
-fn welcome(settings: &Settings, login: &Login, database: &str, packet_size: usize) -> Vec<u8> {
+fn login_reply(settings: &Settings, login: &Login, database: &str, packet_size: usize) -> Vec<u8> {
     let mut reply = Reply::default();
     reply.database(database, "master");
     let changed = |number: i32, message: String| SqlError::new(number, message).class(0).state(2);
@@ -120,8 +120,8 @@ fn welcome(settings: &Settings, login: &Login, database: &str, packet_size: usiz
     reply.finish().0
 }
 
-/// The login's name and database, or the errors that refuse it.
-fn check(settings: &Settings, login: &Login) -> Result<(String, String), Vec<SqlError>> {
+/// Authenticates a login. Returns its name and database, or the errors to send.
+fn authenticate(settings: &Settings, login: &Login) -> Result<(String, String), Vec<SqlError>> {
     if let Some(error) = &settings.login_failure {
         return Err(vec![error.clone()]);
     }
@@ -148,9 +148,9 @@ fn check(settings: &Settings, login: &Login) -> Result<(String, String), Vec<Sql
         login.database.clone()
     };
     let known = settings.databases.iter().find(|known| known.eq_ignore_ascii_case(&wanted));
-    let may = |database: &String| allowed.as_ref().is_none_or(|allowed| allowed.contains(database));
+    let is_allowed = |database: &String| allowed.as_ref().is_none_or(|allowed| allowed.contains(database));
     match known {
-        Some(database) if may(database) => Ok((name, database.clone())),
+        Some(database) if is_allowed(database) => Ok((name, database.clone())),
         _ => Err(vec![no_database(&wanted), login_failed(&name)]),
     }
 }

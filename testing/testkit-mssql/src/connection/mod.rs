@@ -23,7 +23,7 @@ use crate::wire::tokens::Reply;
 use crate::wire::transport::{Receiver, open};
 use send::Outgoing;
 
-/// Serves a client until it is gone.
+/// Serves a client until it disconnects.
 pub(crate) fn serve(server: &Arc<Server>, stream: &TcpStream, client: SocketAddr) -> io::Result<()> {
     let (mut receiver, mut sender) = open(stream, &server.gate)?;
     let accepted = handshake::accept(server, &mut receiver, &mut sender, stream)?;
@@ -33,14 +33,14 @@ pub(crate) fn serve(server: &Arc<Server>, stream: &TcpStream, client: SocketAddr
     };
     let database = accepted.identity.database.clone();
     let session = server.login(accepted.identity, stream.try_clone()?, client);
-    let welcomed = sender.message(Kind::Reply, session.id, accepted.packet_size, &accepted.welcome);
+    let login_sent = sender.message(Kind::Reply, session.id, accepted.packet_size, &accepted.login_reply);
     let reader = {
         let (server, session) = (Arc::clone(server), Arc::clone(&session));
         thread::Builder::new()
             .name(format!("mssql {} in", session.id))
             .spawn(move || read(&server, &session, receiver))?
     };
-    if welcomed.is_ok() {
+    if login_sent.is_ok() {
         let outgoing = Outgoing { sender, session: Arc::clone(&session), packet_size: accepted.packet_size };
         Connection { server: Arc::clone(server), session: Arc::clone(&session), state: State::new(database), outgoing }
             .work();
@@ -83,12 +83,12 @@ impl Connection {
         loop {
             let item = self.session.next();
             self.server.gate.pass();
-            let goes_on = match item {
+            let is_open = match item {
                 Item::Request(message) => self.request(&message),
                 Item::Attention(number) => self.session.answered(number) || self.acknowledge(),
                 Item::End | Item::Killed => false,
             };
-            if !goes_on {
+            if !is_open {
                 return;
             }
         }
@@ -128,15 +128,15 @@ impl Connection {
             activity.running = true;
             activity.idle_since = Instant::now();
         });
-        let goes_on = self.carry_out(&request, message.reset, fault);
+        let is_open = self.execute(&request, message.reset, fault);
         self.session.change(|activity| {
             activity.running = false;
             activity.idle_since = Instant::now();
         });
-        goes_on
+        is_open
     }
 
-    fn carry_out(&mut self, request: &Request, reset: bool, fault: Option<Fault>) -> bool {
+    fn execute(&mut self, request: &Request, reset: bool, fault: Option<Fault>) -> bool {
         let mut reply = Reply::new(matches!(request.body, Body::Call(_)));
         let mut run = Run::new(&self.server, &self.session, &mut self.state, &mut reply);
         if reset {

@@ -1,4 +1,4 @@
-//! Replies, cut by an attention or by a fault.
+//! Sends replies, which an attention or an injected fault may cut short.
 
 use std::io;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ pub(super) struct Outgoing {
 }
 
 /// Returns the error for a connection that can no longer send.
-fn ended() -> io::Error {
+fn connection_aborted() -> io::Error {
     io::ErrorKind::ConnectionAborted.into()
 }
 
-/// A fault, and how many bytes go before it.
+/// A fault, and the number of bytes to send before it fires.
 struct Limit {
     fault: Option<Fault>,
     left: usize,
@@ -56,8 +56,8 @@ enum SendStep {
 }
 
 impl Outgoing {
-    /// Sends a reply. An attention that comes while more than a packet is left cuts it after a whole token, and is answered by
-    /// a message of its own.
+    /// Sends a reply. If an attention arrives between packets, the reply ends at the next token boundary, and a
+    /// separate message acknowledges the attention.
     pub(super) fn reply(&mut self, reply: Reply, fault: Option<Fault>) -> io::Result<()> {
         let of_call = reply.of_call;
         let (mut body, tokens) = reply.finish();
@@ -86,7 +86,7 @@ impl Outgoing {
             let end = body.len().min(sent + room);
             let last = end == body.len();
             let packet = packet(Kind::Reply, number_of(number), self.session.id, last, &body[sent..end]);
-            if self.limited(&packet, &mut limit)? == SendStep::Stop {
+            if self.send_with_limit(&packet, &mut limit)? == SendStep::Stop {
                 return Ok(());
             }
             sent = end;
@@ -96,7 +96,7 @@ impl Outgoing {
             }
         }
         match limit.fault {
-            Some(Fault::CutAfter(_)) => Err(ended()),
+            Some(Fault::CutAfter(_)) => Err(connection_aborted()),
             Some(Fault::StallAfter(_)) => self.stall(),
             _ if cut => {
                 let mut acknowledgement = Reply::default();
@@ -107,7 +107,7 @@ impl Outgoing {
         }
     }
 
-    fn limited(&mut self, bytes: &[u8], limit: &mut Limit) -> io::Result<SendStep> {
+    fn send_with_limit(&mut self, bytes: &[u8], limit: &mut Limit) -> io::Result<SendStep> {
         if bytes.len() <= limit.left {
             limit.left -= bytes.len();
             self.sender.bytes(bytes)?;
@@ -122,16 +122,16 @@ impl Outgoing {
             Some(Fault::StallAfter(_)) => self.stall().map(|()| SendStep::Stop),
             Some(Fault::PauseAfter(_)) => match self.session.wait_for_interrupt() {
                 Interrupt::Attention => self.sender.bytes(after).map(|()| SendStep::Continue),
-                _ => Err(ended()),
+                _ => Err(connection_aborted()),
             },
             Some(Fault::Garbage(_, garbage)) => self.sender.bytes(&garbage).map(|()| SendStep::Stop),
-            _ => Err(ended()),
+            _ => Err(connection_aborted()),
         }
     }
 
     /// Stays silent until the client disconnects.
     fn stall(&self) -> io::Result<()> {
         self.session.wait_for_end();
-        Err(ended())
+        Err(connection_aborted())
     }
 }

@@ -1,4 +1,4 @@
-//! Settings of a session, the database in use, and `KILL`.
+//! Executes `SET` options, `USE` and `KILL`.
 
 use std::sync::atomic::Ordering;
 

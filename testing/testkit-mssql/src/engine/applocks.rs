@@ -37,12 +37,12 @@ impl Server {
         };
         loop {
             // A grant wins over a timeout or an interrupt. A client that cancels must check whether it holds the lock.
-            let over = until.is_some_and(|until| Instant::now() >= until);
+            let is_timed_out = until.is_some_and(|until| Instant::now() >= until);
             let interrupt = session.interrupted();
-            if table.status(ticket) != Waiting::Still || over || interrupt.is_some() {
-                let became = table.end_wait(key, ticket);
+            if table.status(ticket) != Waiting::Still || is_timed_out || interrupt.is_some() {
+                let outcome = table.end_wait(key, ticket);
                 self.wake(&mut table);
-                return match (became, interrupt) {
+                return match (outcome, interrupt) {
                     (Waiting::Granted, _) => Ok(GRANTED_AFTER_WAITING),
                     (Waiting::Victim, _) => Ok(DEADLOCK_VICTIM),
                     (Waiting::Still, Some(interrupt)) => Err(interrupt),

@@ -1,4 +1,4 @@
-//! Procedures, called by `EXEC` or by a remote call.
+//! Executes stored procedures, called through `EXEC` or RPC.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::wire::types::{Type, Value};
 const MAX_INFO_SEVERITY: u8 = 10;
 
 /// The number of statements in `sp_getapplock` that report completion, unless `NOCOUNT` is on.
-const STATEMENTS_OF_GET: usize = 9;
+const GETAPPLOCK_STATEMENTS: usize = 9;
 
 /// The result of a procedure.
 #[derive(Debug)]
@@ -38,12 +38,12 @@ impl Outcome {
 }
 
 /// Returns the unqualified name: `sp_x` for `master.sys.sp_x`.
-fn own_name(name: &str) -> String {
+fn unqualified_name(name: &str) -> String {
     name.replace(['[', ']'], "").rsplit('.').next().unwrap_or_default().to_lowercase()
 }
 
 impl Run<'_> {
-    /// A remote call. The reply has the status and the OUT parameters.
+    /// Executes an RPC request. The reply has the status and the OUT parameters.
     pub(super) fn remote_call(&mut self, call: &Call) -> Result<(), Stop> {
         // The batch of sp_executesql counts as running inside a procedure.
         let result = self.procedure(&call.procedure, &call.parameters);
@@ -71,7 +71,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// `EXEC` in a batch.
+    /// Executes an `EXEC` statement in a batch.
     pub(super) fn local_call(
         &mut self,
         result: Option<&str>,
@@ -105,20 +105,20 @@ impl Run<'_> {
     }
 
     /// Sends an error or an informational message.
-    fn send_message(&mut self, said: &SqlError) {
-        if said.class > MAX_INFO_SEVERITY {
-            self.reply.error(said);
+    fn send_message(&mut self, notice: &SqlError) {
+        if notice.class > MAX_INFO_SEVERITY {
+            self.reply.error(notice);
         } else {
-            self.reply.info(said);
+            self.reply.info(notice);
         }
     }
 
     fn procedure(&mut self, name: &str, parameters: &[Parameter]) -> Result<Outcome, Stop> {
-        match own_name(name).as_str() {
+        match unqualified_name(name).as_str() {
             "sp_getapplock" => {
                 let outcome = self.get_applock(parameters)?;
                 if !self.state.no_count {
-                    (0..STATEMENTS_OF_GET).for_each(|_| self.reply.done_in_procedure(None));
+                    (0..GETAPPLOCK_STATEMENTS).for_each(|_| self.reply.done_in_procedure(None));
                 }
                 Ok(outcome)
             }
@@ -164,7 +164,8 @@ impl Run<'_> {
     }
 
     fn prepare(&mut self, parameters: &[Parameter], execute: bool) -> Result<Outcome, Stop> {
-        let text = |place: usize| parameters.get(place).map(|parameter| parameter.value.text()).unwrap_or_default();
+        let text =
+            |position: usize| parameters.get(position).map(|parameter| parameter.value.text()).unwrap_or_default();
         let prepared = Prepared { declarations: text(1), text: text(2) };
         let handle = i64::try_from(self.server.number()).unwrap_or(i64::MAX);
         let mut outcome = if execute {
@@ -185,7 +186,7 @@ impl Run<'_> {
         self.parameterised(&prepared.text, &prepared.declarations, parameters, 1)
     }
 
-    /// Executes a batch whose parameters follow those of the procedure, the first of them at `first`.
+    /// Executes a parameterized batch. Its arguments start at index `first` of `parameters`.
     fn parameterised(
         &mut self,
         statement: &str,
@@ -196,10 +197,10 @@ impl Run<'_> {
         let declared = declarations(declared)?;
         let given = parameters.iter().enumerate().skip(first);
         let mut variables = BTreeMap::new();
-        for (place, (name, kind, _)) in declared.iter().enumerate() {
+        for (position, (name, kind, _)) in declared.iter().enumerate() {
             let by_name = given.clone().find(|(_, parameter)| parameter.name.to_lowercase() == *name);
-            let by_place = given.clone().nth(place).filter(|(_, parameter)| parameter.name.is_empty());
-            let Some((_, parameter)) = by_name.or(by_place) else {
+            let by_position = given.clone().nth(position).filter(|(_, parameter)| parameter.name.is_empty());
+            let Some((_, parameter)) = by_name.or(by_position) else {
                 let message = format!(
                     "The parameterized query '({name})' expects the parameter '{name}', which was not supplied."
                 );
@@ -213,11 +214,11 @@ impl Run<'_> {
                 return Err(SqlError::new(8145, message).into());
             }
         }
-        let variables = self.deeper(statement, variables)?;
+        let variables = self.execute_nested(statement, variables)?;
         let mut outcome = Outcome::status(0);
-        for (place, (ordinal, parameter)) in given.enumerate() {
+        for (position, (ordinal, parameter)) in given.enumerate() {
             let name = if parameter.name.is_empty() {
-                declared.get(place).map(|(name, ..)| name.clone())
+                declared.get(position).map(|(name, ..)| name.clone())
             } else {
                 Some(parameter.name.to_lowercase())
             };

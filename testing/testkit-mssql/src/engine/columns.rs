@@ -9,7 +9,7 @@ use crate::wire::types::{Type, Value};
 pub(super) type Shapes<'a> = [(&'a str, &'a [Column])];
 
 impl Run<'_> {
-    /// The type of an expression, if it is known before there is a value.
+    /// Returns the type of an expression, if it is known without evaluating it.
     pub(super) fn type_of(&self, expression: &Expression, shapes: &Shapes<'_>) -> Option<Type> {
         match expression {
             Expression::Value(Value::Null) => None,
@@ -64,7 +64,7 @@ impl Run<'_> {
     }
 }
 
-/// The type that holds both.
+/// Returns the type that can represent values of both types.
 fn wider(left: Option<Type>, right: Option<Type>) -> Option<Type> {
     let rank = |kind: &Type| match kind {
         Type::Bit => 0,

@@ -1,4 +1,4 @@
-//! The value of an expression.
+//! Evaluates expressions.
 
 use std::cmp::Ordering;
 
@@ -19,14 +19,14 @@ impl Row<'_> {
     fn column(&self, alias: Option<&str>, name: &str) -> Option<&Value> {
         let parts = self.parts.iter().filter(|(own, ..)| alias.is_none_or(|alias| alias.eq_ignore_ascii_case(own)));
         parts.into_iter().find_map(|(_, columns, values)| {
-            let place = columns.iter().position(|column| column.name.eq_ignore_ascii_case(name))?;
-            values.get(place)
+            let index = columns.iter().position(|column| column.name.eq_ignore_ascii_case(name))?;
+            values.get(index)
         })
     }
 }
 
 /// Returns whether a condition is true. NULL counts as false.
-pub(super) fn truth(value: &Value) -> bool {
+pub(super) fn is_true(value: &Value) -> bool {
     *value != Value::Null && value.whole() != 0
 }
 
@@ -46,7 +46,7 @@ impl Run<'_> {
             Expression::Call(name, arguments) => self.function(name, arguments, row),
             Expression::Not(inner) => Ok(match self.evaluate(inner, row)? {
                 Value::Null => Value::Null,
-                value => Value::Bit(!truth(&value)),
+                value => Value::Bit(!is_true(&value)),
             }),
             Expression::Negative(inner) => Ok(match self.evaluate(inner, row)? {
                 Value::Null => Value::Null,
@@ -72,18 +72,18 @@ impl Run<'_> {
         let left = self.evaluate(left, row)?;
         // Short-circuit, because a function on the right may have side effects.
         match (operator, &left) {
-            (Operator::And, value) if *value != Value::Null && !truth(value) => return Ok(Value::Bit(false)),
-            (Operator::Or, value) if truth(value) => return Ok(Value::Bit(true)),
+            (Operator::And, value) if *value != Value::Null && !is_true(value) => return Ok(Value::Bit(false)),
+            (Operator::Or, value) if is_true(value) => return Ok(Value::Bit(true)),
             _ => {}
         }
         let right = self.evaluate(right, row)?;
         match operator {
-            Operator::And => Ok(match (truth(&left), truth(&right)) {
+            Operator::And => Ok(match (is_true(&left), is_true(&right)) {
                 (true, true) => Value::Bit(true),
                 (_, false) if right != Value::Null => Value::Bit(false),
                 _ => Value::Null,
             }),
-            Operator::Or => Ok(match truth(&right) {
+            Operator::Or => Ok(match is_true(&right) {
                 true => Value::Bit(true),
                 false if left == Value::Null || right == Value::Null => Value::Null,
                 false => Value::Bit(false),
@@ -108,7 +108,7 @@ impl Run<'_> {
         row: &Row<'_>,
     ) -> Result<Value, Stop> {
         for (condition, value) in when {
-            if truth(&self.evaluate(condition, row)?) {
+            if is_true(&self.evaluate(condition, row)?) {
                 return self.evaluate(value, row);
             }
         }

@@ -47,8 +47,8 @@ impl Faults {
     /// Removes and returns the first fault that matches the text.
     pub(crate) fn take(&self, text: &str) -> Option<Fault> {
         let mut planned = self.planned.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = planned.iter().position(|planned| text.contains(&planned.on))?;
-        Some(planned.remove(place).fault)
+        let index = planned.iter().position(|planned| text.contains(&planned.on))?;
+        Some(planned.remove(index).fault)
     }
 
     pub(crate) fn take_attention(&self) -> Option<Fault> {

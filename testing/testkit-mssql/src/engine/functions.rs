@@ -1,4 +1,4 @@
-//! Functions, and the values that begin with `@@`.
+//! Evaluates built-in functions and `@@` variables.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -27,9 +27,9 @@ impl Run<'_> {
     }
 
     pub(super) fn function(&mut self, name: &str, arguments: &[Expression], row: &Row<'_>) -> Result<Value, Stop> {
-        let own = name.rsplit('.').next().unwrap_or(name).to_uppercase();
+        let unqualified = name.rsplit('.').next().unwrap_or(name).to_uppercase();
         // These functions evaluate their arguments lazily.
-        match (own.as_str(), arguments) {
+        match (unqualified.as_str(), arguments) {
             ("ISNULL", arguments) => {
                 for argument in arguments {
                     let value = self.evaluate(argument, row)?;
@@ -43,7 +43,7 @@ impl Run<'_> {
             ("CONVERT", [_, time, Expression::Value(Value::Int(126))]) => return self.evaluate(time, row),
             ("DATEDIFF", [Expression::Column(None, part), from, to]) => {
                 let (from, to) = (self.evaluate(from, row)?, self.evaluate(to, row)?);
-                return difference(part, &from, &to).ok_or_else(|| no_function(name).into());
+                return date_diff(part, &from, &to).ok_or_else(|| no_function(name).into());
             }
             _ => {}
         }
@@ -51,33 +51,33 @@ impl Run<'_> {
         for argument in arguments {
             values.push(self.evaluate(argument, row)?);
         }
-        if let Some(value) = self.about_locks(&own, &values)? {
+        if let Some(value) = self.lock_function(&unqualified, &values)? {
             return Ok(value);
         }
-        if let Some(value) = self.about_server(&own, &values) {
+        if let Some(value) = self.server_function(&unqualified, &values) {
             return Ok(value);
         }
-        if let Some(value) = self.about_session(&own, &values) {
+        if let Some(value) = self.session_function(&unqualified, &values) {
             return Ok(value);
         }
-        if let Some(value) = of_text(&own, &values) {
+        if let Some(value) = scalar_function(&unqualified, &values) {
             return Ok(value);
         }
         self.server.log_unknown(format!("{name}() with {} arguments", values.len()));
         Err(no_function(name).into())
     }
 
-    fn about_locks(&mut self, name: &str, values: &[Value]) -> Result<Option<Value>, SqlError> {
+    fn lock_function(&mut self, name: &str, values: &[Value]) -> Result<Option<Value>, SqlError> {
         match (name, values) {
             ("APPLOCK_MODE", [principal, resource, owner]) => {
-                let Some((owner, key)) = self.lock_asked("APPLOCK_MODE", principal, resource, owner)? else {
+                let Some((owner, key)) = self.resolve_lock("APPLOCK_MODE", principal, resource, owner)? else {
                     return Ok(Some(Value::Null));
                 };
                 let mode = self.server.locks().mode(owner, &key);
                 Ok(Some(Value::Text(mode.map_or("NoLock", Mode::name).to_owned())))
             }
             ("APPLOCK_TEST", [principal, resource, mode, owner]) => {
-                let Some((owner, key)) = self.lock_asked("APPLOCK_TEST", principal, resource, owner)? else {
+                let Some((owner, key)) = self.resolve_lock("APPLOCK_TEST", principal, resource, owner)? else {
                     return Ok(Some(Value::Null));
                 };
                 let mode = Mode::requested(&mode.text()).ok_or_else(|| {
@@ -91,7 +91,7 @@ impl Run<'_> {
     }
 
     /// Returns the lock that the arguments name, or `None` if one is NULL.
-    fn lock_asked(
+    fn resolve_lock(
         &self,
         function: &str,
         by: &Value,
@@ -117,7 +117,7 @@ impl Run<'_> {
         Ok(Some((owner, key)))
     }
 
-    fn about_session(&self, name: &str, values: &[Value]) -> Option<Value> {
+    fn session_function(&self, name: &str, values: &[Value]) -> Option<Value> {
         let text = |text: &str| Some(Value::Text(text.to_owned()));
         match (name, values) {
             ("XACT_STATE", []) => Some(Value::Int((self.state.transactions > 0).into())),
@@ -128,8 +128,8 @@ impl Run<'_> {
     }
 }
 
-/// Functions that don't depend on the session.
-fn of_text(name: &str, values: &[Value]) -> Option<Value> {
+/// Evaluates functions that don't depend on the session.
+fn scalar_function(name: &str, values: &[Value]) -> Option<Value> {
     match (name, values) {
         ("SYSUTCDATETIME", []) => Some(now()),
         ("RIGHT" | "LEN", _) if values.contains(&Value::Null) => Some(Value::Null),
@@ -143,8 +143,8 @@ fn of_text(name: &str, values: &[Value]) -> Option<Value> {
     }
 }
 
-/// Days since 1970, and milliseconds since the beginning of a day.
-fn difference(part: &str, from: &Value, to: &Value) -> Option<Value> {
+/// Evaluates the two supported forms of `DATEDIFF`: days since 1970, and milliseconds since midnight.
+fn date_diff(part: &str, from: &Value, to: &Value) -> Option<Value> {
     let Value::DateTime(days, ticks) = to else { return None };
     match (part.to_lowercase().as_str(), from) {
         ("day", Value::Text(from)) if from == "19700101" => Some(Value::Int((days - DAYS_BEFORE_1970).into())),
@@ -154,14 +154,14 @@ fn difference(part: &str, from: &Value, to: &Value) -> Option<Value> {
 }
 
 fn now() -> Value {
-    let (days, ticks) = moment(SystemTime::now());
+    let (days, ticks) = datetime_parts(SystemTime::now());
     Value::DateTime(days, ticks)
 }
 
 const DAYS_BEFORE_1970: i32 = 25_567;
 
-/// Days since 1900-01-01, and 1/300 seconds.
-fn moment(time: SystemTime) -> (i32, u32) {
+/// Converts a time to `datetime` parts: days since 1900-01-01, and 1/300 s ticks since midnight.
+fn datetime_parts(time: SystemTime) -> (i32, u32) {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let seconds = since.as_secs();
     let days = i32::try_from(seconds / 86_400).unwrap_or(0) + DAYS_BEFORE_1970;

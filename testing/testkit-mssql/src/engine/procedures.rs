@@ -26,24 +26,24 @@ struct Arguments<'a> {
 impl<'a> Arguments<'a> {
     fn of(procedure: &str, names: &'a [&'a str], parameters: &'a [Parameter]) -> Result<Self, SqlError> {
         let mut given = vec![None; names.len()];
-        for (place, parameter) in parameters.iter().enumerate() {
-            let place = if parameter.name.is_empty() {
-                Some(place).filter(|place| *place < names.len())
+        for (index, parameter) in parameters.iter().enumerate() {
+            let index = if parameter.name.is_empty() {
+                Some(index).filter(|index| *index < names.len())
             } else {
                 names.iter().position(|name| name.eq_ignore_ascii_case(&parameter.name))
             };
-            let Some(place) = place else {
+            let Some(index) = index else {
                 let message = format!("{} is not a parameter for procedure {procedure}.", parameter.name);
                 return Err(SqlError::new(8145, message).state(2).of(procedure));
             };
-            given[place] = Some(&parameter.value);
+            given[index] = Some(&parameter.value);
         }
         Ok(Self { names, given })
     }
 
     fn get(&self, name: &str) -> Option<&'a Value> {
-        let place = self.names.iter().position(|known| *known == name)?;
-        self.given.get(place).copied().flatten()
+        let index = self.names.iter().position(|known| *known == name)?;
+        self.given.get(index).copied().flatten()
     }
 }
 
@@ -151,7 +151,7 @@ pub(super) fn no_transaction() -> SqlError {
 ///
 /// # Errors
 ///
-/// 1202 if there is none of that name.
+/// Returns error 1202 if the principal doesn't exist.
 pub(super) fn principal(named: Option<&Value>) -> Result<String, SqlError> {
     let named = match named {
         None => "public".to_owned(),

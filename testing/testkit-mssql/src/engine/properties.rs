@@ -1,10 +1,10 @@
-//! Properties of the server and its databases, and permissions.
+//! Evaluates the functions that report server properties, database properties and permissions.
 
 use super::run::Run;
 use crate::wire::types::Value;
 
 impl Run<'_> {
-    pub(super) fn about_server(&self, name: &str, values: &[Value]) -> Option<Value> {
+    pub(super) fn server_function(&self, name: &str, values: &[Value]) -> Option<Value> {
         let settings = self.server.settings();
         match (name, values) {
             ("DB_NAME", []) => Some(Value::Text(self.state.database.clone())),
@@ -24,7 +24,7 @@ impl Run<'_> {
         }
     }
 
-    /// Names and numbers of the databases: the system's first.
+    /// Returns the name and id of each database, system databases first.
     pub(super) fn databases(&self) -> Vec<(String, i64)> {
         let system = ["master", "tempdb", "model", "msdb"];
         let own = self.server.settings().databases;
@@ -67,7 +67,7 @@ impl Run<'_> {
         let held = match permission.to_uppercase().as_str() {
             "EXECUTE" if object.text().to_lowercase().contains("applock") => permissions.execute,
             "VIEW SERVER STATE" | "VIEW SERVER PERFORMANCE STATE" => permissions.view_server_state,
-            // Azure has permissions of the database instead.
+            // Azure has a database-level permission instead.
             "ALTER ANY CONNECTION" if self.server.settings().engine_edition != 5 => permissions.kill,
             "KILL DATABASE CONNECTION" if self.server.settings().engine_edition == 5 => permissions.kill,
             "CREATE SEQUENCE" => permissions.create_sequence,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::error::{Stop, ends_batch, no_variable};
-use super::evaluate::{Row, truth};
+use super::evaluate::{Row, is_true};
 use super::server::Server;
 use super::session::Session;
 use super::state::State;
@@ -27,7 +27,7 @@ pub(crate) struct Run<'a> {
     pub(crate) state: &'a mut State,
     pub(crate) reply: &'a mut Reply,
     pub(crate) variables: BTreeMap<String, (Type, Value)>,
-    /// How many procedures and dynamic batches this is in.
+    /// The nesting depth of procedures and dynamic batches.
     pub(crate) depth: u32,
 }
 
@@ -81,7 +81,7 @@ impl<'a> Run<'a> {
     }
 
     /// Executes a nested batch.
-    pub(super) fn deeper(
+    pub(super) fn execute_nested(
         &mut self,
         text: &str,
         variables: BTreeMap<String, (Type, Value)>,
@@ -90,14 +90,14 @@ impl<'a> Run<'a> {
             let message = "Maximum stored procedure, function, trigger, or view nesting level exceeded (limit 32).";
             return Err(SqlError::new(217, message).into());
         }
-        let own = std::mem::replace(&mut self.variables, variables);
+        let outer_variables = std::mem::replace(&mut self.variables, variables);
         // Options that a nested batch sets are restored when it ends.
         let (xact_abort, no_count) = (self.state.xact_abort, self.state.no_count);
         self.depth += 1;
         let result = self.text(text);
         self.depth -= 1;
         (self.state.xact_abort, self.state.no_count) = (xact_abort, no_count);
-        let variables = std::mem::replace(&mut self.variables, own);
+        let variables = std::mem::replace(&mut self.variables, outer_variables);
         result.map(|()| variables)
     }
 
@@ -133,7 +133,7 @@ impl<'a> Run<'a> {
                 let chosen = if self.condition(condition)? { Some(then) } else { otherwise.as_ref() };
                 return chosen.map_or(Ok(()), |chosen| self.all(std::slice::from_ref(chosen)));
             }
-            Statement::While { condition, body } => return self.turns(condition, body),
+            Statement::While { condition, body } => return self.execute_while(condition, body),
             Statement::Declare(declared) => {
                 for (name, kind, value) in declared {
                     let value = value.as_ref().map_or(Ok(Value::Null), |value| self.value(value))?;
@@ -169,10 +169,10 @@ impl<'a> Run<'a> {
     }
 
     pub(super) fn condition(&mut self, condition: &Expression) -> Result<bool, Stop> {
-        Ok(truth(&self.value(condition)?))
+        Ok(is_true(&self.value(condition)?))
     }
 
-    /// A value that doesn't depend on a row.
+    /// Evaluates an expression that doesn't depend on a row.
     pub(super) fn value(&mut self, expression: &Expression) -> Result<Value, Stop> {
         self.evaluate(expression, &Row::default())
     }
@@ -183,7 +183,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn turns(&mut self, condition: &Expression, body: &Statement) -> Result<(), Stop> {
+    fn execute_while(&mut self, condition: &Expression, body: &Statement) -> Result<(), Stop> {
         for _ in 0..MAX_ITERATIONS {
             if let Some(interrupt) = self.session.interrupted() {
                 return Err(interrupt.into());
@@ -209,8 +209,8 @@ pub(crate) fn cast(value: &Value, kind: Type) -> Value {
                 None => Value::Text(text),
                 Some(length) => {
                     let mut units = 0;
-                    let fits = |sign: &char| {
-                        units += sign.len_utf16();
+                    let fits = |character: &char| {
+                        units += character.len_utf16();
                         units <= usize::from(length)
                     };
                     Value::Text(text.chars().take_while(fits).collect())
@@ -221,7 +221,7 @@ pub(crate) fn cast(value: &Value, kind: Type) -> Value {
     }
 }
 
-/// `hh:mm[:ss[.mss]]`.
+/// Parses a `WAITFOR DELAY` time: `hh:mm[:ss[.mss]]`.
 fn delay(text: &str) -> Option<Duration> {
     let mut parts = text.trim().split(':');
     let hours: u64 = parts.next()?.parse().ok()?;

@@ -1,7 +1,7 @@
-//! `SELECT`.
+//! Executes `SELECT` statements and subqueries.
 
 use super::error::Stop;
-use super::evaluate::{Row, truth};
+use super::evaluate::{Row, is_true};
 use super::run::Run;
 use super::views::{Column, View};
 use crate::sql::ast::{Expression, Select};
@@ -9,25 +9,25 @@ use crate::wire::tokens::SqlError;
 use crate::wire::types::{Type, Value};
 
 /// Names and types of the columns.
-type Heads = Vec<(String, Type)>;
+type Headers = Vec<(String, Type)>;
 
 /// A row limit that no realistic join of these views reaches.
 const MAX_ROWS: usize = 1_000_000;
 
 impl Run<'_> {
-    /// A `SELECT` that stands alone: its rows go to the client.
+    /// Executes a top-level `SELECT` and sends its rows to the client.
     pub(super) fn select_statement(&mut self, select: &Select) -> Result<(), Stop> {
-        let (heads, rows) = self.rows(select)?;
-        self.reply.columns(&heads);
+        let (headers, rows) = self.rows(select)?;
+        self.reply.columns(&headers);
         for row in &rows {
-            self.reply.row(&heads, row);
+            self.reply.row(&headers, row);
         }
         self.done(Some(rows.len() as u64));
         Ok(())
     }
 
-    /// The rows of a query.
-    pub(super) fn rows(&mut self, select: &Select) -> Result<(Heads, Vec<Vec<Value>>), Stop> {
+    /// Runs a query and returns its columns and rows.
+    pub(super) fn rows(&mut self, select: &Select) -> Result<(Headers, Vec<Vec<Value>>), Stop> {
         let views = self.views(select)?;
         let shapes: Vec<(&str, &[Column])> = select
             .from
@@ -44,19 +44,19 @@ impl Run<'_> {
         for row in &joined {
             rows.push(select.items.iter().map(|(value, _)| self.evaluate(value, row)).collect::<Result<Vec<_>, _>>()?);
         }
-        let heads = self.heads(select, &shapes, &rows);
-        Ok((heads, rows))
+        let headers = self.headers(select, &shapes, &rows);
+        Ok((headers, rows))
     }
 
-    fn heads(&self, select: &Select, shapes: &[(&str, &[Column])], rows: &[Vec<Value>]) -> Heads {
-        let mut heads = Heads::new();
+    fn headers(&self, select: &Select, shapes: &[(&str, &[Column])], rows: &[Vec<Value>]) -> Headers {
+        let mut headers = Headers::new();
         for (value, name) in &select.items {
-            let place = heads.len();
-            let first = || rows.iter().filter_map(|row| row.get(place)).find(|value| **value != Value::Null);
+            let index = headers.len();
+            let first = || rows.iter().filter_map(|row| row.get(index)).find(|value| **value != Value::Null);
             let kind = self.type_of(value, shapes).or_else(|| first().map(Value::kind));
-            heads.push((name.clone(), kind.unwrap_or(Type::Int)));
+            headers.push((name.clone(), kind.unwrap_or(Type::Int)));
         }
-        heads
+        headers
     }
 
     fn views(&mut self, select: &Select) -> Result<Vec<View>, Stop> {
@@ -71,37 +71,37 @@ impl Run<'_> {
     fn joined<'v>(&mut self, select: &'v Select, views: &'v [View]) -> Result<Vec<Row<'v>>, Stop> {
         let mut rows = vec![Row::default()];
         for (source, view) in select.from.iter().zip(views) {
-            let mut longer = Vec::new();
+            let mut extended = Vec::new();
             for row in &rows {
                 let mut found = false;
                 for values in &view.rows {
                     let mut row = row.clone();
                     row.parts.push((source.alias.as_str(), view.columns.as_slice(), values.clone()));
                     let fits = match &source.on {
-                        Some(on) => truth(&self.evaluate(on, &row)?),
+                        Some(on) => is_true(&self.evaluate(on, &row)?),
                         None => true,
                     };
                     if fits {
                         found = true;
-                        longer.push(row);
+                        extended.push(row);
                     }
                 }
                 if source.outer && !found {
                     let mut row = row.clone();
-                    let nothing = vec![Value::Null; view.columns.len()];
-                    row.parts.push((source.alias.as_str(), view.columns.as_slice(), nothing));
-                    longer.push(row);
+                    let nulls = vec![Value::Null; view.columns.len()];
+                    row.parts.push((source.alias.as_str(), view.columns.as_slice(), nulls));
+                    extended.push(row);
                 }
-                if longer.len() > MAX_ROWS {
+                if extended.len() > MAX_ROWS {
                     return Err(SqlError::new(701, "There is insufficient system memory to run this query.").into());
                 }
             }
-            rows = longer;
+            rows = extended;
         }
         let mut kept = Vec::new();
         for row in rows {
             let fits = match &select.condition {
-                Some(condition) => truth(&self.evaluate(condition, &row)?),
+                Some(condition) => is_true(&self.evaluate(condition, &row)?),
                 None => true,
             };
             if fits {

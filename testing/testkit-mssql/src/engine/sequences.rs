@@ -17,7 +17,7 @@ pub(crate) struct Sequence {
     pub(crate) increment: i64,
     pub(crate) lowest: i64,
     pub(crate) cycles: bool,
-    /// The number that was given last.
+    /// The last value issued.
     pub(crate) last: Option<i64>,
 }
 
@@ -39,10 +39,10 @@ pub(crate) struct Sequences {
     by_name: BTreeMap<(String, String, String), Sequence>,
 }
 
-type Place = (String, String, String);
+type SequenceKey = (String, String, String);
 
 /// Resolves a name that may be qualified.
-fn place(database: &str, name: &str) -> Place {
+fn sequence_key(database: &str, name: &str) -> SequenceKey {
     let mut parts: Vec<&str> = name.split('.').collect();
     let own = parts.pop().unwrap_or_default().to_lowercase();
     let schema = parts.pop().filter(|part| !part.is_empty()).unwrap_or("dbo").to_lowercase();
@@ -52,22 +52,22 @@ fn place(database: &str, name: &str) -> Place {
 
 impl Sequences {
     pub(crate) fn get(&mut self, database: &str, name: &str) -> Option<&mut Sequence> {
-        self.by_name.get_mut(&place(database, name))
+        self.by_name.get_mut(&sequence_key(database, name))
     }
 
     /// Creates a sequence. Returns `false` if it already exists.
     pub(crate) fn create(&mut self, database: &str, name: &str, sequence: Sequence) -> bool {
-        let place = place(database, name);
-        let free = !self.by_name.contains_key(&place);
+        let sequence_key = sequence_key(database, name);
+        let free = !self.by_name.contains_key(&sequence_key);
         if free {
-            self.by_name.insert(place, sequence);
+            self.by_name.insert(sequence_key, sequence);
         }
         free
     }
 
     /// Drops a sequence. Returns `false` if it doesn't exist.
     pub(crate) fn remove(&mut self, database: &str, name: &str) -> bool {
-        self.by_name.remove(&place(database, name)).is_some()
+        self.by_name.remove(&sequence_key(database, name)).is_some()
     }
 
     pub(crate) fn of(&self, database: &str) -> Vec<(String, Sequence)> {

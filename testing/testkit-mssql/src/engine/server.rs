@@ -15,13 +15,13 @@ use super::settings::Settings;
 use crate::gate::Gate;
 use crate::locks::Table;
 
-/// The smallest number that a user's session has.
+/// The lowest user session id.
 const FIRST_SESSION: i32 = 51;
 
 /// A logged client request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Statement {
-    /// The session that asked (`@@SPID`).
+    /// The session that sent it (`@@SPID`).
     pub session: i32,
     /// The text of a batch, or a procedure call in `EXEC` syntax.
     pub text: String,
@@ -83,7 +83,7 @@ impl Server {
         self.objects.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// Wakes the sessions whose wait the table decided.
+    /// Wakes the sessions whose waits have ended.
     pub(crate) fn wake(&self, table: &mut Table) {
         let woken = table.take_woken();
         if woken.is_empty() {
@@ -101,7 +101,7 @@ impl Server {
         session.woken.notify_all();
     }
 
-    /// Waits that long, unless something interrupts.
+    /// Sleeps for `time`, unless the session is interrupted.
     pub(crate) fn sleep(&self, session: &Session, time: Duration) -> Result<(), Interrupt> {
         let until = Instant::now() + time;
         let mut table = self.locks();
@@ -148,7 +148,7 @@ impl Server {
         locked(&self.sessions).get(&id).cloned()
     }
 
-    /// Ends a session from outside. `false` if there is none of that number.
+    /// Kills a session. Returns `false` if there is no such session.
     pub(crate) fn kill(&self, id: i32) -> bool {
         let Some(session) = self.session(id) else { return false };
         session.post(Item::Killed);
@@ -177,7 +177,7 @@ impl Server {
         locked(&self.unknown).clone()
     }
 
-    /// Resolves deadlocks, as the lock monitor does now and then.
+    /// Resolves deadlocks, as SQL Server's lock monitor does periodically.
     pub(crate) fn resolve_deadlocks(&self) {
         let priorities: BTreeMap<i32, i32> = locked(&self.sessions)
             .iter()

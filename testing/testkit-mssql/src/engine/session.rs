@@ -1,4 +1,4 @@
-//! The state of a session that threads share.
+//! Session state that is shared between threads.
 
 use std::collections::VecDeque;
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -133,7 +133,7 @@ impl Session {
         self.answered.load(Ordering::SeqCst) >= attention
     }
 
-    /// Puts something into the inbox. The caller wakes the session if it may wait for a lock.
+    /// Queues an item. The caller must wake the session if it may be waiting for a lock.
     pub(crate) fn post(&self, item: Item) {
         // A waiter holds the inbox between its check and its wait, so it can't miss this change.
         let mut inbox = locked(&self.inbox);
@@ -147,7 +147,7 @@ impl Session {
         self.arrived.notify_all();
     }
 
-    /// An attention came.
+    /// Queues an attention (a cancel request).
     pub(crate) fn post_attention(&self) {
         let mut inbox = locked(&self.inbox);
         let number = self.attentions.fetch_add(1, Ordering::SeqCst) + 1;
@@ -173,7 +173,7 @@ impl Session {
         }
     }
 
-    /// Waits until an attention or the end comes.
+    /// Waits for an attention, a disconnect or a kill.
     pub(crate) fn wait_for_interrupt(&self) -> Interrupt {
         let mut inbox = locked(&self.inbox);
         loop {

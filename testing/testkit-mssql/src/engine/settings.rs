@@ -9,16 +9,16 @@ use crate::wire::tokens::SqlError;
 /// The permissions of all logins. Everything is allowed by default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Permissions {
-    /// `EXECUTE` on `sp_getapplock` and `sp_releaseapplock`. If not: error 229.
+    /// `EXECUTE` on `sp_getapplock` and `sp_releaseapplock`. Without it, the statement fails with error 229.
     pub execute: bool,
-    /// `ALTER ANY CONNECTION`, which `KILL` needs. If not: error 6102.
+    /// `ALTER ANY CONNECTION`, which `KILL` needs. Without it, the statement fails with error 6102.
     pub kill: bool,
-    /// `VIEW SERVER STATE`, which `sys.dm_tran_locks` and other sessions in `sys.dm_exec_sessions` need. If not: error
-    /// 300 for the first, and only the own session in the second.
+    /// `VIEW SERVER STATE`. Without it, `sys.dm_tran_locks` fails with error 300, and `sys.dm_exec_sessions` shows only
+    /// the current session.
     pub view_server_state: bool,
-    /// `CREATE SEQUENCE` in the database. If not: error 262.
+    /// `CREATE SEQUENCE` in the database. Without it, the statement fails with error 262.
     pub create_sequence: bool,
-    /// `UPDATE` on sequences, which `NEXT VALUE FOR` needs. If not: error 229.
+    /// `UPDATE` on sequences, which `NEXT VALUE FOR` needs. Without it, the statement fails with error 229.
     pub use_sequence: bool,
 }
 

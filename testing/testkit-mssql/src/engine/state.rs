@@ -18,7 +18,7 @@ pub(crate) struct State {
     pub(crate) transactions: u32,
     /// The transaction that is open.
     pub(crate) transaction: Option<u64>,
-    /// `@@LOCK_TIMEOUT`, in milliseconds; -1 is without limit.
+    /// `@@LOCK_TIMEOUT`, in milliseconds; -1 means no limit.
     pub(crate) lock_timeout: i64,
     /// Any error ends the batch and rolls back.
     pub(crate) xact_abort: bool,

@@ -1,4 +1,4 @@
-//! Transactions of a session.
+//! Begins, commits and rolls back a session's transactions.
 
 use super::run::Run;
 use crate::wire::request::TransactionRequest;
@@ -12,7 +12,7 @@ impl Run<'_> {
             self.state.transaction = Some(transaction);
             self.reply.began(transaction);
         }
-        self.show_transactions();
+        self.publish_transaction_count();
     }
 
     pub(super) fn commit(&mut self) -> Result<(), SqlError> {
@@ -24,7 +24,7 @@ impl Run<'_> {
         if self.state.transactions == 0 {
             self.end(true);
         }
-        self.show_transactions();
+        self.publish_transaction_count();
         Ok(())
     }
 
@@ -35,7 +35,7 @@ impl Run<'_> {
         }
         self.state.transactions = 0;
         self.end(false);
-        self.show_transactions();
+        self.publish_transaction_count();
         Ok(())
     }
 
@@ -49,7 +49,7 @@ impl Run<'_> {
         }
     }
 
-    fn show_transactions(&self) {
+    fn publish_transaction_count(&self) {
         let count = self.state.transactions;
         self.session.change(|activity| activity.transactions = count);
     }
@@ -81,7 +81,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Whether the transaction that the request names is the session's.
+    /// Checks that the request's transaction descriptor matches the session's open transaction.
     pub(super) fn check_transaction(&self, named: u64) -> Result<(), SqlError> {
         match (named, self.state.transaction) {
             (0, None) => Ok(()),

@@ -1,11 +1,11 @@
-//! The system views that are served.
+//! The system views that the stand-in supports.
 
 use super::error::{Stop, no_object};
 use super::procedures::PRINCIPALS;
 use super::run::Run;
 use super::session::Session;
 use crate::locks::{Held, Key};
-use crate::wire::bytes::HALF;
+use crate::wire::bytes::LONE_SURROGATE;
 use crate::wire::tokens::SqlError;
 use crate::wire::types::{Type, Value};
 
@@ -76,7 +76,7 @@ impl Run<'_> {
             column("request_session_id", Type::Int),
         ];
         let mut rows = Vec::new();
-        // Every session holds its database, so that nobody drops it.
+        // Every session holds a shared lock on its database, so that nobody drops it.
         for session in self.server.sessions() {
             let database = self.database_id(&session.activity().database);
             rows.push(vec![text("DATABASE"), database, text(""), text("S"), text("GRANT"), number(session.id)]);
@@ -151,12 +151,12 @@ impl Run<'_> {
     }
 }
 
-/// The principal, the first 32 characters of the resource, and a hash of all of it.
+/// Formats `resource_description`: the principal, the first 32 characters of the resource, and a hash of all of it.
 fn description(key: &Key) -> String {
     let principal = PRINCIPALS.iter().find(|(name, _)| *name == key.principal).map_or(0, |(_, id)| *id);
     // The documented length is in UTF-16 units, so a surrogate pair may be split.
     let units: Vec<u16> = key.resource.encode_utf16().take(32).collect();
-    let start: String = char::decode_utf16(units).map(|sign| sign.unwrap_or(HALF)).collect();
+    let start: String = char::decode_utf16(units).map(|decoded| decoded.unwrap_or(LONE_SURROGATE)).collect();
     let hash =
         key.resource.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     format!("{principal}:[{start}]:({hash:08x})")

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-/// A session that waits, and the sessions that it waits for.
+/// Maps each waiting session to the sessions that it waits for.
 pub(super) type Graph = BTreeMap<i32, Vec<i32>>;
 
-/// One cycle, as the sessions in it.
+/// Returns the sessions in one cycle, if there is any.
 pub(super) fn cycle(graph: &Graph) -> Option<Vec<i32>> {
     let mut done = HashSet::new();
     graph.keys().find_map(|&start| from(graph, start, &mut done))
@@ -24,8 +24,8 @@ fn from(graph: &Graph, start: i32, done: &mut HashSet<i32>) -> Option<Vec<i32>> 
                 path.pop();
             }
             Some(blocker) => {
-                if let Some(place) = path.iter().position(|&(other, _)| other == blocker) {
-                    return Some(path[place..].iter().map(|&(session, _)| session).collect());
+                if let Some(index) = path.iter().position(|&(other, _)| other == blocker) {
+                    return Some(path[index..].iter().map(|&(session, _)| session).collect());
                 }
                 if !done.contains(&blocker) {
                     path.push((blocker, 0));

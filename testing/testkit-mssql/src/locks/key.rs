@@ -1,7 +1,7 @@
 //! The keys and owners of locks.
 
 /// The length at which resource names are truncated.
-const LONGEST_NAME: usize = 255;
+const MAX_NAME_LENGTH: usize = 255;
 
 /// Identifies a lock. Names are compared byte for byte.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -26,9 +26,9 @@ fn cut(resource: &str) -> String {
     let mut units = 0;
     resource
         .chars()
-        .take_while(|sign| {
-            units += sign.len_utf16();
-            units <= LONGEST_NAME
+        .take_while(|character| {
+            units += character.len_utf16();
+            units <= MAX_NAME_LENGTH
         })
         .collect()
 }

@@ -11,7 +11,7 @@ pub enum Mode {
     IntentShared,
     /// `Shared`.
     Shared,
-    /// `Update`: one at a time, together with `Shared`.
+    /// `Update`: one holder at a time, compatible with `Shared`.
     Update,
     /// `IntentExclusive`.
     IntentExclusive,
@@ -68,7 +68,7 @@ impl Mode {
         }
     }
 
-    /// The basic locks that it consists of.
+    /// Returns the basic modes that this mode includes, as a bit set.
     fn parts(self) -> u8 {
         const IS: u8 = 1;
         const S: u8 = 2;

@@ -33,8 +33,8 @@ impl Queue {
         self.holders.iter().find(|holder| holder.owner == owner)
     }
 
-    /// Whether `owner` could hold `mode` now, with `ahead` waiting before it. A session and its transaction are two owners, and
-    /// not in each other's way.
+    /// Whether `owner` could hold `mode` now, with `ahead` waiting before it. A session and its transaction are
+    /// separate owners, but don't block each other.
     pub(super) fn free_for(&self, owner: Owner, mode: Mode, converts: bool, ahead: &[Waiter]) -> bool {
         let holders =
             self.holders.iter().all(|held| held.owner.session == owner.session || held.mode.is_compatible_with(mode));
@@ -54,26 +54,26 @@ impl Queue {
 
     /// Queues a waiter. Conversions go before new requests; each group is in arrival order.
     pub(super) fn wait(&mut self, waiter: Waiter) {
-        let place = if waiter.converts {
+        let index = if waiter.converts {
             self.waiters.iter().position(|other| !other.converts).unwrap_or(self.waiters.len())
         } else {
             self.waiters.len()
         };
-        self.waiters.insert(place, waiter);
+        self.waiters.insert(index, waiter);
     }
 
     /// Grants all requests that can proceed, in order, and returns them.
     pub(super) fn serve(&mut self) -> Vec<Waiter> {
         let mut served = Vec::new();
-        let mut place = 0;
-        while place < self.waiters.len() {
-            let waiter = &self.waiters[place];
-            if self.free_for(waiter.owner, waiter.mode, waiter.converts, &self.waiters[..place]) {
-                let waiter = self.waiters.remove(place);
+        let mut index = 0;
+        while index < self.waiters.len() {
+            let waiter = &self.waiters[index];
+            if self.free_for(waiter.owner, waiter.mode, waiter.converts, &self.waiters[..index]) {
+                let waiter = self.waiters.remove(index);
                 self.grant(waiter.owner, waiter.mode);
                 served.push(waiter);
             } else {
-                place += 1;
+                index += 1;
             }
         }
         served
@@ -83,9 +83,9 @@ impl Queue {
         self.holders.is_empty() && self.waiters.is_empty()
     }
 
-    /// The sessions that the waiter at `place` waits for.
-    pub(super) fn blockers(&self, place: usize) -> Vec<i32> {
-        let waiter = &self.waiters[place];
+    /// The sessions that the waiter at `index` waits for.
+    pub(super) fn blockers(&self, index: usize) -> Vec<i32> {
+        let waiter = &self.waiters[index];
         let mut sessions: Vec<i32> = self
             .holders
             .iter()
@@ -93,7 +93,7 @@ impl Queue {
             .map(|held| held.owner.session)
             .collect();
         if !waiter.converts {
-            let ahead = self.waiters[..place].iter().filter(|other| !other.mode.is_compatible_with(waiter.mode));
+            let ahead = self.waiters[..index].iter().filter(|other| !other.mode.is_compatible_with(waiter.mode));
             sessions.extend(ahead.map(|other| other.owner.session));
         }
         sessions

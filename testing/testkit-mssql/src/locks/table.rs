@@ -47,7 +47,7 @@ pub struct Held {
     pub mode: Mode,
     /// Whether it is held. If not, the owner waits.
     pub granted: bool,
-    /// Whether the owner waits for a stronger mode than it holds, which is a row of its own.
+    /// Whether the owner waits for a stronger mode than it holds. The existing hold is a separate row.
     pub converts: bool,
 }
 
@@ -110,14 +110,14 @@ impl Table {
     ///
     /// # Errors
     ///
-    /// When the owner doesn't hold it.
+    /// Fails if the owner doesn't hold the lock.
     pub fn release(&mut self, owner: Owner, key: &Key) -> Result<(), NotHeld> {
         let queue = self.queues.get_mut(key).ok_or(NotHeld)?;
-        let place = queue.holders.iter().position(|holder| holder.owner == owner).ok_or(NotHeld)?;
-        let holder = &mut queue.holders[place];
+        let index = queue.holders.iter().position(|holder| holder.owner == owner).ok_or(NotHeld)?;
+        let holder = &mut queue.holders[index];
         holder.count -= 1;
         if holder.count == 0 {
-            queue.holders.remove(place);
+            queue.holders.remove(index);
             self.serve(key);
         }
         Ok(())
@@ -144,7 +144,7 @@ impl Table {
         self.queues.get(key).and_then(|queue| queue.held(owner)).map_or(0, |holder| holder.count)
     }
 
-    /// The sessions whose wait was decided since the last call.
+    /// Returns the sessions whose waits have ended since the last call.
     pub fn take_woken(&mut self) -> Vec<i32> {
         std::mem::take(&mut self.woken)
     }
@@ -202,8 +202,8 @@ impl Table {
     fn graph(&self) -> Graph {
         let mut graph = Graph::new();
         for queue in self.queues.values() {
-            for (place, waiter) in queue.waiters.iter().enumerate() {
-                graph.entry(waiter.owner.session).or_default().extend(queue.blockers(place));
+            for (index, waiter) in queue.waiters.iter().enumerate() {
+                graph.entry(waiter.owner.session).or_default().extend(queue.blockers(index));
             }
         }
         graph

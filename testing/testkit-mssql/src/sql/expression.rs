@@ -1,11 +1,11 @@
-//! Expressions, by precedence.
+//! Parses expressions by recursive descent, with one function per precedence level.
 
 use super::ast::{Expression, Operator};
 use super::lexer::Token;
 use super::parser::{Parsed, Parser};
 use crate::wire::types::Value;
 
-/// How deep expressions may nest: a client can't overflow the stack.
+/// The nesting limit, which keeps a client from overflowing the stack.
 const MAX_DEPTH: usize = 64;
 
 impl Parser {
@@ -217,7 +217,7 @@ fn operation(operator: Operator, left: Expression, right: Expression) -> Express
     Expression::Operation(operator, Box::new(left), Box::new(right))
 }
 
-/// Words that end an expression or begin a statement, and are never a column.
+/// Returns whether the token is a reserved word, which can't be a column name.
 pub(super) fn reserved(token: Option<&Token>) -> bool {
     const WORDS: [&str; 37] = [
         "SELECT", "FROM", "WHERE", "ORDER", "GROUP", "IF", "ELSE", "BEGIN", "END", "WHILE", "EXEC", "EXECUTE", "SET",

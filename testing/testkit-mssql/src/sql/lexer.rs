@@ -21,42 +21,46 @@ const SIGNS: [&str; 22] = [
 
 /// Returns the tokens of `text`, or the part that is invalid.
 pub(super) fn tokens(text: &str) -> Result<Vec<Token>, String> {
-    let signs: Vec<char> = text.chars().collect();
+    let characters: Vec<char> = text.chars().collect();
     let mut tokens = Vec::new();
     let mut at = 0;
-    while let Some(&sign) = signs.get(at) {
-        let next = signs.get(at + 1).copied();
-        if sign.is_whitespace() || sign == '\u{feff}' {
+    while let Some(&character) = characters.get(at) {
+        let next = characters.get(at + 1).copied();
+        if character.is_whitespace() || character == '\u{feff}' {
             at += 1;
-        } else if sign == '-' && next == Some('-') {
-            at = (at..signs.len()).find(|&end| signs[end] == '\n').unwrap_or(signs.len());
-        } else if sign == '/' && next == Some('*') {
-            at = comment(&signs, at)?;
-        } else if sign == '\'' || (matches!(sign, 'N' | 'n') && next == Some('\'')) {
-            let (text, end) = quoted(&signs, if sign == '\'' { at } else { at + 1 }, '\'')?;
+        } else if character == '-' && next == Some('-') {
+            at = (at..characters.len()).find(|&end| characters[end] == '\n').unwrap_or(characters.len());
+        } else if character == '/' && next == Some('*') {
+            at = comment(&characters, at)?;
+        } else if character == '\'' || (matches!(character, 'N' | 'n') && next == Some('\'')) {
+            let (text, end) = quoted(&characters, if character == '\'' { at } else { at + 1 }, '\'')?;
             tokens.push(Token::Text(text));
             at = end;
-        } else if sign == '[' || sign == '"' {
-            let (name, end) = quoted(&signs, at, if sign == '[' { ']' } else { '"' })?;
+        } else if character == '[' || character == '"' {
+            let (name, end) = quoted(&characters, at, if character == '[' { ']' } else { '"' })?;
             tokens.push(Token::Name(name));
             at = end;
-        } else if sign == '0' && matches!(next, Some('x' | 'X')) {
-            let end = (at + 2..signs.len()).find(|&end| !signs[end].is_ascii_hexdigit()).unwrap_or(signs.len());
-            tokens.push(Token::Binary(hex(&signs[at + 2..end])));
+        } else if character == '0' && matches!(next, Some('x' | 'X')) {
+            let end = (at + 2..characters.len())
+                .find(|&end| !characters[end].is_ascii_hexdigit())
+                .unwrap_or(characters.len());
+            tokens.push(Token::Binary(hex(&characters[at + 2..end])));
             at = end;
-        } else if sign.is_ascii_digit() {
-            let end = (at..signs.len()).find(|&end| !matches!(signs[end], '0'..='9' | '.')).unwrap_or(signs.len());
-            tokens.push(number(&signs[at..end].iter().collect::<String>())?);
+        } else if character.is_ascii_digit() {
+            let end = (at..characters.len())
+                .find(|&end| !matches!(characters[end], '0'..='9' | '.'))
+                .unwrap_or(characters.len());
+            tokens.push(number(&characters[at..end].iter().collect::<String>())?);
             at = end;
-        } else if sign == '@' || sign == '_' || sign == '#' || sign.is_alphabetic() {
-            let part = |sign: char| sign.is_alphanumeric() || matches!(sign, '@' | '_' | '#' | '$');
-            let end = (at..signs.len()).find(|&end| !part(signs[end])).unwrap_or(signs.len());
-            let word: String = signs[at..end].iter().collect();
-            tokens.push(if sign == '@' { Token::Variable(word.to_lowercase()) } else { Token::Word(word) });
+        } else if character == '@' || character == '_' || character == '#' || character.is_alphabetic() {
+            let part = |character: char| character.is_alphanumeric() || matches!(character, '@' | '_' | '#' | '$');
+            let end = (at..characters.len()).find(|&end| !part(characters[end])).unwrap_or(characters.len());
+            let word: String = characters[at..end].iter().collect();
+            tokens.push(if character == '@' { Token::Variable(word.to_lowercase()) } else { Token::Word(word) });
             at = end;
         } else {
-            let found = SIGNS.iter().find(|known| known.chars().eq(signs[at..].iter().copied().take(known.len())));
-            let found = found.ok_or_else(|| sign.to_string())?;
+            let found = SIGNS.iter().find(|known| known.chars().eq(characters[at..].iter().copied().take(known.len())));
+            let found = found.ok_or_else(|| character.to_string())?;
             tokens.push(Token::Sign(found));
             at += found.len();
         }
@@ -64,11 +68,11 @@ pub(super) fn tokens(text: &str) -> Result<Vec<Token>, String> {
     Ok(tokens)
 }
 
-/// The end of a comment. Comments nest.
-fn comment(signs: &[char], start: usize) -> Result<usize, String> {
+/// Returns the position after a block comment. Comments nest.
+fn comment(characters: &[char], start: usize) -> Result<usize, String> {
     let (mut depth, mut at) = (0, start);
-    while at + 1 < signs.len() {
-        match (signs[at], signs[at + 1]) {
+    while at + 1 < characters.len() {
+        match (characters[at], characters[at + 1]) {
             ('/', '*') => (depth, at) = (depth + 1, at + 2),
             ('*', '/') => (depth, at) = (depth - 1, at + 2),
             _ => at += 1,
@@ -81,14 +85,14 @@ fn comment(signs: &[char], start: usize) -> Result<usize, String> {
 }
 
 /// Reads from the quote at `start` to the next `end` that isn't doubled. Returns the text and the next position.
-fn quoted(signs: &[char], start: usize, end: char) -> Result<(String, usize), String> {
+fn quoted(characters: &[char], start: usize, end: char) -> Result<(String, usize), String> {
     let mut text = String::new();
     let mut at = start + 1;
-    while let Some(&sign) = signs.get(at) {
-        if sign != end {
-            text.push(sign);
+    while let Some(&character) = characters.get(at) {
+        if character != end {
+            text.push(character);
             at += 1;
-        } else if signs.get(at + 1) == Some(&end) {
+        } else if characters.get(at + 1) == Some(&end) {
             text.push(end);
             at += 2;
         } else {
@@ -104,8 +108,8 @@ fn number(text: &str) -> Result<Token, String> {
 }
 
 fn hex(digits: &[char]) -> Vec<u8> {
-    let digit = |sign: char| u8::try_from(sign.to_digit(16).unwrap_or(0)).unwrap_or(0);
+    let digit = |character: char| u8::try_from(character.to_digit(16).unwrap_or(0)).unwrap_or(0);
     let odd = digits.len() % 2;
-    let first = digits[..odd].iter().map(|&sign| digit(sign));
+    let first = digits[..odd].iter().map(|&character| digit(character));
     first.chain(digits[odd..].chunks(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1]))).collect()
 }

@@ -14,11 +14,11 @@ pub(super) struct Parser {
 
 pub(super) type Parsed<T> = Result<T, SqlError>;
 
-/// The statements of a batch.
+/// Parses a batch into statements.
 ///
 /// # Errors
 ///
-/// Error 102, near the word that isn't understood.
+/// Returns error 102 (incorrect syntax), naming the offending token.
 pub(crate) fn parse(text: &str) -> Result<Vec<Statement>, SqlError> {
     let mut parser = Parser::new(text)?;
     let mut statements = Vec::new();
@@ -30,7 +30,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Statement>, SqlError> {
     Ok(statements)
 }
 
-/// The parameters that `sp_executesql` declares: their names, types, and which are OUT.
+/// Parses the parameters that `sp_executesql` declares: their names, types, and which are OUT.
 pub(crate) fn declarations(text: &str) -> Result<Vec<(String, Type, bool)>, SqlError> {
     let mut parser = Parser::new(text)?;
     let mut declared = Vec::new();
@@ -79,14 +79,14 @@ impl Parser {
         matches!(self.peek_at(ahead), Some(Token::Sign(found)) if *found == sign)
     }
 
-    /// Takes the word, if it is next.
+    /// Consumes the word, if it is next.
     pub(super) fn word(&mut self, word: &str) -> bool {
         let found = self.is_word(0, word);
         self.at += usize::from(found);
         found
     }
 
-    /// Takes all of the words, if they are next.
+    /// Consumes all of the words, if they are next.
     pub(super) fn words(&mut self, words: &[&str]) -> bool {
         let found = words.iter().enumerate().all(|(ahead, word)| self.is_word(ahead, word));
         self.at += if found { words.len() } else { 0 };
@@ -186,7 +186,7 @@ impl Parser {
         })
     }
 
-    /// Error 102 at the next word.
+    /// Returns a syntax error (102) for the next token.
     pub(super) fn unexpected(&self) -> SqlError {
         match self.peek() {
             None => syntax("end of the statement"),

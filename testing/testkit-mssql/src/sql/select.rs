@@ -1,4 +1,4 @@
-//! `SELECT`, with sources, joins and a condition.
+//! Parses `SELECT`, with sources, joins and a condition.
 
 use super::ast::{Expression, Select, Source};
 use super::expression::reserved;

@@ -1,4 +1,4 @@
-//! Statements.
+//! Parses statements.
 
 use super::ast::{Argument, Expression, NewSequence, Statement};
 use super::expression::reserved;
@@ -6,7 +6,7 @@ use super::lexer::Token;
 use super::parser::{Parsed, Parser};
 use crate::wire::types::{Type, Value};
 
-/// How deep statements may nest: a client can't overflow the stack.
+/// The nesting limit, which keeps a client from overflowing the stack.
 const MAX_DEPTH: usize = 32;
 
 impl Parser {
@@ -79,7 +79,7 @@ impl Parser {
 
     fn begin(&mut self, depth: usize) -> Parsed<Statement> {
         if self.word("TRAN") || self.word("TRANSACTION") {
-            self.own_name();
+            self.skip_transaction_name();
             return Ok(Statement::Begin);
         }
         Ok(Statement::Block(self.until_end(depth)?))
@@ -101,7 +101,7 @@ impl Parser {
     fn condition(&mut self, depth: usize) -> Parsed<Statement> {
         let condition = self.expression()?;
         let then = Box::new(self.nested(depth + 1)?);
-        // A semicolon may stand before ELSE.
+        // A semicolon may precede ELSE.
         if self.is_sign(0, ";") && self.is_word(1, "ELSE") {
             self.skip(";");
         }
@@ -191,13 +191,13 @@ impl Parser {
             return Ok(());
         }
         if self.word("TRAN") || self.word("TRANSACTION") {
-            self.own_name();
+            self.skip_transaction_name();
         }
         Ok(())
     }
 
     /// Skips the name of a transaction.
-    fn own_name(&mut self) {
+    fn skip_transaction_name(&mut self) {
         let named = match self.peek() {
             Some(Token::Variable(_) | Token::Name(_)) => true,
             Some(Token::Word(_)) => !reserved(self.peek()),
@@ -237,7 +237,7 @@ impl Parser {
                 break;
             }
         }
-        // As documented: without START WITH it begins at the lowest value, which is the type's own.
+        // As documented, START WITH defaults to MINVALUE, which defaults to the type's minimum.
         let lowest = lowest.unwrap_or(match kind {
             Type::Int => i32::MIN.into(),
             _ => i64::MIN,
@@ -247,7 +247,7 @@ impl Parser {
     }
 }
 
-/// Settings of a session. Those that have an effect are executed, the others are accepted as the server does.
+/// The accepted `SET` options. Those that don't affect locks are ignored.
 const KNOWN_OPTIONS: [&str; 19] = [
     "NOCOUNT",
     "XACT_ABORT",

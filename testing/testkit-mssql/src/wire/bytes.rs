@@ -54,12 +54,12 @@ impl<'a> Bytes<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// `units` UTF-16 units.
+    /// Reads a string of `units` UTF-16 code units.
     pub(crate) fn utf16(&mut self, units: usize) -> io::Result<String> {
         utf16(self.take(units * 2)?)
     }
 
-    /// A string with its length in one byte.
+    /// Reads a string with a one-byte length prefix.
     pub(crate) fn short_string(&mut self) -> io::Result<String> {
         let units = self.u8()?;
         self.utf16(units.into())
@@ -75,9 +75,9 @@ pub(crate) fn utf16(bytes: &[u8]) -> io::Result<String> {
 }
 
 /// A noncharacter that replaces a lone high surrogate, which a Rust string can't contain.
-pub(crate) const HALF: char = '\u{FDD0}';
+pub(crate) const LONE_SURROGATE: char = '\u{FDD0}';
 
 pub(crate) fn to_utf16(text: &str) -> Vec<u8> {
-    let sent = |unit: u16| if u32::from(unit) == u32::from(HALF) { 0xD83D } else { unit };
+    let sent = |unit: u16| if u32::from(unit) == u32::from(LONE_SURROGATE) { 0xD83D } else { unit };
     text.encode_utf16().map(sent).flat_map(u16::to_le_bytes).collect()
 }

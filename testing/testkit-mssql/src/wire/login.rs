@@ -54,7 +54,7 @@ pub(crate) fn parse(body: &[u8]) -> io::Result<Login> {
     let mut field = || -> io::Result<(usize, usize)> { Ok((fixed.u16()?.into(), fixed.u16()?.into())) };
     let host = text(body, field()?)?;
     let user = text(body, field()?)?;
-    let password = clear(slice(body, field()?, 2)?)?;
+    let password = decode_password(slice(body, field()?, 2)?)?;
     let program = text(body, field()?)?;
     let _server = field()?;
     let extension = field()?;
@@ -75,7 +75,7 @@ fn text(body: &[u8], field: (usize, usize)) -> io::Result<String> {
 }
 
 /// Decodes a password, which is sent with its nibbles swapped and some bits flipped.
-fn clear(bytes: &[u8]) -> io::Result<String> {
+fn decode_password(bytes: &[u8]) -> io::Result<String> {
     let bytes: Vec<u8> = bytes.iter().map(|byte| (byte ^ 0xa5).rotate_left(4)).collect();
     utf16(&bytes)
 }
@@ -93,7 +93,7 @@ fn token(body: &[u8], extension: (usize, usize)) -> io::Result<Option<String>> {
         let data = features.take(length)?;
         if feature == FEDERATED {
             let mut data = Bytes::new(data);
-            // The library is in the upper seven bits: 1 is a token that the client has already.
+            // The upper seven bits select the authentication library. 1 means that the client supplies a token.
             if data.u8()? >> 1 != 1 {
                 return Err(malformed("only a federated login with an access token is served"));
             }

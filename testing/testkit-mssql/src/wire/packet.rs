@@ -1,4 +1,4 @@
-//! Packets, and the messages that they make.
+//! Encodes and decodes TDS packets, and reassembles them into messages.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use super::bytes::malformed;
 /// Bytes in the header of a packet.
 pub(crate) const HEADER: usize = 8;
 
-/// The packet's size until the login has agreed on another.
+/// The packet size until the login negotiates another.
 pub(crate) const FIRST_SIZE: usize = 4096;
 
 const END_OF_MESSAGE: u8 = 0x01;
@@ -28,7 +28,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    fn of(byte: u8) -> io::Result<Self> {
+    fn from_byte(byte: u8) -> io::Result<Self> {
         Ok(match byte {
             0x01 => Self::Batch,
             0x03 => Self::Rpc,
@@ -67,7 +67,7 @@ impl Header {
     pub(crate) fn parse(bytes: [u8; HEADER]) -> io::Result<Self> {
         let length = usize::from(u16::from_be_bytes([bytes[2], bytes[3]]));
         let body = length.checked_sub(HEADER).ok_or_else(|| malformed("a packet is shorter than its header"))?;
-        Ok(Self { kind: Kind::of(bytes[0])?, status: bytes[1], body })
+        Ok(Self { kind: Kind::from_byte(bytes[0])?, status: bytes[1], body })
     }
 
     pub(crate) fn ends_message(self) -> bool {
@@ -75,7 +75,7 @@ impl Header {
     }
 }
 
-/// A whole message of the client.
+/// A complete client message.
 #[derive(Debug)]
 pub(crate) struct Message {
     pub(crate) kind: Kind,
@@ -86,7 +86,7 @@ pub(crate) struct Message {
     pub(crate) ignored: bool,
 }
 
-/// Puts packets together.
+/// Reassembles packets into a message.
 #[derive(Debug, Default)]
 pub(crate) struct Assembly {
     body: Vec<u8>,
@@ -111,7 +111,7 @@ impl Assembly {
     }
 }
 
-/// One packet, ready to be sent.
+/// Encodes one packet.
 pub(crate) fn packet(kind: Kind, number: u8, session: i32, last: bool, body: &[u8]) -> Vec<u8> {
     let length = u16::try_from(body.len() + HEADER).unwrap_or(u16::MAX);
     let session = u16::try_from(session).unwrap_or(0);

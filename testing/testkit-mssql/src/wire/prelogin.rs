@@ -1,4 +1,4 @@
-//! The first message: versions, and whether to encrypt.
+//! The PRELOGIN exchange, which negotiates the version and encryption.
 
 use std::io;
 
@@ -26,7 +26,7 @@ pub enum Encryption {
 }
 
 impl Encryption {
-    fn of(byte: u8) -> io::Result<Self> {
+    fn from_byte(byte: u8) -> io::Result<Self> {
         Ok(match byte {
             0 => Self::Off,
             1 => Self::On,
@@ -75,14 +75,14 @@ pub(crate) fn parse(body: &[u8]) -> io::Result<PreLogin> {
         let (offset, length) = (usize::from(options.u16_be()?), usize::from(options.u16_be()?));
         let data = body.get(offset..offset + length).ok_or_else(|| malformed("an option lies outside the message"))?;
         match (option, data) {
-            (ENCRYPTION, &[byte, ..]) => found.encryption = Encryption::of(byte)?,
+            (ENCRYPTION, &[byte, ..]) => found.encryption = Encryption::from_byte(byte)?,
             (FEDERATED, &[byte, ..]) => found.federated = byte != 0,
             _ => {}
         }
     }
 }
 
-/// The server's answer, as SQL Server 2019 (15.0.2000).
+/// Builds the server's reply, which identifies it as SQL Server 2019 (15.0.2000).
 pub(crate) fn answer(encryption: Encryption, federated: bool) -> Vec<u8> {
     let mut options: Vec<(u8, Vec<u8>)> = vec![
         (VERSION, vec![15, 0, 0x07, 0xd0, 0, 0]),

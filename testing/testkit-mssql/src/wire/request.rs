@@ -7,7 +7,7 @@ use super::types::{Value, parameter};
 
 const TRANSACTION_HEADER: u16 = 2;
 
-/// A request, with the transaction that the client believes to be in (0: none).
+/// A request, with the transaction that the client believes it is in (0: none).
 #[derive(Debug, Clone)]
 pub(crate) struct Request {
     pub(crate) transaction: u64,
@@ -30,7 +30,7 @@ pub(crate) struct Call {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Parameter {
-    /// With its `@`, or empty.
+    /// The name including its `@`, or empty for a positional parameter.
     pub(crate) name: String,
     pub(crate) value: Value,
     pub(crate) out: bool,
@@ -59,7 +59,7 @@ pub(crate) fn call(body: &[u8]) -> io::Result<Request> {
     let mut bytes = Bytes::new(body);
     let transaction = headers(&mut bytes, body)?;
     let procedure = match bytes.u16()? {
-        0xffff => known(bytes.u16()?)?.to_owned(),
+        0xffff => procedure_name(bytes.u16()?)?.to_owned(),
         units => bytes.utf16(units.into())?,
     };
     let _options = bytes.u16()?;
@@ -118,8 +118,8 @@ fn headers(bytes: &mut Bytes<'_>, body: &[u8]) -> io::Result<u64> {
     Ok(transaction)
 }
 
-/// The procedures that have a number.
-fn known(number: u16) -> io::Result<&'static str> {
+/// Returns the name of the system procedure with this RPC id.
+fn procedure_name(number: u16) -> io::Result<&'static str> {
     Ok(match number {
         10 => "sp_executesql",
         11 => "sp_prepare",

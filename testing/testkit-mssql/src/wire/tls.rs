@@ -1,4 +1,4 @@
-//! The server's certificate, and the configuration of its TLS.
+//! The server's TLS configuration.
 
 use std::fs;
 use std::io;
@@ -11,12 +11,12 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// TLS in TDS packets, as servers before TDS 8 speak it.
+/// Builds a TLS 1.2 configuration, as servers before TDS 8 use.
 pub(crate) fn config(directory: &Path) -> io::Result<Arc<ServerConfig>> {
     let files = Certificates::of(directory);
     let certificate = CertificateDer::from_pem_slice(&fs::read(&files.server)?).map_err(io::Error::other)?;
     let key = PrivateKeyDer::from_pem_slice(&fs::read(&files.server_key)?).map_err(io::Error::other)?;
-    // TLS 1.3 comes with TDS 8 only: its first messages after the handshake would have no place in TDS packets.
+    // TLS 1.3 needs TDS 8, because its post-handshake messages can't be wrapped in TDS packets.
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS12])
         .map_err(io::Error::other)?

@@ -19,7 +19,7 @@ pub struct SqlError {
     pub number: i32,
     /// Distinguishes the places that raise the same error.
     pub state: u8,
-    /// Severity: 0 to 10 inform, up to 16 are the user's, 20 and more end the connection.
+    /// Severity: 0 to 10 are informational, 11 to 16 are user errors, and 20 and above end the connection.
     pub class: u8,
     /// The message text.
     pub message: String,
@@ -75,7 +75,7 @@ impl Reply {
         Self { of_call, ..Self::default() }
     }
 
-    /// The bytes, and the lengths of the tokens in them.
+    /// Returns the encoded reply and the length of each token.
     pub(crate) fn finish(mut self) -> (Vec<u8>, Vec<usize>) {
         // Only the last DONE token has the MORE flag cleared.
         if self.last_done().is_none() {
@@ -107,33 +107,33 @@ impl Reply {
         self.tokens.push(token);
     }
 
-    /// A statement of a batch ended, with rows or without.
+    /// Appends a DONE token, which ends a statement in a batch.
     pub(crate) fn done(&mut self, rows: Option<u64>) {
         self.end(Done::Statement, rows.map_or(0, |_| COUNT), rows.unwrap_or(0));
     }
 
-    /// A statement inside a procedure ended.
+    /// Appends a DONEINPROC token, which ends a statement in a procedure.
     pub(crate) fn done_in_procedure(&mut self, rows: Option<u64>) {
         self.end(Done::InProcedure, rows.map_or(0, |_| COUNT), rows.unwrap_or(0));
     }
 
-    /// A procedure ended.
+    /// Appends a DONEPROC token, which ends a procedure.
     pub(crate) fn done_procedure(&mut self) {
         self.end(Done::Procedure, 0, 0);
     }
 
-    /// The end of a reply that an attention has cut. The attention itself is answered by a message of its own.
+    /// Ends a reply that an attention has cut short. A separate message acknowledges the attention.
     pub(crate) fn cancelled(&mut self) {
         self.failed = true;
         if self.of_call { self.done_procedure() } else { self.done(None) }
     }
 
-    /// The answer to an attention.
+    /// Acknowledges an attention.
     pub(crate) fn attention(&mut self) {
         self.end(Done::Statement, ATTENTION, 0);
     }
 
-    /// The end of a connection.
+    /// Ends the reply after a fatal error.
     pub(crate) fn fatal(&mut self) {
         self.end(Done::Statement, ERROR | SERVER_ERROR, 0);
     }
@@ -144,11 +144,11 @@ impl Reply {
         self.tokens.push(token);
     }
 
-    /// An OUT parameter.
+    /// Appends the value of an OUT parameter.
     pub(crate) fn returned(&mut self, ordinal: u16, name: &str, kind: Type, value: &Value) {
         let mut token = vec![0xac];
         token.extend(ordinal.to_le_bytes());
-        short(&mut token, name);
+        put_short_string(&mut token, name);
         token.push(0x01);
         token.extend([0; 4]);
         token.extend(0_u16.to_le_bytes());
@@ -165,7 +165,7 @@ impl Reply {
             // Flags: nullable, unknown source.
             token.extend(0x0021_u16.to_le_bytes());
             put_type(&mut token, *kind);
-            short(&mut token, name);
+            put_short_string(&mut token, name);
         }
         self.tokens.push(token);
     }
@@ -180,21 +180,21 @@ impl Reply {
 
     pub(crate) fn error(&mut self, error: &SqlError) {
         self.failed = true;
-        self.said(0xaa, error);
+        self.notice(0xaa, error);
     }
 
     pub(crate) fn info(&mut self, info: &SqlError) {
-        self.said(0xab, info);
+        self.notice(0xab, info);
     }
 
-    fn said(&mut self, byte: u8, said: &SqlError) {
-        let mut body = said.number.to_le_bytes().to_vec();
-        body.extend([said.state, said.class]);
-        let message: String = said.message.chars().take(2000).collect();
+    fn notice(&mut self, byte: u8, notice: &SqlError) {
+        let mut body = notice.number.to_le_bytes().to_vec();
+        body.extend([notice.state, notice.class]);
+        let message: String = notice.message.chars().take(2000).collect();
         body.extend(u16::try_from(message.encode_utf16().count()).unwrap_or(0).to_le_bytes());
         body.extend(to_utf16(&message));
-        short(&mut body, crate::NAME);
-        short(&mut body, &said.procedure);
+        put_short_string(&mut body, crate::NAME);
+        put_short_string(&mut body, &notice.procedure);
         body.extend(1_u32.to_le_bytes());
         self.sized(byte, &body);
     }
@@ -202,12 +202,12 @@ impl Reply {
     pub(crate) fn login_ack(&mut self, version: u32) {
         let mut body = vec![1];
         body.extend(version.to_be_bytes());
-        short(&mut body, "Microsoft SQL Server");
+        put_short_string(&mut body, "Microsoft SQL Server");
         body.extend([15, 0, 0x07, 0xd0]);
         self.sized(0xad, &body);
     }
 
-    /// The federated login was accepted.
+    /// Acknowledges a federated login.
     pub(crate) fn federated_ack(&mut self) {
         let mut token = vec![0xae, 0x02];
         token.extend(0_u32.to_le_bytes());
@@ -216,15 +216,15 @@ impl Reply {
     }
 
     pub(crate) fn database(&mut self, new: &str, old: &str) {
-        self.changed(1, new, old);
+        self.env_change(1, new, old);
     }
 
     pub(crate) fn packet_size(&mut self, new: usize, old: usize) {
-        self.changed(4, &new.to_string(), &old.to_string());
+        self.env_change(4, &new.to_string(), &old.to_string());
     }
 
     pub(crate) fn language(&mut self) {
-        self.changed(2, "us_english", "");
+        self.env_change(2, "us_english", "");
     }
 
     pub(crate) fn collation(&mut self) {
@@ -251,7 +251,7 @@ impl Reply {
         self.sized(0xe3, &[18, 0, 0]);
     }
 
-    /// The client is to connect to another server.
+    /// Redirects the client to another server.
     pub(crate) fn routed(&mut self, host: &str, port: u16) {
         let mut route = vec![0];
         route.extend(port.to_le_bytes());
@@ -264,10 +264,10 @@ impl Reply {
         self.sized(0xe3, &body);
     }
 
-    fn changed(&mut self, what: u8, new: &str, old: &str) {
+    fn env_change(&mut self, what: u8, new: &str, old: &str) {
         let mut body = vec![what];
-        short(&mut body, new);
-        short(&mut body, old);
+        put_short_string(&mut body, new);
+        put_short_string(&mut body, old);
         self.sized(0xe3, &body);
     }
 
@@ -280,7 +280,7 @@ impl Reply {
 }
 
 /// Writes a string with a one-byte length, truncating it if needed.
-fn short(out: &mut Vec<u8>, text: &str) {
+fn put_short_string(out: &mut Vec<u8>, text: &str) {
     let mut bytes = to_utf16(text);
     bytes.truncate(usize::from(u8::MAX) * 2);
     out.push(u8::try_from(bytes.len() / 2).unwrap_or(u8::MAX));

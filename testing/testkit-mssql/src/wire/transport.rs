@@ -1,4 +1,4 @@
-//! The two directions of a connection, with TLS or without.
+//! The read and write halves of a connection, with optional TLS.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -32,7 +32,7 @@ pub(crate) struct Sender {
     gate: Arc<Gate>,
 }
 
-/// Both directions of a new connection.
+/// Splits a new connection into its two halves.
 pub(crate) fn open(stream: &TcpStream, gate: &Arc<Gate>) -> io::Result<(Receiver, Sender)> {
     stream.set_nodelay(true)?;
     let tls = Shared::default();
@@ -46,7 +46,7 @@ pub(crate) fn open(stream: &TcpStream, gate: &Arc<Gate>) -> io::Result<(Receiver
 }
 
 impl Receiver {
-    /// The next message, or `None` after the client's last.
+    /// Reads the next message. Returns `None` at the end of the stream.
     pub(crate) fn message(&mut self) -> io::Result<Option<Message>> {
         loop {
             let Some((header, body)) = self.packet()? else { return Ok(None) };
@@ -73,10 +73,10 @@ impl Receiver {
         Ok(Some((header, body)))
     }
 
-    /// Fills the buffer. `false` if the stream ends before.
+    /// Fills the buffer. Returns `false` if the stream ends first.
     fn fill(&mut self, mut buffer: &mut [u8]) -> io::Result<bool> {
         while !buffer.is_empty() {
-            match self.some(buffer)? {
+            match self.read_some(buffer)? {
                 0 => return Ok(false),
                 count => buffer = &mut buffer[count..],
             }
@@ -84,7 +84,7 @@ impl Receiver {
         Ok(true)
     }
 
-    fn some(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+    fn read_some(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             if let Some(tls) = lock(&self.tls).as_mut() {
                 match tls.reader().read(buffer) {
@@ -92,10 +92,10 @@ impl Receiver {
                     done => return done,
                 }
             } else {
-                return self.raw(buffer);
+                return self.read_socket(buffer);
             }
             let mut records = [0; 4096];
-            let count = self.raw(&mut records)?;
+            let count = self.read_socket(&mut records)?;
             if count == 0 {
                 return Ok(0);
             }
@@ -109,14 +109,14 @@ impl Receiver {
         }
     }
 
-    /// A frozen server neither reads nor notices that a client is gone.
-    fn raw(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+    /// Reads from the socket. A frozen server neither reads nor notices that a client is gone.
+    fn read_socket(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.stream.read(buffer);
         self.gate.pass();
         read
     }
 
-    /// The handshake, whose records travel in packets.
+    /// Runs the TLS handshake, with its records wrapped in TDS packets.
     pub(crate) fn encrypt(&mut self, config: &Arc<ServerConfig>, sender: &mut Sender) -> io::Result<()> {
         let mut tls = ServerConnection::new(Arc::clone(config)).map_err(io::Error::other)?;
         tls.set_buffer_limit(None);
@@ -133,7 +133,7 @@ impl Receiver {
                 while !records.is_empty() {
                     tls.read_tls(&mut records)?;
                     if let Err(error) = tls.process_new_packets() {
-                        // The alert that says why.
+                        // Send the TLS alert, so that the client learns the reason.
                         let mut alert = Vec::new();
                         tls.write_tls(&mut alert)?;
                         sender.message(Kind::PreLogin, 0, FIRST_SIZE, &alert)?;
@@ -153,7 +153,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// The handshake of TDS 8: TLS from the first byte.
+    /// Runs the TDS 8 handshake, which uses TLS from the first byte.
     pub(crate) fn encrypt_directly(&mut self, config: &Arc<ServerConfig>) -> io::Result<()> {
         let mut tls = ServerConnection::new(Arc::clone(config)).map_err(io::Error::other)?;
         tls.set_buffer_limit(None);
@@ -171,7 +171,7 @@ impl Receiver {
 }
 
 impl Sender {
-    /// Sends bytes as they are, or encrypted if the connection is.
+    /// Sends bytes without packet framing, encrypting them if TLS is on.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.gate.pass();
         // Don't send grants for locks that the server's shutdown has freed.
@@ -207,7 +207,7 @@ impl Sender {
     }
 }
 
-/// The bodies of the packets that `body` is divided into, and which one is the last.
+/// Splits `body` into packet payloads, and flags the last one.
 pub(crate) fn parts(body: &[u8], size: usize) -> Vec<(&[u8], bool)> {
     let room = size.saturating_sub(HEADER).max(1);
     let count = body.len().div_ceil(room).max(1);

@@ -1,4 +1,4 @@
-//! Values, and how they are sent.
+//! SQL types and values, and their wire encoding.
 
 use std::io;
 
@@ -30,7 +30,7 @@ pub(crate) enum Type {
 pub(crate) enum Value {
     Null,
     Bit(bool),
-    /// Any whole number. The column's type says how wide it is sent.
+    /// An integer. The column's type determines its width on the wire.
     Int(i64),
     Float(f64),
     Text(String),
@@ -40,7 +40,7 @@ pub(crate) enum Value {
     Guid([u8; 16]),
 }
 
-/// Writes the type as `COLMETADATA` and `RETURNVALUE` have it.
+/// Writes the type as `COLMETADATA` and `RETURNVALUE` encode it.
 pub(crate) fn put_type(out: &mut Vec<u8>, kind: Type) {
     match kind {
         Type::Bit => out.extend([0x68, 1]),
@@ -179,34 +179,34 @@ pub(crate) fn parameter(bytes: &mut Bytes<'_>) -> io::Result<Value> {
         0x34 => whole(bytes.take(2)?)?,
         0x38 => whole(bytes.take(4)?)?,
         0x7f => whole(bytes.take(8)?)?,
-        0x26 => whole(narrow(bytes)?)?,
-        0x68 => narrow(bytes)?.first().map_or(Value::Null, |byte| Value::Bit(*byte != 0)),
+        0x26 => whole(length_prefixed(bytes)?)?,
+        0x68 => length_prefixed(bytes)?.first().map_or(Value::Null, |byte| Value::Bit(*byte != 0)),
         0x3e => float(bytes.take(8)?)?,
         0x3b => float(bytes.take(4)?)?,
-        0x6d => float(narrow(bytes)?)?,
-        0x24 => narrow(bytes)?.try_into().map_or(Value::Null, Value::Guid),
+        0x6d => float(length_prefixed(bytes)?)?,
+        0x24 => length_prefixed(bytes)?.try_into().map_or(Value::Null, Value::Guid),
         0xe7 | 0xef => {
-            let longest = bytes.u16()?;
+            let max_length = bytes.u16()?;
             bytes.take(COLLATION.len())?;
-            string(bytes, longest)?.map_or(Ok(Value::Null), |data| utf16(data.as_ref()).map(Value::Text))?
+            string(bytes, max_length)?.map_or(Ok(Value::Null), |data| utf16(data.as_ref()).map(Value::Text))?
         }
         0xa7 | 0xaf => {
-            let longest = bytes.u16()?;
+            let max_length = bytes.u16()?;
             bytes.take(COLLATION.len())?;
-            // A code page is one byte a character here.
+            // Assume a single-byte code page.
             let text = |data: Vec<u8>| Value::Text(data.into_iter().map(char::from).collect());
-            string(bytes, longest)?.map_or(Value::Null, text)
+            string(bytes, max_length)?.map_or(Value::Null, text)
         }
         0xa5 | 0xad => {
-            let longest = bytes.u16()?;
-            string(bytes, longest)?.map_or(Value::Null, Value::Binary)
+            let max_length = bytes.u16()?;
+            string(bytes, max_length)?.map_or(Value::Null, Value::Binary)
         }
         other => return Err(malformed(&format!("parameters of type {other:#04x} aren't served"))),
     })
 }
 
 /// Reads a value that has a maximum width and an actual width. A width of 0 means NULL.
-fn narrow<'a>(bytes: &mut Bytes<'a>) -> io::Result<&'a [u8]> {
+fn length_prefixed<'a>(bytes: &mut Bytes<'a>) -> io::Result<&'a [u8]> {
     let _widest = bytes.u8()?;
     let width = bytes.u8()?;
     bytes.take(width.into())
@@ -232,9 +232,9 @@ fn float(bytes: &[u8]) -> io::Result<Value> {
     })
 }
 
-/// The bytes of a string, in one piece or, where the type is unbounded, in several.
-fn string(bytes: &mut Bytes<'_>, longest: u16) -> io::Result<Option<Vec<u8>>> {
-    if longest != LONG {
+/// Reads the bytes of a string, which is chunked if its type is unbounded.
+fn string(bytes: &mut Bytes<'_>, max_length: u16) -> io::Result<Option<Vec<u8>>> {
+    if max_length != LONG {
         let length = bytes.u16()?;
         return if length == LONG { Ok(None) } else { Ok(Some(bytes.take(length.into())?.to_vec())) };
     }

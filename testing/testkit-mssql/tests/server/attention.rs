@@ -1,4 +1,4 @@
-//! Cancelling: by the driver, and at every byte of a reply.
+//! Tests cancellation, through the driver and at every byte of a reply.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ fn an_attention_after_the_reply_is_acknowledged_by_a_message_of_its_own() {
     assert_eq!(raw.reply().len(), 3);
     raw.attention();
     assert_eq!(raw.reply(), [Token::Done { kind: 0xfd, status: 0x20 }]);
-    // With no request at all, and twice.
+    // An attention is acknowledged even without a request, and repeatedly.
     for _ in 0..2 {
         raw.attention();
         assert_eq!(raw.reply(), [Token::Done { kind: 0xfd, status: 0x20 }]);
@@ -65,7 +65,7 @@ fn cancel_after(raw: &mut Raw, count: usize) -> Vec<Vec<Token>> {
 }
 
 #[test]
-fn a_lock_that_is_cancelled_at_any_byte_of_its_reply_is_held_and_the_stream_stays_whole() {
+fn cancel_during_grant_reply_keeps_lock_and_connection() {
     let server = server();
     let mut raw = Raw::login(&server, 4096).quiet();
     // Header, status, and the end of the procedure.
@@ -75,7 +75,7 @@ fn a_lock_that_is_cancelled_at_any_byte_of_its_reply_is_held_and_the_stream_stay
         raw.lock("x", -1);
         assert!(server.wait_until(LONG, |server| server.locks().len() == 1));
         let messages = cancel_after(&mut raw, count);
-        // A packet that had begun came whole, and the acknowledgement after it.
+        // A partly sent packet is completed, and the acknowledgement follows it.
         if count > 0 {
             assert_eq!(messages.len(), 2, "after {count} bytes");
             assert_eq!(messages[0][0], Token::Status(0));
@@ -92,7 +92,7 @@ fn a_lock_that_is_cancelled_at_any_byte_of_its_reply_is_held_and_the_stream_stay
 #[test]
 fn a_long_reply_that_is_cancelled_at_any_byte_ends_after_a_whole_token() {
     let server = server();
-    // Small packets, so that the reply has many, and tokens lie across their borders.
+    // Small packets, so that the reply has many, and tokens span packet boundaries.
     let mut raw = Raw::login(&server, 512);
     let text = format!("SELECT N'{}'; SELECT N'{}'; SELECT 3", "a".repeat(300), "b".repeat(400));
     raw.batch(&text);
@@ -112,10 +112,10 @@ fn a_long_reply_that_is_cancelled_at_any_byte_ends_after_a_whole_token() {
         raw.batch(&text);
         let messages = cancel_after(&mut raw, count);
         if (1..512).contains(&count) {
-            // The first packet had begun. It ends in the first row, which came whole, and nothing else after it.
+            // The first packet ends inside the first row. The server completes that row and skips the rest.
             assert_eq!(messages[0], [Token::Columns(1), Token::Row, Token::Done { kind: 0xfd, status: 0x02 }]);
         }
-        // The acknowledgement is a message of its own, and the whole reply comes only when its last packet had begun.
+        // The acknowledgement is a separate message. The reply is complete only if its last packet had started.
         assert_eq!(messages.len(), 2);
         let is_whole = messages[0].last() == Some(&Token::Done { kind: 0xfd, status: 0x10 });
         assert!(!is_whole || count > whole - 512, "{count} of {whole}: {messages:?}");
@@ -139,7 +139,7 @@ fn the_acknowledgement_itself_is_cut_at_every_byte() {
         raw.attention();
         raw.reply();
         raw.bytes(count);
-        // Nothing follows, and nothing is left.
+        // The connection closes, and its session and wait are removed.
         assert!(raw.is_closed());
         assert!(server.wait_until(LONG, |server| server.locks().len() == 1 && server.sessions().len() == 1));
     }
@@ -159,7 +159,7 @@ async fn release_cleans_up_after_cancel_races_with_grant() {
             tokio::time::sleep(Duration::from_micros(round * 20)).await;
             (release(&mut one, "x").await.unwrap(), one)
         });
-        // Either it is acknowledged, or the reply came first and the driver may not be in step any more.
+        // Either the cancel is acknowledged, or the reply arrived first and the driver may be out of sync.
         let cancelled = tokio::time::timeout(LONG, two.cancel_query()).await.expect("an end");
         let (status, back) = freed.await.unwrap();
         assert_eq!(status, 0);

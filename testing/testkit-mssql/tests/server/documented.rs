@@ -1,9 +1,9 @@
-//! The documented table of application locks, row by row, with the real driver over a socket.
+//! Tests each documented rule of application locks, with the real driver over a socket.
 
 use std::time::{Duration, Instant};
 
 use crate::common::{
-    LONG, batch, connect, get, int, lock, number, release, spid, text, try_get, until_free, until_waiting,
+    LONG, batch, connect, error_number, get, int, lock, release, spid, text, try_get, until_free, until_waiting,
 };
 use pilotman_testkit_mssql::{LockOwner, Mode, Permissions, StandIn};
 use tiberius::Command;
@@ -43,7 +43,7 @@ async fn a_contended_lock_is_refused_at_once_or_after_its_time() {
     assert_eq!(lock(&mut two, "x", "Exclusive", 300).await, -1);
     assert!(begin.elapsed() >= Duration::from_millis(300));
     assert!(begin.elapsed() < LONG);
-    // Nobody waits after that.
+    // The timed-out request has left the queue.
     assert_eq!(server.locks().len(), 1);
 }
 
@@ -132,7 +132,7 @@ async fn a_deadlock_is_minus_3_for_one_side_and_the_other_gets_the_lock() {
     let first = tokio::spawn(async move { (lock(&mut one, "b", "Exclusive", -1).await, one) });
     until_waiting(&server, "b", 1).await;
     let second = tokio::time::timeout(LONG, lock(&mut two, "a", "Exclusive", -1)).await.expect("an end");
-    // The victim is the one that came last, and it keeps what it has.
+    // The victim is the most recent waiter, and it keeps its locks.
     assert_eq!(second, -3);
     assert_eq!(server.locks().iter().filter(|row| row.granted).count(), 2);
     assert_eq!(release(&mut two, "b").await.unwrap(), 0);
@@ -169,7 +169,7 @@ async fn transaction_lock_needs_a_transaction_and_ends_with_it() {
         assert_eq!(lock(&mut two, "x", "Exclusive", 0).await, 0, "{end}");
         assert_eq!(release(&mut two, "x").await.unwrap(), 0);
     }
-    // By the driver's own requests, and nested: only the outermost commit ends it.
+    // Nest a transaction inside one that the driver began. Only the outermost commit releases the lock.
     one.begin_transaction().await.unwrap();
     batch(&mut one, "BEGIN TRAN").await.unwrap();
     assert_eq!(get(&mut one, "x", "Exclusive", "Transaction", Some(0)).await, 0);
@@ -178,8 +178,8 @@ async fn transaction_lock_needs_a_transaction_and_ends_with_it() {
     assert_eq!(int(&mut one, "SELECT CAST(XACT_STATE() AS int)").await, 1);
     one.commit_transaction().await.unwrap();
     assert!(server.locks().is_empty());
-    assert_eq!(number(batch(&mut one, "COMMIT").await), 3902);
-    assert_eq!(number(batch(&mut one, "ROLLBACK").await), 3903);
+    assert_eq!(error_number(batch(&mut one, "COMMIT").await), 3902);
+    assert_eq!(error_number(batch(&mut one, "ROLLBACK").await), 3903);
 }
 
 #[tokio::test]
@@ -196,13 +196,13 @@ async fn a_lock_of_the_session_outlives_its_transactions() {
 async fn only_the_owner_can_release() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
-    assert_eq!(number(release(&mut one, "x").await), 1223);
+    assert_eq!(error_number(release(&mut one, "x").await), 1223);
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
-    assert_eq!(number(release(&mut two, "x").await), 1223);
+    assert_eq!(error_number(release(&mut two, "x").await), 1223);
     let held = spid(&mut one).await;
     assert_eq!(server.holds(held, "x"), Some(Mode::Exclusive));
     let status = "DECLARE @r int; EXEC @r = sp_releaseapplock 'y', 'Session'; SELECT 1 WHERE @r = -999";
-    assert_eq!(number(two.simple_query(status).await.unwrap().into_results().await), 1223);
+    assert_eq!(error_number(two.simple_query(status).await.unwrap().into_results().await), 1223);
 }
 
 /// With `XACT_ABORT`, releasing a lock that isn't held aborts the transaction.
@@ -213,7 +213,7 @@ async fn failed_release_aborts_the_transaction_with_xact_abort() {
     batch(&mut one, "SET XACT_ABORT ON").await.unwrap();
     one.begin_transaction().await.unwrap();
     assert_eq!(get(&mut one, "x", "Exclusive", "Transaction", Some(0)).await, 0);
-    assert_eq!(number(release(&mut one, "y").await), 1223);
+    assert_eq!(error_number(release(&mut one, "y").await), 1223);
     assert!(server.locks().is_empty(), "{:?}", server.locks());
 }
 
@@ -224,15 +224,15 @@ async fn bad_parameters_are_refused() {
     for (mode, owner) in [("Whatever", "Session"), ("SharedIntentExclusive", "Session"), ("Shared", "Nobody")] {
         assert_eq!(try_get(&mut one, "x", mode, owner, Some(0)).await.unwrap(), -999, "{mode} {owner}");
     }
-    assert_eq!(number(try_get(&mut one, "x", "Shared", "Session", Some(-2)).await), 1227);
+    assert_eq!(error_number(try_get(&mut one, "x", "Shared", "Session", Some(-2)).await), 1227);
     let mut command = Command::new("sp_getapplock");
     command.bind_param("@Resource", "x".to_owned());
-    assert_eq!(number(command.exec(&mut one).await.unwrap().into_command_result().await), 201);
+    assert_eq!(error_number(command.exec(&mut one).await.unwrap().into_command_result().await), 201);
     let mut command = Command::new("sp_getapplock");
     command.bind_param("@Resourse", "x".to_owned());
-    assert_eq!(number(command.exec(&mut one).await.unwrap().into_command_result().await), 8145);
+    assert_eq!(error_number(command.exec(&mut one).await.unwrap().into_command_result().await), 8145);
     server.permissions(Permissions { execute: false, ..Permissions::default() });
-    assert_eq!(number(try_get(&mut one, "x", "Shared", "Session", Some(0)).await), 229);
+    assert_eq!(error_number(try_get(&mut one, "x", "Shared", "Session", Some(0)).await), 229);
     assert!(server.locks().is_empty());
 }
 
@@ -249,7 +249,7 @@ async fn names_differ_by_case_and_end_after_255_characters() {
 }
 
 #[tokio::test]
-async fn mode_and_test_of_the_holder_and_of_others() {
+async fn applock_mode_and_applock_test_depend_on_the_session() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
@@ -261,11 +261,11 @@ async fn mode_and_test_of_the_holder_and_of_others() {
     assert_eq!(int(&mut two, test).await, 0);
     // Testing a lock for a transaction requires an open transaction.
     let of_transaction = "SELECT APPLOCK_TEST('public', 'x', 'Exclusive', 'Transaction')";
-    assert_eq!(number(batch(&mut two, of_transaction).await), 3918);
+    assert_eq!(error_number(batch(&mut two, of_transaction).await), 3918);
     two.begin_transaction().await.unwrap();
     assert_eq!(int(&mut two, of_transaction).await, 0);
     two.rollback_transaction().await.unwrap();
-    // Another principal, another lock.
+    // The same name under another principal is a different lock.
     assert_eq!(int(&mut two, "SELECT APPLOCK_TEST('dbo', 'x', 'Exclusive', 'Session')").await, 1);
 }
 

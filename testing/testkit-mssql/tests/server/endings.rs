@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::common::{
-    LONG, batch, config, connect, connect_with, int, lock, number, spid, text, until_free, until_waiting,
+    LONG, batch, config, connect, connect_with, error_number, int, lock, spid, text, until_free, until_waiting,
 };
 use pilotman_testkit_mssql::{Fault, Permissions, StandIn};
 
@@ -46,10 +46,10 @@ async fn a_session_that_is_killed_holds_nothing() {
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
     let victim = spid(&mut one).await;
     let own = spid(&mut two).await;
-    assert_eq!(number(batch(&mut two, &format!("KILL {own}")).await), 6104);
-    assert_eq!(number(batch(&mut two, "KILL 9999").await), 6106);
+    assert_eq!(error_number(batch(&mut two, &format!("KILL {own}")).await), 6104);
+    assert_eq!(error_number(batch(&mut two, "KILL 9999").await), 6106);
     server.permissions(Permissions { kill: false, ..Permissions::default() });
-    assert_eq!(number(batch(&mut two, &format!("KILL {victim}")).await), 6102);
+    assert_eq!(error_number(batch(&mut two, &format!("KILL {victim}")).await), 6102);
     server.permissions(Permissions::default());
     batch(&mut two, &format!("KILL {victim}")).await.unwrap();
     assert!(server.locks().is_empty());
@@ -63,7 +63,7 @@ async fn kill_frees_locks_immediately() {
     let mut one = connect(&server).await;
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
     let victim = spid(&mut one).await;
-    // Its own thread can't free anything now.
+    // Freeze the server, so that the session's own thread can't release the lock.
     server.freeze();
     assert!(server.kill(victim));
     assert!(server.locks().is_empty());
@@ -82,7 +82,7 @@ async fn killed_waiter_gets_an_error() {
     assert!(server.kill(victim));
     assert!(!server.kill(9999));
     let result = tokio::time::timeout(LONG, waiting).await.expect("an end").unwrap();
-    assert_eq!(number(result), 596);
+    assert_eq!(error_number(result), 596);
     assert_eq!(server.locks().len(), 1);
 }
 
@@ -97,7 +97,7 @@ async fn idle_limit_closes_idle_sessions() {
 }
 
 #[tokio::test]
-async fn a_frozen_server_says_nothing_and_goes_on_when_it_is_thawed() {
+async fn frozen_server_is_silent_until_thawed() {
     let server = server();
     let mut one = connect(&server).await;
     server.freeze();
@@ -144,7 +144,7 @@ async fn a_reply_is_lost_before_and_after_the_statement_was_carried_out() {
         assert!(batch(&mut one, next).await.is_err());
         assert_eq!(server.pending_faults(), 0);
         assert_eq!(int(&mut watcher, value).await, expected, "{fault:?}");
-        // A lock that was granted in a reply that is lost goes with the connection.
+        // If the reply to a grant is lost, the lock is released when the connection closes.
         let mut one = connect(&server).await;
         server.fault("sp_getapplock", fault);
         assert!(crate::common::try_get(&mut one, "x", "Exclusive", "Session", Some(0)).await.is_err());
@@ -158,7 +158,7 @@ async fn a_reply_is_lost_before_and_after_the_statement_was_carried_out() {
     drop(one);
     until_free(&server).await;
     server.fault("SELECT 5", Fault::Error(pilotman_testkit_mssql::SqlError::new(1205, "as a test wants it")));
-    assert_eq!(number(batch(&mut watcher, "SELECT 5").await), 1205);
+    assert_eq!(error_number(batch(&mut watcher, "SELECT 5").await), 1205);
     server.fault("SELECT 5", Fault::Garbage(0, vec![4, 1, 0, 12, 0, 0, 1, 0, 0x99, 1, 2, 3]));
     let garbage = tokio::time::timeout(LONG, batch(&mut watcher, "SELECT 5")).await.expect("an end");
     assert!(garbage.is_err());

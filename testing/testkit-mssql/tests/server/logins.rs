@@ -1,10 +1,10 @@
-//! Logins, good and bad, with TLS and without, with the real driver.
+//! Tests valid and invalid logins through the real driver, with and without TLS.
 
-use crate::common::{LONG, batch, config, connect_with, int, number, text};
+use crate::common::{LONG, batch, config, connect_with, error_number, int, text};
 use pilotman_testkit_mssql::{Encryption, SqlError, StandIn};
 use tiberius::{AuthMethod, Config, EncryptionLevel};
 
-fn trusting(server: &StandIn, level: EncryptionLevel) -> Config {
+fn tls_config(server: &StandIn, level: EncryptionLevel) -> Config {
     let mut config = config(server);
     config.trust_cert_ca(server.ca_file().to_str().expect("a path").to_owned());
     config.encryption(level);
@@ -21,7 +21,7 @@ async fn a_password_is_checked() {
     for (user, password) in [("other", "P;w'ö😀\""), ("other", ""), ("nobody", "x"), ("", "")] {
         let mut bad = config(&server);
         bad.authentication(AuthMethod::sql_server(user, password));
-        assert_eq!(number(connect_with(bad).await), 18456, "{user}");
+        assert_eq!(error_number(connect_with(bad).await), 18456, "{user}");
     }
     assert!(server.wait_until(LONG, |server| server.sessions().len() == 1));
 }
@@ -29,32 +29,32 @@ async fn a_password_is_checked() {
 #[tokio::test]
 async fn an_access_token_is_checked() {
     let server = StandIn::builder().token("eyJ0.good.token", "app@example.org").start().unwrap();
-    let mut good = trusting(&server, EncryptionLevel::Required);
+    let mut good = tls_config(&server, EncryptionLevel::Required);
     good.authentication(AuthMethod::aad_token("eyJ0.good.token"));
     let mut driver = connect_with(good).await.unwrap();
     assert_eq!(text(&mut driver, "SELECT SUSER_SNAME()").await, "app@example.org");
-    let mut bad = trusting(&server, EncryptionLevel::Required);
+    let mut bad = tls_config(&server, EncryptionLevel::Required);
     bad.authentication(AuthMethod::aad_token("eyJ0.other.token"));
-    assert_eq!(number(connect_with(bad).await), 18456);
-    // No token in what a test could print.
+    assert_eq!(error_number(connect_with(bad).await), 18456);
+    // The token must not appear in the statement log.
     assert!(!format!("{:?}", server.statements()).contains("good.token"));
 }
 
 #[tokio::test]
-async fn a_database_must_be_there_and_allowed() {
+async fn database_must_exist_and_be_accessible() {
     let server = StandIn::builder().database("secret").user("guest", "x", &["locks"]).start().unwrap();
     let mut unknown = config(&server);
     unknown.database("nothing");
-    assert_eq!(number(connect_with(unknown).await), 4060);
+    assert_eq!(error_number(connect_with(unknown).await), 4060);
     let mut denied = config(&server);
     denied.authentication(AuthMethod::sql_server("guest", "x"));
     denied.database("secret");
-    assert_eq!(number(connect_with(denied).await), 4060);
+    assert_eq!(error_number(connect_with(denied).await), 4060);
     let mut allowed = config(&server);
     allowed.authentication(AuthMethod::sql_server("guest", "x"));
     let mut driver = connect_with(allowed).await.unwrap();
     assert_eq!(text(&mut driver, "SELECT DB_NAME()").await, "locks");
-    // Locks of one name in two databases are two locks.
+    // The same name in two databases refers to two different locks.
     let mut other = config(&server);
     other.database("secret");
     let mut other = connect_with(other).await.unwrap();
@@ -62,7 +62,7 @@ async fn a_database_must_be_there_and_allowed() {
     assert_eq!(crate::common::lock(&mut other, "x", "Exclusive", 0).await, 0);
     batch(&mut driver, "USE secret").await.unwrap();
     assert_eq!(crate::common::lock(&mut driver, "x", "Exclusive", 0).await, -1);
-    assert_eq!(number(batch(&mut driver, "USE nothing").await), 911);
+    assert_eq!(error_number(batch(&mut driver, "USE nothing").await), 911);
 }
 
 #[tokio::test]
@@ -70,7 +70,7 @@ async fn a_server_may_refuse_every_login_or_send_it_elsewhere() {
     let server = StandIn::start().unwrap();
     let busy = SqlError::new(40613, "Database 'locks' on server 'x' is not currently available.").class(17);
     server.fail_logins(Some(busy));
-    assert_eq!(number(connect_with(config(&server)).await), 40613);
+    assert_eq!(error_number(connect_with(config(&server)).await), 40613);
     server.fail_logins(None);
     server.route(Some(("other.example".to_owned(), 1444)));
     match connect_with(config(&server)).await {
@@ -100,7 +100,7 @@ async fn every_kind_of_encryption_works_with_the_driver() {
     ];
     for (setting, level, works, encrypted) in cases {
         let server = StandIn::builder().encryption(setting).start().unwrap();
-        let result = tokio::time::timeout(LONG, connect_with(trusting(&server, level))).await.expect("an end");
+        let result = tokio::time::timeout(LONG, connect_with(tls_config(&server, level))).await.expect("an end");
         assert_eq!(result.is_ok(), works, "{setting:?} {level:?}: {:?}", result.err());
         if let Ok(mut driver) = result {
             assert_eq!(server.sessions()[0].encrypted, encrypted, "{setting:?} {level:?}");
@@ -126,7 +126,7 @@ async fn another_authority_is_not_trusted() {
 }
 
 #[tokio::test]
-async fn the_ado_string_is_one_that_the_driver_reads() {
+async fn driver_accepts_the_ado_string() {
     let server = StandIn::start().unwrap();
     let config = Config::from_ado_string(&server.ado()).unwrap();
     let mut driver = connect_with(config).await.unwrap();

@@ -1,4 +1,4 @@
-//! The stand-in, byte by byte and with the real driver.
+//! Tests the SQL Server stand-in, at the byte level and through the real driver.
 
 mod attention;
 mod common;

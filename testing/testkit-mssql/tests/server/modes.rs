@@ -11,7 +11,7 @@ const MODES: [Mode; 7] =
 
 /// Row: what is held. Column: what another owner asks for.
 #[rustfmt::skip]
-const TOGETHER: [[bool; 7]; 7] = [
+const COMPATIBLE: [[bool; 7]; 7] = [
     //                         IS     S      U      IX     SIX    UIX    X
     /* IntentShared */         [true,  true,  true,  true,  true,  true,  false],
     /* Shared */               [true,  true,  true,  false, false, false, false],
@@ -24,7 +24,7 @@ const TOGETHER: [[bool; 7]; 7] = [
 
 /// Row: what an owner holds. Column: what it asks for. Value: what it holds then.
 #[rustfmt::skip]
-const BOTH: [[Mode; 5]; 5] = [
+const UNIONS: [[Mode; 5]; 5] = [
     //                   IS               S                      U                      IX                     X
     /* IntentShared */   [IntentShared,    Shared,                Update,                IntentExclusive,       Exclusive],
     /* Shared */         [Shared,          Shared,                Update,                SharedIntentExclusive, Exclusive],
@@ -33,15 +33,15 @@ const BOTH: [[Mode; 5]; 5] = [
     /* Exclusive */      [Exclusive,       Exclusive,             Exclusive,             Exclusive,             Exclusive],
 ];
 
-const ASKED: [Mode; 5] = [IntentShared, Shared, Update, IntentExclusive, Exclusive];
+const REQUESTABLE: [Mode; 5] = [IntentShared, Shared, Update, IntentExclusive, Exclusive];
 
 fn key() -> Key {
     Key::new("locks", "public", "x")
 }
 
 #[test]
-fn every_pair_of_modes_goes_together_as_the_table_says() {
-    for (held, row) in MODES.into_iter().zip(TOGETHER) {
+fn mode_compatibility_matches_the_documentation() {
+    for (held, row) in MODES.into_iter().zip(COMPATIBLE) {
         for (asked, expected) in MODES.into_iter().zip(row) {
             assert_eq!(held.is_compatible_with(asked), expected, "{held} and {asked}");
         }
@@ -49,8 +49,8 @@ fn every_pair_of_modes_goes_together_as_the_table_says() {
 }
 
 #[test]
-fn every_pair_that_can_be_asked_for_is_granted_or_refused_by_the_table() {
-    for (held, row) in MODES.into_iter().zip(TOGETHER) {
+fn lock_table_grants_only_compatible_modes() {
+    for (held, row) in MODES.into_iter().zip(COMPATIBLE) {
         for (asked, expected) in MODES.into_iter().zip(row) {
             let mut table = Table::default();
             let (first, second) = (Owner::session(51), Owner::session(52));
@@ -65,8 +65,8 @@ fn every_pair_that_can_be_asked_for_is_granted_or_refused_by_the_table() {
 
 #[test]
 fn one_owner_holds_the_union_of_what_it_asked_for() {
-    for (held, row) in ASKED.into_iter().zip(BOTH) {
-        for (asked, expected) in ASKED.into_iter().zip(row) {
+    for (held, row) in REQUESTABLE.into_iter().zip(UNIONS) {
+        for (asked, expected) in REQUESTABLE.into_iter().zip(row) {
             let mut table = Table::default();
             let owner = Owner::session(51);
             table.ask(owner, &key(), held, false);
@@ -98,7 +98,7 @@ fn names_are_compared_as_they_are_and_cut_after_255_characters() {
 
 #[test]
 fn mode_names_ignore_case() {
-    for mode in ASKED {
+    for mode in REQUESTABLE {
         assert_eq!(Mode::requested(&mode.name().to_uppercase()), Some(mode));
     }
     for other in ["SharedIntentExclusive", "UpdateIntentExclusive", "X", "", "NoLock", "Shared,Exclusive"] {

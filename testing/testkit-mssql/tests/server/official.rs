@@ -20,7 +20,7 @@ fn tedious() -> PathBuf {
 /// Logs in, takes locks, waits, cancels and releases, and compares each answer with that of SQL Server 2025.
 #[test]
 #[ignore = "long: installs a driver from npm, and waits for time-outs"]
-fn answers_are_those_that_sql_server_was_recorded_to_give() {
+fn replies_match_those_recorded_from_sql_server() {
     let server = StandIn::start().expect("a server");
     let (user, password) = server.credentials();
     let mut node = Command::new("node");

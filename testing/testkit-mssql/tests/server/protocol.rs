@@ -1,4 +1,4 @@
-//! The protocol, byte by byte.
+//! Tests the TDS protocol at the byte level.
 
 use crate::common::LONG;
 use crate::common::raw::{
@@ -50,7 +50,7 @@ fn login_reply_has_database_and_packet_size() {
 }
 
 #[test]
-fn a_reply_has_the_shape_that_ms_tds_gives_it() {
+fn reply_tokens_follow_ms_tds() {
     let server = server();
     let mut raw = Raw::login(&server, 4096);
     let done = |kind, status| Token::Done { kind, status };
@@ -90,8 +90,8 @@ fn a_message_may_come_in_many_packets_and_in_single_bytes() {
     let mut body = raw.headers();
     body.extend(utf16("SELECT 1, N'a message in pieces'"));
     let pieces: Vec<&[u8]> = body.chunks(7).collect();
-    for (place, piece) in pieces.iter().enumerate() {
-        raw.send(BATCH, if place + 1 == pieces.len() { LAST } else { 0 }, piece);
+    for (index, piece) in pieces.iter().enumerate() {
+        raw.send(BATCH, if index + 1 == pieces.len() { LAST } else { 0 }, piece);
     }
     assert_eq!(raw.reply().len(), 3);
     let length = u8::try_from(body.len() + 8).unwrap();
@@ -104,7 +104,7 @@ fn a_message_may_come_in_many_packets_and_in_single_bytes() {
 }
 
 #[test]
-fn a_session_is_reset_before_a_request_that_says_so() {
+fn reset_flag_resets_the_session_first() {
     let server = server();
     let mut raw = Raw::login(&server, 4096);
     raw.lock("x", 0);
@@ -140,16 +140,16 @@ fn a_request_names_the_transaction_that_is_open() {
 fn invalid_tds_ends_only_its_connection() {
     let server = server();
     let headers = Raw::login(&server, 4096).headers();
-    let mut number_without_end = headers.clone();
-    number_without_end.extend([0xff, 0xff, 10, 0, 0, 0, 0, 0, 0x26, 4, 4, 1]);
-    let mut half_a_sign = headers.clone();
-    half_a_sign.push(b'S');
+    let mut truncated_integer = headers.clone();
+    truncated_integer.extend([0xff, 0xff, 10, 0, 0, 0, 0, 0, 0x26, 4, 4, 1]);
+    let mut odd_length_text = headers.clone();
+    odd_length_text.push(b'S');
     let messages: [(u8, Vec<u8>); 8] = [
         (BATCH, vec![]),
         (BATCH, vec![0xff; 40]),
-        (BATCH, half_a_sign),
+        (BATCH, odd_length_text),
         (RPC, headers.clone()),
-        (RPC, number_without_end),
+        (RPC, truncated_integer),
         (0x0e, headers),
         (LOGIN, vec![0; 10]),
         (0x77, vec![1, 2, 3]),
@@ -186,7 +186,7 @@ fn invalid_tds_ends_only_its_connection() {
 }
 
 #[test]
-fn a_spoilt_message_has_a_reply_or_ends_the_connection() {
+fn corrupted_message_gets_a_reply_or_a_disconnect() {
     let server = server();
     let mut seed = 1_u64;
     let mut random = move |bound: usize| {
@@ -209,8 +209,8 @@ fn a_spoilt_message_has_a_reply_or_ends_the_connection() {
         let (kind, body) = whole[random(3)];
         let mut body = body.clone();
         for _ in 0..=random(3) {
-            let place = random(body.len());
-            body[place] = u8::try_from(random(256)).unwrap();
+            let index = random(body.len());
+            body[index] = u8::try_from(random(256)).unwrap();
         }
         body.truncate(body.len() - random(2) * random(body.len()));
         let mut raw = Raw::login(&server, 4096);
@@ -226,8 +226,8 @@ fn a_spoilt_message_has_a_reply_or_ends_the_connection() {
     for _ in 0..200 {
         let mut body = login7(user, password, "locks", 4096);
         for _ in 0..=random(3) {
-            let place = random(body.len());
-            body[place] = u8::try_from(random(256)).unwrap();
+            let index = random(body.len());
+            body[index] = u8::try_from(random(256)).unwrap();
         }
         let mut raw = Raw::open(&server);
         raw.send(PRELOGIN, LAST, &prelogin(2));

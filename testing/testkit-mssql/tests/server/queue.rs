@@ -151,7 +151,7 @@ fn a_cycle_of_two_has_one_victim_and_the_other_goes_on() {
     assert_eq!(table.resolve_deadlocks(|_| 0), [2]);
     assert_eq!(table.status(second), Waiting::Victim);
     assert_eq!(table.status(first), Waiting::Still);
-    // The victim keeps what it has: the caller decides.
+    // The victim keeps its locks until the caller releases them.
     assert_eq!(table.mode(session(2), &key("b")), Some(Exclusive));
     table.release(session(2), &key("b")).unwrap();
     assert_eq!(table.status(first), Waiting::Granted);
@@ -169,15 +169,15 @@ fn the_lower_priority_is_the_victim() {
 
 #[test]
 fn long_cycles_and_upgrades_deadlock_but_chains_do_not() {
-    let mut line = Table::default();
-    line.ask(session(0), &key("0"), Exclusive, false);
+    let mut chain = Table::default();
+    chain.ask(session(0), &key("0"), Exclusive, false);
     for id in 1..200 {
-        line.ask(session(id), &key(&id.to_string()), Exclusive, false);
-        wait(&mut line, id, &(id - 1).to_string(), Exclusive);
+        chain.ask(session(id), &key(&id.to_string()), Exclusive, false);
+        wait(&mut chain, id, &(id - 1).to_string(), Exclusive);
     }
-    assert!(line.resolve_deadlocks(|_| 0).is_empty());
-    wait(&mut line, 0, "199", Exclusive);
-    assert_eq!(line.resolve_deadlocks(|_| 0), [0]);
+    assert!(chain.resolve_deadlocks(|_| 0).is_empty());
+    wait(&mut chain, 0, "199", Exclusive);
+    assert_eq!(chain.resolve_deadlocks(|_| 0), [0]);
 
     let mut upgrades = Table::default();
     upgrades.ask(session(1), &key("x"), Shared, false);
@@ -186,7 +186,7 @@ fn long_cycles_and_upgrades_deadlock_but_chains_do_not() {
     wait(&mut upgrades, 2, "x", Exclusive);
     assert_eq!(upgrades.resolve_deadlocks(|_| 0), [2]);
 
-    // Behind a waiter that is in the way, not behind the holder.
+    // A cycle can also pass through an incompatible waiter rather than a holder.
     let mut behind = Table::default();
     behind.ask(session(1), &key("x"), Shared, false);
     behind.ask(session(3), &key("y"), Exclusive, false);

@@ -3,7 +3,7 @@
 use pilotman_testkit_mssql::Mode::{self, Exclusive, IntentExclusive, IntentShared, Shared, Update};
 use pilotman_testkit_mssql::locks::{Key, Owner, RequestOutcome, Table, Ticket, Waiting};
 
-/// Random numbers that are the same every time (xorshift).
+/// A deterministic random number generator (xorshift).
 struct Random(u64);
 
 impl Random {
@@ -38,11 +38,11 @@ impl Session {
 /// Compares the table with the models. Checks that no holders conflict and that every waiter has a blocker.
 fn check(table: &Table, sessions: &[Session], seed: u64) {
     let rows = table.rows();
-    for (place, row) in rows.iter().enumerate() {
-        let before = rows[..place].iter().filter(|other| other.key == row.key && other.owner != row.owner);
-        let mut in_the_way =
+    for (index, row) in rows.iter().enumerate() {
+        let before = rows[..index].iter().filter(|other| other.key == row.key && other.owner != row.owner);
+        let mut blockers =
             before.filter(|other| !other.mode.is_compatible_with(row.mode) && (other.granted || !row.converts));
-        assert_eq!(in_the_way.next().is_none(), row.granted, "seed {seed}: {row:?} in {rows:#?}");
+        assert_eq!(blockers.next().is_none(), row.granted, "seed {seed}: {row:?} in {rows:#?}");
     }
     for (id, session) in sessions.iter().enumerate() {
         let owner = Owner::session(i32::try_from(id).unwrap());
@@ -81,10 +81,10 @@ fn run(seed: u64) {
             (1..=4, None) => {
                 let held = session.held.iter().position(|(own, ..)| own == key);
                 assert_eq!(table.release(owner, key).is_ok(), held.is_some(), "seed {seed}");
-                if let Some(place) = held {
-                    session.held[place].2 -= 1;
-                    if session.held[place].2 == 0 {
-                        session.held.remove(place);
+                if let Some(index) = held {
+                    session.held[index].2 -= 1;
+                    if session.held[index].2 == 0 {
+                        session.held.remove(index);
                     }
                 }
             }

@@ -1,10 +1,10 @@
 //! Tests the backend's statements with the real driver.
 
-use crate::common::{batch, connect, int, number, text};
+use crate::common::{batch, connect, error_number, int, text};
 use pilotman_testkit_mssql::{Permissions, StandIn};
 
 #[tokio::test]
-async fn a_connection_says_who_and_where_it_is() {
+async fn session_and_server_properties_are_reported() {
     let server = StandIn::start().expect("a server");
     let mut driver = connect(&server).await;
     let query = "SELECT CAST(@@SPID AS int), DB_NAME(), CAST(DATABASEPROPERTYEX(DB_NAME(), 'Updateability') AS nvarchar(30)), CAST(SERVERPROPERTY('EngineEdition') AS int), CAST(SERVERPROPERTY('ProductVersion') AS nvarchar(30))";
@@ -39,13 +39,13 @@ async fn sequences_are_created_once_and_increase() {
     let server = StandIn::start().expect("a server");
     let mut driver = connect(&server).await;
     let next = "SELECT NEXT VALUE FOR [dbo].[tokens]";
-    assert_eq!(number(batch(&mut driver, next).await), 208);
+    assert_eq!(error_number(batch(&mut driver, next).await), 208);
     server.permissions(Permissions { create_sequence: false, ..Permissions::default() });
     let create = "CREATE SEQUENCE [dbo].[tokens] AS bigint START WITH 1 INCREMENT BY 1 MINVALUE 1 NO CYCLE";
-    assert_eq!(number(batch(&mut driver, create).await), 262);
+    assert_eq!(error_number(batch(&mut driver, create).await), 262);
     server.permissions(Permissions::default());
     batch(&mut driver, create).await.unwrap();
-    assert_eq!(number(batch(&mut driver, create).await), 2714);
+    assert_eq!(error_number(batch(&mut driver, create).await), 2714);
     for expected in 1..4 {
         let row = driver.simple_query(next).await.unwrap().into_row().await.unwrap().unwrap();
         assert_eq!(row.get::<i64, _>(0), Some(expected));
@@ -57,7 +57,7 @@ async fn sequences_are_created_once_and_increase() {
     let none = driver.query(settings, &[&"[dbo].[other]"]).await.unwrap().into_row().await.unwrap();
     assert!(none.is_none());
     server.read_only(true);
-    assert_eq!(number(batch(&mut driver, next).await), 3906);
+    assert_eq!(error_number(batch(&mut driver, next).await), 3906);
 }
 
 #[tokio::test]
@@ -85,7 +85,7 @@ async fn views_show_holders_and_waiters() {
     let blocked = "SELECT CAST(blocking_session_id AS int) FROM sys.dm_exec_requests WHERE blocking_session_id <> 0";
     assert_eq!(int(&mut one, blocked).await, own);
     server.permissions(Permissions { view_server_state: false, ..Permissions::default() });
-    assert_eq!(number(batch(&mut one, query).await), 300);
+    assert_eq!(error_number(batch(&mut one, query).await), 300);
     assert_eq!(int(&mut one, "SELECT COUNT(*) FROM sys.dm_exec_sessions").await, 1);
     task.abort();
 }
@@ -134,13 +134,13 @@ async fn transaction_state_is_reported() {
 async fn a_statement_that_is_not_understood_is_an_error_and_is_kept() {
     let server = StandIn::start().expect("a server");
     let mut driver = connect(&server).await;
-    assert_eq!(number(batch(&mut driver, "MERGE INTO t USING s ON 1 = 1").await), 102);
+    assert_eq!(error_number(batch(&mut driver, "MERGE INTO t USING s ON 1 = 1").await), 102);
     assert_eq!(server.unknown_statements(), ["MERGE INTO t USING s ON 1 = 1"]);
-    assert_eq!(number(batch(&mut driver, "SELECT no_such_thing(1)").await), 195);
-    assert_eq!(number(batch(&mut driver, "EXEC sp_no_such_thing").await), 2812);
-    assert_eq!(number(batch(&mut driver, "SELECT 1 FROM sys.no_such_thing").await), 208);
-    assert_eq!(number(batch(&mut driver, "SELECT @no").await), 137);
+    assert_eq!(error_number(batch(&mut driver, "SELECT no_such_thing(1)").await), 195);
+    assert_eq!(error_number(batch(&mut driver, "EXEC sp_no_such_thing").await), 2812);
+    assert_eq!(error_number(batch(&mut driver, "SELECT 1 FROM sys.no_such_thing").await), 208);
+    assert_eq!(error_number(batch(&mut driver, "SELECT @no").await), 137);
     assert_eq!(server.unknown_statements().len(), 4);
-    // The connection is as good as before.
+    // The connection is still usable.
     assert_eq!(text(&mut driver, "SELECT N'it''s' + 'x'").await, "it'sx");
 }

@@ -13,7 +13,7 @@ use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt};
 
 pub(crate) type Driver = Client<Compat<TcpStream>>;
 
-/// Far more than anything here takes.
+/// A generous timeout that no passing test reaches.
 pub(crate) const LONG: Duration = Duration::from_secs(30);
 
 /// Returns a driver configuration for `server` that encrypts only the login.
@@ -40,7 +40,7 @@ pub(crate) async fn connect(server: &StandIn) -> Driver {
     connect_with(config(server)).await.expect("a login")
 }
 
-/// `sp_getapplock` with owner `Session`.
+/// Calls `sp_getapplock` with owner `Session`.
 pub(crate) async fn lock(driver: &mut Driver, resource: &str, mode: &str, timeout: i32) -> i32 {
     get(driver, resource, mode, "Session", Some(timeout)).await
 }
@@ -66,7 +66,7 @@ pub(crate) async fn try_get(
     status(command, driver).await
 }
 
-/// `sp_releaseapplock` with owner `Session`.
+/// Calls `sp_releaseapplock` with owner `Session`.
 pub(crate) async fn release(driver: &mut Driver, resource: &str) -> tiberius::Result<i32> {
     let mut command = Command::new("sys.sp_releaseapplock");
     command.bind_param("@Resource", resource.to_owned());
@@ -80,7 +80,7 @@ async fn status(command: Command<'_>, driver: &mut Driver) -> tiberius::Result<i
 }
 
 /// Returns the number of the server's error.
-pub(crate) fn number<T: std::fmt::Debug>(result: tiberius::Result<T>) -> u32 {
+pub(crate) fn error_number<T: std::fmt::Debug>(result: tiberius::Result<T>) -> u32 {
     match result {
         Err(tiberius::error::Error::Server(error)) => error.code(),
         other => panic!("an error of the server was expected, not {other:?}"),
@@ -91,19 +91,19 @@ pub(crate) async fn spid(driver: &mut Driver) -> i32 {
     int(driver, "SELECT CAST(@@SPID AS int)").await
 }
 
-/// The only number that a batch gives.
+/// Runs a batch that returns a single integer.
 pub(crate) async fn int(driver: &mut Driver, text: &str) -> i32 {
     let row = driver.simple_query(text).await.expect("a reply").into_row().await.expect("a row");
     row.expect("a row").get::<i32, _>(0).expect("a number")
 }
 
-/// The only text that a batch gives.
+/// Runs a batch that returns a single string.
 pub(crate) async fn text(driver: &mut Driver, text: &str) -> String {
     let row = driver.simple_query(text).await.expect("a reply").into_row().await.expect("a row");
     row.expect("a row").get::<&str, _>(0).expect("a text").to_owned()
 }
 
-/// A batch whose rows don't matter.
+/// Runs a batch and discards its rows.
 pub(crate) async fn batch(driver: &mut Driver, text: &str) -> tiberius::Result<()> {
     driver.simple_query(text).await?.into_results().await.map(|_| ())
 }

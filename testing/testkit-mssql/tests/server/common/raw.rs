@@ -52,7 +52,7 @@ impl Raw {
         Self { stream, transaction: 0, columns: Vec::new() }
     }
 
-    /// Logged in, with packets of that size.
+    /// Connects and logs in, requesting this packet size.
     pub(crate) fn login(server: &StandIn, packet_size: u32) -> Self {
         let mut raw = Self::open(server);
         raw.send(PRELOGIN, LAST, &prelogin(2));
@@ -65,7 +65,7 @@ impl Raw {
         raw
     }
 
-    /// One packet.
+    /// Sends one packet.
     pub(crate) fn send(&mut self, kind: u8, status: u8, body: &[u8]) {
         let length = u16::try_from(body.len() + 8).unwrap().to_be_bytes();
         let mut packet = vec![kind, status, length[0], length[1], 0, 0, 1, 0];
@@ -89,7 +89,7 @@ impl Raw {
         self.send(ATTENTION, LAST, &[]);
     }
 
-    /// A call with text and number parameters.
+    /// Sends an RPC with text and integer parameters.
     pub(crate) fn call(&mut self, procedure: &str, parameters: &[(&str, Parameter<'_>)]) {
         let mut body = self.headers();
         body.extend(u16::try_from(procedure.len()).unwrap().to_le_bytes());
@@ -142,7 +142,7 @@ impl Raw {
         bytes
     }
 
-    /// Whether the server closes the connection and says nothing before. One that stays open fails the test.
+    /// Returns whether the server closes the connection without sending anything more.
     pub(crate) fn is_closed(&mut self) -> bool {
         match self.stream.read(&mut [0]) {
             Ok(count) => count == 0,
@@ -150,7 +150,7 @@ impl Raw {
         }
     }
 
-    /// One packet: its header and body.
+    /// Reads one packet and returns its header and body.
     pub(crate) fn packet(&mut self) -> (Vec<u8>, Vec<u8>) {
         let header = self.bytes(8);
         let length = usize::from(u16::from_be_bytes([header[2], header[3]]));
@@ -158,12 +158,12 @@ impl Raw {
         (header, body)
     }
 
-    /// One message: its kind and body.
+    /// Reads one message and returns its kind and body.
     pub(crate) fn message(&mut self) -> (u8, Vec<u8>) {
         self.message_after(&[])
     }
 
-    /// One message, the first bytes of which are read already.
+    /// Reads the rest of a message that starts with the bytes in `read`.
     pub(crate) fn message_after(&mut self, read: &[u8]) -> (u8, Vec<u8>) {
         let mut known = read.to_vec();
         let mut whole = Vec::new();
@@ -188,7 +188,7 @@ impl Raw {
         }
     }
 
-    /// One reply, as tokens. It has to end with the end of a token.
+    /// Reads one reply as tokens. Panics unless it ends on a token boundary.
     pub(crate) fn reply(&mut self) -> Vec<Token> {
         self.reply_after(&[])
     }
@@ -294,12 +294,12 @@ pub(crate) fn utf16(text: &str) -> Vec<u8> {
     text.encode_utf16().flat_map(u16::to_le_bytes).collect()
 }
 
-/// The first message, with what it says about encryption.
+/// Builds a PRELOGIN message with this encryption option.
 pub(crate) fn prelogin(encryption: u8) -> Vec<u8> {
     vec![0, 0, 11, 0, 6, 1, 0, 17, 0, 1, 0xff, 0, 0, 0, 0, 0, 0, encryption]
 }
 
-/// Where the data of an option is in an answer.
+/// Returns the offset of an option's data in a PRELOGIN reply.
 pub(crate) fn raw_offset(body: &[u8], option: u8) -> usize {
     let entry = body.chunks(5).find(|entry| entry[0] == option).expect("the option");
     usize::from(u16::from_be_bytes([entry[1], entry[2]]))
