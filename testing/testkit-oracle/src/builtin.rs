@@ -1,4 +1,4 @@
-//! The database behind the stand-in: `DBMS_LOCK`, sequences, and what little else the backend asks for.
+//! The database behind the stand-in: `DBMS_LOCK`, sequences, and the few other features that the backend uses.
 
 use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -9,8 +9,8 @@ use crate::database::{Cell, Column, Database, OraError, Outcome, Value};
 use crate::dbms_lock::{Ended, Lock, LockTable, MAXWAIT, Sid};
 use crate::plsql::{self, Call, Expression, Place, Sql, Statement};
 
-/// The day of the Julian calendar on which unix time begins.
-const DAY_OF_1970: u64 = 2_440_588;
+/// The Julian day number of the Unix epoch.
+const UNIX_EPOCH_JULIAN_DAY: u64 = 2_440_588;
 
 /// A privilege that a test can deny.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +26,7 @@ pub enum Privilege {
 /// The database behind the stand-in.
 #[derive(Debug, Default)]
 pub struct Builtin {
-    /// Its locks.
+    /// The lock table.
     pub locks: LockTable,
     state: Mutex<State>,
 }
@@ -35,7 +35,7 @@ pub struct Builtin {
 struct State {
     denied: BTreeSet<Privilege>,
     role: Option<String>,
-    /// The last number of each, and its increment.
+    /// The last value and the increment of each sequence, by name.
     sequences: BTreeMap<String, (i64, i64)>,
     modules: BTreeMap<Sid, String>,
     statements: Vec<String>,
@@ -121,7 +121,7 @@ impl Builtin {
         self.state().statements.clone()
     }
 
-    /// The statements among them that the stand-in doesn't know.
+    /// Returns the logged statements that the stand-in doesn't know.
     pub fn unknown_statements(&self) -> Vec<String> {
         self.state().unknown.clone()
     }
@@ -167,7 +167,7 @@ impl Run<'_> {
             }
             ["SELECT", "TO_CHAR(SYS_EXTRACT_UTC(SYSTIMESTAMP),", "'J", "SSSSS", "FF6')", ..] => {
                 let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-                let (days, seconds) = (time.as_secs() / 86_400 + DAY_OF_1970, time.as_secs() % 86_400);
+                let (days, seconds) = (time.as_secs() / 86_400 + UNIX_EPOCH_JULIAN_DAY, time.as_secs() % 86_400);
                 let text = format!("{days} {seconds:05} {:06}", time.subsec_micros());
                 let columns = vec![Column { name: "COLUMN1".into(), is_number: false }];
                 Ok(Outcome::Rows { columns, rows: vec![vec![Value::Text(text)]] })
@@ -348,16 +348,16 @@ impl Run<'_> {
         match self.database.state().sequences.entry(name.trim_matches('"').into()) {
             Entry::Occupied(_) => Err(OraError::new(955, "name is already used by an existing object")),
             Entry::Vacant(entry) => {
-                // The next one is the first.
+                // Store the value before `first`, so that the first NEXTVAL returns `first`.
                 entry.insert((first.saturating_sub(1), 1));
                 Ok(Outcome::Done)
             }
         }
     }
 
-    /// The arguments of a call by their names.
-    fn arguments(&mut self, call: &Call, parameters: &[&'static str]) -> Result<Given, OraError> {
-        let mut given = Given(BTreeMap::new());
+    /// Evaluates a call's arguments and maps them to parameter names.
+    fn arguments(&mut self, call: &Call, parameters: &[&'static str]) -> Result<Arguments, OraError> {
+        let mut given = Arguments(BTreeMap::new());
         for (index, (name, expression)) in call.arguments.iter().enumerate() {
             let name = match name {
                 None => *parameters.get(index).ok_or_else(|| wrong_arguments(call))?,
@@ -374,13 +374,13 @@ impl Run<'_> {
     }
 }
 
-struct Given(BTreeMap<&'static str, Value>);
+struct Arguments(BTreeMap<&'static str, Value>);
 
-impl Given {
+impl Arguments {
     fn number(&self, name: &str, default: i64) -> Result<i64, OraError> {
         match self.0.get(name) {
             None => Ok(default),
-            // Outside the range of every parameter.
+            // Treat NULL as -1, which is out of range for every parameter.
             Some(Value::Null) => Ok(-1),
             Some(Value::Number(number)) => Ok(*number),
             Some(Value::Text(text)) => {

@@ -16,7 +16,7 @@ use crate::password::{self, Challenge};
 use crate::server::{Session, Shared};
 use crate::ttc::{ReadError, Reader, Writer};
 
-/// The client has interrupted a call.
+/// The error code for a call that the client has interrupted.
 const INTERRUPTED: u32 = 1013;
 
 /// A flag in the accept packet: the server requires native encryption.
@@ -38,7 +38,7 @@ struct Connection {
     packets: Receiver<Packet>,
     /// The bytes of an incomplete message.
     received: Vec<u8>,
-    largest: usize,
+    max_packet_size: usize,
     login: HashMap<String, String>,
     challenge: Option<Challenge>,
     sid: Arc<OnceLock<Sid>>,
@@ -80,7 +80,7 @@ fn read_packets(shared: &Shared, number: u64, mut stream: TcpStream, sid: &OnceL
 }
 
 impl Connection {
-    /// Connects: reads what service the client wants.
+    /// Reads the connect packet, and accepts it if it names the right service.
     fn accept(
         shared: &Arc<Shared>,
         number: u64,
@@ -98,7 +98,7 @@ impl Connection {
             return Err(Disconnected);
         };
         let sdu = sdu.iter().fold(0, |value, byte| value << 8 | usize::from(*byte));
-        // The data follow the packet when they are long. The offset counts from the beginning of the header.
+        // Long connect data arrives in later packets. The offset counts from the beginning of the header.
         let mut data = body.get(usize::max(offset, 8) - 8..).unwrap_or_default().to_vec();
         while data.len() < length {
             let next = packet::read(&mut stream, Length::Short).ok().flatten().ok_or(Disconnected)?;
@@ -111,7 +111,7 @@ impl Connection {
             stream,
             packets,
             received: Vec::new(),
-            largest: sdu.clamp(512, shared.settings.largest_packet.max(512)),
+            max_packet_size: sdu.clamp(512, shared.settings.largest_packet.max(512)),
             login: HashMap::new(),
             challenge: None,
             sid: Arc::clone(sid),
@@ -125,13 +125,13 @@ impl Connection {
             connection.send(Reply::Accept, &packet::write(packet::REFUSE, Length::Short, &refusal, usize::MAX))?;
             return Err(Disconnected);
         }
-        // Version 318: neither a mark at the end of a response nor a login in one message.
+        // Version 318 has neither end-of-response markers nor single-message login.
         let mut accept = vec![0; 37];
         accept[..2].copy_from_slice(&318_u16.to_be_bytes());
         if shared.settings.demands_encryption {
             accept[14] = ENCRYPTION_REQUIRED;
         }
-        accept[24..28].copy_from_slice(&(connection.largest as u32).to_be_bytes());
+        accept[24..28].copy_from_slice(&(connection.max_packet_size as u32).to_be_bytes());
         connection.send(Reply::Accept, &packet::write(packet::ACCEPT, Length::Short, &accept, usize::MAX))?;
         let (shared, sid) = (Arc::clone(shared), Arc::clone(sid));
         let stream = connection.stream.try_clone().map_err(|_| Disconnected)?;
@@ -139,7 +139,7 @@ impl Connection {
         Ok((connection, reader))
     }
 
-    /// One call.
+    /// Receives and answers one call.
     fn step(&mut self) -> Step {
         let (piggybacks, call) = self.receive()?;
         for cursor in piggybacks.closed_cursors {
@@ -165,7 +165,7 @@ impl Connection {
         self.reply(reply, answer)
     }
 
-    /// A call that only a session may make.
+    /// Answers a call that requires a logged-in session.
     fn session_call(&mut self, call: Call) -> Step {
         let Some(&sid) = self.sid.get() else {
             self.shared.note("a call before the login".into());
@@ -329,7 +329,7 @@ impl Connection {
                         let error = OraError::new(1013, "user requested cancel of current operation");
                         let answer = message::failed(&error, 0).into_bytes();
                         let mut bytes = self.reset();
-                        bytes.extend(packet::write(packet::DATA, Length::Long, &answer, self.largest));
+                        bytes.extend(packet::write(packet::DATA, Length::Long, &answer, self.max_packet_size));
                         self.send(Reply::Reset, &bytes)?;
                     }
                 }
@@ -361,7 +361,7 @@ impl Connection {
     }
 
     fn reply(&mut self, reply: Reply, answer: Writer) -> Step {
-        let bytes = packet::write(packet::DATA, Length::Long, &answer.into_bytes(), self.largest);
+        let bytes = packet::write(packet::DATA, Length::Long, &answer.into_bytes(), self.max_packet_size);
         self.send(reply, &bytes)
     }
 

@@ -21,9 +21,9 @@ pub type Cell = Option<Value>;
 /// A column of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
-    /// Its name.
+    /// The column name.
     pub name: String,
-    /// A NUMBER, or else a VARCHAR2.
+    /// Whether the column is a NUMBER rather than a VARCHAR2.
     pub is_number: bool,
 }
 
@@ -32,14 +32,14 @@ pub struct Column {
 pub enum Outcome {
     /// An anonymous block ended.
     Block {
-        /// The binds after it.
+        /// The bind values after the block ran.
         outs: Vec<Cell>,
         /// Which binds it read.
         inputs: Vec<bool>,
     },
     /// All rows of a query.
     Rows {
-        /// Their columns.
+        /// The result columns.
         columns: Vec<Column>,
         /// The rows.
         rows: Vec<Vec<Value>>,
@@ -48,7 +48,7 @@ pub enum Outcome {
     Done,
 }
 
-/// An error of the database.
+/// An `ORA-` error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OraError {
     /// The number after "ORA-".
@@ -58,12 +58,12 @@ pub struct OraError {
 }
 
 impl OraError {
-    /// The error of this number.
+    /// Creates an error with this code and text.
     pub fn new(code: u32, text: impl Into<String>) -> Self {
         Self { code, text: text.into() }
     }
 
-    /// A block that doesn't compile.
+    /// Creates the error for a block that doesn't compile.
     pub fn not_compiled(reason: impl fmt::Display) -> Self {
         Self::new(6550, format!("line 1, column 7:\n{reason}"))
     }
@@ -77,7 +77,7 @@ impl fmt::Display for OraError {
 
 /// Sessions that execute statements, each on one thread.
 pub trait Database: Send + Sync + 'static {
-    /// A new session.
+    /// Opens a session.
     fn open(&self) -> Sid;
 
     /// Returns the serial number, which distinguishes sessions with the same `sid`.
@@ -86,16 +86,16 @@ pub trait Database: Send + Sync + 'static {
     /// Executes a statement with its binds, in the order in which they first appear in it.
     ///
     /// # Errors
-    /// The database's own. After ORA-00028 (killed) the connection ends.
+    /// Returns the database error. After ORA-00028 (killed) the connection ends.
     fn execute(&self, sid: Sid, sql: &str, binds: &[Value]) -> Result<Outcome, OraError>;
 
     /// Checks that the session is alive. Used by calls that execute no statement.
     ///
     /// # Errors
-    /// What ended it.
+    /// Fails if the session was interrupted, killed or closed.
     fn check(&self, sid: Sid) -> Result<(), OraError>;
 
-    /// The end of a transaction, by COMMIT or ROLLBACK.
+    /// Ends the session's transaction, for COMMIT or ROLLBACK.
     fn end_transaction(&self, sid: Sid);
 
     /// Ends the running call, and any that begins before [`Database::resume`], with ORA-01013.

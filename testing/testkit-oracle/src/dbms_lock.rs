@@ -21,7 +21,7 @@ pub mod answer {
     pub const DEADLOCK: i64 = 2;
     /// A parameter is outside its range.
     pub const PARAMETER: i64 = 3;
-    /// The session owns the lock already; of `CONVERT` and `RELEASE`: it doesn't own it.
+    /// For `REQUEST`, the session already owns the lock. For `CONVERT` and `RELEASE`, it doesn't own it.
     pub const OWNERSHIP: i64 = 4;
     /// No such handle was allocated.
     pub const HANDLE: i64 = 5;
@@ -53,10 +53,10 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// All of them, from the weakest.
+    /// All modes, weakest first.
     pub const ALL: [Self; 6] = [Self::Nl, Self::Ss, Self::Sx, Self::S, Self::Ssx, Self::X];
 
-    /// The mode of this number.
+    /// Returns the mode with this number.
     #[must_use]
     pub fn from_number(number: i64) -> Option<Self> {
         Self::ALL.into_iter().find(|mode| *mode as i64 == number)
@@ -146,7 +146,7 @@ impl fmt::Debug for LockTable {
 }
 
 impl LockTable {
-    /// A new session.
+    /// Opens a session.
     pub fn open(&self) -> Sid {
         let mut state = self.lock();
         state.last_sid += 1;
@@ -163,7 +163,7 @@ impl LockTable {
         self.changed.notify_all();
     }
 
-    /// Frees a session's locks and refuses all it calls from now on; `false` if there is no such session.
+    /// Frees a session's locks and rejects its later calls. Returns `false` if there is no such session.
     pub fn kill(&self, sid: Sid) -> bool {
         let mut state = self.lock();
         let Some(ended) = state.sessions.get_mut(&sid) else { return false };
@@ -188,10 +188,10 @@ impl LockTable {
         }
     }
 
-    /// Whether a session may call.
+    /// Checks that the session can make calls.
     ///
     /// # Errors
-    /// What ended it.
+    /// Fails if the session was interrupted, killed or closed.
     pub fn check(&self, sid: Sid) -> Result<(), Ended> {
         self.lock().check(sid)
     }
@@ -210,7 +210,7 @@ impl LockTable {
     /// `REQUEST`; waits on the calling thread.
     ///
     /// # Errors
-    /// What ended the session, or this call.
+    /// Fails if the session is interrupted, killed or closed, before or during the wait.
     pub fn request(&self, sid: Sid, lock: Lock<'_>, mode: i64, timeout: i64, until_commit: bool) -> Result<i64, Ended> {
         let mut state = self.lock();
         state.check(sid)?;
@@ -224,13 +224,13 @@ impl LockTable {
         }
         queue.waiting.push((sid, mode));
         let granted = self.wait(state, sid, id, timeout);
-        self.settle(sid, id, granted, |queue| queue.owners.push(Owner { sid, mode, until_commit }))
+        self.finish_wait(sid, id, granted, |queue| queue.owners.push(Owner { sid, mode, until_commit }))
     }
 
     /// `CONVERT`. Blocks the calling thread, and keeps the old mode on failure.
     ///
     /// # Errors
-    /// What ended the session, or this call.
+    /// Fails if the session is interrupted, killed or closed, before or during the wait.
     pub fn convert(&self, sid: Sid, lock: Lock<'_>, mode: i64, timeout: i64) -> Result<i64, Ended> {
         let mut state = self.lock();
         state.check(sid)?;
@@ -244,7 +244,7 @@ impl LockTable {
         }
         queue.converting.push((sid, mode));
         let granted = self.wait(state, sid, id, timeout);
-        self.settle(sid, id, granted, |queue| {
+        self.finish_wait(sid, id, granted, |queue| {
             queue.owners.iter_mut().filter(|owner| owner.sid == sid).for_each(|owner| owner.mode = mode);
         })
     }
@@ -252,7 +252,7 @@ impl LockTable {
     /// `RELEASE`.
     ///
     /// # Errors
-    /// What ended the session.
+    /// Fails if the session was interrupted, killed or closed.
     pub fn release(&self, sid: Sid, lock: Lock<'_>) -> Result<i64, Ended> {
         let mut state = self.lock();
         state.check(sid)?;
@@ -272,7 +272,7 @@ impl LockTable {
         Ok(answer::SUCCESS)
     }
 
-    /// The end of a transaction: frees the locks that were requested with `release_on_commit`.
+    /// Ends a transaction, which frees the locks that were requested with `release_on_commit`.
     pub fn end_transaction(&self, sid: Sid) {
         let mut state = self.lock();
         for queue in state.locks.values_mut() {
@@ -303,8 +303,8 @@ impl LockTable {
     }
 
     /// Waits until the request that `sid` has put into the queue can be granted. The table stays locked, for
-    /// [`LockTable::settle`].
-    fn wait<'a>(&'a self, mut state: MutexGuard<'a, State>, sid: Sid, id: i64, timeout: i64) -> Waited<'a> {
+    /// [`LockTable::finish_wait`].
+    fn wait<'a>(&'a self, mut state: MutexGuard<'a, State>, sid: Sid, id: i64, timeout: i64) -> WaitResult<'a> {
         let limit = (timeout < MAXWAIT).then(|| Instant::now() + Duration::from_secs(timeout.unsigned_abs()));
         let mut is_new = true;
         loop {
@@ -329,11 +329,11 @@ impl LockTable {
     }
 
     /// Dequeues the request, and records the hold if it was granted.
-    fn settle(
+    fn finish_wait(
         &self,
         sid: Sid,
         id: i64,
-        (mut state, granted): Waited<'_>,
+        (mut state, granted): WaitResult<'_>,
         grant: impl FnOnce(&mut Queue),
     ) -> Result<i64, Ended> {
         let queue = state.locks.entry(id).or_default();
@@ -347,7 +347,7 @@ impl LockTable {
     }
 }
 
-type Waited<'a> = (MutexGuard<'a, State>, Result<i64, Ended>);
+type WaitResult<'a> = (MutexGuard<'a, State>, Result<i64, Ended>);
 
 impl State {
     fn check(&self, sid: Sid) -> Result<(), Ended> {

@@ -3,28 +3,28 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-/// A reply of the server.
+/// The kind of reply into which a fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reply {
-    /// To the first packet of a connection.
+    /// The reply to the first packet of a connection.
     Accept,
-    /// To the negotiation of the protocol.
+    /// The reply to the negotiation of the protocol.
     Protocol,
-    /// To the negotiation of data types.
+    /// The reply to the negotiation of data types.
     DataTypes,
-    /// To the first message of a login.
+    /// The reply to the first message of a login.
     Challenge,
-    /// To the second message of a login.
+    /// The reply to the second message of a login.
     Login,
-    /// To a statement.
+    /// The reply to a statement.
     Execute,
-    /// To a ping.
+    /// The reply to a ping.
     Ping,
-    /// To COMMIT and ROLLBACK.
+    /// The reply to COMMIT and ROLLBACK.
     Transaction,
-    /// To a logoff.
+    /// The reply to a logoff.
     Logoff,
-    /// To a marker that resets the connection, after which the client expects an error.
+    /// The reply to a marker that resets the connection, after which the client expects an error.
     Reset,
 }
 
@@ -58,7 +58,7 @@ impl Gate {
         self.lock().faults.push_back((reply, fault));
     }
 
-    /// The fault of a reply that is about to be sent.
+    /// Removes and returns the pending fault for a reply that is about to be sent.
     pub(crate) fn take(&self, reply: Reply) -> Option<Fault> {
         let mut state = self.lock();
         let index = state.faults.iter().position(|(broken, _)| *broken == reply)?;

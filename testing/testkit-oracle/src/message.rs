@@ -24,7 +24,7 @@ const TYPE_CHAR: u8 = 96;
 const UTF8: u64 = 873;
 const UTF16: u16 = 2000;
 
-/// The version of the messages' fields: that of Oracle Database 19c.
+/// The message field version of Oracle Database 19c.
 const FIELDS_19C: u8 = 12;
 
 const DIRECTION_OUT: u8 = 0x10;
@@ -34,7 +34,7 @@ const DIRECTION_IN: u8 = 0x20;
 pub(crate) enum Call {
     Protocol,
     DataTypes,
-    /// Both messages of a login.
+    /// Either of the two login messages.
     Login {
         second: bool,
         user: String,
@@ -270,11 +270,11 @@ pub(crate) fn protocol() -> Writer {
     let mut capabilities = [0; 42];
     capabilities[7] = FIELDS_19C;
     let mut run_time = [0; 11];
-    // Texts of 32767 bytes.
+    // Advertise support for strings of up to 32767 bytes.
     run_time[6] = 0x04;
     let mut writer = Writer::new(PROTOCOL);
     writer.raw(&[6, 0]).raw(b"pilotman-testkit-oracle\0").raw(&(UTF8 as u16).to_le_bytes()).u8(0);
-    // No graph of character sets; then a field of 11 bytes that ends in the national one.
+    // An empty character set graph, then an 11-byte field that ends with the national character set.
     writer.raw(&[0, 0]).raw(&[0, 11]).raw(&[0; 9]).raw(&UTF16.to_be_bytes());
     writer.string(&capabilities).string(&run_time);
     writer
@@ -286,7 +286,7 @@ pub(crate) fn data_types() -> Writer {
     writer
 }
 
-/// An answer to either message of a login.
+/// Builds the reply to either login message.
 pub(crate) fn login(pairs: &[(&str, String, u64)]) -> Writer {
     let mut writer = Writer::new(PARAMETERS);
     writer.ub(pairs.len() as u64);
@@ -297,7 +297,7 @@ pub(crate) fn login(pairs: &[(&str, String, u64)]) -> Writer {
     writer
 }
 
-/// The end of a call that has nothing else to say.
+/// Builds the reply to a call that returns no data.
 pub(crate) fn status() -> Writer {
     let mut writer = Writer::new(STATUS);
     writer.ubs(&[0, 0]);
@@ -363,13 +363,13 @@ fn write_value(writer: &mut Writer, value: &Value, kind: u8) {
     match value {
         Value::Null => writer.u8(0),
         Value::Number(number) if wants_number => writer.string(&encode_number(*number)),
-        // As PL/SQL converts a number that is assigned to a text.
+        // PL/SQL implicitly converts a number that is assigned to a text bind.
         Value::Number(number) => writer.string(number.to_string().as_bytes()),
         Value::Text(text) => writer.string(text.as_bytes()),
     };
 }
 
-/// The end of a call on a statement.
+/// Appends the final status of a statement.
 fn end(writer: &mut Writer, cursor: u16, rows: u64, error: Option<&OraError>) {
     let code = error.map_or(0, |error| u64::from(error.code));
     writer.u8(ERROR).ubs(&[0, 0, rows, 0, 0, 0, u64::from(cursor), 0]).raw(&[0; 6]);

@@ -1,4 +1,4 @@
-//! Packets: eight bytes of header, in data packets two more of flags.
+//! Reads and writes packets. Each has an eight-byte header, and data packets add two bytes of flags.
 
 use std::io::{self, Read};
 
@@ -13,7 +13,7 @@ pub(crate) const LAST: u16 = 0x0040;
 
 const HEADER: usize = 8;
 /// The maximum packet size. The tested clients stay below it.
-const LARGEST: usize = 1 << 21;
+const MAX_SIZE: usize = 1 << 21;
 
 /// How the length of a packet is written: in two bytes until the server has accepted, then in four.
 #[derive(Clone, Copy)]
@@ -24,7 +24,7 @@ pub(crate) enum Length {
 
 pub(crate) struct Packet {
     pub(crate) kind: u8,
-    /// Of data packets; otherwise zero.
+    /// The data flags, or zero for other packet types.
     pub(crate) flags: u16,
     pub(crate) body: Vec<u8>,
 }
@@ -40,7 +40,7 @@ pub(crate) fn read(stream: &mut impl Read, length: Length) -> io::Result<Option<
         Length::Short => u16::from_be_bytes([header[0], header[1]]).into(),
         Length::Long => u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize,
     };
-    if !(HEADER..=LARGEST).contains(&size) {
+    if !(HEADER..=MAX_SIZE).contains(&size) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a packet of {size} bytes")));
     }
     let mut body = vec![0; size - HEADER];
@@ -56,11 +56,11 @@ pub(crate) fn read(stream: &mut impl Read, length: Length) -> io::Result<Option<
     Ok(Some(Packet { kind: header[4], flags, body }))
 }
 
-/// The bytes of as many packets as `body` needs, none larger than `largest`.
-pub(crate) fn write(kind: u8, length: Length, body: &[u8], largest: usize) -> Vec<u8> {
+/// Encodes `body` as packets that are no larger than `max_size`.
+pub(crate) fn write(kind: u8, length: Length, body: &[u8], max_size: usize) -> Vec<u8> {
     let head = if kind == DATA { HEADER + 2 } else { HEADER };
     let mut bytes = Vec::new();
-    for part in body.chunks(largest - head) {
+    for part in body.chunks(max_size - head) {
         let size = (part.len() + head) as u32;
         match length {
             Length::Short => bytes.extend_from_slice(&[(size >> 8) as u8, size as u8, 0, 0]),

@@ -1,4 +1,5 @@
-//! The 12c password verifier, from the server's side: both ends prove that they know the password, and neither sends it.
+//! The 12c password verifier, from the server's side: both ends prove that they know the password, and neither sends it
+//! in plain text.
 
 use aes::cipher::block_padding::NoPadding;
 use aes::cipher::{BlockModeDecrypt, BlockModeEncrypt, KeyIvInit};
@@ -72,7 +73,7 @@ pub(crate) fn open(key: &[u8; 32], sealed: &[u8]) -> Option<Vec<u8>> {
     Some(plain)
 }
 
-/// How the server shows that it knows the password.
+/// Builds the server's proof that it knows the password.
 pub(crate) fn proof(key: &[u8; 32]) -> Vec<u8> {
     let mut plain = random::<BLOCK>().to_vec();
     plain.extend_from_slice(b"SERVER_TO_CLIENT");

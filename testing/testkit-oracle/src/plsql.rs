@@ -17,7 +17,7 @@ pub(crate) enum Statement {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// By its number in the order of first appearance.
+    /// A bind variable, numbered in order of first appearance.
     Bind(usize),
     Variable(String),
 }
@@ -33,14 +33,14 @@ pub(crate) enum Expression {
 
 #[derive(Debug)]
 pub(crate) struct Call {
-    /// In capitals, without "SYS.".
+    /// The routine's name in upper case, without "SYS.".
     pub(crate) routine: String,
     pub(crate) arguments: Vec<(Option<String>, Expression)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Token {
-    /// In capitals, except within double quotes.
+    /// A keyword or identifier, in upper case unless it was quoted.
     Word(String),
     Text(String),
     Number(i64),
@@ -50,10 +50,10 @@ enum Token {
 
 const SYMBOLS: [&str; 8] = [":=", "=>", "(", ")", ",", ";", ".", "="];
 
-/// A block, or a query of DUAL.
+/// Parses an anonymous block or a query on DUAL.
 pub(crate) fn parse(sql: &str) -> Result<Sql, OraError> {
     let mut parser = Parser { tokens: tokens(sql)?, at: 0, binds: Vec::new(), variables: Vec::new() };
-    let sql = if parser.takes_word("SELECT") { parser.select()? } else { parser.block()? };
+    let sql = if parser.eat_word("SELECT") { parser.select()? } else { parser.block()? };
     parser.end()?;
     Ok(sql)
 }
@@ -94,7 +94,8 @@ fn tokens(sql: &str) -> Result<Vec<Token>, OraError> {
     Ok(tokens)
 }
 
-/// The text in quotes that begins `rest`, and how far it reaches; two quotes stand for one.
+/// Parses the quoted text at the start of `rest`. Returns the text and the bytes consumed. A doubled quote is an
+/// escape.
 fn quoted(rest: &str, quote: char) -> Result<(String, usize), OraError> {
     let mut text = String::new();
     let mut chars = rest.char_indices().skip(1).peekable();
@@ -128,26 +129,26 @@ impl Parser {
         token
     }
 
-    fn takes(&mut self, token: &Token) -> bool {
-        let takes = self.tokens.get(self.at) == Some(token);
-        self.at += usize::from(takes);
-        takes
+    fn eat(&mut self, token: &Token) -> bool {
+        let found = self.tokens.get(self.at) == Some(token);
+        self.at += usize::from(found);
+        found
     }
 
-    fn takes_word(&mut self, word: &str) -> bool {
-        self.takes(&Token::Word(word.into()))
+    fn eat_word(&mut self, word: &str) -> bool {
+        self.eat(&Token::Word(word.into()))
     }
 
-    fn takes_symbol(&mut self, symbol: &'static str) -> bool {
-        self.takes(&Token::Symbol(symbol))
+    fn eat_symbol(&mut self, symbol: &'static str) -> bool {
+        self.eat(&Token::Symbol(symbol))
     }
 
     fn symbol(&mut self, symbol: &'static str) -> Result<(), OraError> {
-        if self.takes_symbol(symbol) { Ok(()) } else { Err(self.unexpected()) }
+        if self.eat_symbol(symbol) { Ok(()) } else { Err(self.unexpected()) }
     }
 
     fn keyword(&mut self, word: &str) -> Result<(), OraError> {
-        if self.takes_word(word) { Ok(()) } else { Err(self.unexpected()) }
+        if self.eat_word(word) { Ok(()) } else { Err(self.unexpected()) }
     }
 
     fn word(&mut self) -> Result<String, OraError> {
@@ -175,28 +176,28 @@ impl Parser {
         loop {
             let expression = self.expression()?;
             columns.push((format!("COLUMN{}", columns.len() + 1), expression));
-            if self.takes_word("AS") {
+            if self.eat_word("AS") {
                 let name = self.word()?;
                 columns.last_mut().expect("just pushed").0 = name;
             }
-            if !self.takes_symbol(",") {
+            if !self.eat_symbol(",") {
                 break;
             }
         }
         self.keyword("FROM")?;
-        if !self.takes_word("DUAL") {
+        if !self.eat_word("DUAL") {
             return Err(OraError::new(942, "table or view does not exist"));
         }
         Ok(Sql::Select(columns))
     }
 
     fn block(&mut self) -> Result<Sql, OraError> {
-        if self.takes_word("DECLARE") {
-            while !self.takes_word("BEGIN") {
+        if self.eat_word("DECLARE") {
+            while !self.eat_word("BEGIN") {
                 let name = self.word()?;
                 self.variables.push(name);
-                // Any type is as good as another here.
-                while !self.takes_symbol(";") {
+                // Skip the type, because variables are untyped here.
+                while !self.eat_symbol(";") {
                     self.next().ok_or_else(|| unexpected("end of file"))?;
                 }
             }
@@ -204,7 +205,7 @@ impl Parser {
             self.keyword("BEGIN")?;
         }
         let mut statements = Vec::new();
-        while !self.takes_word("END") {
+        while !self.eat_word("END") {
             statements.push(self.statement()?);
             self.symbol(";")?;
         }
@@ -213,10 +214,10 @@ impl Parser {
     }
 
     fn statement(&mut self) -> Result<Statement, OraError> {
-        if self.takes_word("EXECUTE") {
+        if self.eat_word("EXECUTE") {
             self.keyword("IMMEDIATE")?;
             let Some(Token::Text(text)) = self.next() else { return Err(self.previous_unexpected()) };
-            let into = if self.takes_word("INTO") { Some(self.expression()?) } else { None };
+            let into = if self.eat_word("INTO") { Some(self.expression()?) } else { None };
             return match into {
                 None => Ok(Statement::Immediate(text, None)),
                 Some(Expression::Place(place)) => Ok(Statement::Immediate(text, Some(place))),
@@ -255,7 +256,7 @@ impl Parser {
     }
 
     fn named(&mut self, mut name: String) -> Result<Expression, OraError> {
-        while self.takes_symbol(".") {
+        while self.eat_symbol(".") {
             name = format!("{name}.{}", self.word()?);
         }
         if self.variables.contains(&name) {
@@ -263,15 +264,15 @@ impl Parser {
         }
         let routine = name.strip_prefix("SYS.").unwrap_or(&name).to_owned();
         let mut arguments = Vec::new();
-        if self.takes_symbol("(") {
-            while !self.takes_symbol(")") {
+        if self.eat_symbol("(") {
+            while !self.eat_symbol(")") {
                 let is_named = self.tokens.get(self.at + 1) == Some(&Token::Symbol("=>"));
                 let parameter = if is_named { Some(self.word()?) } else { None };
                 if is_named {
                     self.symbol("=>")?;
                 }
                 arguments.push((parameter, self.expression()?));
-                if !self.takes_symbol(",") {
+                if !self.eat_symbol(",") {
                     self.symbol(")")?;
                     break;
                 }

@@ -1,4 +1,4 @@
-//! The stand-in as a test sees it.
+//! The handle through which a test starts and controls the stand-in.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -19,18 +19,18 @@ use crate::password::Verifier;
 pub struct Settings {
     /// The only user; its case does not matter.
     pub user: String,
-    /// Its password.
+    /// The user's password.
     pub password: String,
     /// The only service; its case does not matter.
     pub service: String,
-    /// No packet of the server is larger than this, in bytes, nor than the client allows; at least 512. 8192 by default.
+    /// The maximum packet size in bytes, at least 512. The client may ask for less. Default: 8192.
     pub largest_packet: usize,
-    /// Whether the server sends a marker before an error, and the error after the client has reset the connection. No
-    /// by default.
+    /// Whether the server sends a marker before an error, and the error after the client has reset the connection.
+    /// Default: `false`.
     pub marks_errors: bool,
-    /// Whether the server demands native encryption. No by default.
+    /// Whether the server demands native encryption. Default: `false`.
     pub demands_encryption: bool,
-    /// Whether the user's password is kept only as 11g kept it. No by default.
+    /// Whether the user's password has only an 11g verifier. Default: `false`.
     pub has_old_password: bool,
 }
 
@@ -51,11 +51,11 @@ impl Default for Settings {
 /// A session of a client.
 #[derive(Clone, Debug)]
 pub struct Session {
-    /// Its number.
+    /// The session id.
     pub sid: Sid,
     /// Distinguishes the session from earlier ones with the same number.
     pub serial: u32,
-    /// Its user, in capitals.
+    /// The user name, in upper case.
     pub user: String,
     /// The program that has logged in.
     pub program: String,
@@ -65,7 +65,7 @@ pub struct Session {
     pub labels: HashMap<&'static str, String>,
 }
 
-/// A server on a loopback port of its own, until it's dropped.
+/// A server that listens on a loopback port until it's dropped.
 pub struct StandIn {
     shared: Arc<Shared>,
     builtin: Arc<Builtin>,
@@ -89,7 +89,7 @@ struct State {
     connections: BTreeMap<u64, TcpStream>,
     threads: Vec<JoinHandle<()>>,
     sessions: BTreeMap<Sid, (u64, Session)>,
-    notes: Vec<String>,
+    protocol_errors: Vec<String>,
 }
 
 impl fmt::Debug for StandIn {
@@ -102,7 +102,7 @@ impl StandIn {
     /// Starts a server with the default settings.
     ///
     /// # Errors
-    /// There is no free port, or no thread to be had.
+    /// Fails if the port can't be bound or the listener thread can't be spawned.
     pub fn start() -> io::Result<Self> {
         Self::start_with(Settings::default())
     }
@@ -110,7 +110,7 @@ impl StandIn {
     /// Starts a server with the given settings.
     ///
     /// # Errors
-    /// As [`StandIn::start`].
+    /// Fails if the port can't be bound or the listener thread can't be spawned.
     pub fn start_with(settings: Settings) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr()?;
@@ -166,8 +166,8 @@ impl StandIn {
         sessions
     }
 
-    /// Kills a session as `ALTER SYSTEM KILL SESSION` does: its locks are free at once, and the call that it's in, or its
-    /// next, is answered with ORA-00028. `false` if there is no such session.
+    /// Kills a session as `ALTER SYSTEM KILL SESSION` does: its locks are free at once, and its current or next call
+    /// fails with ORA-00028. `false` if there is no such session.
     pub fn kill(&self, sid: Sid) -> bool {
         self.shared.database.kill(sid)
     }
@@ -181,7 +181,7 @@ impl StandIn {
         true
     }
 
-    /// From now on the server answers nothing and notices nothing; new connections are neither accepted nor refused.
+    /// Freezes the server. It answers nothing and notices nothing; new connections are neither accepted nor refused.
     pub fn freeze(&self) {
         self.shared.gate.freeze();
     }
@@ -191,7 +191,7 @@ impl StandIn {
         self.shared.gate.thaw();
     }
 
-    /// Breaks the next reply of this kind, on whatever connection; faults of one kind strike one after another.
+    /// Injects a fault into the next reply of this kind on any connection. Faults fire in order, once each.
     pub fn inject(&self, reply: Reply, fault: Fault) {
         self.shared.gate.inject(reply, fault);
     }
@@ -218,7 +218,7 @@ impl StandIn {
         self.builtin.statements()
     }
 
-    /// The statements among them that the stand-in doesn't know. They were answered with an error.
+    /// Returns the logged statements that the stand-in doesn't know. They were answered with an error.
     #[must_use]
     pub fn unknown_statements(&self) -> Vec<String> {
         self.builtin.unknown_statements()
@@ -227,7 +227,7 @@ impl StandIn {
     /// Returns the protocol errors so far. Each closed its connection.
     #[must_use]
     pub fn misunderstandings(&self) -> Vec<String> {
-        self.shared.state().notes.clone()
+        self.shared.state().protocol_errors.clone()
     }
 }
 
@@ -256,7 +256,7 @@ impl Drop for StandIn {
 impl Shared {
     fn listen(self: &Arc<Self>, listener: &TcpListener) {
         for stream in listener.incoming() {
-            // No connection has this number: only a server that is frozen as a whole stops it.
+            // No connection has number 0, so this blocks only while the whole server is frozen.
             self.gate.pass(0);
             if self.gate.is_stopped() {
                 break;
@@ -308,7 +308,7 @@ impl Shared {
 
     /// Records a protocol error.
     pub(crate) fn note(&self, what: String) {
-        self.state().notes.push(what);
+        self.state().protocol_errors.push(what);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -1,4 +1,4 @@
-//! The encoding of the messages: integers with a length before them, byte strings, numbers.
+//! The TTC wire encoding: length-prefixed integers, byte strings and NUMBERs.
 
 /// Why a message couldn't be read.
 #[derive(Debug)]
@@ -10,7 +10,7 @@ pub(crate) enum ReadError {
 }
 
 /// A byte string longer than this is sent in chunks.
-const LONGEST_SHORT: usize = 252;
+const MAX_UNCHUNKED: usize = 252;
 const IN_CHUNKS: u8 = 254;
 const NULL: u8 = 255;
 const CHUNK: usize = 32_767;
@@ -43,7 +43,7 @@ impl<'a> Reader<'a> {
         Ok(u16::from_be_bytes([bytes[0], bytes[1]]))
     }
 
-    /// An unsigned integer: the number of its bytes, then these, highest first.
+    /// Reads an unsigned integer: a length byte, then that many bytes in big-endian order.
     pub(crate) fn ub(&mut self) -> Result<u64, ReadError> {
         let count = self.u8()?;
         if count > 8 {
@@ -57,7 +57,7 @@ impl<'a> Reader<'a> {
         (0..count).try_for_each(|_| self.ub().map(drop))
     }
 
-    /// A byte string; null reads as empty.
+    /// Reads a byte string. NULL reads as empty.
     pub(crate) fn string(&mut self) -> Result<Vec<u8>, ReadError> {
         match self.u8()? {
             NULL => Ok(Vec::new()),
@@ -119,7 +119,7 @@ impl Writer {
     }
 
     pub(crate) fn string(&mut self, bytes: &[u8]) -> &mut Self {
-        if bytes.len() <= LONGEST_SHORT {
+        if bytes.len() <= MAX_UNCHUNKED {
             return self.u8(bytes.len() as u8).raw(bytes);
         }
         self.u8(IN_CHUNKS);
@@ -135,7 +135,7 @@ impl Writer {
     }
 }
 
-/// The bytes of a NUMBER: an exponent of 100, then digits of base 100.
+/// Encodes a NUMBER: a base-100 exponent, then base-100 digits.
 pub(crate) fn encode_number(value: i64) -> Vec<u8> {
     if value == 0 {
         return vec![0x80];
@@ -157,7 +157,7 @@ pub(crate) fn encode_number(value: i64) -> Vec<u8> {
     bytes
 }
 
-/// The nearest whole number to a NUMBER; `None` if it's too large, or no number.
+/// Decodes a NUMBER, rounded to an integer. Returns `None` if it is too large or invalid.
 pub(crate) fn decode_number(bytes: &[u8]) -> Option<i64> {
     let (first, digits) = bytes.split_first()?;
     if *first == 0x80 {
@@ -217,7 +217,7 @@ mod tests {
             };
             assert_eq!(Reader::new(&bytes).ub().unwrap(), value);
         }
-        for length in [0, 1, LONGEST_SHORT, LONGEST_SHORT + 1, CHUNK + 1] {
+        for length in [0, 1, MAX_UNCHUNKED, MAX_UNCHUNKED + 1, CHUNK + 1] {
             let string = vec![7; length];
             let bytes = {
                 let mut writer = Writer::default();

@@ -1,4 +1,4 @@
-//! The lock table against Oracle's documentation of `DBMS_LOCK`.
+//! Tests the lock table against Oracle's documentation of `DBMS_LOCK`.
 
 use std::sync::Arc;
 use std::thread;
@@ -12,9 +12,9 @@ const OTHER: Lock<'static> = Lock::Id(2);
 const S: i64 = 4;
 const X: i64 = 6;
 
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let begun = Instant::now();
-    while !holds() {
+    while !condition() {
         assert!(begun.elapsed() < Duration::from_secs(60), "{what}");
         thread::sleep(Duration::from_millis(2));
     }
@@ -47,7 +47,7 @@ fn modes_are_compatible_as_documented() {
             let (holder, other) = (table.open(), table.open());
             assert_eq!(table.request(holder, ID, held, 0, false), Ok(SUCCESS));
             assert_eq!(table.request(other, ID, wanted, 0, false), Ok(expected), "{wanted} under {name}");
-            // The same by conversion.
+            // The same rules apply to conversions.
             let table = LockTable::default();
             let (holder, other) = (table.open(), table.open());
             assert_eq!(table.request(other, ID, 1, 0, false), Ok(SUCCESS));
@@ -75,10 +75,10 @@ fn answers_are_as_documented() {
     assert_eq!(table.request(one, ID, X, 0, false), Ok(SUCCESS));
     assert_eq!(table.request(one, ID, X, 0, false), Ok(OWNERSHIP), "own it already");
     assert_eq!(table.request(two, ID, X, 0, false), Ok(TIMEOUT));
-    let nowhere = Lock::Handle("10737418241073741824824");
-    assert_eq!(table.request(one, nowhere, X, 0, false), Ok(HANDLE));
-    assert_eq!(table.convert(one, nowhere, X, 0), Ok(HANDLE));
-    assert_eq!(table.release(one, nowhere), Ok(HANDLE));
+    let unknown_handle = Lock::Handle("10737418241073741824824");
+    assert_eq!(table.request(one, unknown_handle, X, 0, false), Ok(HANDLE));
+    assert_eq!(table.convert(one, unknown_handle, X, 0), Ok(HANDLE));
+    assert_eq!(table.release(one, unknown_handle), Ok(HANDLE));
     assert_eq!(table.request(99, ID, X, 0, false), Err(Ended::Closed));
 }
 

@@ -1,4 +1,4 @@
-//! The real driver against the stand-in.
+//! Tests logins, statements and locks through the real driver.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use pilotman_testkit_oracle::{Privilege, Settings, StandIn};
 
 const X: i64 = 6;
 
-fn is_understood(stand_in: &StandIn) {
+fn assert_all_understood(stand_in: &StandIn) {
     assert_eq!(stand_in.misunderstandings(), Vec::<String>::new());
     assert_eq!(stand_in.unknown_statements(), Vec::<String>::new());
 }
@@ -30,7 +30,7 @@ fn logs_in_and_off() {
     connection.rollback().unwrap();
     connection.close().unwrap();
     wait_until("the session ends", || stand_in.sessions().is_empty());
-    is_understood(&stand_in);
+    assert_all_understood(&stand_in);
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn refuses_a_wrong_password_user_and_service() {
     connect_as(&stand_in, "PILOTMAN", "a-password", "standin").unwrap();
     let error = connect_as(&stand_in, "pilotman", "a-password", "another").map(drop).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::InvalidServiceName(..)), "{error}");
-    is_understood(&stand_in);
+    assert_all_understood(&stand_in);
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn a_long_descriptor_comes_in_a_packet_of_its_own() {
     let config = oracledb::Config::default().set_credentials("pilotman", "a-password");
     let config = config.set_program("x".repeat(200)).unwrap().set_connect_string(&descriptor).unwrap();
     oracledb::connect(config).unwrap().ping().unwrap();
-    is_understood(&stand_in);
+    assert_all_understood(&stand_in);
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn runs_the_backends_blocks() {
     assert_eq!(code(&connection.execute(MAKE_SEQUENCE, &[]).map(drop).unwrap_err()), 955);
     let tokens: Vec<i64> = (0..3).map(|_| token().unwrap().out_bind_data().get(0).unwrap()).collect();
     assert_eq!(tokens, [1, 2, 3]);
-    is_understood(&stand_in);
+    assert_all_understood(&stand_in);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn answers_queries_of_dual() {
     }
     let rows = connection.query("SELECT 1 FROM DUAL", &[]).unwrap();
     assert_eq!(rows.map(|row| row.unwrap().get::<i64>(0).unwrap()).collect::<Vec<_>>(), [1]);
-    is_understood(&stand_in);
+    assert_all_understood(&stand_in);
 }
 
 #[test]
@@ -186,12 +186,12 @@ fn messages_longer_than_a_packet() {
     for _ in 0..2 {
         let mut result = connection.execute("BEGIN :out := :in; END;", &[&DB_TYPE_VARCHAR, &text.as_str()]).unwrap();
         assert_eq!(result.out_bind_data().get::<String>(0).unwrap(), text);
-        // Both ways: the error has the name in it.
+        // The reply is long too, because the error quotes the name.
         let error = first_request(&connection, &"x".repeat(30_000), X, 0).unwrap_err();
         assert_eq!(code(&error), 20_000);
         assert!(error.to_string().contains(&"x".repeat(30_000)));
     }
-    is_understood(&stand_in);
+    assert_all_understood(&stand_in);
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn waits_are_granted_in_their_order() {
     let begun = Instant::now();
     assert_eq!(request(&other, &handle, X, 1).unwrap(), 1);
     assert!(begun.elapsed() >= Duration::from_secs(1));
-    is_understood(&stand_in);
+    assert_all_understood(&stand_in);
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn a_session_that_ends_frees_its_locks() {
         end(&stand_in, connection);
         wait_until("the lock is free", || stand_in.locks().is_empty() && stand_in.sessions().is_empty());
     }
-    is_understood(&stand_in);
+    assert_all_understood(&stand_in);
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn a_waiter_can_be_killed_by_another_session() {
 }
 
 #[test]
-fn dropping_it_ends_everything() {
+fn dropping_the_stand_in_ends_all_sessions() {
     let stand_in = StandIn::start().unwrap();
     let holder = connect(&stand_in);
     let (handle, _) = first_request(&holder, "name", X, 0).unwrap();

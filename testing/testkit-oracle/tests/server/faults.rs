@@ -1,7 +1,7 @@
 //! Tests replies that are cut or stalled at every byte, slow calls, and a frozen server.
 //!
-//! The driver has to give an error or the right answer. Where it does something worse, the test says what: the backend
-//! must live with it.
+//! The driver has to give an error or the right answer. Where it does worse, the test documents the behaviour, which
+//! the backend must cope with.
 
 use std::sync::Arc;
 use std::thread;
@@ -13,14 +13,14 @@ use pilotman_testkit_oracle::dbms_lock::Mode;
 use pilotman_testkit_oracle::{Fault, Reply, StandIn};
 
 const X: i64 = 6;
-/// For calls whose reply never comes.
+/// The timeout for calls whose reply never comes.
 const SHORT: Duration = Duration::from_millis(200);
 /// Some tests run this many clients at once.
 const CLIENTS: usize = 8;
 /// Longer than any reply that these tests break.
-const LONGEST: usize = 2000;
+const MAX_REPLY_LENGTH: usize = 2000;
 
-/// The call that this reply belongs to, and whether its answer is the right one.
+/// Makes the call that produces this kind of reply, and returns whether the result is correct.
 fn call(connection: &mut Connection, reply: Reply, handle: &str) -> Result<bool, Error> {
     match reply {
         Reply::Execute => request(connection, handle, X, 0).map(|answer| answer == 4),
@@ -31,7 +31,7 @@ fn call(connection: &mut Connection, reply: Reply, handle: &str) -> Result<bool,
     }
 }
 
-/// A query whose answer can't be that of another call.
+/// Runs a query that echoes `number`, so that its reply can't be confused with another.
 fn echo(connection: &Connection, number: i64) -> Result<i64, Error> {
     connection.query_row("SELECT :number FROM DUAL", &[&number])?.get(0)
 }
@@ -59,27 +59,28 @@ fn for_each<T: Send + 'static>(numbers: impl IntoIterator<Item = usize>, case: f
 #[test]
 fn a_login_that_is_cut_is_an_error() {
     let stand_in = StandIn::start().unwrap();
-    // The lengths of all replies but the last, and some more bytes: the connection is closed after them, too.
+    // Each range extends past its reply. A cut after a complete reply also fails the login, except after the last
+    // reply.
     for (reply, counts) in [
         (Reply::Accept, 0..50),
         (Reply::Protocol, 0..120),
         (Reply::DataTypes, 0..16),
         (Reply::Challenge, 0..400),
-        (Reply::Login, 0..LONGEST),
+        (Reply::Login, 0..MAX_REPLY_LENGTH),
     ] {
-        let mut is_over = false;
+        let mut has_logged_in = false;
         for count in counts {
             stand_in.inject(reply, Fault::Cut(count));
             match log_in(&stand_in) {
                 Err(error) => assert!(matches!(error.kind(), ErrorKind::DeadConnection), "{reply:?} {count}: {error}"),
                 Ok(_) => {
                     assert!(count > 300, "{reply:?} {count}");
-                    is_over = true;
+                    has_logged_in = true;
                     break;
                 }
             }
         }
-        assert_eq!(is_over, reply == Reply::Login, "{reply:?}");
+        assert_eq!(has_logged_in, reply == Reply::Login, "{reply:?}");
     }
     wait_until("no session is left", || stand_in.sessions().is_empty());
 }
@@ -89,7 +90,7 @@ fn a_reply_that_is_cut_is_an_error() {
     let stand_in = StandIn::start().unwrap();
     for reply in [Reply::Execute, Reply::Ping, Reply::Transaction, Reply::Logoff] {
         let mut length = 0;
-        for count in 0..LONGEST {
+        for count in 0..MAX_REPLY_LENGTH {
             let mut connection = connect(&stand_in);
             let (handle, answer) = first_request(&connection, "name", X, 0).unwrap();
             assert_eq!(answer, 0);
@@ -107,13 +108,13 @@ fn a_reply_that_is_cut_is_an_error() {
             }
             length = count + 1;
         }
-        assert!((10..LONGEST).contains(&length), "{reply:?}: {length} bytes");
+        assert!((10..MAX_REPLY_LENGTH).contains(&length), "{reply:?}: {length} bytes");
         wait_until("the session ends", || stand_in.locks().is_empty());
     }
 }
 
 /// Stalls a reply after `count` bytes. Returns whether those bytes were the whole reply.
-fn stalls(reply: Reply, count: usize) -> bool {
+fn stall_reply(reply: Reply, count: usize) -> bool {
     let stand_in = StandIn::start().unwrap();
     let mut connection = connect(&stand_in);
     let (handle, _) = first_request(&connection, "name", X, 0).unwrap();
@@ -141,12 +142,12 @@ fn stalls(reply: Reply, count: usize) -> bool {
 
 #[test]
 fn a_reply_that_stalls_costs_two_call_time_outs() {
-    // The lengths of the replies are some 60 and 13 bytes; only what is whole can be an answer.
+    // The replies are about 60 and 13 bytes long. Only a complete reply may succeed.
     for (reply, lengths) in [(Reply::Execute, 50..90), (Reply::Ping, 12..20), (Reply::Transaction, 12..20)] {
         let is_whole = match reply {
-            Reply::Execute => for_each(0..lengths.end, |count| stalls(Reply::Execute, count)),
-            Reply::Ping => for_each(0..lengths.end, |count| stalls(Reply::Ping, count)),
-            _ => for_each(0..lengths.end, |count| stalls(Reply::Transaction, count)),
+            Reply::Execute => for_each(0..lengths.end, |count| stall_reply(Reply::Execute, count)),
+            Reply::Ping => for_each(0..lengths.end, |count| stall_reply(Reply::Ping, count)),
+            _ => for_each(0..lengths.end, |count| stall_reply(Reply::Transaction, count)),
         };
         assert!(!is_whole[..lengths.start].contains(&true), "{reply:?}: {is_whole:?}");
         assert!(is_whole.contains(&true), "{reply:?}: {is_whole:?}");
@@ -162,7 +163,7 @@ fn late_reply_is_never_mistaken_for_another() {
         connection.set_call_timeout(Some(SHORT)).unwrap();
         stand_in.inject(Reply::Execute, Fault::Stall(count));
         let thawing = Arc::clone(&stand_in);
-        // While the driver waits for the answer to its interrupt, if the machine isn't too busy.
+        // Thaw while the driver waits for the answer to its interrupt, if the machine isn't too busy.
         let thaw = thread::spawn(move || {
             thread::sleep(SHORT + SHORT / 2);
             thawing.thaw();
@@ -200,7 +201,7 @@ fn a_call_that_takes_too_long_is_interrupted() {
     let (handle, _) = first_request(&holder, "name", X, 0).unwrap();
     let waiter = connect(&stand_in);
     for round in 0..2 {
-        // The answer to the interrupt has as much time again.
+        // The same timeout applies again to the reply to the interrupt.
         waiter.set_call_timeout(Some(Duration::from_secs(3))).unwrap();
         let error = request(&waiter, &handle, X, 32_767).unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::CallTimeoutExceeded), "{error}");
@@ -226,14 +227,14 @@ fn a_call_whose_reply_came_too_late_was_carried_out() {
     let error = thread::scope(|scope| {
         scope.spawn(|| {
             wait_until("the lock is held", || stand_in.locks().iter().any(|entry| entry.held == Some(Mode::X)));
-            // While the driver waits for the answer to its interrupt.
+            // Thaw while the driver waits for the answer to its interrupt.
             thread::sleep(time_out + time_out / 2);
             stand_in.thaw();
         });
         request(&connection, &handle, X, 0).unwrap_err()
     });
     match error.kind() {
-        // An error, and yet the lock is held.
+        // The call failed, but the lock was granted.
         ErrorKind::CallTimeoutExceeded => {
             assert_eq!(stand_in.locks().len(), 1);
             connection.set_call_timeout(Some(LONG)).unwrap();
@@ -245,7 +246,7 @@ fn a_call_whose_reply_came_too_late_was_carried_out() {
     }
 }
 
-fn breaks_the_answer_to_an_interrupt(fault: Fault) {
+fn check_faulty_interrupt_reply(fault: Fault) {
     let stand_in = StandIn::start().unwrap();
     let holder = connect(&stand_in);
     let (handle, _) = first_request(&holder, "name", X, 0).unwrap();
@@ -262,8 +263,8 @@ fn breaks_the_answer_to_an_interrupt(fault: Fault) {
 
 #[test]
 fn an_answer_to_the_interrupt_that_is_cut_or_stalls_is_an_error() {
-    for_each(0..110, |count| breaks_the_answer_to_an_interrupt(Fault::Cut(count)));
-    for_each(0..110, |count| breaks_the_answer_to_an_interrupt(Fault::Stall(count)));
+    for_each(0..110, |count| check_faulty_interrupt_reply(Fault::Cut(count)));
+    for_each(0..110, |count| check_faulty_interrupt_reply(Fault::Stall(count)));
 }
 
 #[test]
@@ -338,7 +339,7 @@ fn the_driver_aborts_the_process_when_a_reply_stalls_in_the_middle() {
     let stand_in = StandIn::start().unwrap();
     let connection = connect(&stand_in);
     let (handle, _) = first_request(&connection, "name", X, 0).unwrap();
-    // The beginning of the reply must have come by then.
+    // The timeout must be long enough for the first bytes of the reply to arrive.
     connection.set_call_timeout(Some(Duration::from_secs(3))).unwrap();
     stand_in.inject(Reply::Execute, Fault::Stall(11));
     drop(release(&connection, &handle));

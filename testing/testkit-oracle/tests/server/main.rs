@@ -1,7 +1,7 @@
-//! The stand-in, with the real driver.
+//! Tests the Oracle stand-in through the real driver.
 
 mod dbms_lock;
 mod driver;
 mod faults;
-mod official;
+mod python_driver;
 mod support;

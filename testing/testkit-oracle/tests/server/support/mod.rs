@@ -8,7 +8,7 @@ use std::time::Duration;
 use oracledb::{Connection, DB_TYPE_NUMBER, DB_TYPE_VARCHAR, Error, ErrorKind};
 use pilotman_testkit_oracle::StandIn;
 
-/// Far more than anything here takes on a busy machine.
+/// A generous timeout that no passing test reaches, even on a busy machine.
 pub const LONG: Duration = Duration::from_secs(60);
 
 pub const SESSION: &str = "BEGIN EXECUTE IMMEDIATE 'ALTER SESSION SET NLS_COMP=BINARY NLS_SORT=BINARY'; SYS.DBMS_APPLICATION_INFO.SET_MODULE(module_name => :module, action_name => NULL); :sid := SYS_CONTEXT('USERENV', 'SID'); :instance := SYS_CONTEXT('USERENV', 'INSTANCE'); :role := SYS_CONTEXT('USERENV', 'DATABASE_ROLE'); END;";
@@ -35,7 +35,7 @@ pub fn connect_as(stand_in: &StandIn, user: &str, password: &str, service: &str)
     oracledb::connect(config)
 }
 
-/// A session, with a call timeout that nothing here comes near unless it's meant to.
+/// Opens a session with a generous call timeout.
 pub fn connect(stand_in: &StandIn) -> Connection {
     let settings = stand_in.settings();
     let connection = connect_as(stand_in, &settings.user, &settings.password, &settings.service).expect("the login");
@@ -43,7 +43,7 @@ pub fn connect(stand_in: &StandIn) -> Connection {
     connection
 }
 
-/// The handle of a name, and the answer.
+/// Allocates a handle for `name` and requests the lock. Returns the handle and the return code.
 pub fn first_request(connection: &Connection, name: &str, mode: i64, timeout: i64) -> Result<(String, i64), Error> {
     let mut result = connection.execute_named(
         FIRST_REQUEST,
@@ -76,7 +76,7 @@ pub fn release(connection: &Connection, handle: &str) -> Result<i64, Error> {
     connection.execute_named(RELEASE, &binds)?.out_bind_data().get(0)
 }
 
-/// The number of the database's error.
+/// Returns the `ORA-` code of a database error.
 pub fn code(error: &Error) -> usize {
     match error.kind() {
         ErrorKind::DbError(error) => error.code(),
@@ -84,7 +84,7 @@ pub fn code(error: &Error) -> usize {
     }
 }
 
-/// Runs a call on a thread of its own, for as long as that may take. `None` if it hangs, `Err` if it panics.
+/// Runs a call on a new thread and waits up to `limit`. Returns `None` if it hangs, `Err` if it panics.
 pub fn within<T: Send + 'static>(
     limit: Duration,
     call: impl FnOnce() -> T + Send + 'static,
@@ -103,9 +103,9 @@ pub fn within<T: Send + 'static>(
     }
 }
 
-pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let begun = std::time::Instant::now();
-    while !holds() {
+    while !condition() {
         assert!(begun.elapsed() < LONG, "{what}");
         thread::sleep(Duration::from_millis(2));
     }
