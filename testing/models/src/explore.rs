@@ -38,7 +38,7 @@ pub trait Model {
 
 /// What an exploration found.
 #[derive(Debug)]
-pub struct Explored {
+pub struct Exploration {
     /// How many different states were visited.
     pub states: usize,
     /// How many steps between them were taken.
@@ -51,7 +51,7 @@ pub struct Explored {
     pub violation: Option<Violation>,
 }
 
-/// A violation and the shortest way to it.
+/// A violation and the shortest trace that leads to it.
 #[derive(Debug)]
 pub struct Violation {
     /// What was violated.
@@ -60,7 +60,7 @@ pub struct Violation {
     pub trace: Vec<String>,
 }
 
-impl fmt::Display for Explored {
+impl fmt::Display for Exploration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { states, steps, depth, took, violation } = self;
         write!(f, "{states} states, {steps} steps, depth {depth}, {:.1} s", took.as_secs_f64())?;
@@ -76,15 +76,15 @@ impl fmt::Display for Explored {
 
 /// A fast, weak hasher. [`fingerprint`] mixes its result.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Quick(u64);
+pub struct FastHasher(u64);
 
-impl Quick {
+impl FastHasher {
     fn add(&mut self, word: u64) {
         self.0 = (self.0.rotate_left(23) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }
 }
 
-impl Hasher for Quick {
+impl Hasher for FastHasher {
     fn finish(&self) -> u64 {
         let mixed = (self.0 ^ (self.0 >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93);
         mixed ^ (mixed >> 29)
@@ -113,27 +113,27 @@ impl Hasher for Quick {
 
 /// Returns the hash that identifies a visited state. Among a million states, the odds of a collision are 3 in 10^8.
 pub fn fingerprint(state: &impl Hash) -> u64 {
-    let mut hasher = Quick::default();
+    let mut hasher = FastHasher::default();
     state.hash(&mut hasher);
     hasher.finish()
 }
 
 /// The hasher for keys that are already fingerprints.
-pub type Plain = BuildHasherDefault<Quick>;
+pub type FingerprintHasher = BuildHasherDefault<FastHasher>;
 
 /// Explores a model to its end, or to its first violation.
 ///
 /// # Panics
 ///
 /// If there are more than `limit` states: a search that was cut off has proved nothing.
-pub fn explore<M: Model>(model: &M, limit: usize) -> Explored {
+pub fn explore<M: Model>(model: &M, limit: usize) -> Exploration {
     let begun = Instant::now();
     let start = model.start();
-    let mut seen: HashSet<u64, Plain> = HashSet::default();
+    let mut seen: HashSet<u64, FingerprintHasher> = HashSet::default();
     seen.insert(fingerprint(&start));
     // The predecessor of each state, and the action that led from it.
     let mut origins: Vec<(u32, Option<M::Action>)> = vec![(0, None)];
-    let mut explored = Explored { states: 1, steps: 0, depth: 0, took: Duration::ZERO, violation: None };
+    let mut explored = Exploration { states: 1, steps: 0, depth: 0, took: Duration::ZERO, violation: None };
     let mut broken = model.check(&start).err().map(|what| (what, 0, None));
     let mut frontier = VecDeque::from([(start, 0_u32, 0_u32)]);
     let mut actions = Vec::new();
@@ -168,23 +168,23 @@ pub fn explore<M: Model>(model: &M, limit: usize) -> Explored {
         }
     }
     explored.violation = broken.map(|(what, number, last)| {
-        let mut way: Vec<_> = last.into_iter().collect();
+        let mut path: Vec<_> = last.into_iter().collect();
         let mut at = number;
         while let (before, Some(action)) = origins[at as usize] {
-            way.push(action);
+            path.push(action);
             at = before;
         }
-        way.reverse();
-        Violation { what, trace: retrace(model, &way) }
+        path.reverse();
+        Violation { what, trace: retrace(model, &path) }
     });
     explored.took = begun.elapsed();
     explored
 }
 
-fn retrace<M: Model>(model: &M, way: &[M::Action]) -> Vec<String> {
+fn retrace<M: Model>(model: &M, path: &[M::Action]) -> Vec<String> {
     let mut lines = Vec::new();
     let mut state = model.start();
-    for (at, &action) in way.iter().enumerate() {
+    for (at, &action) in path.iter().enumerate() {
         let next = model.step(&state, action).ok();
         lines.push(format!("{:>3} {}", at + 1, model.show(&state, action, next.as_ref())));
         let Some(next) = next else { break };

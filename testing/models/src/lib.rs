@@ -2,11 +2,11 @@
 //!
 //! | test | what is explored |
 //! |---|---|
-//! | `local_queue` | the queue of one process for one lock, under every interleaving of its callers |
+//! | `local_queue` | a lock's in-process queue, under every interleaving of its callers |
 //! | `redis_hand_off` | the hand-off of a mutex on one Redis: queue, pushes, leases, faults |
-//! | `redlock_quorum` | the same over three nodes of which two are a quorum: votes, yielding, renewals, faults |
-//! | `redlock_tokens` | one token of such a quorum, larger than all before, also when a node loses its counter |
-//! | `redlock_quarantine` | how nodes are entered into a quorum, and when one that lost its data votes again |
+//! | `redlock_quorum` | the hand-off on a two-of-three quorum: votes, yielding, renewals, faults |
+//! | `redlock_tokens` | whether a quorum's tokens keep increasing, even if a node loses its counter |
+//! | `redlock_quarantine` | how nodes are enrolled in a quorum, and when a node that lost its data may vote again |
 #![forbid(unsafe_code)]
 
 pub mod explore;

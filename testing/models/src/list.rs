@@ -1,4 +1,4 @@
-//! A short list without a heap, so that states are cheap to copy and to compare.
+//! A fixed-capacity inline list, which keeps states cheap to copy and compare.
 
 use std::hash::{Hash, Hasher};
 

@@ -1,9 +1,9 @@
-//! The local queue under every interleaving of holders, waiters that give up, and its task.
+//! Checks the local queue under every interleaving of holders, cancelling waiters and the acquire task.
 //!
-//! The queue is the engine's own source. The model supplies the rest: a backend with one lock, an acquire task, waiters
-//! that may cancel, and holders that hand off or release.
+//! The queue is compiled from the engine's source. The model supplies the rest: a backend with one lock, an acquire
+//! task, waiters that may cancel, and holders that hand off or release.
 
-// The model uses a part of what the engine uses.
+// The model uses only part of the queue's API.
 #[allow(dead_code, unreachable_pub)]
 #[path = "../../../crates/pilotman-core/src/engine/queue.rs"]
 mod queue;
@@ -15,7 +15,7 @@ use loom::thread;
 use queue::{Queue, TaskAction};
 
 /// Signals a waiter that it has the hold.
-type Slip = Arc<(Mutex<State>, Condvar)>;
+type Signal = Arc<(Mutex<State>, Condvar)>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
@@ -25,8 +25,8 @@ enum State {
 }
 
 struct Model {
-    queue: Mutex<Queue<Slip>>,
-    /// Whether the lock is taken at the backend, and a way to wait there.
+    queue: Mutex<Queue<Signal>>,
+    /// Whether the backend's lock is held. `freed` signals its release.
     taken: Mutex<bool>,
     freed: Condvar,
     /// Holders inside the protected section.
@@ -36,7 +36,7 @@ struct Model {
 }
 
 impl Model {
-    /// A model whose lock another process has.
+    /// Creates a model in which another process holds the lock.
     fn new() -> Arc<Self> {
         Arc::new(Self {
             queue: Mutex::new(Queue::new(Some(1), true)),
@@ -74,32 +74,32 @@ impl Model {
     }
 
     /// Releases a hold to the next local waiter, or to the backend.
-    fn give_back(&self) {
+    fn release(&self) {
         loop {
             let next = self.queue.lock().unwrap().hand_off();
-            let Some((_, slip)) = next else {
+            let Some((_, signal)) = next else {
                 self.free();
                 let task = self.queue.lock().unwrap().returned();
-                return self.drive_if(task);
+                return self.start_task_if_needed(task);
             };
-            if self.give(&slip) {
+            if self.give(&signal) {
                 return;
             }
         }
     }
 
-    /// Hands a hold to a waiter. `false`: it is gone.
-    fn give(&self, slip: &Slip) -> bool {
-        let mut state = slip.0.lock().unwrap();
+    /// Hands a hold to a waiter. Returns `false` if the waiter has cancelled.
+    fn give(&self, signal: &Signal) -> bool {
+        let mut state = signal.0.lock().unwrap();
         let waits = *state == State::Waiting;
         if waits {
             *state = State::Given;
-            slip.1.notify_one();
+            signal.1.notify_one();
         }
         waits
     }
 
-    fn drive_if(&self, task: TaskAction) {
+    fn start_task_if_needed(&self, task: TaskAction) {
         if task == TaskAction::Start {
             self.needs_task();
         }
@@ -123,20 +123,20 @@ impl Model {
             }
             self.wait_and_take();
             let waiter = self.queue.lock().unwrap().grant();
-            if !waiter.is_some_and(|slip| self.give(&slip)) {
+            if !waiter.is_some_and(|signal| self.give(&signal)) {
                 self.drivers.fetch_sub(1, Ordering::SeqCst);
-                self.give_back_granted();
+                self.release_unwanted();
                 self.drivers.fetch_add(1, Ordering::SeqCst);
             }
         }
     }
 
     /// Releases an unwanted grant. The calling acquire task still runs, so this starts no other.
-    fn give_back_granted(&self) {
+    fn release_unwanted(&self) {
         loop {
             let next = self.queue.lock().unwrap().hand_off();
             match next {
-                Some((_, slip)) if self.give(&slip) => return,
+                Some((_, signal)) if self.give(&signal) => return,
                 Some(_) => {}
                 None => {
                     self.free();
@@ -154,41 +154,41 @@ impl Model {
         if reserved.is_some() {
             if self.take() {
                 self.work();
-                return self.give_back();
+                return self.release();
             }
             let task = self.queue.lock().unwrap().unreserve();
-            self.drive_if(task);
+            self.start_task_if_needed(task);
         }
-        let slip: Slip = Arc::new((Mutex::new(State::Waiting), Condvar::new()));
+        let signal: Signal = Arc::new((Mutex::new(State::Waiting), Condvar::new()));
         let (ticket, task) = match reserved {
-            Some(ticket) => (ticket, self.queue.lock().unwrap().put_back((ticket, slip.clone()))),
-            None => self.queue.lock().unwrap().push(slip.clone()),
+            Some(ticket) => (ticket, self.queue.lock().unwrap().put_back((ticket, signal.clone()))),
+            None => self.queue.lock().unwrap().push(signal.clone()),
         };
-        self.drive_if(task);
+        self.start_task_if_needed(task);
         if !patient {
             let cancelled = self.queue.lock().unwrap().cancel(ticket).is_some();
             let given = {
-                let mut state = slip.0.lock().unwrap();
+                let mut state = signal.0.lock().unwrap();
                 let given = *state == State::Given;
                 *state = State::Gone;
                 given
             };
             assert!(!(cancelled && given), "a waiter that was taken out of the queue was served");
             if given {
-                self.give_back();
+                self.release();
             }
             return;
         }
-        let mut state = slip.0.lock().unwrap();
+        let mut state = signal.0.lock().unwrap();
         while *state != State::Given {
-            state = slip.1.wait(state).unwrap();
+            state = signal.1.wait(state).unwrap();
         }
         drop(state);
         self.work();
-        self.give_back();
+        self.release();
     }
 
-    fn is_at_rest(&self) {
+    fn assert_idle(&self) {
         let queue = self.queue.lock().unwrap();
         assert_eq!((queue.len(), queue.out()), (0, 0));
         assert!(!*self.taken.lock().unwrap(), "a hold was left behind");
@@ -213,7 +213,7 @@ fn explore(patience: &'static [bool], served: usize, preemptions: usize) {
         for thread in threads {
             thread.join().unwrap();
         }
-        model.is_at_rest();
+        model.assert_idle();
         assert!(model.served.load(Ordering::SeqCst) >= served);
     });
 }

@@ -1,4 +1,4 @@
-//! Joining nodes and lifting their quarantine is safe, and the search catches each mutant.
+//! Checks that it is safe to enroll nodes and lift their quarantine, and that the search catches each mutant.
 
 use pilotman_models::explore::explore;
 use pilotman_models::quarantine::{Mutant, Quarantine, Setup};
@@ -6,21 +6,21 @@ use pilotman_models::quarantine::{Mutant, Quarantine, Setup};
 const LIMIT: usize = 1_500_000;
 /// Unused nodes, one of which may lose its data.
 const NEW: Setup =
-    Setup { used: false, entering: 1, lease: 2, losses: 1, restarts: 0, one_by_one: false, mutant: None };
-/// Two clients enter nodes at once.
-const RACE: Setup = Setup { entering: 2, lease: 1, ..NEW };
+    Setup { used: false, enrolling: 1, lease: 2, losses: 1, restarts: 0, one_by_one: false, mutant: None };
+/// Two clients enroll nodes concurrently.
+const RACE: Setup = Setup { enrolling: 2, lease: 1, ..NEW };
 const USED: Setup = Setup { used: true, ..NEW };
 const TWO_HOLDERS: &str = "2 clients hold the lock";
 
 #[track_caller]
-fn holds(name: &str, setup: Setup) {
+fn assert_safe(name: &str, setup: Setup) {
     let explored = explore(&Quarantine::new(setup), LIMIT);
     println!("{name}: {explored}");
     assert!(explored.violation.is_none(), "{explored}");
 }
 
 #[track_caller]
-fn is_caught(mutant: Mutant, setup: Setup) {
+fn assert_caught(mutant: Mutant, setup: Setup) {
     let explored = explore(&Quarantine::new(Setup { mutant: Some(mutant), ..setup }), LIMIT);
     println!("{mutant:?}: {explored}");
     let violation = explored.violation.expect("the mutant must be caught");
@@ -29,63 +29,63 @@ fn is_caught(mutant: Mutant, setup: Setup) {
 
 #[test]
 fn new_nodes_and_a_loss() {
-    holds("new nodes, 1 loss", NEW);
+    assert_safe("new nodes, 1 loss", NEW);
 }
 
 #[test]
 fn a_race_for_new_nodes_and_a_loss() {
-    holds("new nodes, 2 who enter them, 1 loss", RACE);
+    assert_safe("new nodes, 2 enrolling clients, 1 loss", RACE);
 }
 
 #[test]
 fn new_nodes_and_a_restart() {
-    holds("new nodes, 1 restart", Setup { losses: 0, restarts: 1, ..NEW });
+    assert_safe("new nodes, 1 restart", Setup { losses: 0, restarts: 1, ..NEW });
 }
 
 #[test]
-fn used_nodes_of_which_a_majority_is_lost() {
-    holds("used nodes, 2 losses at any time", Setup { losses: 2, ..USED });
+fn safe_when_most_used_nodes_lose_data() {
+    assert_safe("used nodes, 2 losses at any time", Setup { losses: 2, ..USED });
 }
 
 #[test]
 fn used_nodes_are_lost_one_after_the_other() {
-    holds("used nodes, 3 losses, one by one", Setup { losses: 3, one_by_one: true, ..USED });
+    assert_safe("used nodes, 3 losses, one by one", Setup { losses: 3, one_by_one: true, ..USED });
 }
 
 #[test]
-fn nodes_are_entered_in_quarantine() {
-    is_caught(Mutant::NoQuarantine, USED);
+fn enrolled_nodes_start_in_quarantine() {
+    assert_caught(Mutant::NoQuarantine, USED);
 }
 
 #[test]
-fn nodes_are_claimed_before_they_are_lifted() {
-    is_caught(Mutant::LiftsWithoutClaims, RACE);
+fn nodes_are_claimed_before_quarantine_is_lifted() {
+    assert_caught(Mutant::LiftsWithoutClaims, RACE);
 }
 
 #[test]
 fn claim_replaces_only_the_expected_nonce() {
-    is_caught(Mutant::ClaimsAnyNonce, RACE);
+    assert_caught(Mutant::ClaimsAnyNonce, RACE);
 }
 
 #[test]
-fn only_the_own_nonce_is_lifted() {
-    is_caught(Mutant::LiftsAnyNonce, RACE);
+fn lifting_quarantine_requires_matching_nonce() {
+    assert_caught(Mutant::LiftsAnyNonce, RACE);
 }
 
 #[test]
 fn all_claims_must_succeed() {
-    is_caught(Mutant::LiftsWithSomeClaims, RACE);
+    assert_caught(Mutant::LiftsWithSomeClaims, RACE);
 }
 
 #[test]
 fn a_nonce_ends_with_its_quarantine() {
-    is_caught(Mutant::NonceOutlivesQuarantine, NEW);
+    assert_caught(Mutant::NonceOutlivesQuarantine, NEW);
 }
 
-/// Otherwise, losses months apart could add up.
+/// If old nonces stayed valid, data losses months apart could make all nodes look unused.
 #[test]
 fn nonce_of_an_earlier_loss_is_void() {
-    is_caught(Mutant::NonceOutlivesQuarantine, Setup { losses: 3, one_by_one: true, ..USED });
+    assert_caught(Mutant::NonceOutlivesQuarantine, Setup { losses: 3, one_by_one: true, ..USED });
 }
 
 /// A known limit.
@@ -97,11 +97,11 @@ fn emptied_nodes_look_unused() {
 }
 
 #[test]
-fn a_vote_counts_only_when_a_quorum_is_known_to_be_open() {
-    is_caught(Mutant::VotesBeforeOpened, NEW);
+fn votes_count_only_once_a_quorum_is_known_to_be_out_of_quarantine() {
+    assert_caught(Mutant::VotesBeforeOpened, NEW);
 }
 
 #[test]
 fn restart_with_an_old_record_starts_a_quarantine() {
-    is_caught(Mutant::TrustsRestart, Setup { losses: 0, restarts: 1, ..USED });
+    assert_caught(Mutant::TrustsRestart, Setup { losses: 0, restarts: 1, ..USED });
 }

@@ -1,95 +1,106 @@
-//! The tokens of a quorum increase from holder to holder, and the search catches each mutant.
+//! Checks that a quorum's tokens increase from holder to holder, and that the search catches each mutant.
 
 use pilotman_models::explore::explore;
 use pilotman_models::tokens::{Mutant, Setup, Tokens};
 
 const LIMIT: usize = 3_000_000;
 /// No node loses anything.
-const KEPT: Setup =
-    Setup { tokens: 5, apart: 1, losses: 0, away: 0, ticks: 0, late: false, own_clock: false, mutant: None };
+const NO_DATA_LOSS: Setup = Setup {
+    tokens: 5,
+    proposal_spread: 1,
+    losses: 0,
+    downtime: 0,
+    ticks: 0,
+    late: false,
+    own_clock: false,
+    mutant: None,
+};
 /// A node loses its data, and all clients make the same proposal.
-const LOST: Setup = Setup { tokens: 4, apart: 0, losses: 1, away: 1, ticks: 2, ..KEPT };
-const FEWER: &str = "a holder has the token";
+const DATA_LOSS: Setup = Setup { tokens: 4, proposal_spread: 0, losses: 1, downtime: 1, ticks: 2, ..NO_DATA_LOSS };
+const TOKEN_NOT_LARGER: &str = "a holder has the token";
 
 #[track_caller]
-fn holds(name: &str, setup: Setup) {
+fn assert_safe(name: &str, setup: Setup) {
     let explored = explore(&Tokens::new(setup), LIMIT);
     println!("{name}: {explored}");
     assert!(explored.violation.is_none(), "{explored}");
 }
 
 #[track_caller]
-fn is_found(name: &str, setup: Setup) {
+fn assert_violation(name: &str, setup: Setup) {
     let explored = explore(&Tokens::new(setup), LIMIT);
     println!("{name}: {explored}");
     let violation = explored.violation.expect("it must be found");
-    assert!(violation.what.contains(FEWER), "found for another reason: {}", violation.what);
+    assert!(violation.what.contains(TOKEN_NOT_LARGER), "found for another reason: {}", violation.what);
 }
 
 #[track_caller]
-fn is_caught(mutant: Mutant, setup: Setup) {
-    is_found(&format!("{mutant:?}"), Setup { mutant: Some(mutant), ..setup });
+fn assert_caught(mutant: Mutant, setup: Setup) {
+    assert_violation(&format!("{mutant:?}"), Setup { mutant: Some(mutant), ..setup });
 }
 
 #[test]
 fn tokens_grow_whatever_is_proposed() {
-    holds("any proposals", KEPT);
+    assert_safe("any proposals", NO_DATA_LOSS);
 }
 
 #[test]
 fn largest_token_needs_a_raised_quorum() {
-    is_caught(Mutant::TakesLargest, KEPT);
+    assert_caught(Mutant::TakesLargest, NO_DATA_LOSS);
 }
 
 #[test]
-fn a_node_is_raised_only_while_the_lock_is_ours_there() {
-    is_caught(Mutant::RaisesForAnybody, KEPT);
+fn raising_a_counter_requires_the_hold() {
+    assert_caught(Mutant::RaisesForAnybody, NO_DATA_LOSS);
 }
 
 /// A late raise from a closed connection may find a later grant.
 #[test]
 fn raising_never_lowers_the_token_of_a_key() {
-    is_caught(Mutant::RaiseLowers, KEPT);
+    assert_caught(Mutant::RaiseLowers, NO_DATA_LOSS);
 }
 
 #[test]
-fn proposals_alone_are_no_tokens() {
-    is_caught(Mutant::KeepsNoCounter, KEPT);
+fn proposals_need_a_counter() {
+    assert_caught(Mutant::KeepsNoCounter, NO_DATA_LOSS);
 }
 
 #[test]
 fn votes_that_end_during_a_raise_are_void() {
-    is_caught(Mutant::EntersLate, KEPT);
+    assert_caught(Mutant::EntersLate, NO_DATA_LOSS);
 }
 
 #[test]
 fn local_hand_off_also_agrees_on_its_token() {
-    is_caught(Mutant::HandsOffLargest, Setup { tokens: 6, apart: 2, ..KEPT });
+    assert_caught(Mutant::HandsOffLargest, Setup { tokens: 6, proposal_spread: 2, ..NO_DATA_LOSS });
 }
 
 #[test]
 fn proposals_stand_in_for_a_lost_counter() {
-    holds("a loss, the same proposals", LOST);
+    assert_safe("a loss, the same proposals", DATA_LOSS);
 }
 
 #[test]
-fn a_loss_that_takes_longer_than_proposals_are_apart_does_no_harm() {
-    holds("a loss, proposals apart, longer away", Setup { apart: 1, away: 2, ticks: 3, ..LOST });
+fn data_loss_is_safe_if_downtime_exceeds_proposal_spread() {
+    assert_safe(
+        "a loss, proposals apart, longer away",
+        Setup { proposal_spread: 1, downtime: 2, ticks: 3, ..DATA_LOSS },
+    );
 }
 
 /// A known limit.
 #[test]
-fn after_a_loss_proposals_that_are_apart_may_give_a_smaller_token() {
-    is_found("a loss, proposals apart", Setup { apart: 1, away: 1, ..LOST });
+fn differing_proposals_may_lower_the_token_after_data_loss() {
+    assert_violation("a loss, proposals apart", Setup { proposal_spread: 1, downtime: 1, ..DATA_LOSS });
 }
 
 /// A known limit.
 #[test]
 fn after_a_loss_proposals_that_come_late_may_give_a_smaller_token() {
-    is_found("a loss, late proposals", Setup { late: true, ..LOST });
+    assert_violation("a loss, late proposals", Setup { late: true, ..DATA_LOSS });
 }
 
 #[test]
-fn the_own_clock_stands_in_for_late_proposals() {
-    holds("a loss, late proposals, own clock", Setup { late: true, own_clock: true, ..LOST });
+fn node_clock_compensates_for_late_proposals() {
+    assert_safe("a loss, late proposals, own clock", Setup { late: true, own_clock: true, ..DATA_LOSS });
 }

@@ -1,14 +1,14 @@
-//! Merges equivalent states. Clients are interchangeable. Only the order of tokens matters, and the order and adjacency
-//! of tickets, so ranks replace both.
+//! Merges equivalent states. Clients are interchangeable, so they are sorted. Tokens and tickets are replaced by ranks,
+//! because only their order matters (and, for tickets, adjacency).
 
 use std::hash::{Hash, Hasher};
 
 use super::state::{Id, Message, Phase, State};
-use crate::explore::Quick;
+use crate::explore::FastHasher;
 use crate::list::List;
 
 impl State {
-    fn each(&mut self, mut token: impl FnMut(&mut u8), mut ticket: impl FnMut(&mut u8)) {
+    fn visit_numbers(&mut self, mut token: impl FnMut(&mut u8), mut ticket: impl FnMut(&mut u8)) {
         token(&mut self.counter);
         token(&mut self.highest);
         if let Some(lock) = &mut self.lock {
@@ -20,21 +20,21 @@ impl State {
         for client in self.clients.iter_mut() {
             match &mut client.phase {
                 Phase::Asking { mail, .. } => {
-                    for (of, with) in mail.granted.iter_mut() {
-                        ticket(of);
-                        token(with);
+                    for (ticket_value, token_value) in mail.granted.iter_mut() {
+                        ticket(ticket_value);
+                        token(token_value);
                     }
                 }
-                Phase::Listening { ticket: of, .. } => ticket(of),
+                Phase::Listening { ticket: ticket_value, .. } => ticket(ticket_value),
                 Phase::Idle | Phase::Holding { .. } | Phase::Dead => {}
             }
             for message in client.inbox.iter_mut() {
                 match message {
-                    Message::Ours { token: with } => token(with),
-                    Message::Others { ticket: of } => ticket(of),
-                    Message::Granted { ticket: of, token: with, .. } => {
-                        ticket(of);
-                        token(with);
+                    Message::Ours { token: token_value } => token(token_value),
+                    Message::Others { ticket: ticket_value } => ticket(ticket_value),
+                    Message::Granted { ticket: ticket_value, token: token_value, .. } => {
+                        ticket(ticket_value);
+                        token(token_value);
                     }
                     Message::Renewed | Message::Gone | Message::Free { .. } => {}
                 }
@@ -45,7 +45,7 @@ impl State {
     /// Returns the highest ticket in the state.
     pub(super) fn highest_ticket(&self) -> u8 {
         let mut highest = 0;
-        self.clone().each(|_| {}, |ticket| highest = highest.max(*ticket));
+        self.clone().visit_numbers(|_| {}, |ticket| highest = highest.max(*ticket));
         highest
     }
 
@@ -60,13 +60,13 @@ impl State {
         let mut sorted: List<(u64, u8), 3> = List::default();
         for (number, client) in self.clients.iter().enumerate() {
             let mine = |id: Id| usize::from(id.client) == number;
-            let mut print = Quick::default();
-            client.hash(&mut print);
-            print.write_u8(self.lock.is_some_and(|lock| mine(lock.owner)).into());
+            let mut state_hash = FastHasher::default();
+            client.hash(&mut state_hash);
+            state_hash.write_u8(self.lock.is_some_and(|lock| mine(lock.owner)).into());
             for (at, entry) in self.queue.iter().enumerate().filter(|(_, entry)| mine(entry.id)) {
-                (at, entry.id.attempt).hash(&mut print);
+                (at, entry.id.attempt).hash(&mut state_hash);
             }
-            sorted.push((print.finish(), number as u8));
+            sorted.push((state_hash.finish(), number as u8));
         }
         let in_order = |sorted: &List<(u64, u8), 3>| sorted.iter().zip(sorted.iter().skip(1)).all(|(a, b)| a.0 <= b.0);
         if in_order(&sorted) {
@@ -94,7 +94,7 @@ impl State {
     /// Replaces tokens and tickets by their ranks.
     fn rank(&mut self) {
         let (mut tokens, mut tickets) = (0_u64, 0_u64);
-        self.each(|token| tokens |= 1 << *token, |ticket| tickets |= 1 << *ticket);
+        self.visit_numbers(|token| tokens |= 1 << *token, |ticket| tickets |= 1 << *ticket);
         // A gap of any size becomes a gap of one.
         let mut ranks = [0_u8; 64];
         let (mut rank, mut before) = (0, None);
@@ -103,7 +103,7 @@ impl State {
             before = Some(ticket);
             ranks[ticket as usize] = rank;
         }
-        self.each(
+        self.visit_numbers(
             |token| *token = (tokens & ((1 << *token) - 1)).count_ones() as u8,
             |ticket| *ticket = ranks[usize::from(*ticket)],
         );

@@ -1,7 +1,7 @@
-//! The clients, as in `waiting.rs` and the engine, and the network between them and the server.
+//! Models the clients (after `waiting.rs` and the engine) and their connections to the server.
 
-use super::state::{Act, Action, Client, Mail, Message, Phase, Request, State, What};
-use super::{FIRST, HandOff, LEASE, Mutant, RENEW, server};
+use super::state::{Act, Action, Client, Mail, Message, Phase, Request, RequestKind, State};
+use super::{HandOff, INITIAL_LEASE, LEASE, Mutant, RENEW, server};
 use crate::list::List;
 
 impl Client {
@@ -14,11 +14,11 @@ impl Client {
     }
 
     /// Returns whether an awaited reply may be in flight.
-    fn is_owed(&self) -> bool {
+    fn awaits_reply(&self) -> bool {
         self.out.iter().any(|request| request.awaited) || self.inbox.iter().any(|message| !message.is_push())
     }
 
-    fn send(&mut self, what: What) {
+    fn send(&mut self, what: RequestKind) {
         self.connect();
         self.out.push(Request { what, attempt: self.attempt, awaited: true });
     }
@@ -26,7 +26,7 @@ impl Client {
     fn connect(&mut self) {
         if !self.connected {
             self.connected = true;
-            self.ghost = false;
+            self.half_open = false;
         }
     }
 
@@ -37,7 +37,7 @@ impl Client {
     }
 
     /// Ends the attempt and releases it.
-    fn end(&mut self, what: What) {
+    fn end(&mut self, what: RequestKind) {
         self.phase = Phase::Idle;
         self.forget_request();
         self.inbox = List::default();
@@ -57,12 +57,14 @@ impl Client {
         self.out = List::default();
         self.inbox = List::default();
         self.connected = false;
-        self.ghost = true;
+        self.half_open = true;
     }
 
-    fn break_off(&mut self) {
+    fn disconnect(&mut self) {
         // The request may be lost, so the client sends it again.
-        for request in self.out.iter().filter(|request| matches!(request.what, What::Release | What::Abandon)) {
+        for request in
+            self.out.iter().filter(|request| matches!(request.what, RequestKind::Release | RequestKind::Abandon))
+        {
             self.back.push(request);
         }
         self.cut_off();
@@ -84,7 +86,7 @@ impl Client {
                     *sent = (*sent + 1).min(LEASE);
                 }
                 if *left == 0 {
-                    self.end(What::Release);
+                    self.end(RequestKind::Release);
                 }
             }
             Phase::Idle | Phase::Asking { sent: None, .. } | Phase::Dead => {}
@@ -103,32 +105,32 @@ impl HandOff {
         };
         when(!client.out.is_empty(), Act::Serve);
         when(!client.stray.is_empty(), Act::ServeStray);
-        when(!client.inbox.is_empty(), Act::Hear);
+        when(!client.inbox.is_empty(), Act::Receive);
         when(!client.back.is_empty(), Act::Return);
-        when(client.ghost, Act::Notice);
+        when(client.half_open, Act::Notice);
         let left = state.left;
         match client.phase {
             Phase::Idle => when(client.attempts_left > 0, Act::Begin),
             Phase::Asking { sent: None, .. } => when(true, Act::Ask),
             Phase::Asking { sent: Some(sent), .. } => {
-                when(!client.is_owed() || sent > 0 && state.can(left.give_up), Act::GiveUp);
+                when(!client.awaits_reply() || sent > 0 && state.can_inject(left.give_up), Act::GiveUp);
             }
-            Phase::Listening { sent, .. } => when(sent > 0 && !self.is(Mutant::NoTimer), Act::Ask),
+            Phase::Listening { sent, .. } => when(sent > 0 && !self.has_mutant(Mutant::NoTimer), Act::Ask),
             Phase::Holding { left, renewing } => {
                 when(true, Act::Release);
                 when(renewing.is_none() && left <= RENEW, Act::Renew);
-                when(renewing.is_some() && !client.is_owed(), Act::GiveUp);
+                when(renewing.is_some() && !client.awaits_reply(), Act::GiveUp);
             }
             Phase::Dead => return,
         }
         let pushed = client.inbox.iter().any(Message::is_push);
         let answered = client.inbox.iter().any(|message| !message.is_push());
         let busy = client.phase != Phase::Idle || !client.is_silent();
-        when(client.waits() && state.can(left.cancel), Act::Cancel);
-        when(client.connected && busy && state.can(left.break_off), Act::Break);
-        when(pushed && state.can(left.lose_push), Act::LosePush);
-        when(answered && state.can(left.lose_reply), Act::LoseReply);
-        when(busy && state.can(left.crash), Act::Crash);
+        when(client.waits() && state.can_inject(left.cancel), Act::Cancel);
+        when(client.connected && busy && state.can_inject(left.disconnect), Act::Break);
+        when(pushed && state.can_inject(left.lose_push), Act::LosePush);
+        when(answered && state.can_inject(left.lose_reply), Act::LoseReply);
+        when(busy && state.can_inject(left.crash), Act::Crash);
     }
 
     /// Applies an action.
@@ -146,7 +148,7 @@ impl HandOff {
                 client.attempts_left -= 1;
                 client.attempt += 1;
                 client.phase = Phase::Asking { sent: Some(0), mail: Mail::default() };
-                client.send(What::Acquire);
+                client.send(RequestKind::Acquire);
             }
             Act::Ask => {
                 let mail = match client.phase {
@@ -154,7 +156,7 @@ impl HandOff {
                     _ => Mail::default(),
                 };
                 client.phase = Phase::Asking { sent: Some(0), mail };
-                client.send(What::Acquire);
+                client.send(RequestKind::Acquire);
             }
             Act::Serve => {
                 if let Some(request) = client.out.remove(0) {
@@ -163,13 +165,13 @@ impl HandOff {
             }
             Act::ServeStray => {
                 if let Some(request) = client.stray.remove(0) {
-                    state.strayed |= request.what == What::Acquire;
+                    state.strayed |= request.what == RequestKind::Acquire;
                     self.run(state, number, request);
                 }
             }
-            Act::Hear => {
+            Act::Receive => {
                 if let Some(message) = client.inbox.remove(0) {
-                    return self.hear(state, number, message);
+                    return self.receive(state, number, message);
                 }
             }
             Act::GiveUp => {
@@ -180,22 +182,22 @@ impl HandOff {
                     _ => {}
                 }
             }
-            Act::Cancel => client.end(What::Abandon),
+            Act::Cancel => client.end(RequestKind::Abandon),
             Act::Renew => {
                 if let Phase::Holding { renewing, .. } = &mut client.phase {
                     *renewing = Some(0);
                 }
-                client.send(What::Renew);
+                client.send(RequestKind::Renew);
             }
-            Act::Release => client.end(What::Release),
+            Act::Release => client.end(RequestKind::Release),
             Act::Return => {
                 client.connect();
                 if let Some(back) = client.back.remove(0) {
                     client.out.push(back);
                 }
             }
-            Act::Break => client.break_off(),
-            Act::Notice => client.ghost = false,
+            Act::Break => client.disconnect(),
+            Act::Notice => client.half_open = false,
             Act::LosePush => lose(client, true),
             Act::LoseReply => lose(client, false),
             Act::Crash => {
@@ -210,9 +212,9 @@ impl HandOff {
     }
 
     fn count_fault(&self, state: &mut State, number: usize, act: Act) {
-        let slow = state.clients.get(number).is_some_and(|client| client.is_owed());
+        let slow = state.clients.get(number).is_some_and(|client| client.awaits_reply());
         let left = match act {
-            Act::Break => &mut state.left.break_off,
+            Act::Break => &mut state.left.disconnect,
             Act::LosePush => &mut state.left.lose_push,
             Act::LoseReply => &mut state.left.lose_reply,
             Act::GiveUp if slow => &mut state.left.give_up,
@@ -222,17 +224,17 @@ impl HandOff {
             _ => return,
         };
         *left -= 1;
-        state.together -= 1;
+        state.max_total_faults -= 1;
     }
 
     /// Delivers a message to a client.
-    fn hear(&self, state: &mut State, number: usize, message: Message) -> Result<(), String> {
+    fn receive(&self, state: &mut State, number: usize, message: Message) -> Result<(), String> {
         let client = state.client(number);
         let mut begun = None;
         match (message, &mut client.phase) {
             (Message::Ours { token }, Phase::Asking { sent: Some(sent), .. }) => match LEASE - *sent {
                 // The reply took longer than the lease.
-                0 => client.end(What::Release),
+                0 => client.end(RequestKind::Release),
                 left => begun = Some((left, token)),
             },
             (Message::Others { ticket }, Phase::Asking { sent: Some(sent), mail }) => {
@@ -242,9 +244,9 @@ impl HandOff {
             }
             (Message::Granted { ticket, token, .. }, Phase::Asking { mail, .. }) => mail.granted.push((ticket, token)),
             (Message::Free { .. }, Phase::Asking { mail, .. }) => mail.free = true,
-            (Message::Granted { ticket: of, token, .. }, Phase::Listening { sent, ticket }) => {
+            (Message::Granted { ticket: granted_ticket, token, .. }, Phase::Listening { sent, ticket }) => {
                 let mut mail = Mail::default();
-                mail.granted.push((of, token));
+                mail.granted.push((granted_ticket, token));
                 let (sent, ticket) = (*sent, *ticket);
                 begun = self.read(client, sent, ticket, mail);
             }
@@ -257,7 +259,7 @@ impl HandOff {
                 let sent = renewing.take().unwrap_or(LEASE);
                 *left = (*left).max(LEASE - sent);
             }
-            (Message::Gone, Phase::Holding { .. }) => client.end(What::Release),
+            (Message::Gone, Phase::Holding { .. }) => client.end(RequestKind::Release),
             _ => {}
         }
         let Some((left, token)) = begun else { return Ok(()) };
@@ -276,9 +278,12 @@ impl HandOff {
 
     /// Reads a waiter's pushes. Returns the lease and the token of a valid grant.
     fn read(&self, client: &mut Client, sent: u8, ticket: u8, mail: Mail) -> Option<(u8, u8)> {
-        let granted = mail.granted.iter().find(|(of, _)| *of == ticket || self.is(Mutant::AnyTicket));
-        let lasts = if self.is(Mutant::WholeLease) { LEASE } else { FIRST };
-        let left = match self.is(Mutant::FromArrival) {
+        let granted = mail
+            .granted
+            .iter()
+            .find(|(granted_ticket, _)| *granted_ticket == ticket || self.has_mutant(Mutant::AcceptsStalePush));
+        let lasts = if self.has_mutant(Mutant::WholeLease) { LEASE } else { INITIAL_LEASE };
+        let left = match self.has_mutant(Mutant::FromArrival) {
             true => lasts,
             false => lasts.saturating_sub(sent),
         };

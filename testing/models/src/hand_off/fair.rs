@@ -1,16 +1,16 @@
-//! Checks liveness: from a given state, all messages arrive, nothing fails, waiters refresh on time and holders release
-//! at once.
+//! Checks liveness by continuing from each state without faults: all messages arrive, waiters refresh on time, and
+//! holders release at once.
 
 use super::state::{Act, Action, Phase, State};
 use super::{HandOff, LEASE, Mutant};
 use crate::explore::fingerprint;
 
-/// The most ticks that a run may take.
+/// The maximum length of a run, in ticks.
 const MAX_TICKS: u8 = 60;
-/// The most steps in one tick.
+/// The maximum number of steps in one tick.
 const MAX_STEPS_PER_TICK: usize = 300;
 
-/// The ticks until all waiters were served, and until the server is empty.
+/// The number of ticks needed to serve all waiters, and to empty the server.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct End {
     pub(super) served: u8,
@@ -18,13 +18,13 @@ pub(super) struct End {
 }
 
 impl HandOff {
-    /// Runs a state to its end. If an action is due, it suffices to check the successor, which the search also reaches.
-    /// That terminates because attempts are finite.
-    pub(super) fn check_end(&self, state: &State) -> Result<(), String> {
+    /// Checks liveness from `state`. If an action is due, it suffices to check the successor, which the search also
+    /// reaches. That terminates because attempts are finite.
+    pub(super) fn check_liveness(&self, state: &State) -> Result<(), String> {
         if (0..self.setup.clients).any(|client| self.due(state, client).is_some()) {
             return Ok(());
         }
-        let mut way = Vec::new();
+        let mut path = Vec::new();
         let mut state = state.clone();
         let mut ends = self.ends.borrow_mut();
         let mut end = loop {
@@ -32,20 +32,20 @@ impl HandOff {
             if !waits && is_quiet(&state) {
                 break End::default();
             }
-            let print = fingerprint(&state);
-            if let Some(end) = ends.get(&print) {
+            let state_hash = fingerprint(&state);
+            if let Some(end) = ends.get(&state_hash) {
                 break *end;
             }
-            if way.len() > usize::from(MAX_TICKS) {
+            if path.len() > usize::from(MAX_TICKS) {
                 break End { served: if waits { MAX_TICKS } else { 0 }, quiet: MAX_TICKS };
             }
-            way.push((print, waits));
+            path.push((state_hash, waits));
             self.pass_tick(&mut state)?;
         };
-        while let Some((print, waits)) = way.pop() {
+        while let Some((state_hash, waits)) = path.pop() {
             end.quiet = (end.quiet + 1).min(MAX_TICKS);
             end.served = if waits { (end.served + 1).min(MAX_TICKS) } else { 0 };
-            ends.insert(print, end);
+            ends.insert(state_hash, end);
         }
         let mut slowest = self.slowest.borrow_mut();
         slowest.served = slowest.served.max(end.served);
@@ -81,20 +81,20 @@ impl HandOff {
         Ok(())
     }
 
-    /// Returns whether time may pass in a prompt setup.
-    pub(super) fn may_pass(&self, state: &State) -> bool {
+    /// Returns whether the clock may advance when `Setup::prompt` is set.
+    pub(super) fn can_tick(&self, state: &State) -> bool {
         (0..self.setup.clients)
             .all(|client| matches!(self.due(state, client), None | Some(Act::ServeStray | Act::Release)))
     }
 
-    /// Returns the next action of a client without faults.
+    /// Returns a client's next action in a fault-free run.
     fn due(&self, state: &State, client: usize) -> Option<Act> {
         let client = state.clients.get(client)?;
         if !client.out.is_empty() {
             return Some(Act::Serve);
         }
         if !client.inbox.is_empty() {
-            return Some(Act::Hear);
+            return Some(Act::Receive);
         }
         if !client.back.is_empty() {
             return Some(Act::Return);
@@ -103,7 +103,7 @@ impl HandOff {
             Phase::Asking { sent: None, .. } => return Some(Act::Ask),
             // Nothing is in flight.
             Phase::Asking { sent: Some(_), .. } => return Some(Act::GiveUp),
-            Phase::Listening { sent, .. } if sent > 0 && !self.is(Mutant::NoTimer) => return Some(Act::Ask),
+            Phase::Listening { sent, .. } if sent > 0 && !self.has_mutant(Mutant::NoTimer) => return Some(Act::Ask),
             _ if !client.stray.is_empty() => return Some(Act::ServeStray),
             Phase::Holding { .. } => return Some(Act::Release),
             Phase::Listening { .. } | Phase::Idle | Phase::Dead => {}

@@ -1,7 +1,7 @@
-//! The hand-off of a mutex on one Redis, as the scripts and the waiting of `pilotman-redis` do it.
+//! Models the mutex hand-off on one Redis, following the scripts and `waiting.rs` in `pilotman-redis`.
 //!
 //! Time passes in global ticks. Messages and clients may be delayed without limit, so slow networks and stopped
-//! processes need no fault of their own. The number of other faults is bounded.
+//! processes need not be modelled as separate faults. The number of other faults is bounded.
 
 mod canonical;
 mod client;
@@ -12,14 +12,14 @@ mod state;
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use crate::explore::{Model, Plain};
+use crate::explore::{FingerprintHasher, Model};
 pub use state::{Act, Action, Faults, State};
 use state::{Client, Phase};
 
 /// The lease, in ticks.
 pub const LEASE: u8 = 4;
-/// The first lease after a hand-off, and how long a waiter counts as alive after a request.
-pub const FIRST: u8 = 3;
+/// The initial lease after a hand-off, and how long a waiter counts as alive after a request.
+pub const INITIAL_LEASE: u8 = 3;
 /// A holder renews when this many ticks are left.
 pub const RENEW: u8 = 2;
 /// How far the server's clock can step back.
@@ -31,10 +31,10 @@ pub const HAND_OFFS: u8 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
     /// A waiter accepts a push for an earlier queue entry.
-    AnyTicket,
-    /// A pushed hold counts from when the push came.
+    AcceptsStalePush,
+    /// The lease of a pushed hold is measured from the push's arrival.
     FromArrival,
-    /// A pushed hold counts for the whole lease; the server gives the first lease only.
+    /// A waiter assumes a full lease, although a hand-off grants only the initial lease.
     WholeLease,
     /// A release doesn't compare the owner.
     AnyOwner,
@@ -55,12 +55,12 @@ pub enum Mutant {
 pub struct Setup {
     /// How many clients there are: three at most.
     pub clients: usize,
-    /// How often each of them wants the lock.
+    /// The number of attempts that each client makes.
     pub attempts: [u8; 3],
     /// How many faults of each kind there can be.
     pub faults: Faults,
-    /// The total number of faults.
-    pub together: u8,
+    /// The maximum number of faults of all kinds combined.
+    pub max_total_faults: u8,
     /// Messages arrive and due actions happen within a tick. Stray requests and the length of a hold are exempt.
     pub prompt: bool,
     /// The actions before the search starts.
@@ -73,16 +73,16 @@ pub struct Setup {
 #[derive(Debug)]
 pub struct HandOff {
     setup: Setup,
-    ends: RefCell<HashMap<u64, fair::End, Plain>>,
+    ends: RefCell<HashMap<u64, fair::End, FingerprintHasher>>,
     slowest: RefCell<fair::End>,
 }
 
 impl Setup {
-    /// Returns the ticks in which all waiters must be served without faults: one lease, plus a first lease for each
-    /// attempt.
+    /// Returns the deadline for serving all waiters once faults stop: one lease plus an initial lease per attempt, in
+    /// ticks.
     pub fn bound(&self) -> u8 {
         let back = if self.faults.step_back > 0 { STEP } else { 0 };
-        LEASE + back + FIRST * self.attempts[..self.clients].iter().sum::<u8>()
+        LEASE + back + INITIAL_LEASE * self.attempts[..self.clients].iter().sum::<u8>()
     }
 }
 
@@ -92,11 +92,11 @@ impl HandOff {
         Self { setup, ends: RefCell::default(), slowest: RefCell::default() }
     }
 
-    fn is(&self, mutant: Mutant) -> bool {
+    fn has_mutant(&self, mutant: Mutant) -> bool {
         self.setup.mutant == Some(mutant)
     }
 
-    /// Returns the most fault-free ticks from any state until all waiters were served, and until the server was empty.
+    /// Returns the worst-case number of fault-free ticks needed to serve all waiters, and to empty the server.
     pub fn slowest(&self) -> (u8, u8) {
         let slowest = self.slowest.borrow();
         (slowest.served, slowest.quiet)
@@ -117,13 +117,13 @@ impl Model for HandOff {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        if !self.setup.prompt || self.may_pass(state) {
+        if !self.setup.prompt || self.can_tick(state) {
             actions.push(Action { client: 0, act: Act::Tick });
         }
         for client in 0..self.setup.clients {
             self.acts(state, client, &mut |act| actions.push(Action { client: client as u8, act }));
         }
-        if state.can(state.left.step_back) {
+        if state.can_inject(state.left.step_back) {
             actions.push(Action { client: 0, act: Act::StepBack });
         }
     }
@@ -141,7 +141,7 @@ impl Model for HandOff {
         {
             return Err("nobody wants the lock or has it, and something is left on the server".to_owned());
         }
-        self.check_end(state)
+        self.check_liveness(state)
     }
 
     fn show(&self, before: &State, action: Action, after: Option<&State>) -> String {

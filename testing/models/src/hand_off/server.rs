@@ -1,18 +1,18 @@
-//! The scripts, line by line as they are in `mutex_acquire.lua`, `mutex_hand_off.lua`, `mutex_release.lua`,
-//! `mutex_renew.lua` and `common.lua`.
+//! Models the server, mirroring `mutex_acquire.lua`, `mutex_hand_off.lua`, `mutex_release.lua`, `mutex_renew.lua` and
+//! `common.lua` line by line.
 
-use super::state::{Entry, Id, Lock, Message, Request, State, What};
-use super::{FIRST, HAND_OFFS, HandOff, LEASE, Mutant, STEP};
+use super::state::{Entry, Id, Lock, Message, Request, RequestKind, State};
+use super::{HAND_OFFS, HandOff, INITIAL_LEASE, LEASE, Mutant, STEP};
 
 impl HandOff {
     /// Runs a script.
     pub(super) fn run(&self, state: &mut State, client: usize, request: Request) {
         let id = Id { client: client as u8, attempt: request.attempt };
         let answer = match request.what {
-            What::Acquire => Some(self.acquire(state, id)),
-            What::Renew => Some(self.renew(state, id)),
-            What::Release | What::Abandon => {
-                self.release(state, id, request.what == What::Abandon);
+            RequestKind::Acquire => Some(self.acquire(state, id)),
+            RequestKind::Renew => Some(self.renew(state, id)),
+            RequestKind::Release | RequestKind::Abandon => {
+                self.release(state, id, request.what == RequestKind::Abandon);
                 None
             }
         };
@@ -27,7 +27,7 @@ impl HandOff {
 
     fn acquire(&self, state: &mut State, id: Id) -> Message {
         if state.lock.is_none() {
-            self.stand(state, id);
+            self.enqueue(state, id);
             self.advance(state, 0);
             if state.lock.is_none() && place_of(state, id).is_some() {
                 leave(state, id);
@@ -42,7 +42,7 @@ impl HandOff {
             leave(state, id);
             return Message::Ours { token };
         }
-        Message::Others { ticket: self.stand(state, id) }
+        Message::Others { ticket: self.enqueue(state, id) }
     }
 
     fn take(&self, state: &mut State, id: Id) -> Message {
@@ -59,7 +59,8 @@ impl HandOff {
             }
             return;
         };
-        if lock.owner != id && !self.is(Mutant::AnyOwner) || leaves && self.is(Mutant::LeavesQueueOnly) {
+        if lock.owner != id && !self.has_mutant(Mutant::AnyOwner) || leaves && self.has_mutant(Mutant::LeavesQueueOnly)
+        {
             return;
         }
         state.lock = None;
@@ -75,7 +76,7 @@ impl HandOff {
     fn renew(&self, state: &mut State, id: Id) -> Message {
         match &mut state.lock {
             Some(lock) if lock.owner == id => lock.left = LEASE,
-            None if self.is(Mutant::RenewalCreates) => {
+            None if self.has_mutant(Mutant::RenewalCreates) => {
                 let token = state.counter;
                 state.lock = Some(Lock { owner: id, token, left: LEASE, count: 0 });
             }
@@ -85,31 +86,31 @@ impl HandOff {
     }
 
     fn next_token(&self, state: &mut State) -> u8 {
-        if self.is(Mutant::TokenByClock) && state.behind {
+        if self.has_mutant(Mutant::TokenByClock) && state.behind {
             return 0;
         }
         state.counter += 1;
         state.counter
     }
 
-    fn stand(&self, state: &mut State, id: Id) -> u8 {
+    fn enqueue(&self, state: &mut State, id: Id) -> u8 {
         if let Some(entry) = state.queue.iter_mut().find(|entry| entry.id == id) {
-            entry.left = FIRST;
+            entry.left = INITIAL_LEASE;
             return entry.ticket;
         }
-        let ticket = if self.is(Mutant::TicketByClock) && state.behind {
+        let ticket = if self.has_mutant(Mutant::TicketByClock) && state.behind {
             state.queue.iter().last().map_or(0, |last| last.ticket + 1)
         } else {
-            // Skip one number, which is reserved for counting on from the last ticket in the queue.
+            // Leave a gap for the "last ticket plus one" case above.
             state.highest_ticket() + 2
         };
-        state.queue.push(Entry { id, ticket, left: FIRST });
+        state.queue.push(Entry { id, ticket, left: INITIAL_LEASE });
         ticket
     }
 
-    fn living(&self, state: &mut State, at: usize) -> Option<Entry> {
+    fn next_live_entry(&self, state: &mut State, at: usize) -> Option<Entry> {
         while let Some(entry) = state.queue.get(at) {
-            if entry.left > 0 || self.is(Mutant::NoTimer) {
+            if entry.left > 0 || self.has_mutant(Mutant::NoTimer) {
                 return Some(entry);
             }
             state.queue.remove(at);
@@ -119,11 +120,11 @@ impl HandOff {
 
     fn advance(&self, state: &mut State, count: u8) {
         let mut at = 0;
-        while let Some(Entry { id, ticket, .. }) = self.living(state, at) {
+        while let Some(Entry { id, ticket, .. }) = self.next_live_entry(state, at) {
             let token = self.next_token(state);
             if publish(state, id, Message::Granted { attempt: id.attempt, ticket, token }) {
                 leave(state, id);
-                state.lock = Some(Lock { owner: id, token, left: FIRST, count });
+                state.lock = Some(Lock { owner: id, token, left: INITIAL_LEASE, count });
                 return;
             }
             at += 1;
@@ -132,7 +133,7 @@ impl HandOff {
 
     fn wake(&self, state: &mut State) {
         let mut at = 0;
-        while let Some(Entry { id, .. }) = self.living(state, at) {
+        while let Some(Entry { id, .. }) = self.next_live_entry(state, at) {
             if publish(state, id, Message::Free { attempt: id.attempt }) {
                 return;
             }
@@ -159,10 +160,10 @@ fn publish(state: &mut State, id: Id, message: Message) -> bool {
         }
         return true;
     }
-    client.ghost
+    client.half_open
 }
 
-/// The server's time passes.
+/// Advances the server's clock by one tick.
 pub(super) fn tick(state: &mut State) {
     if let Some(lock) = &mut state.lock {
         lock.left -= 1;

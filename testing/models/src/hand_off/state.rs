@@ -24,26 +24,26 @@ pub(super) struct Lock {
     pub(super) count: u8,
 }
 
-/// A place in the queue.
+/// A queue entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Entry {
     pub(super) id: Id,
     pub(super) ticket: u8,
-    /// How long it counts as alive; 0: it is dead, but still there.
+    /// The ticks until the entry expires. At 0 it has expired but is still queued.
     pub(super) left: u8,
 }
 
 /// What a client sends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Request {
-    pub(super) what: What,
+    pub(super) what: RequestKind,
     pub(super) attempt: u8,
     /// Whether the client still wants the answer.
     pub(super) awaited: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(super) enum What {
+pub(super) enum RequestKind {
     Acquire,
     Renew,
     Release,
@@ -62,13 +62,13 @@ pub(super) enum Message {
     },
     Renewed,
     Gone,
-    /// Pushed.
+    /// A push that hands the lock to a waiter.
     Granted {
         attempt: u8,
         ticket: u8,
         token: u8,
     },
-    /// Pushed.
+    /// A push that tells a waiter that the lock is free.
     Free {
         attempt: u8,
     },
@@ -115,15 +115,15 @@ pub(super) struct Client {
     /// The number of the present attempt, or of the last one.
     pub(super) attempt: u8,
     pub(super) attempts_left: u8,
-    /// It has a connection.
+    /// Whether the client has a connection.
     pub(super) connected: bool,
     /// The server has not noticed that the connection closed.
-    pub(super) ghost: bool,
-    /// On their way to the server, in order.
+    pub(super) half_open: bool,
+    /// Requests in flight, in order.
     pub(super) out: List<Request, 6>,
-    /// On their way over a connection that the client has given up.
+    /// Requests in flight on an abandoned connection.
     pub(super) stray: List<Request, 8>,
-    /// On their way from the server, in order.
+    /// Replies and pushes in flight, in order.
     pub(super) inbox: List<Message, 6>,
     /// Releases that wait for a connection.
     pub(super) back: List<Request, 4>,
@@ -139,14 +139,14 @@ impl Client {
 /// The number of faults of each kind that may still happen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Faults {
-    /// A connection ends. What was on its way to the client is lost; what was on its way to the server may still come,
-    /// after what is sent over the next connection.
-    pub break_off: u8,
+    /// A connection breaks. Messages to the client are lost. Requests in flight may still arrive, even after those sent
+    /// on the next connection.
+    pub disconnect: u8,
     /// A push is lost.
     pub lose_push: u8,
     /// An answer is lost.
     pub lose_reply: u8,
-    /// A client asks again although its request is only slow.
+    /// A client retries a request that is merely slow.
     pub give_up: u8,
     /// A client crashes.
     pub crash: u8,
@@ -171,7 +171,7 @@ pub struct State {
     pub(super) queue: List<Entry, 6>,
     /// The last token.
     pub(super) counter: u8,
-    /// The server's clock is behind numbers that it has given out.
+    /// The server's clock is behind the tokens and tickets already issued.
     pub(super) behind: bool,
     pub(super) clients: List<Client, 3>,
     /// The token of the last holder.
@@ -179,7 +179,7 @@ pub struct State {
     /// An acquire arrived over an abandoned connection, so its grant stays until the lease ends.
     pub(super) strayed: bool,
     pub(super) left: Faults,
-    pub(super) together: u8,
+    pub(super) max_total_faults: u8,
     pub(super) names: Names,
 }
 
@@ -190,14 +190,14 @@ pub enum Act {
     Tick,
     /// An attempt begins.
     Begin,
-    /// A waiter asks for the lock or its place.
+    /// A waiter requests the lock or refreshes its queue entry.
     Ask,
     /// The server runs the client's first script in flight.
     Serve,
     /// The server runs a script from an abandoned connection.
     ServeStray,
     /// The client reads its next message.
-    Hear,
+    Receive,
     /// The client stops waiting for a reply.
     GiveUp,
     /// The waiter gives up.
@@ -216,7 +216,7 @@ pub enum Act {
     LosePush,
     /// The first answer in flight is lost.
     LoseReply,
-    /// The client ends.
+    /// The client crashes.
     Crash,
     /// The server's clock is set back.
     StepBack,
@@ -225,7 +225,7 @@ pub enum Act {
 /// An action of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Action {
-    /// Its number.
+    /// The client's index.
     pub client: u8,
     /// The kind of action.
     pub act: Act,
@@ -238,7 +238,7 @@ impl State {
             attempt: 0,
             attempts_left,
             connected: true,
-            ghost: false,
+            half_open: false,
             out: List::default(),
             stray: List::default(),
             inbox: List::default(),
@@ -257,21 +257,21 @@ impl State {
             highest: 0,
             strayed: false,
             left: setup.faults,
-            together: setup.together,
+            max_total_faults: setup.max_total_faults,
             names: Names(['A', 'B', 'C']),
         }
     }
 
     /// Returns whether a fault with this remaining count can happen.
-    pub(super) fn can(&self, left: u8) -> bool {
-        left > 0 && self.together > 0
+    pub(super) fn can_inject(&self, left: u8) -> bool {
+        left > 0 && self.max_total_faults > 0
     }
 
-    /// The client of this number.
+    /// Returns the client at this index.
     ///
     /// # Panics
     ///
-    /// If there is none.
+    /// Panics if the index is out of range.
     pub(super) fn client(&mut self, client: usize) -> &mut Client {
         self.clients.get_mut(client).expect("actions name clients that there are")
     }
@@ -337,7 +337,7 @@ impl fmt::Display for State {
                 write!(f, " <{:?}", client.inbox.iter().collect::<Vec<_>>())?;
             }
             if !client.connected {
-                write!(f, " cut off{}", if client.ghost { ", unnoticed" } else { "" })?;
+                write!(f, " cut off{}", if client.half_open { ", unnoticed" } else { "" })?;
             }
         }
         Ok(())

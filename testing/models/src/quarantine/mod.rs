@@ -1,10 +1,10 @@
 //! How nodes join a quorum, and when a client may lift their quarantine. The model has three nodes, either all unused
 //! or all used.
 //!
-//! *Entering* clients add nodes without a record to the set, in quarantine and with a nonce. If no node has ever voted,
-//! they claim all nodes and then lift all quarantines. *Locking* clients acquire on the nodes in any order, renew and
-//! release. Both act at any time or never, so delays need no fault of their own. Replies are immediate, because a late
-//! reply equals a slow client.
+//! *Enrolling* clients give each node that lacks a membership record a new one, with a quarantine and a nonce. If no
+//! node has ever voted, they claim all nodes and then lift all quarantines. *Locking* clients acquire on the nodes in
+//! any order, renew and release. Both may act at any time or never, so delays need not be modelled as a separate fault.
+//! Replies are immediate, because a late reply is equivalent to a slow client.
 //!
 //! A known limit: if all nodes lose their data before any of them votes again, they look unused.
 //!
@@ -12,36 +12,36 @@
 //! `quorum`), tokens, and the clients' own quarantine timers, which only add caution. A replaced nonce never returns,
 //! so the model only tracks whether a nonce has changed.
 
-mod entering;
+mod enrolling;
 mod state;
 
 use crate::explore::Model;
-use state::Entering;
+use state::EnrollPhase;
 pub use state::State;
 
 /// How many nodes there are.
 pub const NODES: usize = 3;
-/// How many of them are a quorum.
-pub const Q: usize = 2;
-/// How many clients there are at most of each sort.
+/// The quorum size.
+pub const QUORUM: usize = 2;
+/// The maximum number of clients of each kind (enrolling and locking).
 pub const CLIENTS: usize = 2;
 
 /// A deliberate defect in the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
-    /// Nodes are entered without a quarantine.
+    /// Nodes are enrolled without a quarantine.
     NoQuarantine,
-    /// A client that has seen that no node was ever used opens all of them.
+    /// A client that finds all nodes unused lifts their quarantine without claiming them first.
     LiftsWithoutClaims,
     /// A claim replaces any nonce.
     ClaimsAnyNonce,
-    /// The quarantine of a node is lifted whatever nonce is there.
+    /// A node's quarantine is lifted even if its nonce doesn't match.
     LiftsAnyNonce,
     /// Claims need not all succeed.
     LiftsWithSomeClaims,
-    /// A nonce stays when the quarantine has ended by itself, after which the node can be used.
+    /// A node keeps its nonce after its quarantine expires, so it still looks unused after voting.
     NonceOutlivesQuarantine,
-    /// Votes count even if they were requested before a quorum was known to be open.
+    /// Votes count even if they were requested before a quorum was known to be out of quarantine.
     VotesBeforeOpened,
     /// A node that restarts from saved data is not quarantined.
     TrustsRestart,
@@ -52,8 +52,8 @@ pub enum Mutant {
 pub struct Setup {
     /// Whether the nodes are in use already.
     pub used: bool,
-    /// How many clients enter nodes.
-    pub entering: usize,
+    /// The number of enrolling clients.
+    pub enrolling: usize,
     /// How long a lease and a quarantine last, in ticks.
     pub lease: u8,
     /// How often a node can lose its data.
@@ -75,10 +75,10 @@ pub enum Act {
     Lose,
     /// A node restarts with its record but without the lock.
     Restart,
-    /// An entering client has found a node that belonged to no set, and begins.
-    Enter,
+    /// A client finds a node without a record, and starts enrolling.
+    Enroll,
     /// The client performs its current step on this node.
-    GoOn,
+    Advance,
     /// The client gives up or has finished.
     Stop,
     /// A locking client asks this node for the lock.
@@ -108,7 +108,7 @@ impl Quarantine {
         Self { setup }
     }
 
-    fn is(&self, mutant: Mutant) -> bool {
+    fn has_mutant(&self, mutant: Mutant) -> bool {
         self.setup.mutant == Some(mutant)
     }
 
@@ -116,7 +116,7 @@ impl Quarantine {
     fn act(&self, state: &mut State, Action { client, node, act }: Action) {
         let (client, at) = (usize::from(client), usize::from(node));
         match act {
-            Act::Tick => state.tick(self.is(Mutant::NonceOutlivesQuarantine)),
+            Act::Tick => state.tick(self.has_mutant(Mutant::NonceOutlivesQuarantine)),
             Act::Lose => {
                 state.losses -= 1;
                 let node = &mut state.nodes[at];
@@ -127,13 +127,13 @@ impl Quarantine {
                 state.restarts -= 1;
                 let node = &mut state.nodes[at];
                 node.lock = None;
-                node.record.iter_mut().for_each(|record| record.stale = !self.is(Mutant::TrustsRestart));
+                node.record.iter_mut().for_each(|record| record.stale = !self.has_mutant(Mutant::TrustsRestart));
             }
-            Act::Enter => state.turn(client, Entering::Asking),
-            Act::GoOn => self.go_on(state, client, at),
+            Act::Enroll => state.start_phase(client, EnrollPhase::Asking),
+            Act::Advance => self.advance(state, client, at),
             Act::Stop => state.stop(client),
             Act::Ask => {
-                let opened = state.opened[client] || self.is(Mutant::VotesBeforeOpened);
+                let opened = state.opened[client] || self.has_mutant(Mutant::VotesBeforeOpened);
                 let node = &mut state.nodes[at];
                 node.lock = Some(state::Lock { owner: client as u8, left: self.setup.lease });
                 node.votes[client] = if opened { self.setup.lease } else { 0 };
@@ -165,18 +165,18 @@ impl Model for Quarantine {
             add(may_fail && state.losses > 0 && node.record.is_some(), 0, at, Act::Lose);
             add(may_fail && state.restarts > 0 && node.record.is_some(), 0, at, Act::Restart);
             for client in 0..CLIENTS {
-                let entering = state.entering[client];
-                add(entering.is_due(node.seen[client]), client, at, Act::GoOn);
-                let says = node.record.is_some_and(|record| !record.stale && record.left == 0);
-                add(says && node.lock.is_none_or(|lock| usize::from(lock.owner) == client), client, at, Act::Ask);
+                let enrolling = state.enrolling[client];
+                add(enrolling.is_due(node.seen[client]), client, at, Act::Advance);
+                let can_vote = node.record.is_some_and(|record| !record.stale && record.left == 0);
+                add(can_vote && node.lock.is_none_or(|lock| usize::from(lock.owner) == client), client, at, Act::Ask);
             }
         }
         let unused = |node: &state::Node| node.record.is_none_or(|record| record.stale || record.nonce.is_some());
         let any = state.nodes.iter().any(unused);
         for client in 0..CLIENTS {
-            let may = any && client < self.setup.entering;
-            add(may && state.entering[client] == Entering::Idle, client, 0, Act::Enter);
-            add(state.entering[client] != Entering::Idle, client, 0, Act::Stop);
+            let may = any && client < self.setup.enrolling;
+            add(may && state.enrolling[client] == EnrollPhase::Idle, client, 0, Act::Enroll);
+            add(state.enrolling[client] != EnrollPhase::Idle, client, 0, Act::Stop);
         }
     }
 
@@ -198,7 +198,7 @@ impl Model for Quarantine {
         let after = after.map_or_else(|| "(violated)".to_owned(), State::to_string);
         let who = match act {
             Act::Tick | Act::Lose | Act::Restart => ' ',
-            Act::Enter | Act::GoOn | Act::Stop => (b'X' + client) as char,
+            Act::Enroll | Act::Advance | Act::Stop => (b'X' + client) as char,
             Act::Ask => (b'A' + client) as char,
         };
         format!("{who} {act:?} at {}\n        {after}", before.nodes[usize::from(node)].name)

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
-use super::{CLIENTS, NODES, Q, Setup};
+use super::{CLIENTS, NODES, QUORUM, Setup};
 use crate::explore::fingerprint;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -15,7 +15,7 @@ pub(super) struct Lock {
 /// The nonce of a node that has never voted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Nonce {
-    /// The current nonce of this entering client.
+    /// The current nonce of this enrolling client.
     By(u8),
     /// An earlier nonce, which no client uses again.
     Other,
@@ -31,9 +31,9 @@ pub(super) struct Record {
     pub(super) stale: bool,
 }
 
-/// The progress of an entering client on one node.
+/// An enrolling client's progress on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Seen {
+pub(super) enum Progress {
     /// The current step is done.
     Nothing,
     /// The current step is pending.
@@ -44,19 +44,19 @@ pub(super) enum Seen {
     Changed,
 }
 
-impl Entering {
+impl EnrollPhase {
     /// Returns whether a node in this state needs the step.
-    pub(super) fn is_due(self, seen: Seen) -> bool {
+    pub(super) fn is_due(self, seen: Progress) -> bool {
         match self {
             Self::Idle => false,
-            Self::Asking | Self::Lifting => seen == Seen::Due,
-            Self::Claiming => seen != Seen::Nothing,
+            Self::Asking | Self::Lifting => seen == Progress::Due,
+            Self::Claiming => seen != Progress::Nothing,
         }
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Entering {
+pub(super) enum EnrollPhase {
     Idle,
     /// Creates the missing records, and reads all nonces.
     Asking,
@@ -70,8 +70,9 @@ pub(super) struct Node {
     pub(super) lock: Option<Lock>,
     /// The remaining time of each locking client's vote.
     pub(super) votes: [u8; CLIENTS],
-    pub(super) seen: [Seen; CLIENTS],
-    /// Whether each locking client has seen this node open. Only tracked until it has seen a quorum open.
+    pub(super) seen: [Progress; CLIENTS],
+    /// Whether each locking client has seen this node out of quarantine. Tracked only until it has seen a quorum of
+    /// such nodes.
     pub(super) found_open: [bool; CLIENTS],
     /// The name in traces. Comparisons ignore it.
     pub(super) name: char,
@@ -86,8 +87,8 @@ impl Hash for Node {
 impl Node {
     /// Records that the nonce was replaced or removed.
     pub(super) fn changed(&mut self) {
-        for seen in self.seen.iter_mut().filter(|seen| **seen == Seen::Same) {
-            *seen = Seen::Changed;
+        for seen in self.seen.iter_mut().filter(|seen| **seen == Progress::Same) {
+            *seen = Progress::Changed;
         }
     }
 
@@ -101,7 +102,7 @@ impl Node {
     }
 
     /// Checks the record, which reveals a restart.
-    pub(super) fn look(&mut self, lease: u8) {
+    pub(super) fn check_record(&mut self, lease: u8) {
         if let Some(record) = &mut self.record
             && record.stale
         {
@@ -115,12 +116,12 @@ impl Node {
 #[derive(Debug, Clone, Hash)]
 pub struct State {
     pub(super) nodes: [Node; NODES],
-    pub(super) entering: [Entering; CLIENTS],
-    /// The locking clients know that a quorum of the nodes has been open once.
+    pub(super) enrolling: [EnrollPhase; CLIENTS],
+    /// Whether each locking client has seen a quorum of nodes out of quarantine.
     pub(super) opened: [bool; CLIENTS],
     pub(super) losses: u8,
     pub(super) restarts: u8,
-    entering_clients: usize,
+    enrolling_clients: usize,
 }
 
 impl State {
@@ -130,43 +131,43 @@ impl State {
             record,
             lock: None,
             votes: [0; CLIENTS],
-            seen: [Seen::Nothing; CLIENTS],
+            seen: [Progress::Nothing; CLIENTS],
             found_open: [false; CLIENTS],
             name,
         };
         Self {
             nodes: [node('1'), node('2'), node('3')],
-            entering: [Entering::Idle; CLIENTS],
+            enrolling: [EnrollPhase::Idle; CLIENTS],
             opened: [false; CLIENTS],
             losses: setup.losses,
             restarts: setup.restarts,
-            entering_clients: setup.entering,
+            enrolling_clients: setup.enrolling,
         }
     }
 
     pub(super) fn holds(&self, client: usize) -> bool {
-        self.nodes.iter().filter(|node| node.votes[client] > 0).count() >= Q
+        self.nodes.iter().filter(|node| node.votes[client] > 0).count() >= QUORUM
     }
 
-    /// Updates whether a locking client has seen a quorum open.
+    /// Updates whether a locking client has seen a quorum of nodes out of quarantine.
     pub(super) fn learn(&mut self, client: usize) {
-        self.opened[client] |= self.nodes.iter().filter(|node| node.found_open[client]).count() >= Q;
+        self.opened[client] |= self.nodes.iter().filter(|node| node.found_open[client]).count() >= QUORUM;
         if self.opened[client] {
             self.nodes.iter_mut().for_each(|node| node.found_open[client] = false);
         }
     }
 
-    /// Starts the next step of an entering client on all nodes.
-    pub(super) fn turn(&mut self, client: usize, entering: Entering) {
-        self.entering[client] = entering;
-        self.nodes.iter_mut().for_each(|node| node.seen[client] = Seen::Due);
+    /// Starts an enrolling client's next step on all nodes.
+    pub(super) fn start_phase(&mut self, client: usize, enrolling: EnrollPhase) {
+        self.enrolling[client] = enrolling;
+        self.nodes.iter_mut().for_each(|node| node.seen[client] = Progress::Due);
     }
 
-    /// An entering client is done; its nonce will not be used again.
+    /// Stops an enrolling client and retires its nonce.
     pub(super) fn stop(&mut self, client: usize) {
-        self.entering[client] = Entering::Idle;
+        self.enrolling[client] = EnrollPhase::Idle;
         for node in &mut self.nodes {
-            node.seen[client] = Seen::Nothing;
+            node.seen[client] = Progress::Nothing;
             let record = node.record.as_mut().filter(|record| record.nonce == Some(Nonce::By(client as u8)));
             record.into_iter().for_each(|record| record.nonce = Some(Nonce::Other));
         }
@@ -189,21 +190,21 @@ impl State {
     /// Merges states that differ only by a permutation of nodes, or of clients of one sort.
     pub(super) fn make_canonical(&mut self) {
         let mut best: Option<(u64, Self)> = None;
-        // A client that can never enter nodes is not like one that does.
-        let both = self.entering_clients > 1;
+        // The two enrolling clients are interchangeable only if both are enabled.
+        let both = self.enrolling_clients > 1;
         let all = [(false, false), (true, false), (false, true), (true, true)];
-        for (swap_locking, swap_entering) in all.into_iter().take(if both { 4 } else { 2 }) {
+        for (swap_locking, swap_enrolling) in all.into_iter().take(if both { 4 } else { 2 }) {
             let mut one = self.clone();
             if swap_locking {
                 one.swap_locking();
             }
-            if swap_entering {
-                one.swap_entering();
+            if swap_enrolling {
+                one.swap_enrolling();
             }
             one.nodes.sort_by_cached_key(fingerprint);
-            let print = fingerprint(&one);
-            if best.as_ref().is_none_or(|(least, _)| print < *least) {
-                best = Some((print, one));
+            let state_hash = fingerprint(&one);
+            if best.as_ref().is_none_or(|(least, _)| state_hash < *least) {
+                best = Some((state_hash, one));
             }
         }
         if let Some((_, one)) = best {
@@ -220,8 +221,8 @@ impl State {
         }
     }
 
-    fn swap_entering(&mut self) {
-        self.entering.swap(0, 1);
+    fn swap_enrolling(&mut self) {
+        self.enrolling.swap(0, 1);
         for node in &mut self.nodes {
             node.seen.swap(0, 1);
             if let Some(Record { nonce: Some(Nonce::By(client)), .. }) = &mut node.record {
@@ -259,6 +260,6 @@ impl fmt::Display for State {
             }
             write!(f, ", {:?} | ", node.seen)?;
         }
-        write!(f, "X {:?}, Y {:?}; opened {:?}", self.entering[0], self.entering[1], self.opened)
+        write!(f, "X {:?}, Y {:?}; opened {:?}", self.enrolling[0], self.enrolling[1], self.opened)
     }
 }

@@ -1,7 +1,7 @@
 //! The clients, and the network between them and the nodes.
 
-use super::state::{Answer, Client, Known, Phase, Push, Reply, Request, Round, State, What};
-use super::{Act, Action, FIRST, LEASE, Mode, Mutant, NODES, OBEYED, Plan, Q, Quorum};
+use super::state::{Answer, Client, LastRefusal, Phase, Push, Reply, Request, RequestKind, Round, State};
+use super::{Act, Action, INITIAL_LEASE, LEASE, Mode, Mutant, NODES, OFFER_TTL, Plan, QUORUM, Quorum};
 
 /// The context of one step.
 struct World<'a> {
@@ -11,7 +11,7 @@ struct World<'a> {
     mode: Mode,
     /// The node of the delayed message.
     at: usize,
-    /// Whether the step had such a message.
+    /// Whether the step actually delayed or lost a message.
     used: bool,
 }
 
@@ -20,8 +20,9 @@ impl Quorum {
     pub(super) fn acts(&self, state: &State, number: usize, act: &mut dyn FnMut(Action)) {
         let client = state.get(number);
         let left = state.left;
-        let slow = state.can(left.slow);
-        let pushed = [(Mode::SlowPush, state.can(left.slow_push)), (Mode::LosePush, state.can(left.lose_push))];
+        let slow = state.can_inject(left.slow);
+        let pushed =
+            [(Mode::SlowPush, state.can_inject(left.slow_push)), (Mode::LosePush, state.can_inject(left.lose_push))];
         let mut all = |when: bool, node: usize, what: Act, modes: &[(Mode, bool)]| {
             for mode in [(Mode::Prompt, true)].iter().chain(modes).filter(|(_, may)| when && *may) {
                 act(Action { client: number as u8, node: node as u8, act: what, mode: mode.0 });
@@ -38,32 +39,32 @@ impl Quorum {
             (0..number).all(|other| state.get(other).plan != client.plan || state.get(other).phase != Phase::Idle);
         all(client.phase == Phase::Idle && earlier, 0, Act::Begin { skewed: false }, &[]);
         all(
-            client.phase == Phase::Idle && earlier && state.begun > 0 && state.can(left.skew),
+            client.phase == Phase::Idle && earlier && state.begun > 0 && state.can_inject(left.skew),
             0,
             Act::Begin { skewed: true },
             &[],
         );
         all(round, 0, Act::Renew, &[]);
         all(holds, 0, Act::Release, &pushed);
-        all(client.phase == Phase::Wanting && !client.waits(), 0, Act::GiveUp, &pushed);
-        all(client.waits() && state.can(left.cancel), 0, Act::Cancel, &[]);
-        let busy = matches!(client.phase, Phase::Wanting | Phase::Holding { .. });
-        all(busy && state.can(left.crash), 0, Act::Crash { noticed: true }, &[]);
-        all(busy && state.can(left.crash), 0, Act::Crash { noticed: false }, &[]);
+        all(client.phase == Phase::Acquiring && !client.waits(), 0, Act::GiveUp, &pushed);
+        all(client.waits() && state.can_inject(left.cancel), 0, Act::Cancel, &[]);
+        let busy = matches!(client.phase, Phase::Acquiring | Phase::Holding { .. });
+        all(busy && state.can_inject(left.crash), 0, Act::Crash { noticed: true }, &[]);
+        all(busy && state.can_inject(left.crash), 0, Act::Crash { noticed: false }, &[]);
         let slow_request = (Mode::SlowRequest, slow);
         let slow_answer = (Mode::SlowAnswer, slow);
         for (at, node) in state.nodes.iter().enumerate() {
             let link = &node.links[number];
-            let asks = client.phase == Phase::Wanting && !node.down && link.has_room();
-            let yields = client.waits() && link.votes() && !self.is(Mutant::NoYield);
+            let asks = client.phase == Phase::Acquiring && !node.down && link.has_room();
+            let yields = client.waits() && link.votes() && !self.has_mutant(Mutant::NoYield);
             let asks = asks && (link.asked > 0 || yields);
             all(asks, at, Act::Ask { yields }, &[slow_request, slow_answer, pushed[0], pushed[1]]);
             all(!link.out.is_empty(), at, Act::Serve, &[pushed[0], pushed[1]]);
             all(!link.stray.is_empty(), at, Act::ServeStray, &[pushed[0], pushed[1]]);
-            all(!link.answers.is_empty() && !dead, at, Act::HearAnswer, &[]);
-            all(!link.pushes.is_empty() && !dead, at, Act::HearPush, &[]);
+            all(!link.answers.is_empty() && !dead, at, Act::ReceiveAnswer, &[]);
+            all(!link.pushes.is_empty() && !dead, at, Act::ReceivePush, &[]);
             let traffic = !link.out.is_empty() || !link.answers.is_empty();
-            all(traffic && state.can(left.break_off), at, Act::Break, &[]);
+            all(traffic && state.can_inject(left.disconnect), at, Act::Break, &[]);
         }
         for at in (0..NODES).filter(|at| slow && !state.nodes[*at].down) {
             let mut late = |when: bool, what: Act, mode: Mode| {
@@ -74,8 +75,12 @@ impl Quorum {
             late(round, Act::Renew, Mode::SlowRequest);
             late(round, Act::Renew, Mode::SlowAnswer);
             late(holds, Act::Release, Mode::SlowRequest);
-            late(client.phase == Phase::Wanting && !client.waits(), Act::GiveUp, Mode::SlowRequest);
-            late(client.waits() && state.can(left.cancel) && state.together > 1, Act::Cancel, Mode::SlowRequest);
+            late(client.phase == Phase::Acquiring && !client.waits(), Act::GiveUp, Mode::SlowRequest);
+            late(
+                client.waits() && state.can_inject(left.cancel) && state.max_total_faults > 1,
+                Act::Cancel,
+                Mode::SlowRequest,
+            );
         }
     }
 
@@ -100,12 +105,12 @@ fn count(state: &mut State, mode: Mode) {
         Mode::LosePush => &mut state.left.lose_push,
     };
     *left -= 1;
-    state.together -= 1;
+    state.max_total_faults -= 1;
 }
 
 impl World<'_> {
-    fn is(&self, mutant: Mutant) -> bool {
-        self.model.is(mutant)
+    fn has_mutant(&self, mutant: Mutant) -> bool {
+        self.model.has_mutant(mutant)
     }
 
     fn act(&mut self, number: usize, act: Act) -> Result<(), String> {
@@ -115,18 +120,18 @@ impl World<'_> {
             Act::Tick => return self.tick(),
             Act::Begin { skewed } => self.begin(number, skewed),
             Act::Ask { yields } => {
-                let keeps = self.is(Mutant::VotesWhileYielding);
+                let keeps = self.has_mutant(Mutant::VotesWhileYielding);
                 let link = self.state.link(at, number);
                 link.asked = 0;
                 if yields && !keeps {
                     link.yielding = true;
-                    link.may_yield_for = Some(OBEYED);
+                    link.may_yield_for = Some(OFFER_TTL);
                     // Earlier clock readings are void.
                     link.answers.iter_mut().for_each(|answer| answer.safe = false);
                     link.vote = 0;
                 }
                 let seq = self.state.nodes[at].next_number(number);
-                return self.send(at, number, What::Ask { yields }, seq);
+                return self.send(at, number, RequestKind::Ask { yields }, seq);
             }
             Act::Renew => {
                 let client = self.state.client(number);
@@ -139,34 +144,35 @@ impl World<'_> {
                 for node in 0..NODES {
                     // A hold that is already lost is released next.
                     if self.state.get(number).holds() {
-                        self.send(node, number, What::Renew, 0)?;
+                        self.send(node, number, RequestKind::Renew, 0)?;
                     }
                 }
             }
             Act::Release | Act::Cancel | Act::GiveUp => return self.end(number),
             Act::Serve => {
-                self.mode_of_served();
+                self.clear_delay();
                 return self.serve(at, number);
             }
             Act::ServeStray => {
                 if let Some(request) = self.state.link(at, number).stray.remove(0) {
-                    self.state.untidy |= matches!(request.what, What::Ask { .. } | What::Fill);
+                    self.state.may_have_leftovers |=
+                        matches!(request.what, RequestKind::Ask { .. } | RequestKind::Fill);
                     let (_, pushes) = self.model.run(self.state, at, number, request);
                     return self.push(at, pushes);
                 }
             }
-            Act::HearAnswer => {
+            Act::ReceiveAnswer => {
                 if let Some(answer) = self.state.link(at, number).answers.remove(0) {
-                    return self.hear(at, number, answer);
+                    return self.receive(at, number, answer);
                 }
             }
-            Act::HearPush => {
+            Act::ReceivePush => {
                 if let Some(push) = self.state.link(at, number).pushes.remove(0) {
-                    return self.hear_push(at, number, push);
+                    return self.receive_push(at, number, push);
                 }
             }
             Act::Break => {
-                let ignores = self.is(Mutant::IgnoresOffer);
+                let ignores = self.has_mutant(Mutant::IgnoresOffer);
                 let link = self.state.link(at, number);
                 link.out.iter().for_each(|request| link.stray.push(request));
                 link.out.retain(|_| false);
@@ -180,19 +186,19 @@ impl World<'_> {
                 (link.vote, link.known) = (0, None);
                 link.asked = 1;
                 // The request may be lost, so the client sends it again.
-                if link.stray.iter().any(|request| request.what == What::Release) {
-                    return self.send(at, number, What::Release, 0);
+                if link.stray.iter().any(|request| request.what == RequestKind::Release) {
+                    return self.send(at, number, RequestKind::Release, 0);
                 }
             }
             Act::Crash { noticed } => {
-                self.state.untidy = true;
+                self.state.may_have_leftovers = true;
                 self.state.client(number).phase = Phase::Dead { noticed };
                 (0..NODES).for_each(|node| self.state.link(node, number).forget());
             }
             Act::Down => self.state.nodes[at].down = true,
             Act::Up => self.state.nodes[at].down = false,
             Act::Restart => {
-                let none = self.is(Mutant::NoQuarantine);
+                let none = self.has_mutant(Mutant::NoQuarantine);
                 let node = &mut self.state.nodes[at];
                 node.lock = None;
                 node.quarantine = if none { 0 } else { LEASE };
@@ -201,12 +207,12 @@ impl World<'_> {
                     link.out.retain(|_| false);
                     link.stray.retain(|_| false);
                 }
-                self.state.untidy = true;
+                self.state.may_have_leftovers = true;
             }
             Act::Step { by, noticed } => {
                 let node = &mut self.state.nodes[at];
                 node.pass(by);
-                if noticed && !self.model.is(Mutant::NoQuarantine) {
+                if noticed && !self.model.has_mutant(Mutant::NoQuarantine) {
                     node.quarantine = LEASE;
                 }
             }
@@ -215,15 +221,15 @@ impl World<'_> {
                     let owner = usize::from(lock.owner);
                     let was_full = self.state.nodes.iter().all(|node| node.links[owner].round == Some(true));
                     let client = self.state.client(owner);
-                    (client.robbed, client.was_full) = (true, was_full && client.holds());
+                    (client.key_deleted, client.was_full) = (true, was_full && client.holds());
                 }
             }
         }
         Ok(())
     }
 
-    /// A delayed request gets a prompt reply.
-    fn mode_of_served(&mut self) {
+    /// Ensures that the reply to a delayed request is not delayed too.
+    fn clear_delay(&mut self) {
         if matches!(self.mode, Mode::SlowRequest | Mode::SlowAnswer) {
             self.mode = Mode::Prompt;
         }
@@ -234,7 +240,7 @@ impl World<'_> {
         let left = match act {
             Act::Begin { skewed: true } => &mut left.skew,
             Act::Cancel => &mut left.cancel,
-            Act::Break => &mut left.break_off,
+            Act::Break => &mut left.disconnect,
             Act::Crash { .. } => &mut left.crash,
             Act::Down => &mut left.down,
             Act::Restart => &mut left.restart,
@@ -245,7 +251,7 @@ impl World<'_> {
         };
         // The liveness run has no faults of these kinds.
         *left -= 1;
-        self.state.together -= 1;
+        self.state.max_total_faults -= 1;
     }
 
     fn tick(&mut self) -> Result<(), String> {
@@ -268,12 +274,12 @@ impl World<'_> {
     fn begin(&mut self, number: usize, skewed: bool) {
         let mut before = 0;
         for other in (0..self.state.clients.len()).filter(|other| self.state.get(*other).waits()) {
-            let stands = |node: &&super::state::Node| {
+            let is_queued = |node: &&super::state::Node| {
                 let link = &node.links[other];
                 let owns = node.lock.is_some_and(|lock| usize::from(lock.owner) == other);
                 owns && (link.vote > 0 || !link.pushes.is_empty()) || link.entry.is_some() && link.known.is_some()
             };
-            if self.state.nodes.iter().filter(stands).count() >= Q {
+            if self.state.nodes.iter().filter(is_queued).count() >= QUORUM {
                 before |= 1 << other;
             }
         }
@@ -283,29 +289,29 @@ impl World<'_> {
         let client = self.state.client(number);
         client.after = before;
         client.ticket = ticket;
-        client.phase = Phase::Wanting;
+        client.phase = Phase::Acquiring;
     }
 
     /// Ends the attempt and releases its grants.
     fn end(&mut self, number: usize) -> Result<(), String> {
         let client = self.state.client(number);
         client.phase = Phase::Done;
-        (client.rivalled, client.robbed, client.was_full, client.doubted) = (false, false, false, false);
+        (client.overlapped, client.key_deleted, client.was_full, client.doubted) = (false, false, false, false);
         client.after = 0;
         for node in 0..NODES {
             self.state.link(node, number).forget();
         }
-        (0..NODES).try_for_each(|node| self.send(node, number, What::Release, 0))
+        (0..NODES).try_for_each(|node| self.send(node, number, RequestKind::Release, 0))
     }
 
-    fn send(&mut self, node: usize, number: usize, what: What, seq: u8) -> Result<(), String> {
+    fn send(&mut self, node: usize, number: usize, what: RequestKind, seq: u8) -> Result<(), String> {
         if self.state.nodes[node].down {
-            self.state.untidy |= matches!(what, What::Release);
+            self.state.may_have_leftovers |= matches!(what, RequestKind::Release);
             return Ok(());
         }
         let link = self.state.link(node, number);
         let first = link.out.is_empty();
-        let rest = if what == (What::Ask { yields: true }) { OBEYED } else { 0 };
+        let rest = if what == (RequestKind::Ask { yields: true }) { OFFER_TTL } else { 0 };
         link.out.push(Request { what, seq, rest, age: 0 });
         if first && node == self.at && self.mode == Mode::SlowRequest {
             self.used = true;
@@ -317,13 +323,13 @@ impl World<'_> {
     fn serve(&mut self, node: usize, number: usize) -> Result<(), String> {
         let Some(request) = self.state.link(node, number).out.remove(0) else { return Ok(()) };
         if self.state.nodes[node].down {
-            self.state.untidy |= matches!(request.what, What::Release);
+            self.state.may_have_leftovers |= matches!(request.what, RequestKind::Release);
             return Ok(());
         }
         let (answer, pushes) = self.model.run(self.state, node, number, request);
         self.push(node, pushes)?;
         let Some(answer) = answer else { return Ok(()) };
-        if !matches!(self.state.get(number).phase, Phase::Wanting | Phase::Holding { .. }) {
+        if !matches!(self.state.get(number).phase, Phase::Acquiring | Phase::Holding { .. }) {
             return Ok(());
         }
         let slow = self.mode == Mode::SlowAnswer && self.at == node;
@@ -333,13 +339,13 @@ impl World<'_> {
             link.answers.push(answer);
             return Ok(());
         }
-        self.hear(node, number, answer)
+        self.receive(node, number, answer)
     }
 
     fn push(&mut self, node: usize, pushes: super::node::Pushes) -> Result<(), String> {
         for (to, push) in pushes.iter() {
             let to = usize::from(to);
-            if self.state.get(to).phase != Phase::Wanting {
+            if self.state.get(to).phase != Phase::Acquiring {
                 continue;
             }
             match self.mode {
@@ -348,16 +354,16 @@ impl World<'_> {
                     self.used = true;
                     self.state.link(node, to).pushes.push(push);
                 }
-                _ => self.hear_push(node, to, push)?,
+                _ => self.receive_push(node, to, push)?,
             }
         }
         Ok(())
     }
 
-    fn hear(&mut self, node: usize, number: usize, answer: Answer) -> Result<(), String> {
+    fn receive(&mut self, node: usize, number: usize, answer: Answer) -> Result<(), String> {
         let Client { phase, plan, .. } = self.state.get(number);
         let waits = plan == Plan::Wait;
-        let given = if waits && !self.is(Mutant::WholeLease) { FIRST } else { LEASE };
+        let given = if waits && !self.has_mutant(Mutant::WholeLease) { INITIAL_LEASE } else { LEASE };
         match (answer.reply, phase) {
             (Reply::Ours, Phase::Holding { .. }) => {
                 // The reply arrived after the quorum was complete.
@@ -376,7 +382,7 @@ impl World<'_> {
                 }
                 self.renewed(node, number, left, round, mine)
             }
-            (Reply::Ours | Reply::Others { .. }, Phase::Wanting) => {
+            (Reply::Ours | Reply::Others { .. }, Phase::Acquiring) => {
                 let link = self.state.link(node, number);
                 if answer.yields || answer.safe && !link.yielding {
                     (link.yielding, link.may_yield_for) = (false, None);
@@ -385,9 +391,9 @@ impl World<'_> {
                 link.vote = 0;
                 match answer.reply {
                     Reply::Others { place } => {
-                        let left = FIRST.saturating_sub(answer.age);
+                        let left = INITIAL_LEASE.saturating_sub(answer.age);
                         if waits && left > 0 {
-                            link.known = Some(Known { place, left, quarantine: answer.quarantine });
+                            link.known = Some(LastRefusal { place, left, quarantine: answer.quarantine });
                         }
                     }
                     _ if answer.quarantine || link.may_yield() => {}
@@ -399,8 +405,8 @@ impl World<'_> {
         }
     }
 
-    fn hear_push(&mut self, node: usize, number: usize, push: Push) -> Result<(), String> {
-        let (any, arrival) = (self.is(Mutant::AnyPlace), self.is(Mutant::FromArrival));
+    fn receive_push(&mut self, node: usize, number: usize, push: Push) -> Result<(), String> {
+        let (any, arrival) = (self.has_mutant(Mutant::AcceptsStalePush), self.has_mutant(Mutant::FromArrival));
         let waits = self.state.get(number).waits();
         let link = self.state.link(node, number);
         let Some(known) = link.known else { return Ok(()) };
@@ -409,17 +415,17 @@ impl World<'_> {
         }
         link.known = None;
         if !push.quarantine && !known.quarantine && !link.may_yield() {
-            link.vote = if arrival { FIRST } else { known.left };
+            link.vote = if arrival { INITIAL_LEASE } else { known.left };
         }
         self.take(number)
     }
 
     /// Makes the client a holder if it has a quorum.
     fn take(&mut self, number: usize) -> Result<(), String> {
-        if self.state.votes(number) < Q {
+        if self.state.votes(number) < QUORUM {
             return Ok(());
         }
-        let forgets = self.is(Mutant::IgnoresOffer) || self.is(Mutant::ForgetsOffer);
+        let forgets = self.has_mutant(Mutant::IgnoresOffer) || self.has_mutant(Mutant::ForgetsOffer);
         let mut lefts = [0; NODES];
         for (node, left) in lefts.iter_mut().enumerate() {
             let link = self.state.link(node, number);
@@ -435,7 +441,7 @@ impl World<'_> {
         lefts.sort_unstable();
         let client = self.state.client(number);
         let after = client.after;
-        client.phase = Phase::Holding { left: lefts[NODES - Q], round: None };
+        client.phase = Phase::Holding { left: lefts[NODES - QUORUM], round: None };
         client.after = 0;
         if self.model.setup.ordered
             && (0..self.state.clients.len()).any(|o| after >> o & 1 == 1 && self.state.get(o).waits())
@@ -449,7 +455,7 @@ impl World<'_> {
             }
             // This overlap can't be prevented, but it must not survive a renewal.
             for client in self.state.clients.iter_mut().filter(|client| holders > 1 && client.holds()) {
-                client.rivalled |= client.robbed;
+                client.overlapped |= client.key_deleted;
             }
             return Ok(());
         }
@@ -462,10 +468,10 @@ impl World<'_> {
         let mut client = self.state.get(number);
         let Phase::Holding { left, round: Some(round) } = client.phase else { return Ok(()) };
         let ours = self.state.nodes.iter().filter(|node| node.links[number].round == Some(true)).count();
-        if round.done || client.doubted || ours < Q {
+        if round.done || client.doubted || ours < QUORUM {
             return Ok(());
         }
-        if client.rivalled {
+        if client.overlapped {
             return Err("a hold is renewed although another had the lock meanwhile".to_owned());
         }
         client.phase = Phase::Holding { left: left.max(LEASE - round.age), round: Some(Round { done: true, ..round }) };
@@ -490,14 +496,14 @@ impl World<'_> {
             still += usize::from(link.counted && link.round == Some(true));
             open += usize::from(link.counted && link.round != Some(false));
         }
-        let done = round.done || still >= Q;
-        let own = self.is(Mutant::CountsFilled);
-        if !done && !own && open < Q {
+        let done = round.done || still >= QUORUM;
+        let own = self.has_mutant(Mutant::CountsFilled);
+        if !done && !own && open < QUORUM {
             return self.end(number);
         }
         let mut client = self.state.get(number);
         let new = if done && !round.done { left.max(LEASE - round.age) } else { left };
-        if done && !round.done && client.rivalled {
+        if done && !round.done && client.overlapped {
             return Err("a hold is renewed although another had the lock meanwhile".to_owned());
         }
         client.phase = Phase::Holding { left: new, round: Some(Round { done, ..round }) };
@@ -511,7 +517,7 @@ impl World<'_> {
                     // A filled node counts at once, whatever the others said.
                     link.round = None;
                     let seq = self.state.nodes[at].next_number(number);
-                    self.send(at, number, What::Fill, seq)?;
+                    self.send(at, number, RequestKind::Fill, seq)?;
                     let lock = self.state.nodes[at].lock;
                     if lock.is_some_and(|lock| usize::from(lock.owner) == number) {
                         self.state.link(at, number).counted = true;
@@ -524,7 +530,7 @@ impl World<'_> {
                     let fresh = at == node || !round.done;
                     if (done || !doubted) && fresh && link.out.len() < 3 {
                         let seq = self.state.nodes[at].next_number(number);
-                        self.send(at, number, What::Fill, seq)?;
+                        self.send(at, number, RequestKind::Fill, seq)?;
                     }
                 }
                 _ => {}

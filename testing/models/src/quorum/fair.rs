@@ -1,16 +1,16 @@
-//! Checks liveness: from a given state, all messages arrive, nothing fails, and holders release at once. Waiters
-//! refresh in every tick, and offer to yield while they have too few votes.
+//! Checks liveness by continuing from each state without faults: all messages arrive, and holders release at once.
+//! Waiters refresh in every tick, and offer to yield while they have too few votes.
 
 use super::state::{Phase, State};
-use super::{Act, Action, Mode, Mutant, NODES, Plan, Q, Quorum};
+use super::{Act, Action, Mode, Mutant, NODES, Plan, QUORUM, Quorum};
 use crate::explore::fingerprint;
 
-/// The most ticks that a run may take.
+/// The maximum length of a run, in ticks.
 const MAX_TICKS: u8 = 60;
-/// The most steps in one tick.
+/// The maximum number of steps in one tick.
 const MAX_STEPS_PER_TICK: usize = 300;
 
-/// The ticks until all waiters were served, and until the nodes are empty.
+/// The number of ticks needed to serve all waiters, and to empty the nodes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct End {
     pub(super) served: u8,
@@ -18,32 +18,32 @@ pub(super) struct End {
 }
 
 impl Quorum {
-    /// Follows a state to its end.
-    pub(super) fn check_end(&self, state: &State) -> Result<(), String> {
-        let mut way = Vec::new();
+    /// Checks liveness by running from `state` without faults.
+    pub(super) fn check_liveness(&self, state: &State) -> Result<(), String> {
+        let mut path = Vec::new();
         let mut state = state.clone();
         let mut ends = self.ends.borrow_mut();
         let mut end = loop {
             let waits = state.clients.iter().any(|client| client.waits());
             let busy =
-                state.clients.iter().any(|client| matches!(client.phase, Phase::Wanting | Phase::Holding { .. }));
+                state.clients.iter().any(|client| matches!(client.phase, Phase::Acquiring | Phase::Holding { .. }));
             if !busy && state.is_silent() && state.is_empty() {
                 break End::default();
             }
-            let print = fingerprint(&state);
-            if let Some(end) = ends.get(&print) {
+            let state_hash = fingerprint(&state);
+            if let Some(end) = ends.get(&state_hash) {
                 break *end;
             }
-            if way.len() > usize::from(MAX_TICKS) {
+            if path.len() > usize::from(MAX_TICKS) {
                 break End { served: if waits { MAX_TICKS } else { 0 }, quiet: MAX_TICKS };
             }
-            way.push((print, waits));
+            path.push((state_hash, waits));
             self.pass_tick(&mut state)?;
         };
-        while let Some((print, waits)) = way.pop() {
+        while let Some((state_hash, waits)) = path.pop() {
             end.quiet = (end.quiet + 1).min(MAX_TICKS);
             end.served = if waits { (end.served + 1).min(MAX_TICKS) } else { 0 };
-            ends.insert(print, end);
+            ends.insert(state_hash, end);
         }
         let mut slowest = self.slowest.borrow_mut();
         slowest.served = slowest.served.max(end.served);
@@ -59,7 +59,7 @@ impl Quorum {
 
     fn pass_tick(&self, state: &mut State) -> Result<(), String> {
         let mut happened = 0;
-        // Where a client has yielded in this tick.
+        // The nodes on which each client has offered to yield in this tick.
         let mut yielded = [[false; NODES]; super::CLIENTS];
         loop {
             let before = happened;
@@ -81,7 +81,7 @@ impl Quorum {
         Ok(())
     }
 
-    /// Returns the next action of a client without faults, and its node.
+    /// Returns a client's next action in a fault-free run, and the node that it targets.
     fn due(&self, state: &State, number: usize, yielded: &mut [bool; NODES]) -> Option<(Act, usize)> {
         let client = state.get(number);
         let nodes = || state.nodes.iter().enumerate().map(|(at, node)| (at, node, &node.links[number]));
@@ -93,14 +93,14 @@ impl Quorum {
                 return Some((Act::Serve, at));
             }
             if !link.answers.is_empty() {
-                return Some((Act::HearAnswer, at));
+                return Some((Act::ReceiveAnswer, at));
             }
             if !link.pushes.is_empty() {
-                return Some((Act::HearPush, at));
+                return Some((Act::ReceivePush, at));
             }
         }
         match client.phase {
-            Phase::Wanting => {
+            Phase::Acquiring => {
                 let ask = nodes().find(|(_, node, link)| !node.down && link.asked > 0 && !link.votes());
                 if let Some((at, ..)) = ask {
                     return Some((Act::Ask { yields: false }, at));
@@ -110,10 +110,10 @@ impl Quorum {
                 }
                 let ask = nodes().find(|(at, node, link)| !node.down && link.votes() && !yielded[*at]);
                 if let Some((at, _, link)) = ask
-                    && state.votes(number) < Q
+                    && state.votes(number) < QUORUM
                 {
                     yielded[at] = true;
-                    if !self.is(Mutant::NoYield) {
+                    if !self.has_mutant(Mutant::NoYield) {
                         return Some((Act::Ask { yields: true }, at));
                     }
                     if link.asked > 0 {

@@ -1,25 +1,26 @@
-//! The hand-off of a mutex over three nodes of which two are a quorum.
+//! Models the mutex hand-off on a two-of-three quorum.
 //!
-//! Time passes in global ticks. A client may act at any time or never, so pauses need no fault of their own. Requests
-//! complete at once, unless a fault delays them without limit. Later requests on that connection then wait. Replies
-//! arrive in order, and may overtake pushes. A request on a closed connection may run at any time, even after requests
-//! on the next one.
+//! Time passes in global ticks. A client may act at any time or never, so pauses need not be modelled as a separate
+//! fault. Requests complete at once, unless a fault delays them indefinitely, along with later requests on that
+//! connection. Replies arrive in order, and may overtake pushes. A request on a closed connection may run at any time,
+//! even after requests on the next connection.
 //!
-//! A node obeys an offer to yield for [`OBEYED`] ticks of its clock. While an offer has no reply, the node's grants
-//! don't count. They count again after a reply from beyond that time. In the model, clients know the node's time
-//! exactly, and may have two requests in flight per node instead of one.
+//! A waiter can offer to yield its grant to an earlier waiter. The offer expires after [`OFFER_TTL`] ticks of the
+//! node's clock. While an offer is unanswered, the node's grants don't count. They count again once a reply shows that
+//! the offer has expired on the node. Unlike real clients, the model's clients know the node's time exactly, and may
+//! have two requests in flight per node.
 //!
 //! # Guarantees
 //!
 //! Under the faults of each test, two clients never hold the lock at once. Once faults stop, all waiters are served and
 //! the nodes are empty within the test's bound.
 //!
-//! A waiter that is queued on a quorum is not overtaken by a later one. This holds under any single fault, if waiters
-//! refresh in every tick. It fails if the later waiter measures an earlier time, or if the first lets its entries
-//! expire. Even then, tickets grow with time, so every waiter is served.
+//! A waiter that is queued on a quorum is not overtaken by a later one. This is true under any single fault, if waiters
+//! refresh in every tick. The guarantee does not apply if the later waiter gets an earlier timestamp, or if the earlier
+//! waiter lets its entries expire. Even then, tickets increase with time, so every waiter is served.
 //!
-//! A hold with a bare majority is not safe from a clock step or a deleted key, because nobody notices them in time. A
-//! hold that all nodes have renewed survives both.
+//! A clock step or a deleted key can break a bare-majority hold before any client notices. A hold that all nodes have
+//! renewed survives both.
 //!
 //! The model omits tokens (see `tokens`), the detection of a quarantine (see `quarantine`), and clock drift, which the
 //! real protocol subtracts. A renewal or a release reaches all nodes in one step, unless a fault delays it on one.
@@ -35,23 +36,23 @@ mod state;
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use crate::explore::{Model, Plain};
+use crate::explore::{FingerprintHasher, Model};
 use state::Phase;
 pub use state::{Faults, State};
 
 /// How many nodes there are.
 pub const NODES: usize = 3;
-/// How many of them are a quorum.
-pub const Q: usize = 2;
+/// The quorum size.
+pub const QUORUM: usize = 2;
 /// How many clients there are at most.
 pub const CLIENTS: usize = 3;
 /// How long a lease lasts, in ticks.
 pub const LEASE: u8 = 3;
-/// The first lease after a hand-off, and how long a waiter counts as alive after a request.
-pub const FIRST: u8 = 2;
+/// The initial lease after a hand-off, and how long a waiter counts as alive after a request.
+pub const INITIAL_LEASE: u8 = 2;
 
-/// How long after its sending a node obeys an offer to yield, by the node's clock.
-pub const OBEYED: u8 = 2;
+/// How long a yield offer stays valid after it is sent, by the node's clock.
+pub const OFFER_TTL: u8 = 2;
 
 /// How a client acquires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -67,23 +68,23 @@ pub enum Plan {
 pub enum Mutant {
     /// A renewal recreates a missing lock, and counts it.
     RenewalCreates,
-    /// A node that a holder has just filled counts in the same round.
+    /// A node on which the holder has just restored the key counts toward the same renewal round.
     CountsFilled,
     /// A node that lost its data votes at once.
     NoQuarantine,
     /// A vote is kept while an offer to yield is in flight.
     VotesWhileYielding,
     /// A waiter accepts a push for an earlier queue entry.
-    AnyPlace,
-    /// A pushed vote counts from when the push came.
+    AcceptsStalePush,
+    /// The lease of a pushed vote is measured from the push's arrival.
     FromArrival,
     /// Waiters don't yield.
     NoYield,
-    /// Each node gives tickets of its own.
+    /// Each node assigns its own tickets.
     OwnTickets,
-    /// The answer to a waiter counts for a whole lease, although the key is for the first lease only.
+    /// A waiter assumes a full lease, although the key expires after the shorter initial lease.
     WholeLease,
-    /// An offer to yield is obeyed however late it comes.
+    /// Yield offers never expire.
     YieldsLate,
     /// A node's grant counts while an unanswered offer may still yield it.
     IgnoresOffer,
@@ -102,13 +103,13 @@ pub struct Setup {
     pub plans: &'static [Plan],
     /// How many faults of each kind there can be.
     pub faults: Faults,
-    /// The total number of faults.
-    pub together: u8,
+    /// The maximum number of faults of all kinds combined.
+    pub max_total_faults: u8,
     /// Whether waiters ask every node in every tick.
-    pub prompt: bool,
+    pub refresh_every_tick: bool,
     /// Whether to check that no later waiter overtakes one that is queued on a quorum.
     pub ordered: bool,
-    /// The fault-free ticks in which all waiters must be served.
+    /// The deadline for serving all waiters once faults stop, in ticks.
     pub bound: u8,
     /// The defect, if any.
     pub mutant: Option<Mutant>,
@@ -142,12 +143,12 @@ pub enum Act {
     /// A node runs a script from a closed connection.
     ServeStray,
     /// A client reads a late answer.
-    HearAnswer,
+    ReceiveAnswer,
     /// A client reads a late push.
-    HearPush,
+    ReceivePush,
     /// A connection ends.
     Break,
-    /// A client ends.
+    /// A client crashes.
     Crash {
         /// The nodes notice it at once.
         noticed: bool,
@@ -160,7 +161,7 @@ pub enum Act {
     Restart,
     /// A node's clock steps ahead.
     Step {
-        /// How far.
+        /// The size of the step, in ticks.
         by: u8,
         /// A client notices the step before the next request.
         noticed: bool,
@@ -172,7 +173,7 @@ pub enum Act {
 /// Which message of a step is delayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Nothing.
+    /// No message is delayed.
     Prompt,
     /// The request.
     SlowRequest,
@@ -180,7 +181,7 @@ pub enum Mode {
     SlowAnswer,
     /// The pushes to others.
     SlowPush,
-    /// The pushes to others never come.
+    /// The pushes to other clients are lost.
     LosePush,
 }
 
@@ -201,7 +202,7 @@ pub struct Action {
 #[derive(Debug)]
 pub struct Quorum {
     setup: Setup,
-    ends: RefCell<HashMap<u64, fair::End, Plain>>,
+    ends: RefCell<HashMap<u64, fair::End, FingerprintHasher>>,
     slowest: RefCell<fair::End>,
 }
 
@@ -211,21 +212,21 @@ impl Quorum {
         Self { setup, ends: RefCell::default(), slowest: RefCell::default() }
     }
 
-    fn is(&self, mutant: Mutant) -> bool {
+    fn has_mutant(&self, mutant: Mutant) -> bool {
         self.setup.mutant == Some(mutant)
     }
 
-    /// Returns the most fault-free ticks from any state until all waiters were served, and until the nodes were empty.
+    /// Returns the worst-case number of fault-free ticks needed to serve all waiters, and to empty the nodes.
     pub fn slowest(&self) -> (u8, u8) {
         let slowest = self.slowest.borrow();
         (slowest.served, slowest.quiet)
     }
 
-    fn may_pass(&self, state: &State) -> bool {
+    fn can_tick(&self, state: &State) -> bool {
         let asked = |(number, client): (usize, state::Client)| {
-            let prompt =
+            let refresh_every_tick =
                 |node: &state::Node| node.down || node.links[number].asked == 0 || !node.links[number].out.is_empty();
-            client.phase != Phase::Wanting || state.nodes.iter().all(prompt)
+            client.phase != Phase::Acquiring || state.nodes.iter().all(refresh_every_tick)
         };
         state.clients.iter().enumerate().all(asked)
     }
@@ -247,17 +248,17 @@ impl Model for Quorum {
                 actions.push(Action { client: 0, node: node as u8, act, mode: Mode::Prompt });
             }
         };
-        add(!self.setup.prompt || self.may_pass(state), 0, Act::Tick);
+        add(!self.setup.refresh_every_tick || self.can_tick(state), 0, Act::Tick);
         let left = state.left;
         for (at, node) in state.nodes.iter().enumerate() {
-            add(!node.down && state.can(left.down), at, Act::Down);
+            add(!node.down && state.can_inject(left.down), at, Act::Down);
             add(node.down, at, Act::Up);
-            add(state.can(left.restart), at, Act::Restart);
+            add(state.can_inject(left.restart), at, Act::Restart);
             for by in 1..=2 {
-                add(state.can(left.step), at, Act::Step { by, noticed: true });
-                add(state.can(left.step_unnoticed), at, Act::Step { by, noticed: false });
+                add(state.can_inject(left.step), at, Act::Step { by, noticed: true });
+                add(state.can_inject(left.step_unnoticed), at, Act::Step { by, noticed: false });
             }
-            add(node.lock.is_some() && state.can(left.vanish), at, Act::Vanish);
+            add(node.lock.is_some() && state.can_inject(left.vanish), at, Act::Vanish);
         }
         for client in 0..self.setup.plans.len() {
             self.acts(state, client, &mut |action| actions.push(action));
@@ -273,10 +274,10 @@ impl Model for Quorum {
 
     fn check(&self, state: &State) -> Result<(), String> {
         let over = state.clients.iter().all(|client| matches!(client.phase, Phase::Idle | Phase::Done));
-        if !state.untidy && over && state.is_silent() && !state.is_empty() {
+        if !state.may_have_leftovers && over && state.is_silent() && !state.is_empty() {
             return Err("nobody wants the lock or has it, and something is left on a node".to_owned());
         }
-        self.check_end(state)
+        self.check_liveness(state)
     }
 
     fn show(&self, before: &State, action: Action, after: Option<&State>) -> String {

@@ -1,7 +1,7 @@
 //! The scripts that a node runs. Each is atomic.
 
-use super::state::{Answer, Entry, Lock, Push, Reply, Request, State, What};
-use super::{CLIENTS, FIRST, LEASE, Mutant, Plan, Quorum};
+use super::state::{Answer, Entry, Lock, Push, Reply, Request, RequestKind, State};
+use super::{CLIENTS, INITIAL_LEASE, LEASE, Mutant, Plan, Quorum};
 use crate::list::List;
 
 /// Pushes and their recipients.
@@ -26,13 +26,13 @@ impl Quorum {
     ) -> (Option<Answer>, Pushes) {
         let mut script = Script { model: self, state, node, pushes: List::default() };
         let reply = match request.what {
-            What::Ask { yields } => Some(script.ask(client, request.seq, yields.then_some(request.rest))),
-            What::Renew => Some(Reply::Renewed { mine: script.renew(client) }),
-            What::Fill => {
+            RequestKind::Ask { yields } => Some(script.ask(client, request.seq, yields.then_some(request.rest))),
+            RequestKind::Renew => Some(Reply::Renewed { mine: script.renew(client) }),
+            RequestKind::Fill => {
                 script.fill(client, request.seq);
                 None
             }
-            What::Release => {
+            RequestKind::Release => {
                 script.release(client);
                 None
             }
@@ -41,7 +41,7 @@ impl Quorum {
         let answer = reply.map(|reply| Answer {
             reply,
             age: request.age,
-            yields: request.what == What::Ask { yields: true },
+            yields: request.what == RequestKind::Ask { yields: true },
             safe: state.nodes[node].links[client].may_yield_for == Some(0),
             quarantine: self.is_quarantined(state, node),
         });
@@ -54,8 +54,8 @@ impl Quorum {
 }
 
 impl Script<'_> {
-    fn is(&self, mutant: Mutant) -> bool {
-        self.model.is(mutant)
+    fn has_mutant(&self, mutant: Mutant) -> bool {
+        self.model.has_mutant(mutant)
     }
 
     fn lock(&mut self) -> &mut Option<Lock> {
@@ -70,17 +70,17 @@ impl Script<'_> {
         &mut self.state.link(self.node, client).entry
     }
 
-    /// Returns the first waiter whose process listens.
+    /// Returns the first waiter that is still subscribed.
     fn first(&self) -> Option<(usize, Entry)> {
         (0..self.state.clients.len())
-            .filter(|client| self.state.get(*client).hears())
+            .filter(|client| self.state.get(*client).is_subscribed())
             .filter_map(|client| Some((client, self.state.nodes[self.node].links[client].entry?)))
             .min_by_key(|(client, entry)| (entry.ticket, *client))
     }
 
     /// Returns the ticket of a client.
     fn ticket(&mut self, client: usize) -> u8 {
-        if !self.is(Mutant::OwnTickets) {
+        if !self.has_mutant(Mutant::OwnTickets) {
             return self.state.get(client).ticket;
         }
         let node = &self.state.nodes[self.node];
@@ -88,8 +88,8 @@ impl Script<'_> {
         last.max(node.lock.map(|lock| lock.ticket)).unwrap_or(0) + 1
     }
 
-    fn stand(&mut self, client: usize, ticket: u8, place: u8) {
-        *self.entry(client) = Some(Entry { ticket, place, left: FIRST });
+    fn enqueue(&mut self, client: usize, ticket: u8, place: u8) {
+        *self.entry(client) = Some(Entry { ticket, place, left: INITIAL_LEASE });
     }
 
     /// Hands the lock to the first waiter.
@@ -98,22 +98,23 @@ impl Script<'_> {
             return;
         }
         let Some((client, Entry { ticket, place, .. })) = self.first() else { return };
-        let quarantine = self.model.is_quarantined(self.state, self.node) && !self.is(Mutant::PushHidesQuarantine);
+        let quarantine =
+            self.model.is_quarantined(self.state, self.node) && !self.has_mutant(Mutant::PushHidesQuarantine);
         self.pushes.push((client as u8, Push { place, quarantine }));
         *self.entry(client) = None;
-        let ticket = if self.is(Mutant::OwnTickets) { ticket } else { 0 };
-        *self.lock() = Some(Lock { owner: client as u8, left: FIRST, ticket });
+        let ticket = if self.has_mutant(Mutant::OwnTickets) { ticket } else { 0 };
+        *self.lock() = Some(Lock { owner: client as u8, left: INITIAL_LEASE, ticket });
     }
 
     fn ask(&mut self, client: usize, seq: u8, yields: Option<u8>) -> Reply {
         let waits = self.state.get(client).plan == Plan::Wait;
-        let given = if waits { FIRST } else { LEASE };
+        let given = if waits { INITIAL_LEASE } else { LEASE };
         if let Some(lock) = self.mine(client).copied() {
-            let ticket = if self.is(Mutant::OwnTickets) { lock.ticket } else { self.state.get(client).ticket };
+            let ticket = if self.has_mutant(Mutant::OwnTickets) { lock.ticket } else { self.state.get(client).ticket };
             let earlier = self.first().is_some_and(|(_, entry)| entry.ticket < ticket);
-            let obeys = yields.is_some_and(|rest| rest > 0 || self.is(Mutant::YieldsLate));
+            let obeys = yields.is_some_and(|rest| rest > 0 || self.has_mutant(Mutant::YieldsLate));
             if !(obeys && earlier && waits) {
-                let shortens = self.is(Mutant::Shortens);
+                let shortens = self.has_mutant(Mutant::Shortens);
                 let lock = Lock { left: if shortens { given } else { lock.left.max(given) }, ..lock };
                 *self.lock() = Some(lock);
                 *self.entry(client) = None;
@@ -121,12 +122,12 @@ impl Script<'_> {
             }
             *self.lock() = None;
             let ticket = self.ticket(client);
-            self.stand(client, ticket, seq);
+            self.enqueue(client, ticket, seq);
             self.advance();
         } else if waits {
             let entry = *self.entry(client);
             let ticket = entry.map_or_else(|| self.ticket(client), |entry| entry.ticket);
-            self.stand(client, ticket, entry.map_or(seq, |entry| entry.place));
+            self.enqueue(client, ticket, entry.map_or(seq, |entry| entry.place));
             self.advance();
         }
         if self.mine(client).is_some() {
@@ -145,7 +146,7 @@ impl Script<'_> {
             lock.left = LEASE;
             return true;
         }
-        if self.is(Mutant::RenewalCreates) && self.lock().is_none() {
+        if self.has_mutant(Mutant::RenewalCreates) && self.lock().is_none() {
             *self.lock() = Some(Lock { owner: client as u8, left: LEASE, ticket: 0 });
             return true;
         }
@@ -160,7 +161,7 @@ impl Script<'_> {
         if self.lock().is_none() && self.first().is_none() {
             *self.lock() = Some(Lock { owner: client as u8, left: LEASE, ticket: 0 });
         } else {
-            self.stand(client, 0, seq);
+            self.enqueue(client, 0, seq);
         }
     }
 

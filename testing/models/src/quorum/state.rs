@@ -13,21 +13,21 @@ pub(super) struct Lock {
     pub(super) owner: u8,
     /// How long until the key expires.
     pub(super) left: u8,
-    /// Used only where nodes give tickets of their own.
+    /// Used only by `Mutant::OwnTickets`.
     pub(super) ticket: u8,
 }
 
-/// A place in the queue of one node.
+/// An entry in a node's queue. `place` identifies it: the sequence number of the request that added it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Entry {
     pub(super) ticket: u8,
     pub(super) place: u8,
-    /// How long it counts as alive.
+    /// The ticks until the entry expires.
     pub(super) left: u8,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum What {
+pub(super) enum RequestKind {
     Ask { yields: bool },
     Renew,
     Fill,
@@ -36,7 +36,7 @@ pub(super) enum What {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Request {
-    pub(super) what: What,
+    pub(super) what: RequestKind,
     pub(super) seq: u8,
     /// The remaining time of the offer to yield, by the node's clock.
     pub(super) rest: u8,
@@ -47,7 +47,7 @@ pub(super) struct Request {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Reply {
     Ours,
-    /// A refusal, with the place of a waiter.
+    /// A refusal, which identifies the waiter's queue entry.
     Others {
         place: u8,
     },
@@ -68,23 +68,23 @@ pub(super) struct Answer {
     pub(super) quarantine: bool,
 }
 
-/// "The lock is yours, by this place."
+/// A notification that the queue entry `place` was granted the lock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Push {
     pub(super) place: u8,
     pub(super) quarantine: bool,
 }
 
-/// The last answer was "not yours, your place is this".
+/// A node's last refusal, which identifies the client's queue entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Known {
+pub(super) struct LastRefusal {
     pub(super) place: u8,
     /// The remaining lease that a push would give.
     pub(super) left: u8,
     pub(super) quarantine: bool,
 }
 
-/// The connection between a client and a node, and their state about each other.
+/// The connection between a client and a node, and what each knows about the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Link {
     /// The client's entry in the node's queue.
@@ -98,13 +98,13 @@ pub(super) struct Link {
     /// How long an unanswered offer may still make the node yield. It stays set until a reply shows that the time has
     /// passed.
     pub(super) may_yield_for: Option<u8>,
-    pub(super) known: Option<Known>,
+    pub(super) known: Option<LastRefusal>,
     /// The node counts for the hold.
     pub(super) counted: bool,
-    /// What this node said in the present round of renewals.
+    /// Whether the node had the hold in the current renewal round; `None` until it replies.
     pub(super) round: Option<bool>,
     pub(super) out: List<Request, 4>,
-    /// Sent over a connection that has ended; may be run at any time.
+    /// Requests on a closed connection, which may still run at any time.
     pub(super) stray: List<Request, 4>,
     pub(super) answers: List<Answer, 2>,
     /// Pushes may be overtaken by answers.
@@ -213,15 +213,15 @@ pub(super) struct Round {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
     Idle,
-    /// Wants the lock, now or, by its plan, later.
-    Wanting,
-    /// Believes that it holds the lock for the remaining time.
+    /// The client is acquiring, by waiting or by a single attempt.
+    Acquiring,
+    /// The client believes that it holds the lock for `left` more ticks.
     Holding {
         left: u8,
         round: Option<Round>,
     },
     Done,
-    /// `noticed`: the nodes know that nobody is listening.
+    /// The client has crashed. `noticed` means that the nodes have seen its connections close.
     Dead {
         noticed: bool,
     },
@@ -236,9 +236,9 @@ pub(super) struct Client {
     /// The clients that were queued on a quorum before this one began.
     pub(super) after: u8,
     /// Its key was deleted on a node, and another hold then overlapped.
-    pub(super) rivalled: bool,
+    pub(super) overlapped: bool,
     /// Its key was deleted on a node.
-    pub(super) robbed: bool,
+    pub(super) key_deleted: bool,
     /// At the deletion, all nodes had renewed the hold in one round.
     pub(super) was_full: bool,
     /// A counted node has lost the hold, and no renewal has succeeded since.
@@ -251,11 +251,11 @@ impl Client {
     }
 
     pub(super) fn waits(&self) -> bool {
-        self.phase == Phase::Wanting && self.plan == Plan::Wait
+        self.phase == Phase::Acquiring && self.plan == Plan::Wait
     }
 
-    /// Pushes reach its process, as far as the nodes know.
-    pub(super) fn hears(&self) -> bool {
+    /// Returns whether the nodes still see the client as subscribed.
+    pub(super) fn is_subscribed(&self) -> bool {
         !matches!(self.phase, Phase::Dead { noticed: true })
     }
 }
@@ -269,9 +269,9 @@ pub struct Faults {
     pub slow_push: u8,
     /// The pushes of one script are lost.
     pub lose_push: u8,
-    /// A connection ends. What was on its way to the client is lost; what was on its way to the node may still come, after
-    /// what is sent over the next connection.
-    pub break_off: u8,
+    /// A connection breaks. Messages to the client are lost. Requests in flight may still arrive, even after those sent
+    /// on the next connection.
+    pub disconnect: u8,
     /// A client crashes.
     pub crash: u8,
     /// A waiter is cancelled.
@@ -280,13 +280,13 @@ pub struct Faults {
     pub down: u8,
     /// A node restarts without its data.
     pub restart: u8,
-    /// A node's clock steps ahead, and this is noticed before anybody asks it.
+    /// A node's clock steps ahead, and a client notices before the next request.
     pub step: u8,
     /// A node's clock steps ahead unnoticed.
     pub step_unnoticed: u8,
-    /// Somebody deletes the key of the mutex on a node. Nobody can notice.
+    /// The mutex key is silently deleted on one node.
     pub vanish: u8,
-    /// Clients that begin at the same time measure the time of the nodes differently.
+    /// Clients estimate the nodes' time differently, so a later client gets an earlier ticket.
     pub skew: u8,
 }
 
@@ -297,9 +297,9 @@ pub struct State {
     pub(super) clients: List<Client, CLIENTS>,
     pub(super) begun: u8,
     /// A message was lost or late, so keys may stay until their lease ends.
-    pub(super) untidy: bool,
+    pub(super) may_have_leftovers: bool,
     pub(super) left: Faults,
-    pub(super) together: u8,
+    pub(super) max_total_faults: u8,
 }
 
 impl State {
@@ -312,8 +312,8 @@ impl State {
                 plan: *plan,
                 ticket: 0,
                 after: 0,
-                rivalled: false,
-                robbed: false,
+                overlapped: false,
+                key_deleted: false,
                 was_full: false,
                 doubted: false,
             });
@@ -322,15 +322,15 @@ impl State {
             nodes: [node('1'), node('2'), node('3')],
             clients,
             begun: 0,
-            untidy: false,
+            may_have_leftovers: false,
             left: setup.faults,
-            together: setup.together,
+            max_total_faults: setup.max_total_faults,
         }
     }
 
     /// Returns whether a fault with this remaining count can happen.
-    pub(super) fn can(&self, left: u8) -> bool {
-        left > 0 && self.together > 0
+    pub(super) fn can_inject(&self, left: u8) -> bool {
+        left > 0 && self.max_total_faults > 0
     }
 
     pub(super) fn client(&mut self, client: usize) -> &mut Client {
@@ -405,7 +405,7 @@ impl fmt::Debug for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { what, seq, rest, age } = self;
         match what {
-            What::Ask { yields } => {
+            RequestKind::Ask { yields } => {
                 write!(f, "Ask{seq}{} {age}", if *yields { format!("y{rest}") } else { String::new() })
             }
             _ => write!(f, "{what:?} {age}"),

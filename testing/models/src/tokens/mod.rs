@@ -1,8 +1,9 @@
-//! One fencing token for three nodes of which two are a quorum, whatever is proposed and whichever nodes are missed.
+//! Models how a two-of-three quorum agrees on a fencing token, whatever clients propose and whichever nodes they reach.
 //!
-//! A node gives each grant a token above its earlier ones, and at least the proposal. A client takes the largest token
-//! of its votes. If fewer than a quorum gave it, the client first raises other nodes, which comply only while they have
-//! its hold. A local hand-off gets its token in the same way.
+//! A node gives each grant a token that exceeds its earlier ones and is at least the client's proposal. The client
+//! picks the largest token among its votes. If fewer than a quorum issued that token, the client first raises the
+//! counters of other nodes, which comply only while they have its hold. A local hand-off gets its token in the same
+//! way.
 //!
 //! A request arrives at any time or never, and a client may stop waiting for its reply. Keys end at any time. The
 //! `quorum` model covers deadlines and the queue. Here a push is like a reply, except that its proposal may be old. A
@@ -18,17 +19,17 @@ mod state;
 
 use crate::explore::Model;
 pub use state::State;
-use state::{Lock, Node, Open, Phase};
+use state::{Lock, Node, PendingRequest, Phase};
 
 /// How many nodes there are.
 pub const NODES: usize = 3;
-/// How many of them are a quorum.
-pub const Q: usize = 2;
+/// The quorum size.
+pub const QUORUM: usize = 2;
 /// How many clients there are at a time.
 pub const CLIENTS: usize = 2;
 
-/// The time at the beginning. 0 is no token.
-const FIRST: u8 = 1;
+/// The initial time. It is not 0, because 0 means "no token".
+const START_TIME: u8 = 1;
 
 /// A deliberate defect in the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,16 +54,16 @@ pub struct Setup {
     /// The total number of tokens that the nodes may give.
     pub tokens: u8,
     /// The largest difference between proposals.
-    pub apart: u8,
+    pub proposal_spread: u8,
     /// How often a node can lose its data.
     pub losses: u8,
-    /// The fewest ticks from a node's data loss to its next token.
-    pub away: u8,
+    /// The minimum number of ticks between a node's data loss and its next token.
+    pub downtime: u8,
     /// How many ticks can pass.
     pub ticks: u8,
-    /// Whether proposals may come late, such as that of a release.
+    /// Whether a proposal may be stale, like one sent with a delayed release.
     pub late: bool,
-    /// Whether a node that has no counter gives no token smaller than the time by its own clock.
+    /// Whether a node without a counter uses its own clock as a lower bound for tokens.
     pub own_clock: bool,
     /// The defect, if any.
     pub mutant: Option<Mutant>,
@@ -85,11 +86,11 @@ pub enum Act {
     AskAgain,
     /// The client has a quorum, and picks the largest token.
     Agree,
-    /// A node is raised.
+    /// A node's counter is raised to the chosen token.
     Raise,
     /// A quorum has the token, and the client becomes a holder.
     Enter,
-    /// It stops raising and asks again.
+    /// The client stops raising counters and retries the acquire.
     Retry,
     /// A holder passes the lock on within its process.
     HandOff,
@@ -124,7 +125,7 @@ impl Tokens {
         Self { setup }
     }
 
-    fn is(&self, mutant: Mutant) -> bool {
+    fn has_mutant(&self, mutant: Mutant) -> bool {
         self.setup.mutant == Some(mutant)
     }
 
@@ -133,8 +134,8 @@ impl Tokens {
     }
 
     fn proposals(&self, state: &State) -> impl Iterator<Item = u8> + use<> {
-        let late = (self.setup.late && state.now > FIRST).then_some(FIRST);
-        late.into_iter().chain(state.now..=state.now + self.setup.apart)
+        let late = (self.setup.late && state.now > START_TIME).then_some(START_TIME);
+        late.into_iter().chain(state.now..=state.now + self.setup.proposal_spread)
     }
 
     fn can_issue(&self, state: &State, node: &Node) -> bool {
@@ -147,7 +148,7 @@ impl Tokens {
         let node = &mut state.nodes[at];
         node.has_issued = self.is_timed();
         let floor = match node.counter {
-            _ if self.is(Mutant::KeepsNoCounter) => 0,
+            _ if self.has_mutant(Mutant::KeepsNoCounter) => 0,
             Some(last) => last + 1,
             None if self.setup.own_clock => now,
             None => 0,
@@ -162,13 +163,13 @@ impl Tokens {
         let holds = state.clients[client].holds();
         let given = |node: &Node| node.links[client].given;
         let Some(token) = state.nodes.iter().filter_map(given).max() else { return };
-        let plain = self.is(Mutant::TakesLargest) || holds && self.is(Mutant::HandsOffLargest);
+        let plain = self.has_mutant(Mutant::TakesLargest) || holds && self.has_mutant(Mutant::HandsOffLargest);
         for node in &mut state.nodes {
             let link = &mut node.links[client];
             link.raised = link.given.is_some_and(|given| given == token || plain);
             link.open = match link.given {
-                Some(given) if given < token && !plain => Open::Raise { token, heard: true },
-                _ => link.open.unheard(),
+                Some(given) if given < token && !plain => PendingRequest::Raise { token, is_awaited: true },
+                _ => link.open.abandoned(),
             };
             link.given = None;
         }
@@ -184,7 +185,7 @@ impl Tokens {
             Act::Lose => {
                 state.losses -= 1;
                 let node = &mut state.nodes[at];
-                (node.lock, node.counter, node.quarantine, node.away) = (None, None, true, self.setup.away);
+                (node.lock, node.counter, node.quarantine, node.downtime) = (None, None, true, self.setup.downtime);
             }
             Act::EndQuarantine => state.nodes[at].end_quarantine(),
             Act::Grant(proposal) => {
@@ -203,16 +204,18 @@ impl Tokens {
             }
             Act::Agree => self.agree(state, client),
             Act::Raise => {
-                let (is_any, lowers) = (self.is(Mutant::RaisesForAnybody), self.is(Mutant::RaiseLowers));
+                let (is_any, lowers) =
+                    (self.has_mutant(Mutant::RaisesForAnybody), self.has_mutant(Mutant::RaiseLowers));
                 let node = &mut state.nodes[at];
-                if let Open::Raise { token, heard } = std::mem::replace(&mut node.links[client].open, Open::Nothing)
-                    && (node.is_of(client) || is_any)
+                if let PendingRequest::Raise { token, is_awaited } =
+                    std::mem::replace(&mut node.links[client].open, PendingRequest::Nothing)
+                    && (node.is_held_by(client) || is_any)
                 {
                     node.counter = node.counter.max(Some(token));
                     node.lock.iter_mut().filter(|lock| lock.owner == owner).for_each(|lock| {
                         lock.token = if lowers { token } else { lock.token.max(token) };
                     });
-                    node.links[client].raised |= heard;
+                    node.links[client].raised |= is_awaited;
                 }
             }
             Act::Enter => {
@@ -222,27 +225,27 @@ impl Tokens {
                 }
                 state.last = token;
                 state.clients[client] = Phase::Holding { token };
-                state.nodes.iter_mut().for_each(|node| node.links[client].settle());
+                state.nodes.iter_mut().for_each(|node| node.links[client].end_agreement());
             }
             Act::Retry => {
-                state.clients[client] = Phase::Wanting;
+                state.clients[client] = Phase::Acquiring;
                 for node in &mut state.nodes {
                     let link = &mut node.links[client];
-                    link.settle();
+                    link.end_agreement();
                     link.valid = false;
                 }
             }
             Act::HandOff => {
                 state.clients[client] = Phase::NextToken;
                 state.nodes.iter_mut().map(|node| &mut node.links[client]).for_each(|link| {
-                    if link.open == Open::Nothing {
-                        link.open = Open::NextToken;
+                    if link.open == PendingRequest::Nothing {
+                        link.open = PendingRequest::NextToken;
                     }
                 });
             }
             Act::NextToken(proposal) => {
-                state.nodes[at].links[client].open = Open::Nothing;
-                if state.nodes[at].is_of(client) {
+                state.nodes[at].links[client].open = PendingRequest::Nothing;
+                if state.nodes[at].is_held_by(client) {
                     let token = self.next_token(state, at, proposal);
                     let node = &mut state.nodes[at];
                     node.lock = Some(Lock { owner, token });
@@ -286,35 +289,41 @@ impl Model for Tokens {
         }
         for client in 0..CLIENTS {
             let phase = state.clients[client];
-            let count =
-                |of: fn(&state::Link) -> bool| state.nodes.iter().filter(|node| of(&node.links[client])).count();
-            let valid = count(|link| link.valid) >= Q;
-            let given = count(|link| link.given.is_some()) >= Q;
-            let raised = count(|link| link.raised) >= Q;
+            let count = |predicate: fn(&state::Link) -> bool| {
+                state.nodes.iter().filter(|node| predicate(&node.links[client])).count()
+            };
+            let valid = count(|link| link.valid) >= QUORUM;
+            let given = count(|link| link.given.is_some()) >= QUORUM;
+            let raised = count(|link| link.raised) >= QUORUM;
             let agrees = matches!(phase, Phase::Agreeing { .. });
             for (at, node) in state.nodes.iter().enumerate() {
                 let link = &node.links[client];
-                let up = node.away == 0;
+                let up = node.downtime == 0;
                 let free = up && node.lock.is_none();
                 let can_issue = up && self.can_issue(state, node);
                 for proposal in self.proposals(state) {
-                    add(phase == Phase::Wanting && free && can_issue, client, at, Act::Grant(proposal));
-                    let tokens = link.open == Open::NextToken && (can_issue || !node.is_of(client));
+                    add(phase == Phase::Acquiring && free && can_issue, client, at, Act::Grant(proposal));
+                    let tokens = link.open == PendingRequest::NextToken && (can_issue || !node.is_held_by(client));
                     add(tokens && up, client, at, Act::NextToken(proposal));
                 }
-                let again = node.is_of(client) && !node.quarantine && !link.valid && up;
-                add(phase == Phase::Wanting && again, client, at, Act::AskAgain);
-                add(matches!(link.open, Open::Raise { .. }) && up, client, at, Act::Raise);
+                let again = node.is_held_by(client) && !node.quarantine && !link.valid && up;
+                add(phase == Phase::Acquiring && again, client, at, Act::AskAgain);
+                add(matches!(link.open, PendingRequest::Raise { .. }) && up, client, at, Act::Raise);
                 add(matches!(phase, Phase::Holding { .. }) && valid && free, client, at, Act::Fill);
             }
-            let wants = phase == Phase::Wanting && valid || phase == Phase::NextToken;
+            let wants = phase == Phase::Acquiring && valid || phase == Phase::NextToken;
             add(wants && given, client, 0, Act::Agree);
-            add(agrees && raised && (valid || self.is(Mutant::EntersLate)), client, 0, Act::Enter);
+            add(agrees && raised && (valid || self.has_mutant(Mutant::EntersLate)), client, 0, Act::Enter);
             let retries = matches!(phase, Phase::Agreeing { holds: false, .. });
             add(retries && !self.is_timed(), client, 0, Act::Retry);
             let hands_on = matches!(phase, Phase::Holding { .. }) && valid && state.tokens > 0;
             add(hands_on && !self.is_timed(), client, 0, Act::HandOff);
-            add(phase != Phase::Wanting || state.nodes.iter().any(|node| node.is_of(client)), client, 0, Act::End);
+            add(
+                phase != Phase::Acquiring || state.nodes.iter().any(|node| node.is_held_by(client)),
+                client,
+                0,
+                Act::End,
+            );
         }
     }
 

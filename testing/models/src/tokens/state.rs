@@ -1,9 +1,9 @@
-//! What the nodes have and what the clients know at one moment.
+//! The state of the nodes and the clients in the token model.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
-use super::{CLIENTS, FIRST, NODES, Setup};
+use super::{CLIENTS, NODES, START_TIME, Setup};
 use crate::explore::fingerprint;
 
 /// The owner of a key whose client has finished.
@@ -17,27 +17,27 @@ pub(super) struct Lock {
 
 /// A request in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Open {
+pub(super) enum PendingRequest {
     Nothing,
     Raise {
         token: u8,
         /// The client waits for the answer.
-        heard: bool,
+        is_awaited: bool,
     },
     NextToken,
 }
 
-impl Open {
-    /// Nobody waits for the answer any more.
-    pub(super) fn unheard(self) -> Self {
+impl PendingRequest {
+    /// Returns the same request with its reply no longer awaited.
+    pub(super) fn abandoned(self) -> Self {
         match self {
-            Self::Raise { token, .. } => Self::Raise { token, heard: false },
+            Self::Raise { token, .. } => Self::Raise { token, is_awaited: false },
             other => other,
         }
     }
 }
 
-/// What a client knows of a node, and what is on its way there.
+/// A client's view of a node, and its request in flight to that node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Link {
     /// The client believes that it has the key.
@@ -46,21 +46,21 @@ pub(super) struct Link {
     pub(super) given: Option<u8>,
     /// The node's counter has reached the chosen token.
     pub(super) raised: bool,
-    pub(super) open: Open,
+    pub(super) open: PendingRequest,
 }
 
 impl Link {
-    const NEW: Self = Self { valid: false, given: None, raised: false, open: Open::Nothing };
+    const NEW: Self = Self { valid: false, given: None, raised: false, open: PendingRequest::Nothing };
 
     /// Ends the agreement on a token.
-    pub(super) fn settle(&mut self) {
-        (self.given, self.raised, self.open) = (None, false, self.open.unheard());
+    pub(super) fn end_agreement(&mut self) {
+        (self.given, self.raised, self.open) = (None, false, self.open.abandoned());
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
-    Wanting,
+    Acquiring,
     Agreeing {
         token: u8,
         /// The token is for a local hand-off.
@@ -87,7 +87,7 @@ pub(super) struct Node {
     pub(super) has_issued: bool,
     pub(super) quarantine: bool,
     /// The remaining downtime.
-    pub(super) away: u8,
+    pub(super) downtime: u8,
     pub(super) links: [Link; CLIENTS],
     /// The name in traces. Comparisons ignore it.
     pub(super) name: char,
@@ -95,16 +95,16 @@ pub(super) struct Node {
 
 impl Hash for Node {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        (self.lock, self.counter, self.has_issued, self.quarantine, self.away, self.links).hash(state);
+        (self.lock, self.counter, self.has_issued, self.quarantine, self.downtime, self.links).hash(state);
     }
 }
 
 impl Node {
-    pub(super) fn is_of(&self, client: usize) -> bool {
+    pub(super) fn is_held_by(&self, client: usize) -> bool {
         self.lock.is_some_and(|lock| usize::from(lock.owner) == client)
     }
 
-    /// Removes the key and its votes. A vote never outlasts its key, because the clocks run alike.
+    /// Removes the key and its votes. A vote never outlasts its key, because all clocks run at the same rate.
     pub(super) fn free(&mut self) {
         if let Some(lock) = self.lock.take()
             && let Some(link) = self.links.get_mut(usize::from(lock.owner))
@@ -117,7 +117,7 @@ impl Node {
     pub(super) fn end_quarantine(&mut self) {
         self.quarantine = false;
         for client in 0..CLIENTS {
-            if !self.is_of(client) {
+            if !self.is_held_by(client) {
                 (self.links[client].valid, self.links[client].given) = (false, None);
             }
         }
@@ -144,15 +144,15 @@ impl State {
             counter: None,
             has_issued: false,
             quarantine: false,
-            away: 0,
+            downtime: 0,
             links: [Link::NEW; CLIENTS],
             name,
         };
         Self {
             nodes: [node('1'), node('2'), node('3')],
-            clients: [Phase::Wanting; CLIENTS],
+            clients: [Phase::Acquiring; CLIENTS],
             last: 0,
-            now: FIRST,
+            now: START_TIME,
             tokens: setup.tokens,
             losses: setup.losses,
             ticks: setup.ticks,
@@ -163,12 +163,12 @@ impl State {
         self.ticks -= 1;
         self.now += 1;
         for node in &mut self.nodes {
-            (node.has_issued, node.away) = (false, node.away.saturating_sub(1));
+            (node.has_issued, node.downtime) = (false, node.downtime.saturating_sub(1));
         }
     }
 
     pub(super) fn end(&mut self, client: usize) {
-        self.clients[client] = Phase::Wanting;
+        self.clients[client] = Phase::Acquiring;
         for node in &mut self.nodes {
             node.links[client] = Link::NEW;
             node.lock.iter_mut().filter(|lock| usize::from(lock.owner) == client).for_each(|lock| lock.owner = NOBODY);
@@ -201,8 +201,8 @@ impl fmt::Display for State {
             if node.quarantine {
                 write!(f, " QUARANTINE")?;
             }
-            if node.away > 0 {
-                write!(f, " AWAY {}", node.away)?;
+            if node.downtime > 0 {
+                write!(f, " AWAY {}", node.downtime)?;
             }
             for (client, link) in node.links.iter().enumerate().filter(|(_, link)| **link != Link::NEW) {
                 write!(f, "; {}", name(client))?;
@@ -212,7 +212,7 @@ impl fmt::Display for State {
                 if let Some(given) = link.given {
                     write!(f, " given {given}")?;
                 }
-                if link.open != Open::Nothing {
+                if link.open != PendingRequest::Nothing {
                     write!(f, " {:?}", link.open)?;
                 }
             }

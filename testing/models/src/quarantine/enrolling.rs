@@ -1,0 +1,72 @@
+//! Models how a client enrolls nodes, and lifts their quarantine if none has ever been used.
+
+use super::state::{EnrollPhase, Nonce, Progress, Record, State};
+use super::{Mutant, Quarantine};
+
+impl Quarantine {
+    /// Creates the record of a node that has none.
+    fn enroll(&self, state: &mut State, client: usize, at: usize) {
+        let node = &mut state.nodes[at];
+        node.check_record(self.setup.lease);
+        if node.record.is_some() {
+            return;
+        }
+        let quarantined = !self.has_mutant(Mutant::NoQuarantine);
+        node.record = Some(Record {
+            nonce: quarantined.then_some(Nonce::By(client as u8)),
+            left: if quarantined { self.setup.lease } else { 0 },
+            stale: false,
+        });
+    }
+
+    /// Performs the client's current step on this node.
+    pub(super) fn advance(&self, state: &mut State, client: usize, at: usize) {
+        let own = Some(Nonce::By(client as u8));
+        let due = |state: &State| state.nodes.iter().any(|node| node.seen[client] == Progress::Due);
+        match state.enrolling[client] {
+            EnrollPhase::Idle => {}
+            EnrollPhase::Asking => {
+                self.enroll(state, client, at);
+                let node = &mut state.nodes[at];
+                node.seen[client] = Progress::Same;
+                if node.record.is_some_and(|record| record.nonce.is_none()) {
+                    return state.stop(client);
+                }
+                if !due(state) {
+                    match self.has_mutant(Mutant::LiftsWithoutClaims) {
+                        true => state.start_phase(client, EnrollPhase::Lifting),
+                        false => state.enrolling[client] = EnrollPhase::Claiming,
+                    }
+                }
+            }
+            EnrollPhase::Claiming => {
+                let node = &mut state.nodes[at];
+                node.check_record(self.setup.lease);
+                let is_same = node.seen[client] == Progress::Same || self.has_mutant(Mutant::ClaimsAnyNonce);
+                node.seen[client] = Progress::Nothing;
+                if is_same && node.record.is_some_and(|record| record.nonce.is_some()) {
+                    node.set_nonce(own);
+                } else if !self.has_mutant(Mutant::LiftsWithSomeClaims) {
+                    return state.start_phase(client, EnrollPhase::Asking);
+                }
+                if state.nodes.iter().all(|node| node.seen[client] == Progress::Nothing) {
+                    state.start_phase(client, EnrollPhase::Lifting);
+                }
+            }
+            EnrollPhase::Lifting => {
+                let any = self.has_mutant(Mutant::LiftsAnyNonce) || self.has_mutant(Mutant::LiftsWithoutClaims);
+                let node = &mut state.nodes[at];
+                node.check_record(self.setup.lease);
+                node.seen[client] = Progress::Nothing;
+                let lifts = |record: Record| record.nonce == own || any && record.nonce.is_some();
+                if node.record.is_some_and(lifts) {
+                    node.set_nonce(None);
+                    node.record.iter_mut().for_each(|record| record.left = 0);
+                }
+                if !due(state) {
+                    state.stop(client);
+                }
+            }
+        }
+    }
+}
