@@ -22,8 +22,8 @@ use crate::options::RedisNode;
 use crate::scripts::Script;
 use crate::{doctor, dotnet, inspect, process, scripts, waiting};
 
-/// The most holds that one script renews. A larger batch would block the server for too long.
-const BATCH: usize = 128;
+/// The maximum number of holds that one script call renews. A larger batch would block the server for too long.
+const BATCH_SIZE: usize = 128;
 
 /// Locks on one Redis or Valkey.
 pub struct RedisBackend {
@@ -38,7 +38,7 @@ impl RedisBackend {
     /// The lease of locks whose options set none.
     pub const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
-    /// Locks on this Redis. Nothing is connected before the first lock, or [`Locks::check`](pilotman_core::Locks::check).
+    /// Creates the backend. It connects on the first acquire or [`Locks::check`](pilotman_core::Locks::check).
     ///
     /// # Errors
     ///
@@ -60,10 +60,10 @@ impl fmt::Debug for RedisBackend {
 }
 
 /// A hold and its index in the renewal request.
-type Nth = (usize, Arc<Holding>);
+type IndexedHold = (usize, Arc<Holding>);
 
 /// The script that renews holds of a lock.
-fn renewal(lock: &RedisLock) -> &'static Script {
+fn renewal_script(lock: &RedisLock) -> &'static Script {
     lock.script(&scripts::MUTEX_RENEW, &scripts::SHARED_RENEW, &dotnet::RENEW)
 }
 
@@ -82,7 +82,7 @@ impl RedisBackend {
         if lock.kind == Kind::Mutex {
             lock.turns = LockTurns::new(FreeTurns::with_share(self.node.spec.leave_free)?, lock.keys.slot);
         }
-        // Free turns are scheduled from the time in the token.
+        // Free turns are scheduled from the token's timestamp, so they need a token.
         lock.needs_token = !options.declines_token() || lock.turns.arguments().next().is_some();
         Ok(lock)
     }
@@ -110,7 +110,7 @@ impl RedisBackend {
     async fn attempt(&self, attempt: &Attempt, mode: AcquireMode<'_>) -> Result<Outcome> {
         let (lock, sent) = (lock_of(attempt), self.node.now());
         let acquire = pin!(async {
-            // The driver of a cluster repeats requests, and only a script recognises its own earlier success.
+            // The cluster driver retries requests, and only a script can detect that its first try succeeded.
             if !lock.needs_token
                 && lock.kind == Kind::Mutex
                 && !self.node.spec.is_clustered()
@@ -141,7 +141,7 @@ impl RedisBackend {
     }
 
     /// Renews holds that share a script and, in a cluster, a slot.
-    async fn renew_batch(&self, holds: &[Nth]) -> Result<Vec<Renewal>> {
+    async fn renew_batch(&self, holds: &[IndexedHold]) -> Result<Vec<Renewal>> {
         let Some((_, first)) = holds.first() else { return Ok(Vec::new()) };
         let lease = millis(first.attempt.spec.lease.unwrap_or(Self::DEFAULT_LEASE)).to_string();
         let members: Vec<_> = holds.iter().map(|(_, hold)| lock_of(&hold.attempt).member(hold.attempt.id)).collect();
@@ -157,7 +157,7 @@ impl RedisBackend {
                 keys.push(lock.keys.details.as_str());
             }
         }
-        let script = renewal(lock_of(&first.attempt));
+        let script = renewal_script(lock_of(&first.attempt));
         let sent = self.node.now();
         let answer = self.node.run(script, lock_of(&first.attempt).keys.slot, &keys, &arguments).await?;
         let Value::Array(parts) = &answer.value else { return Err(unexpected_reply("a renewal", &answer.value)) };
@@ -219,7 +219,9 @@ impl Backend for RedisBackend {
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async { waiting::asked(&self.node, self.node.command(&redis::cmd("PING"))).await.map(drop) })
+        Box::pin(async {
+            waiting::with_admin_timeout(&self.node, self.node.command(&redis::cmd("PING"))).await.map(drop)
+        })
     }
 
     fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
@@ -254,13 +256,13 @@ impl Backend for RedisBackend {
     fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
         Box::pin(async move {
             let clustered = self.node.spec.is_clustered();
-            let mut groups: BTreeMap<(&str, u16), Vec<Nth>> = BTreeMap::new();
+            let mut groups: BTreeMap<(&str, u16), Vec<IndexedHold>> = BTreeMap::new();
             for (at, hold) in holds.iter().enumerate() {
                 let lock = lock_of(&hold.attempt);
                 let slot = if clustered { lock.keys.slot } else { 0 };
-                groups.entry((renewal(lock).name, slot)).or_default().push((at, hold.clone()));
+                groups.entry((renewal_script(lock).name, slot)).or_default().push((at, hold.clone()));
             }
-            let batches: Vec<_> = groups.values().flat_map(|group| group.chunks(BATCH)).collect();
+            let batches: Vec<_> = groups.values().flat_map(|group| group.chunks(BATCH_SIZE)).collect();
             // Run the batches concurrently, so that they are pipelined on the connection.
             let renewals = batches.iter().map(|&batch| {
                 let lease = batch.first().and_then(|(_, hold)| hold.attempt.spec.lease);
@@ -312,7 +314,7 @@ impl Backend for RedisBackend {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
             let lock = self.lock(target)?;
-            waiting::asked(&self.node, inspect::inspect(&self.node, lock, target)).await
+            waiting::with_admin_timeout(&self.node, inspect::inspect(&self.node, lock, target)).await
         })
     }
 
@@ -323,14 +325,14 @@ impl Backend for RedisBackend {
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let lock = self.lock(target)?;
-            waiting::asked(&self.node, inspect::force_release(&self.node, lock, None)).await
+            waiting::with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, None)).await
         })
     }
 
     fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let lock = self.lock(target)?;
-            waiting::asked(&self.node, inspect::force_release(&self.node, lock, Some(holders))).await
+            waiting::with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, Some(holders))).await
         })
     }
 

@@ -1,6 +1,6 @@
-//! Checks that a Redis is configured safely for locks, and changes nothing.
+//! Read-only checks that a Redis is configured safely for locks.
 //!
-//! A check that the server refuses gives a note, because managed services forbid `CONFIG` and sometimes `INFO`.
+//! If the server refuses a check, the result is only a note: managed services forbid `CONFIG` and sometimes `INFO`.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use pilotman_core::backend::Finding;
 
 use crate::node::{Node, Primary};
 use crate::options::{RedisNode, Topology};
-use crate::waiting::asked;
+use crate::waiting::with_admin_timeout;
 
 mod access;
 mod clock;
@@ -98,7 +98,8 @@ pub(crate) async fn diagnose_quorum(nodes: &[(String, Arc<Node>)]) -> Result<Vec
             Ok(mut examined) => {
                 if let (false, Some(primary), Some(server)) =
                     (node.spec.is_clustered(), examined.primaries.pop(), examined.facts.servers.first_mut())
-                    && let Err(error) = asked(node, identities.assign(node, primary.line, &mut server.run_id)).await
+                    && let Err(error) =
+                        with_admin_timeout(node, identities.assign(node, primary.line, &mut server.run_id)).await
                 {
                     let message = format!("can't check whether this server is listed twice: {error}");
                     findings.push(Finding::note("same-server", message).at(name));
@@ -142,7 +143,7 @@ fn majority(nodes: usize, reached: usize) -> Finding {
 async fn examine(node: &Arc<Node>, part: Role) -> Result<Examination> {
     let setup = Setup { spec: &node.spec, part };
     let primaries = node.primaries().await?;
-    let of_set = async {
+    let topology_checks = async {
         let mut findings = listed(node).await;
         findings.extend(sentinels::check(node).await);
         findings.extend(cluster::check(node, &primaries).await);
@@ -150,10 +151,10 @@ async fn examine(node: &Arc<Node>, part: Role) -> Result<Examination> {
         findings
     };
     let each = join_all(primaries.iter().map(|primary| async move {
-        let result = asked(node, check_primary(setup, primary)).await;
+        let result = with_admin_timeout(node, check_primary(setup, primary)).await;
         (primary.line.server.as_str(), result)
     }));
-    let (mut findings, each) = tokio::join!(of_set, each);
+    let (mut findings, each) = tokio::join!(topology_checks, each);
     let mut facts = Facts::default();
     for (server, result) in each {
         match result {
@@ -161,7 +162,7 @@ async fn examine(node: &Arc<Node>, part: Role) -> Result<Examination> {
                 findings.extend(found.into_iter().map(|finding| finding.at(server)));
                 facts.servers.push(seen);
             }
-            // The other primaries still have findings.
+            // Carry on, so that the other primaries are still reported.
             Err(error) if node.spec.is_clustered() => {
                 let found = Finding::problem("answer", format!("can't query this primary: {error}"));
                 findings.push(found.at(server).advice("check that it runs; locks in its slots are unavailable"));
@@ -189,7 +190,7 @@ async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Findi
     findings.extend(keys::check(setup, &server_info));
     findings.extend(persistence::check(setup, &server_info));
     findings.extend(replication::check(setup, &server_info));
-    findings.extend(clock.map(clock::against_ours));
+    findings.extend(clock.map(clock::offset_finding));
     findings.extend(access::check(primary.tls, primary.login.as_ref(), &server_info, default_user, &ips));
     let seen = Server {
         ips,
@@ -218,7 +219,7 @@ async fn listed(node: &Arc<Node>) -> Vec<Finding> {
         .collect()
 }
 
-/// `1 replica`, `2 replicas`.
+/// Formats a count with its noun: `1 replica`, `2 replicas`.
 fn count(number: usize, what: &str) -> String {
     match number {
         1 => format!("1 {what}"),

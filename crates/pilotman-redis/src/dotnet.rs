@@ -1,6 +1,6 @@
 //! Reader-writer locks and semaphores in the layout of the .NET library DistributedLock.
 //!
-//! For the key `NAME` that a mutex would have:
+//! `NAME` below is the key that a mutex of the same name would use.
 //!
 //! - A reader-writer lock is a set `NAME.readers` and a string `NAME.writer`. Its scripts are in `scripts/dotnet`.
 //! - A semaphore is a sorted set `NAME`: its members by the time at which each ends. That is also how our own semaphores are kept, so
@@ -17,7 +17,7 @@ use crate::scripts::{COMMON, RELEASED, Script};
 use crate::slots;
 
 const KEYS: &str = "local READERS, WRITER, WAITERS, COUNTER, DETAILS, DONE = unpack(KEYS)\n";
-/// The functions that read this layout. The scripts of a quorum use them too.
+/// The Lua functions that read this layout. The quorum scripts use them too.
 pub(crate) const RW: &str = include_str!("scripts/dotnet/rw.lua");
 const READERS: &str = ".readers";
 const WRITER: &str = ".writer";
@@ -47,11 +47,11 @@ scripts! {
     BREAK = "break";
 }
 
-/// `dotnet/renew.lua`: its keys are those of many locks.
+/// `dotnet/renew.lua`, which renews a batch of locks.
 pub(crate) static RENEW: LazyLock<Script> =
     LazyLock::new(|| Script::new("dotnet_renew", &[include_str!("scripts/dotnet/renew.lua")]));
 
-/// Returns whether the primitive uses the reader-writer layout of .NET.
+/// Returns whether the primitive uses the .NET reader-writer layout.
 pub(crate) fn is_rw(node: &RedisNode, primitive: Primitive) -> bool {
     node.dotnet_rw && matches!(primitive, Primitive::Read | Primitive::Write | Primitive::UpgradeableRead)
 }
@@ -60,9 +60,9 @@ pub(crate) fn is_rw(node: &RedisNode, primitive: Primitive) -> bool {
 pub(crate) fn keys(node: &RedisNode, target: &Target) -> Result<Keys> {
     let (is_rw, is_semaphore) =
         (is_rw(node, target.primitive), node.dotnet_semaphore && matches!(target.primitive, Primitive::Permit(_)));
-    let of = |target: &Target| Keys::of_target(&node.key_format, node.is_clustered(), false, target);
+    let native_keys = |target: &Target| Keys::for_target(&node.key_format, node.is_clustered(), false, target);
     if !is_rw && !is_semaphore {
-        return of(target);
+        return native_keys(target);
     }
     let name = match target.name.as_str().strip_suffix(READERS) {
         Some(name) if is_rw && target.name.is_physical() => Name::physical(name)?,
@@ -73,15 +73,15 @@ pub(crate) fn keys(node: &RedisNode, target: &Target) -> Result<Keys> {
         }
         _ => target.name.clone(),
     };
-    let mutex = of(&Target { name, primitive: Primitive::Mutex })?;
+    let mutex = native_keys(&Target { name, primitive: Primitive::Mutex })?;
     // These keys must differ from those of a lock in our own layout.
     let (own, kind) = (node.key_format.own(), if is_rw { "rw" } else { "semaphore" });
     let tagged = mutex.queue.strip_prefix(&format!("{own}queue:mutex:")).unwrap_or(&mutex.queue);
-    let beside = |what: &str| format!("{own}dotnet:{kind}:{what}:{tagged}");
+    let auxiliary_key = |what: &str| format!("{own}dotnet:{kind}:{what}:{tagged}");
     let keys = Keys {
-        details: beside("details"),
-        queue: if is_rw { format!("{}{WRITER}", mutex.lock) } else { beside("queue") },
-        waiters: beside("waiters"),
+        details: auxiliary_key("details"),
+        queue: if is_rw { format!("{}{WRITER}", mutex.lock) } else { auxiliary_key("queue") },
+        waiters: auxiliary_key("waiters"),
         lock: if is_rw { format!("{}{READERS}", mutex.lock) } else { mutex.lock.clone() },
         ..mutex
     };
@@ -94,7 +94,7 @@ pub(crate) fn keys(node: &RedisNode, target: &Target) -> Result<Keys> {
     Ok(keys)
 }
 
-/// Returns the keys of a reader-writer lock on a node of a quorum, and the key of its writer.
+/// Returns a reader-writer lock's keys on a quorum node, and its writer key.
 pub(crate) fn quorum_keys(node: &RedisNode, target: &Target) -> Result<(Keys, String)> {
     let (single, own) = (keys(node, target)?, node.key_format.own());
     let tagged = slots::tagged(single.lock.strip_suffix(READERS).unwrap_or(&single.lock));
@@ -103,7 +103,7 @@ pub(crate) fn quorum_keys(node: &RedisNode, target: &Target) -> Result<(Keys, St
     Ok((Keys { queue, waiters, counter, details, ..single }, single.queue))
 }
 
-/// Returns the limits of the chosen layouts, for `doctor`.
+/// Returns a `doctor` note on the limitations of the .NET layouts in use.
 pub(crate) fn limits(node: &RedisNode, is_quorum: bool) -> Option<Finding> {
     let waiting = match is_quorum {
         true => "waiters poll while .NET holds the lock, a waiting .NET writer overtakes them",

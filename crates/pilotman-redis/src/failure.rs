@@ -22,7 +22,7 @@ const REFUSALS: [&str; 12] = [
 ];
 
 /// Server messages without an error code, and the code that we assign to each.
-const WORDS: [(&str, &str); 12] = [
+const MESSAGE_CODES: [(&str, &str); 12] = [
     // Redis 5 and some proxies lack the command that selects RESP3.
     ("unknown command 'HELLO'", "NOPROTO"),
     ("unknown command", "NOCOMMAND"),
@@ -47,7 +47,7 @@ pub(crate) fn code(error: &RedisError) -> Option<&str> {
     }
     let detail = error.detail().unwrap_or_default();
     let known = REFUSALS.into_iter().chain(["NOPERM"]).find(|known| detail.contains(known));
-    known.or_else(|| WORDS.iter().find(|(words, _)| detail.contains(words)).map(|(_, code)| *code)).or(code)
+    known.or_else(|| MESSAGE_CODES.iter().find(|(words, _)| detail.contains(words)).map(|(_, code)| *code)).or(code)
 }
 
 /// Whether the connection is of no further use.
@@ -61,7 +61,7 @@ pub(crate) fn is_misdirected(error: &RedisError) -> bool {
 }
 
 /// Returns whether a cluster error is likely to clear in a moment.
-pub(crate) fn is_momentary(error: &RedisError) -> bool {
+pub(crate) fn is_transient(error: &RedisError) -> bool {
     matches!(code(error), Some("TRYAGAIN" | "CLUSTERDOWN" | "MOVED" | "ASK"))
 }
 
@@ -175,7 +175,7 @@ fn unknown(error: RedisError) -> Error {
     with_source(Error::new(kind, message).with_advice(advice), error).no_effect(false)
 }
 
-const OTHER_NAME: &str = "the server's certificate has another name: connect to that one, or give it as server-name; a common name without \
+const NAME_MISMATCH_ADVICE: &str = "the server's certificate has another name: connect to that one, or give it as server-name; a common name without \
                           alternative names doesn't count";
 
 /// Certificate errors, with the advice for each.
@@ -185,21 +185,21 @@ const CERTIFICATES: [(&str, &str); 7] = [
         "the server's certificate is an authority itself: have an authority sign one for the server, and name that in ca-file",
     ),
     ("UnsupportedCertVersion", "the server's certificate is of X.509 version 1 or 2: issue one of version 3"),
-    ("NotValidForName", OTHER_NAME),
+    ("NotValidForName", NAME_MISMATCH_ADVICE),
     // The same error, as worded when more features of the TLS library are enabled.
-    ("not valid for name", OTHER_NAME),
+    ("not valid for name", NAME_MISMATCH_ADVICE),
     ("UnknownIssuer", "name the authority that signed the server's certificate in ca-file"),
     ("BadSignature", "another authority signed the server's certificate: name that one in ca-file"),
     ("CertificateRequired", "the server asks for a client certificate: give cert-file and key-file"),
 ];
 
 /// Converts the error of a failed connect. No request has been sent yet.
-pub(crate) fn unconnected(error: RedisError, server: &str, tls: bool) -> Error {
+pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error {
     let text = error.to_string();
     let broken = is_broken(&error) || error.is_io_error();
     let handshake = ["handshake", "InvalidContentType", "corrupt message", "ertificate", "UnknownIssuer", "tls"]
         .iter()
-        .any(|telling| text.contains(telling));
+        .any(|keyword| text.contains(keyword));
     if tls && handshake && !error.is_connection_refusal() {
         let known = CERTIFICATES.iter().find(|(words, _)| text.contains(words)).map(|(_, advice)| *advice);
         let refused = Error::misconfigured(format!("no TLS connection to the Redis at {server}")).with_advice(
@@ -225,7 +225,7 @@ pub(crate) fn unconnected(error: RedisError, server: &str, tls: bool) -> Error {
 }
 
 /// Returns the error for a key that appears to hold data rather than a lock. The value is never shown.
-pub(crate) fn no_lock(key: &str) -> Error {
+pub(crate) fn not_a_lock(key: &str) -> Error {
     Error::misconfigured(format!("the key '{key}' holds data that is not a lock")).with_advice(
         "use another name, or a prefix for all of them (prefix=app:); if it is the lock of a program that sets no expiry, \
          set foreign=no-expiry",
@@ -241,10 +241,10 @@ pub(crate) fn not_released(error: Error, lease: Duration) -> Error {
 /// Attaches the cause unless it may contain a secret. A server echoes the arguments of an unknown command, including a
 /// password.
 fn with_source(error: Error, cause: RedisError) -> Error {
-    if echoes(&cause) { error } else { error.with_source(cause) }
+    if echoes_arguments(&cause) { error } else { error.with_source(cause) }
 }
 
-fn echoes(error: &RedisError) -> bool {
+fn echoes_arguments(error: &RedisError) -> bool {
     error.to_string().contains("with args beginning with")
 }
 

@@ -1,6 +1,6 @@
-//! Writes that Redis refuses once a newer holder of the lock has written.
+//! Fenced writes: Redis rejects a write once a newer lock holder has written.
 //!
-//! A script compares the [`Fence`] of the lock with the newest one that has written, and writes, in one atomic step.
+//! In one atomic step, a script compares the lock's [`Fence`] with the newest recorded fence and performs the write.
 //!
 //! ```no_run
 //! use pilotman_core::{Fence, Result};
@@ -18,8 +18,8 @@
 //! The newest fence of each lock is kept in a key of its own, [`record_key`], beside the data. It covers all keys that are written
 //! under the lock.
 //!
-//! **In a cluster**, both must have the same hash slot. So put the name of the lock in braces into each key, as above. Elsewhere any
-//! key will do, except that of the lock itself: by default that is its plain name.
+//! **In a cluster**, the record and the data must share a hash slot, so use the lock name as each key's hash tag, as
+//! above. Elsewhere any key will do, except the lock's own key, which by default is the lock name.
 //!
 //! **Call [`admit`] before you read data that a write depends on.** Until then, an earlier holder can still write.
 
@@ -31,20 +31,20 @@ use redis::{Arg, Cmd, FromRedisValue, RedisError, Script, ToSingleRedisArg, Valu
 
 use crate::{failure, slots};
 
-/// The script that compares and writes, for other clients of Redis.
+/// The Lua script behind fenced writes, for use with other Redis clients.
 ///
-/// Keys: that of the record ([`record_key`]), and that of the command. Arguments: [`epoch`](Fence::epoch) and
-/// [`token`](Fence::token) as digits, the name of the command, and its arguments after the key. It returns `done` and the reply, or
-/// `stale` with the epoch and token that have written before.
+/// Keys: the [`record_key`], then the command's key. Arguments: [`epoch`](Fence::epoch) and [`token`](Fence::token) in
+/// decimal, the command name, and the command's remaining arguments. The script returns `done` with the command's
+/// reply, or `stale` with the recorded epoch and token.
 pub const SCRIPT: &str = include_str!("scripts/fence.lua");
 
-/// Returns the key that remembers the newest fence of this lock: `pilotman:fence:{LOCK}:SOURCE`. It is never removed. Remove it
-/// when the lock is no longer used.
+/// Returns the key that stores this lock's newest fence: `pilotman:fence:{LOCK}:SOURCE`. The key never expires, so
+/// delete it when you retire the lock.
 pub fn record_key(fence: &Fence) -> String {
     format!("pilotman:fence:{}:{}", slots::tagged(fence.lock()), fence.source())
 }
 
-/// Keeps earlier holders of the lock from writing from now on. Call it before you read what the next write depends on.
+/// Blocks further writes by earlier lock holders. Call this before you read data that a write depends on.
 ///
 /// # Errors
 ///
@@ -87,8 +87,9 @@ pub async fn set(
 ///
 /// # Errors
 ///
-/// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written. `Misconfigured` if the key is that of a lock, has
-/// another hash slot than the lock's name, or holds another type than the command needs. `Unavailable` if the server does not answer.
+/// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written. `Misconfigured` if the key belongs to a
+/// lock, is in a different hash slot from the lock name, or has the wrong type for the command. `Unavailable` if the
+/// server does not answer.
 ///
 /// # Cancel safety
 ///
@@ -96,20 +97,20 @@ pub async fn set(
 ///
 /// # Cost
 ///
-/// One round trip. The first call on a server takes three, which load the script.
+/// One round trip, or three if the server must load the script first.
 pub async fn query<T: FromRedisValue>(
     connection: &mut (impl ConnectionLike + Send),
     fence: &Fence,
     command: &Cmd,
 ) -> Result<T> {
     static COMPARE_AND_CALL: LazyLock<Script> = LazyLock::new(|| Script::new(SCRIPT));
-    let about = |error: Error| error.with_lock(fence.lock());
+    let with_lock_name = |error: Error| error.with_lock(fence.lock());
     let mut words = command.args_iter().filter_map(|word| match word {
         Arg::Simple(word) => Some(word),
         _ => None,
     });
     let (Some(name), Some(key)) = (words.next(), words.next()) else {
-        return Err(about(
+        return Err(with_lock_name(
             Error::misconfigured("this command has no key").with_advice("fence commands whose first argument is a key"),
         ));
     };
@@ -119,13 +120,14 @@ pub async fn query<T: FromRedisValue>(
         invocation.arg(word);
     }
     let command = &*String::from_utf8_lossy(name);
-    let reply: Value = invocation.invoke_async(connection).await.map_err(|error| about(failed(error, command)))?;
-    let unexpected_reply = |reply: &Value| about(failure::unexpected_reply("a fenced command", reply));
+    let reply: Value =
+        invocation.invoke_async(connection).await.map_err(|error| with_lock_name(failed(error, command)))?;
+    let unexpected_reply = |reply: &Value| with_lock_name(failure::unexpected_reply("a fenced command", reply));
     let Value::Array(parts) = &reply else { return Err(unexpected_reply(&reply)) };
     let text = |at: usize| parts.get(at).and_then(|part| redis::from_redis_value_ref::<String>(part).ok());
     match (text(0).as_deref(), parts.get(1)) {
         (Some("done"), Some(value)) => redis::from_redis_value_ref(value).map_err(|error| {
-            about(
+            with_lock_name(
                 Error::misconfigured(format!("the reply to {command} has another type than the program expects"))
                     .with_source(RedisError::from(error))
                     .no_effect(false),

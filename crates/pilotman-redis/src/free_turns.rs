@@ -1,4 +1,5 @@
-//! Tracks the free turns of one lock.
+//! Tracks a lock's free turns: periods in which `leave-free` suspends hand-offs, so that polling programs can acquire
+//! it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use crate::lock::millis;
 /// The schedule of a lock's free turns, and the end of the current one.
 #[derive(Debug, Default)]
 pub(crate) struct LockTurns {
-    /// Period, shift and length in ms, as `leave_free_if_due` takes them; none without the option.
+    /// The arguments of `leave_free_if_due`: period, shift and length in ms. Empty unless `leave-free` is set.
     arguments: Vec<String>,
     /// The last known end of the free turn, as a [`Time`].
     free_until: AtomicU64,
@@ -45,7 +46,8 @@ impl LockTurns {
     }
 }
 
-/// Returns the error that refuses a token for a local hand-off, so that the engine releases the lock.
+/// Returns the error for a token request when a free turn is due. It makes the engine release the lock instead of
+/// handing it off locally.
 pub(crate) fn left_free() -> Error {
     Error::unavailable("the lock is left free for other programs")
 }

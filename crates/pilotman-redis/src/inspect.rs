@@ -8,16 +8,16 @@ use pilotman_core::backend::{Holder, Inspection};
 use pilotman_core::{Error, ErrorKind, Name, Primitive, Result, Target};
 use redis::Value;
 
-use crate::failure::{no_lock, unexpected_reply};
+use crate::failure::{not_a_lock, unexpected_reply};
 use crate::keys::untagged;
 use crate::lock::{Kind, RedisLock, number};
 use crate::node::Node;
 use crate::push::parse_id;
-use crate::waiting::asked;
+use crate::waiting::with_admin_timeout;
 use crate::{dotnet, process, scripts};
 
 /// The number of keys that one `SCAN` call examines.
-const STEP: u32 = 1000;
+const SCAN_COUNT: u32 = 1000;
 
 /// A hold that a script reported.
 struct Hold {
@@ -45,7 +45,7 @@ async fn read_holds(node: &Arc<Node>, lock: &RedisLock) -> Result<(Vec<Hold>, Op
     let (holds, waiters) =
         read(lock.kind, &answer.value).ok_or_else(|| unexpected_reply("an inspection", &answer.value))?;
     if !node.spec.foreign_without_expiry && holds.iter().any(|hold| is_data(&hold.marks[0])) {
-        return Err(no_lock(&lock.keys.lock));
+        return Err(not_a_lock(&lock.keys.lock));
     }
     Ok((holds, waiters))
 }
@@ -134,7 +134,7 @@ pub(crate) fn shared_holder(hold: &Value) -> Option<Holder> {
     let Value::Array(parts) = hold else { return None };
     let [member, left, details] = &parts[..] else { return None };
     let (member, details) = (text(member)?, text(details)?);
-    // A semaphore may have members of .NET.
+    // Members without a mode prefix are permits held by .NET clients.
     let (mode, id) = member.split_once(':').filter(|(mode, _)| mode.len() == 1).unwrap_or(("p", ""));
     let primitive = match mode {
         "r" => Primitive::Read.as_str(),
@@ -182,17 +182,17 @@ pub(crate) async fn list(node: &Arc<Node>) -> Result<Vec<Inspection>> {
     let mut cursor = b"0".to_vec();
     loop {
         let mut scan = redis::cmd("SCAN");
-        scan.arg(&cursor).arg("MATCH").arg(format.pattern()).arg("COUNT").arg(STEP);
-        let answer = asked(node, node.command(&scan)).await?;
+        scan.arg(&cursor).arg("MATCH").arg(format.pattern()).arg("COUNT").arg(SCAN_COUNT);
+        let answer = with_admin_timeout(node, node.command(&scan)).await?;
         let Value::Array(parts) = &answer else { return Err(unexpected_reply("SCAN", &answer)) };
         let [Value::BulkString(next), Value::Array(keys)] = &parts[..] else {
             return Err(unexpected_reply("SCAN", &answer));
         };
         for key in keys.iter().filter_map(text) {
             let inspection = if key.starts_with(&rw) || key.starts_with(&semaphore) {
-                of_shared(node, &key, &rw).await?
+                inspect_shared_key(node, &key, &rw).await?
             } else if let Some(name) = format.name_of(&key) {
-                of_string(node, &key, name).await?
+                inspect_string_key(node, &key, name).await?
             } else {
                 None
             };
@@ -210,29 +210,29 @@ pub(crate) async fn list(node: &Arc<Node>) -> Result<Vec<Inspection>> {
 }
 
 /// Inspects a string key if it holds a pilotman mutex. Other strings may be arbitrary data.
-async fn of_string(node: &Arc<Node>, key: &str, name: String) -> Result<Option<Inspection>> {
+async fn inspect_string_key(node: &Arc<Node>, key: &str, name: String) -> Result<Option<Inspection>> {
     let mut kind = redis::cmd("TYPE");
     kind.arg(key);
-    if asked(node, node.command(&kind)).await? != Value::SimpleString("string".to_owned()) {
+    if with_admin_timeout(node, node.command(&kind)).await? != Value::SimpleString("string".to_owned()) {
         return Ok(None);
     }
     let mut get = redis::cmd("GETRANGE");
     get.arg(key).arg(0).arg(2);
-    match asked(node, node.command(&get)).await? {
+    match with_admin_timeout(node, node.command(&get)).await? {
         Value::BulkString(begin) if begin == b"pm:" => {}
         // The key belongs to another program.
         _ => return Ok(None),
     }
     let target = Target { name: Name::new(name.as_str())?, primitive: Primitive::Mutex };
     let lock = RedisLock::new(&node.spec, &target)?;
-    match asked(node, inspect(node, lock, &target)).await {
+    match with_admin_timeout(node, inspect(node, lock, &target)).await {
         // The value has our prefix but isn't a lock.
         Err(error) if error.kind() == ErrorKind::Misconfigured => Ok(None),
         inspection => inspection.map(|inspection| (!inspection.holders.is_empty()).then_some(inspection)),
     }
 }
 
-async fn of_shared(node: &Arc<Node>, key: &str, rw: &str) -> Result<Option<Inspection>> {
+async fn inspect_shared_key(node: &Arc<Node>, key: &str, rw: &str) -> Result<Option<Inspection>> {
     let format = &node.spec.key_format;
     let primitive = if key.starts_with(rw) { Primitive::Write } else { Primitive::Permit(NonZeroU32::MIN) };
     let (_, tagged) = key.split_at(key.find('{').unwrap_or(0));
@@ -243,6 +243,6 @@ async fn of_shared(node: &Arc<Node>, key: &str, rw: &str) -> Result<Option<Inspe
         (lock.keys.lock == key).then_some((lock, target))
     });
     let Some((lock, target)) = found else { return Ok(None) };
-    let inspection = asked(node, inspect(node, lock, &target)).await?;
+    let inspection = with_admin_timeout(node, inspect(node, lock, &target)).await?;
     Ok((!inspection.holders.is_empty()).then_some(inspection))
 }

@@ -1,17 +1,17 @@
-//! The keys of a lock.
+//! Maps lock names to Redis keys.
 //!
 //! | what | key, for the name `n` and the key format `{}` |
 //! |---|---|
-//! | a mutex | `n`: a string, as other lock libraries have it |
+//! | a mutex | `n`: a string, as in other lock libraries |
 //! | holders of a reader-writer lock | `pilotman:rw:{n}` |
 //! | holders of a semaphore | `pilotman:semaphore:{n}` |
-//! | details of those | the same with `:details` |
-//! | exists while a mutex is left free for others | `pilotman:free:{n}` |
-//! | what a leader proclaims, when a job ran | `pilotman:record:election:{n}`, `pilotman:record:job:{n}` |
+//! | holder details | the holders' key with `:details` |
+//! | the marker of a mutex's free turn | `pilotman:free:{n}` |
+//! | election and job records | `pilotman:record:election:{n}`, `pilotman:record:job:{n}` |
 //! | waiters and their expiry | `pilotman:queue:{n}`, `pilotman:waiters:{n}`, with the primitive before `{` |
 //! | the token counter | `pilotman:token`; in a cluster one per slot: `pilotman:token:{1234}` |
 //! | a short-lived record of a release, in a cluster | `pilotman:token:{1234}:released:…` |
-//! | the same on a node of a quorum | `pilotman:quorum:queue:…`, and so on |
+//! | queues and counters on a quorum node | `pilotman:quorum:queue:…`, and so on |
 //! | the node's quorum membership | `pilotman:quorum` |
 //!
 //! All keys start with the prefix of the key format, so one ACL pattern covers them. The keys of one lock share a slot,
@@ -112,7 +112,7 @@ pub(crate) fn untagged(tagged: &str) -> impl Iterator<Item = &str> {
 /// The keys of one lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Keys {
-    /// The string of a mutex, or the holders of a reader-writer lock or semaphore.
+    /// The main key: a string for a mutex, or the holder set of a reader-writer lock or semaphore.
     pub(crate) lock: String,
     pub(crate) queue: String,
     pub(crate) waiters: String,
@@ -127,11 +127,11 @@ pub(crate) struct Keys {
 }
 
 impl Keys {
-    /// The keys of a target, on one node or on a node of a quorum.
-    pub(crate) fn of_target(format: &KeyFormat, clustered: bool, quorum: bool, target: &Target) -> Result<Self> {
+    /// Returns a target's keys on a standalone Redis or a quorum node.
+    pub(crate) fn for_target(format: &KeyFormat, clustered: bool, quorum: bool, target: &Target) -> Result<Self> {
         let (name, primitive) = (target.name.as_str(), target.primitive);
         let keys = match target.name.is_physical() {
-            true => Self::of_physical(format, clustered, name, primitive)?,
+            true => Self::from_physical(format, clustered, name, primitive)?,
             false => Self::new(format, clustered, name, primitive),
         };
         Ok(if quorum { keys.on_quorum(format) } else { keys })
@@ -139,16 +139,16 @@ impl Keys {
 
     /// The keys of a logical name.
     pub(crate) fn new(format: &KeyFormat, clustered: bool, name: &str, primitive: Primitive) -> Self {
-        Self::of_key(format, clustered, format.lock(name), primitive)
+        Self::from_key(format, clustered, format.lock(name), primitive)
     }
 
     /// Returns the keys for a physical name, which is the lock's main key.
-    fn of_physical(format: &KeyFormat, clustered: bool, physical: &str, primitive: Primitive) -> Result<Self> {
-        let of_key = |key: &str| Self::of_key(format, clustered, key.to_owned(), primitive);
+    fn from_physical(format: &KeyFormat, clustered: bool, physical: &str, primitive: Primitive) -> Result<Self> {
+        let from_key = |key: &str| Self::from_key(format, clustered, key.to_owned(), primitive);
         let own = format.own();
         let kind = match primitive {
             Primitive::Mutex if !physical.starts_with(&own) || physical.starts_with(&format!("{own}name:")) => {
-                return Ok(of_key(physical));
+                return Ok(from_key(physical));
             }
             Primitive::Mutex => {
                 return Err(Error::invalid_name("the key is an internal key of pilotman, not a mutex")
@@ -159,13 +159,13 @@ impl Keys {
         };
         let start = format!("{own}{kind}:");
         let tagged = physical.strip_prefix(&start).unwrap_or_default();
-        untagged(tagged).map(of_key).find(|keys| keys.lock == physical).ok_or_else(|| {
+        untagged(tagged).map(from_key).find(|keys| keys.lock == physical).ok_or_else(|| {
             Error::invalid_name(format!("the key is not that of a {primitive} lock"))
                 .with_advice(format!("such a key begins with '{start}'"))
         })
     }
 
-    fn of_key(format: &KeyFormat, clustered: bool, key: String, primitive: Primitive) -> Self {
+    fn from_key(format: &KeyFormat, clustered: bool, key: String, primitive: Primitive) -> Self {
         let own = format.own();
         let (slot, tagged) = (slots::slot(&key), slots::tagged(&key));
         let (kind, lock, details) = match primitive {
@@ -195,7 +195,7 @@ impl Keys {
         }
     }
 
-    /// The record of an election or a job, beside a mutex.
+    /// Returns the key of the election or job record that belongs to this mutex.
     pub(crate) fn record(&self, format: &KeyFormat, kind: &str) -> String {
         let own = format.own();
         let tagged = self.queue.strip_prefix(&own).and_then(|key| key.split_once("queue:mutex:"));
@@ -273,7 +273,7 @@ mod tests {
         let format = KeyFormat::parse("app:{}").unwrap();
         let refused = |physical: &str, primitive| {
             let name = pilotman_core::Name::physical(physical).unwrap();
-            Keys::of_target(&format, false, false, &Target { name, primitive }).unwrap_err().kind()
+            Keys::for_target(&format, false, false, &Target { name, primitive }).unwrap_err().kind()
         };
         for (physical, primitive) in [
             ("app:pilotman:rw:{app:a}", Primitive::Mutex),
@@ -292,7 +292,7 @@ mod tests {
         fn physical_name_has_the_keys_of_the_name(name in "[{}a:]{1,12}|\\PC{1,20}|pilotman:\\PC{0,5}", format in "(|x:|\\{t\\}:)\\{\\}(|:y|\\}|\\{z)") {
             let format = KeyFormat::parse(&format).unwrap();
             for primitive in PRIMITIVES {
-                let keys = |name| Keys::of_target(&format, true, false, &Target { name, primitive }).unwrap();
+                let keys = |name| Keys::for_target(&format, true, false, &Target { name, primitive }).unwrap();
                 let by_name = keys(pilotman_core::Name::new(name.as_str()).unwrap());
                 prop_assert_eq!(keys(pilotman_core::Name::physical(by_name.lock.as_str()).unwrap()), by_name);
             }

@@ -42,6 +42,6 @@ pub use backend::RedisBackend;
 pub use incident::{Incident, IncidentKind};
 pub use options::RedisNode;
 pub use quorum::{NodeStatus, QuorumStatus, QuorumWatch, Redlock, RedlockBackend};
-/// The driver. Its major version is this crate's.
+/// The Redis driver, re-exported so that callers can use the same major version as this crate.
 pub use redis;
 pub use url::{REDLOCK_URL_FORMAT, URL_FORMAT};

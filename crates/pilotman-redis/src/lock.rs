@@ -10,16 +10,16 @@ use pilotman_core::{Error, Primitive, Result, Target};
 use redis::{Cmd, Value};
 
 use crate::dotnet;
-use crate::failure::{no_lock, unexpected_reply};
+use crate::failure::{not_a_lock, unexpected_reply};
 use crate::free_turns::{LockTurns, left_free};
 use crate::keys::Keys;
 use crate::node::{Answer, Live, Node};
 use crate::options::RedisNode;
-use crate::push::show_id;
+use crate::push::format_id;
 use crate::scripts::{self, Script};
 
-/// The minimum first lease, which leaves time to renew. A hand-off otherwise grants only a third of the lease, because
-/// the waiter may be hung.
+/// The minimum initial lease after a hand-off, which leaves time to renew. Above this minimum, a hand-off grants only a
+/// third of the lease, because the waiter may be hung.
 const FIRST_LEASE: Duration = Duration::from_secs(3);
 
 /// One lock, as prepared for its scripts.
@@ -66,11 +66,11 @@ pub(crate) enum Reply {
         free: Duration,
     },
     Others {
-        /// How long the holder has left, if its hold ends.
+        /// The holder's remaining lease, or `None` if the key has no expiry.
         left: Option<Duration>,
         /// The number of waiters ahead of us.
         place: u64,
-        holder: Other,
+        holder: HolderKind,
         /// The ticket of our queue entry, or 0 if we aren't queued.
         ticket: u64,
     },
@@ -78,18 +78,18 @@ pub(crate) enum Reply {
 
 /// The kind of holder that blocks an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Other {
+pub(crate) enum HolderKind {
     /// A client that uses our queue.
     Queued,
     /// Another program.
     Plain,
     /// The key appears to hold data rather than a lock.
     Data,
-    /// Nobody: it is left free for single attempts.
+    /// No holder: during a free turn, only single attempts can acquire the lock.
     Nobody,
 }
 
-impl Other {
+impl HolderKind {
     pub(crate) fn read(value: &Value) -> Self {
         match value {
             Value::Int(1) => Self::Plain,
@@ -151,12 +151,12 @@ impl RedisLock {
     /// Returns the name under which a hold is stored.
     pub(crate) fn member(&self, id: AttemptId) -> String {
         match self.kind {
-            Kind::Mutex => show_id(id),
-            Kind::Shared { mode, .. } => format!("{mode}:{}", show_id(id)),
+            Kind::Mutex => format_id(id),
+            Kind::Shared { mode, .. } => format!("{mode}:{}", format_id(id)),
         }
     }
 
-    /// The place in the queue of an attempt that waits.
+    /// Returns the attempt's queue entry, or `None` if the attempt doesn't wait.
     pub(crate) fn queue_entry(&self, attempt: &Attempt, process: &str) -> Option<QueueEntry> {
         if !attempt.waits {
             return None;
@@ -185,11 +185,11 @@ impl RedisLock {
         }
     }
 
-    /// Tries to take a free mutex with plain commands, which cost the server far less than a script. The token is 0.
-    /// `None`: the attempt holds nothing new, and [`Self::acquire`] has to decide.
+    /// Tries to acquire a free mutex with plain commands, which cost the server far less than a script. The token is 0.
+    /// Returns `None` if nothing was acquired, in which case the caller falls back to [`Self::acquire`].
     pub(crate) async fn acquire_without_token(&self, node: &Arc<Node>, attempt: &Attempt) -> Result<Option<Arc<Live>>> {
         let Keys { lock, queue, details: free_turn, .. } = &self.keys;
-        let value = [&show_id(attempt.id), ":0:0:", node.process()].concat();
+        let value = [&format_id(attempt.id), ":0:0:", node.process()].concat();
         let mut commands = redis::Pipeline::with_capacity(2);
         let (mut set, mut exists) = (Cmd::with_capacity(6, 256), Cmd::with_capacity(3, 256));
         set.arg("SET").arg(lock).arg(value).arg("NX").arg("PX").arg(millis(attempt.spec.lease.unwrap_or(FIRST_LEASE)));
@@ -206,7 +206,7 @@ impl RedisLock {
         Ok(None)
     }
 
-    /// Releases the hold of an attempt that goes on under the same id.
+    /// Releases an attempt's hold, so that the attempt can be retried under the same id.
     async fn undo(&self, node: &Arc<Node>, id: AttemptId) -> Result<()> {
         let generation = node.live().await?.generation;
         self.release(node, id, None).await?;
@@ -243,7 +243,7 @@ impl RedisLock {
         };
         let script = self.script(&scripts::MUTEX_ACQUIRE, &scripts::SHARED_ACQUIRE, &dotnet::ACQUIRE);
         let arguments = [&member, node.process(), &lease, node.publish(), entry, &first, &permits];
-        // Each argument costs the server a little.
+        // Omit unused arguments to save server time.
         let arguments = match (self.kind, mode) {
             (Kind::Mutex, AcquireMode::First) => &arguments[..4],
             (Kind::Mutex, AcquireMode::Once) => &arguments[..5],
@@ -254,10 +254,10 @@ impl RedisLock {
         let reply = parse_reply(&answer.value).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
         match &reply {
             // A caller that joined the queue is responsible for leaving it.
-            Reply::Others { holder: Other::Data, .. } if !node.spec.foreign_without_expiry => {
-                return Err(no_lock(&self.keys.lock).no_effect(!matches!(mode, AcquireMode::Queued(_))));
+            Reply::Others { holder: HolderKind::Data, .. } if !node.spec.foreign_without_expiry => {
+                return Err(not_a_lock(&self.keys.lock).no_effect(!matches!(mode, AcquireMode::Queued(_))));
             }
-            Reply::Others { holder: Other::Nobody, left: Some(free), .. } | Reply::Ours { free, .. } => {
+            Reply::Others { holder: HolderKind::Nobody, left: Some(free), .. } | Reply::Ours { free, .. } => {
                 self.turns.set_free(node.now(), *free);
             }
             _ => {}
@@ -290,7 +290,7 @@ impl RedisLock {
         }
     }
 
-    /// A new token for a hold; `None` if it is gone.
+    /// Returns a new token for a hold, or `None` if the hold is gone.
     pub(crate) async fn next_token(&self, node: &Arc<Node>, id: AttemptId) -> Result<Option<(u64, Arc<Live>)>> {
         let member = self.member(id);
         let script = self.script(&scripts::MUTEX_NEXT_TOKEN, &scripts::SHARED_NEXT_TOKEN, &dotnet::NEXT_TOKEN);
@@ -306,7 +306,7 @@ impl RedisLock {
     }
 }
 
-/// A number, as the server writes it.
+/// Parses an integer reply or a decimal string.
 pub(crate) fn number(value: &Value) -> Option<u64> {
     match value {
         Value::Int(number) => u64::try_from(*number).ok(),
@@ -335,13 +335,13 @@ fn parse_reply(value: &Value) -> Option<Reply> {
         left,
         // Nil if our entry is no longer queued. The next request finds out why.
         place: number(place).unwrap_or(0),
-        holder: Other::read(holder),
+        holder: HolderKind::read(holder),
         ticket: number(ticket).unwrap_or(0),
     })
 }
 
 /// Returns the local deadline of a hold granted by a hand-off, allowing for drift.
-pub(crate) fn ends(answered: Time, first: Duration) -> Time {
+pub(crate) fn grant_deadline(answered: Time, first: Duration) -> Time {
     answered.after(first).before(drift(first))
 }
 
@@ -361,11 +361,11 @@ mod tests {
         assert_eq!(parse_reply(&Value::Array(vec![bulk("1763772000123456"), Value::Int(700)])), ours(700));
         let others = Value::Array(vec![Value::Int(250), Value::Int(3), Value::Int(1), bulk("17")]);
         let left = Some(Duration::from_millis(250));
-        assert_eq!(parse_reply(&others), Some(Reply::Others { left, place: 3, holder: Other::Plain, ticket: 17 }));
+        assert_eq!(parse_reply(&others), Some(Reply::Others { left, place: 3, holder: HolderKind::Plain, ticket: 17 }));
         let endless = Value::Array(vec![Value::Int(-1), Value::Int(0), Value::Int(0), bulk("")]);
         assert_eq!(
             parse_reply(&endless),
-            Some(Reply::Others { left: None, place: 0, holder: Other::Queued, ticket: 0 })
+            Some(Reply::Others { left: None, place: 0, holder: HolderKind::Queued, ticket: 0 })
         );
         for bad in [Value::Nil, Value::Okay, bulk("x"), Value::Array(vec![]), Value::Int(1)] {
             assert_eq!(parse_reply(&bad), None, "{bad:?}");

@@ -1,4 +1,4 @@
-//! One Redis that runs scripts and delivers notifications. This module finds the primary and follows failovers.
+//! The connection to one Redis: runs scripts, receives notifications, finds the primary and follows failovers.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -37,7 +37,7 @@ use loan::Lender;
 use silence::Silence;
 pub(crate) use survey::{Login, Primary, ServerConnection};
 
-/// A command that a cluster can't serve at the moment is repeated after this pause.
+/// The delay before retrying after a transient cluster error.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// The minimum interval between health checks. An idle server isn't checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,14 +55,14 @@ pub(crate) struct Node {
     health: Health,
     /// The server-side identity of the latest connection.
     last: Mutex<Option<Session>>,
-    /// Connections to a cluster that the next connect puts to use.
+    /// Replacement cluster connections, which the next connect adopts.
     replacement: Mutex<Option<Replacement>>,
     /// Becomes `true` when the node is closed.
     closed: watch::Sender<bool>,
     sentinel_watched: AtomicBool,
-    /// The runtime that drives the connections. Callers have others, or none.
+    /// The runtime that drives the connections. Callers may run on a different runtime, or on none.
     runtime: OnceLock<Handle>,
-    /// The scripts that will be run.
+    /// The scripts to preload on each new connection.
     scripts: Vec<&'static Script>,
     notices: OnceLock<OnNotice>,
 }
@@ -81,17 +81,17 @@ pub(crate) enum Notice {
 /// The result of a connection attempt, shared by all callers that wait for it.
 type ConnectResult = watch::Receiver<Option<Result<Arc<Live>>>>;
 
-/// A connection that works, as far as is known.
+/// An established connection that is not known to have failed.
 pub(crate) struct Live {
     conn: Conn,
-    /// `None`: the connection stays with the I/O thread.
+    /// `None` if the connection can't be lent to a caller's runtime.
     lender: Option<Lender>,
     /// The server's name in messages.
     pub(crate) server: String,
     /// Changes with each server start. Empty if the user may not read it.
     pub(crate) run_id: String,
     pub(crate) generation: u64,
-    /// Channels of the cluster's slots that are subscribed to.
+    /// The cluster slots whose channels this connection has subscribed to.
     channels: Mutex<HashSet<u16>>,
     confirmer: Option<Confirmer>,
     last_check: AtomicU64,
@@ -137,7 +137,7 @@ impl Live {
                 self.silence.answered();
                 answer
             }
-            // Boxed, so that the futures of requests to one server stay small.
+            // Boxed to keep the future small in the single-server case.
             Conn::Cluster(cluster) => Box::pin(cluster.send(slot, cmd)).await,
         }
     }
@@ -220,7 +220,7 @@ impl Node {
 
     /// Whether scripts can be run from any thread, without any runtime, once there is a connection.
     pub(crate) fn runs_on_any_thread(&self) -> bool {
-        // The drivers of clusters and confirmations need timers of the runtime.
+        // The cluster driver and write confirmations both need the runtime's timers.
         !self.spec.is_clustered() && self.spec.confirm.is_none()
     }
 
@@ -228,7 +228,7 @@ impl Node {
         lock(&self.live).is_some()
     }
 
-    /// The number of the connection, if there is one.
+    /// Returns the generation of the current connection, if any.
     pub(crate) fn generation(&self) -> Option<u64> {
         lock(&self.live).as_ref().map(|live| live.generation)
     }
@@ -290,7 +290,7 @@ impl Node {
         Ok(outcome)
     }
 
-    /// Starts a task beside the connections. The first call comes from the thread that drives them.
+    /// Spawns a task on the runtime that drives the connections. The first call must come from that runtime.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.runtime.get_or_init(Handle::current).spawn(task);
     }
@@ -316,7 +316,7 @@ impl Node {
         live.send(slot, cmd).await
     }
 
-    /// Sends commands to one server in one write, and never repeats them. Refusals are among the replies.
+    /// Sends a pipeline to a single server, without retries. Server errors are returned as reply values.
     pub(crate) async fn pipeline(self: &Arc<Self>, live: &Arc<Live>, commands: &Pipeline) -> Result<Vec<Value>> {
         let Conn::One(connection) = &live.conn else { return Err(Error::unsupported("a cluster takes no pipelines")) };
         self.watch_silence(live);
@@ -350,7 +350,7 @@ impl Node {
         };
         let cmd = build("EVALSHA", &script.hash);
         let mut repeated = false;
-        let mut unsent = 1;
+        let mut retries_left = 1;
         loop {
             // The earlier request may have been executed.
             let live = self.live().await.map_err(|error| if repeated { error.no_effect(false) } else { error })?;
@@ -368,19 +368,19 @@ impl Node {
                 }
                 Err(error) => error,
             };
-            if self.spec.is_clustered() && failure::is_momentary(&error) {
+            if self.spec.is_clustered() && failure::is_transient(&error) {
                 if *self.closed.borrow() {
                     return Err(failure::failed(error));
                 }
-                // The caller's time is limited, so this ends.
+                // The caller's timeout bounds this loop.
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             }
             let broken = failure::is_broken(&error);
             if broken || failure::is_misdirected(&error) {
                 self.drop_connection(&live, &error);
-                if unsent > 0 && (script.repeatable || !broken) {
-                    unsent -= 1;
+                if retries_left > 0 && (script.repeatable || !broken) {
+                    retries_left -= 1;
                     repeated |= broken;
                     continue;
                 }
@@ -413,7 +413,7 @@ impl Node {
         }
     }
 
-    /// Subscribes to the notifications of a cluster slot. A single server is subscribed to when it connects.
+    /// Subscribes to a cluster slot's notifications. Outside a cluster, connecting has already subscribed.
     pub(crate) async fn listen(self: &Arc<Self>, slot: u16, channels: &str) -> Result<()> {
         let live = self.live().await?;
         let Conn::Cluster(cluster) = &live.conn else { return Ok(()) };
@@ -466,7 +466,7 @@ impl Node {
     }
 
     /// Makes all waiters subscribe again, because the cluster may have dropped the subscriptions.
-    fn listen_again(&self) {
+    fn resubscribe(&self) {
         if let Some(live) = self.current() {
             lock(&live.channels).clear();
         }

@@ -13,7 +13,7 @@ use crate::keys::KeyFormat;
 
 /// The default time limit for connecting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest name of a client.
+/// The maximum length of a client name.
 const LONGEST_NAME: usize = 64;
 
 /// Where the primary is found.
@@ -160,7 +160,7 @@ impl RedisNode {
         Ok(Self::new(Topology::Sentinel { sentinels, service, username: None, password: None }))
     }
 
-    /// A Redis Cluster, known by some of its nodes. Needs Redis 7 (for sharded channels).
+    /// Uses a Redis Cluster, discovered through these seed nodes. Needs Redis 7 (for sharded channels).
     ///
     /// # Errors
     ///
@@ -302,8 +302,8 @@ impl RedisNode {
         Ok(self)
     }
 
-    /// How names become keys: text with one placeholder `{}` (or `{0}`). Default: `{}`, which is how the .NET library
-    /// DistributedLock names its keys; `redlock:{}` is how RedLock.net does.
+    /// Sets the template that maps lock names to keys. It must contain one placeholder, `{}` or `{0}`. The default,
+    /// `{}`, matches the .NET library DistributedLock; RedLock.net uses `redlock:{}`.
     ///
     /// # Errors
     ///
@@ -344,15 +344,16 @@ impl RedisNode {
         self
     }
 
-    /// Shares reader-writer locks with the .NET library DistributedLock, in its layout. Waiters poll and have no order, and a reader
-    /// that died keeps writers out until all readers have left. Default: our own layout, without these limits.
+    /// Shares reader-writer locks with the .NET library DistributedLock by using its key layout. Waiters then poll and
+    /// are served in no particular order, and a dead reader blocks writers until all readers have left. Default:
+    /// `false`.
     pub fn dotnet_rw(mut self, shared: bool) -> Self {
         self.dotnet_rw = shared;
         self
     }
 
-    /// Shares semaphores with the .NET library DistributedLock, in its layout. A semaphore then has the key of the mutex of its name,
-    /// so each name can be one of them only. Default: our own layout.
+    /// Shares semaphores with the .NET library DistributedLock by using its key layout. A semaphore and a mutex of the
+    /// same name then map to the same key, so don't use one name for both. Default: `false`.
     pub fn dotnet_semaphore(mut self, shared: bool) -> Self {
         self.dotnet_semaphore = shared;
         self
@@ -423,7 +424,7 @@ impl RedisNode {
     }
 
     /// Returns the node's location, independent of the order of its addresses.
-    pub(crate) fn place(&self) -> String {
+    pub(crate) fn canonical_address(&self) -> String {
         let all = |addresses: &[ConnectionAddr]| {
             let mut shown: Vec<_> = addresses.iter().map(|address| address.to_string().to_lowercase()).collect();
             shown.sort();
@@ -440,9 +441,9 @@ impl RedisNode {
     }
 
     /// Returns whether the addresses show that both nodes are the same server or set of servers.
-    pub(crate) fn is_same_place(&self, other: &Self) -> bool {
-        let tells = |node: &Self| !matches!(node.topology, Topology::ClusterClient(_));
-        tells(self) && tells(other) && self.place() == other.place()
+    pub(crate) fn has_same_address(&self, other: &Self) -> bool {
+        let has_known_address = |node: &Self| !matches!(node.topology, Topology::ClusterClient(_));
+        has_known_address(self) && has_known_address(other) && self.canonical_address() == other.canonical_address()
     }
 
     pub(crate) fn is_clustered(&self) -> bool {
@@ -454,11 +455,11 @@ impl fmt::Debug for RedisNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut shown = f.debug_struct("RedisNode");
         match &self.topology {
-            Topology::Endpoints(endpoints) => shown.field("endpoints", &shown_all(endpoints)),
+            Topology::Endpoints(endpoints) => shown.field("endpoints", &format_addresses(endpoints)),
             Topology::Sentinel { sentinels, service, .. } => {
-                shown.field("sentinels", &shown_all(sentinels)).field("service", service)
+                shown.field("sentinels", &format_addresses(sentinels)).field("service", service)
             }
-            Topology::Cluster(nodes) => shown.field("cluster", &shown_all(nodes)),
+            Topology::Cluster(nodes) => shown.field("cluster", &format_addresses(nodes)),
             Topology::Client(client) => shown.field("client", &client.get_connection_info().addr().to_string()),
             Topology::ClusterClient(_) => shown.field("cluster", &"the one of a client"),
         };
@@ -477,7 +478,7 @@ impl fmt::Debug for RedisNode {
     }
 }
 
-fn shown_all(addresses: &[ConnectionAddr]) -> Vec<String> {
+fn format_addresses(addresses: &[ConnectionAddr]) -> Vec<String> {
     addresses.iter().map(ToString::to_string).collect()
 }
 
@@ -525,8 +526,8 @@ fn parse_address(text: &str, default_port: u16) -> Result<ConnectionAddr> {
             None => (text, None),
         },
     };
-    let fits = |c: char| c.is_alphanumeric() || matches!(c, '-' | '.' | '_' | ':' | '%');
-    if host.is_empty() || !host.chars().all(fits) {
+    let is_host_char = |c: char| c.is_alphanumeric() || matches!(c, '-' | '.' | '_' | ':' | '%');
+    if host.is_empty() || !host.chars().all(is_host_char) {
         return refuse("has no host, or a host with invalid characters");
     }
     match port.map_or(Ok(default_port), str::parse) {

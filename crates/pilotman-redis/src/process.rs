@@ -3,11 +3,12 @@
 use pilotman_core::backend::{Environment, host_name};
 use pilotman_core::random::{Random, SystemRandom};
 
-/// Replaces the separator of queue entries in labels. Labels are ASCII, so it is unambiguous.
+/// Stands in for `|` in labels, because `|` separates the fields of a queue entry. Labels are ASCII, so this is
+/// unambiguous.
 const BAR: &str = "\u{a6}";
 
-/// Returns a unique, readable name: `<host>:<process id>:<random>`. Labels follow the host, where all versions display
-/// them.
+/// Returns a unique, readable name: `<host>:<process id>:<random>`. Labels are appended to the host, so that older
+/// pilotman versions display them too.
 pub(crate) fn name(environment: &Environment) -> String {
     let host = environment.labelled(&host_name(), usize::MAX).replace('|', BAR);
     format!("{host}:{}:{:016x}", std::process::id(), SystemRandom::new().next())

@@ -38,7 +38,7 @@ pub(crate) struct Mail {
 }
 
 /// A waiter's registration, which ends on drop.
-pub(crate) struct Registered<'a> {
+pub(crate) struct Registration<'a> {
     pushes: &'a Pushes,
     id: AttemptId,
     mailbox: Arc<Mailbox>,
@@ -54,10 +54,10 @@ impl Pushes {
         let _ = self.on_lost.set(Box::new(on_lost));
     }
 
-    pub(crate) fn register(&self, id: AttemptId) -> Registered<'_> {
+    pub(crate) fn register(&self, id: AttemptId) -> Registration<'_> {
         let mailbox = Arc::<Mailbox>::default();
         lock(&self.mailboxes).insert(id, mailbox.clone());
-        Registered { pushes: self, id, mailbox }
+        Registration { pushes: self, id, mailbox }
     }
 
     fn deliver(&self, id: AttemptId, put: impl FnOnce(&mut Mail)) {
@@ -109,12 +109,12 @@ impl Pushes {
 }
 
 /// Formats an attempt id for the scripts.
-pub(crate) fn show_id(id: AttemptId) -> String {
+pub(crate) fn format_id(id: AttemptId) -> String {
     format!("pm:{id}")
 }
 
 /// Formats an attempt id for the quorum scripts. Single-node clients treat it as another program's id.
-pub(crate) fn show_quorum_id(id: AttemptId) -> String {
+pub(crate) fn format_quorum_id(id: AttemptId) -> String {
     format!("pq:{id}")
 }
 
@@ -124,7 +124,7 @@ pub(crate) fn parse_id(text: &str) -> Option<AttemptId> {
     (digits.len() == 32).then(|| u128::from_str_radix(digits, 16).ok().map(AttemptId))?
 }
 
-impl Registered<'_> {
+impl Registration<'_> {
     /// Waits for notifications and takes them. Cancel safe: unread notifications stay in the mailbox.
     pub(crate) async fn mail(&self) -> Mail {
         loop {
@@ -137,7 +137,7 @@ impl Registered<'_> {
     }
 }
 
-impl Drop for Registered<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
         lock(&self.pushes.mailboxes).remove(&self.id);
     }
@@ -157,8 +157,8 @@ mod tests {
     async fn notification_reaches_its_waiter() {
         let pushes = Pushes::default();
         let (one, other) = (pushes.register(AttemptId(1)), pushes.register(AttemptId(2)));
-        pushes.take(&message(format!("granted {} 7 8", show_id(AttemptId(1))).as_bytes()));
-        pushes.take(&message(format!("free {} 9", show_id(AttemptId(2))).as_bytes()));
+        pushes.take(&message(format!("granted {} 7 8", format_id(AttemptId(1))).as_bytes()));
+        pushes.take(&message(format!("free {} 9", format_id(AttemptId(2))).as_bytes()));
         assert_eq!(one.mail().await, Mail { granted: vec![(7, 8)], ..Mail::default() });
         assert_eq!(other.mail().await, Mail { free: true, ..Mail::default() });
         pushes.wake_all();

@@ -1,4 +1,4 @@
-//! Records of elections and jobs, each in a key beside the lock.
+//! Stores election and job records, each in its own key next to the lock's.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::failure::unexpected_reply;
 use crate::keys::Keys;
 use crate::lock::millis;
 use crate::node::Node;
-use crate::push::show_id;
+use crate::push::format_id;
 use crate::scripts::Script;
 use crate::waiting;
 
@@ -24,35 +24,35 @@ static WATCH: LazyLock<Script> = LazyLock::new(|| {
     Script::new("record_watch", &[include_str!("scripts/record_watch.lua"), include_str!("scripts/record_read.lua")])
 });
 
-/// The keys of a record, of its observers, and of its lock on this node.
-fn place(node: &Node, key: &RecordKey) -> (String, String, Keys) {
+/// Returns the record key, the observers key and the lock's keys on this node.
+fn record_keys(node: &Node, key: &RecordKey) -> (String, String, Keys) {
     let (format, kind) = (&node.spec.key_format, key.kind.as_str());
     let keys = Keys::new(format, node.spec.is_clustered(), key.name.as_str(), Primitive::Mutex);
     (keys.record(format, kind), keys.record(format, &format!("{kind}-observers")), keys)
 }
 
 pub(crate) async fn read(node: &Arc<Node>, key: &RecordKey) -> Result<Option<Record>> {
-    let (key, _, lock) = place(node, key);
-    record_in(node.run(&READ, lock.slot, &[&key], &[]).await?.value)
+    let (key, _, lock) = record_keys(node, key);
+    parse_reply(node.run(&READ, lock.slot, &[&key], &[]).await?.value)
 }
 
 /// Waits until this node has a later record than `seen`.
 pub(crate) async fn changed(node: &Arc<Node>, key: &RecordKey, seen: Option<RecordVersion>) -> Result<()> {
-    let (key, observers, lock) = place(node, key);
+    let (key, observers, lock) = record_keys(node, key);
     let id = AttemptId(node.random().into());
     let registered = node.pushes.register(id);
-    let observer = format!("{} {}{}", show_id(id), lock.channels, node.process());
+    let observer = format!("{} {}{}", format_id(id), lock.channels, node.process());
     loop {
         node.listen(lock.slot, &lock.channels).await?;
         let answer = node.run(&WATCH, lock.slot, &[&key, &observers], &[&observer]).await?;
-        if record_in(answer.value)?.map(|record| record.version) > seen {
+        if parse_reply(answer.value)?.map(|record| record.version) > seen {
             return Ok(());
         }
         registered.mail().await;
     }
 }
 
-fn record_in(answer: Value) -> Result<Option<Record>> {
+fn parse_reply(answer: Value) -> Result<Option<Record>> {
     let Value::Array(parts) = &answer else { return Err(unexpected_reply("a record", &answer)) };
     match &parts[..] {
         [Value::Nil | Value::Boolean(false), _] => Ok(None),
@@ -76,7 +76,7 @@ fn parse(record: &[u8], now: &[u8]) -> Option<Record> {
 }
 
 pub(crate) async fn write(node: &Arc<Node>, key: &RecordKey, record: &NewRecord) -> Result<bool> {
-    let (key, observers, lock) = place(node, key);
+    let (key, observers, lock) = record_keys(node, key);
     let NewRecord { version: RecordVersion { token, revision }, value, keep } = record;
     let numbers = [token.to_string(), revision.to_string(), keep.map_or(0, millis).to_string()];
     let arguments = [&numbers[0], &numbers[1], value, &numbers[2], node.publish()];
@@ -90,11 +90,11 @@ pub(crate) async fn write(node: &Arc<Node>, key: &RecordKey, record: &NewRecord)
 
 impl RecordStore for RedisBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
-        Box::pin(waiting::asked(&self.node, read(&self.node, key)))
+        Box::pin(waiting::with_admin_timeout(&self.node, read(&self.node, key)))
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(waiting::asked(&self.node, write(&self.node, key, record)))
+        Box::pin(waiting::with_admin_timeout(&self.node, write(&self.node, key, record)))
     }
 
     fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {

@@ -67,10 +67,10 @@ shared! {
     SHARED_INSPECT = "shared_inspect";
 }
 
-/// `mutex_renew.lua`: its keys are those of many locks.
+/// `mutex_renew.lua`, which renews a batch of locks.
 pub(crate) static MUTEX_RENEW: LazyLock<Script> =
     LazyLock::new(|| Script::new("mutex_renew", &[include_str!("scripts/mutex_renew.lua")]));
-/// `shared_renew.lua`: its keys are those of many locks.
+/// `shared_renew.lua`, which renews a batch of locks.
 pub(crate) static SHARED_RENEW: LazyLock<Script> =
     LazyLock::new(|| Script::new("shared_renew", &[include_str!("scripts/shared_renew.lua")]));
 

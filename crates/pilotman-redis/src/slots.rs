@@ -1,4 +1,4 @@
-//! Hash slots of Redis Cluster: which keys live on the same node.
+//! Computes Redis Cluster hash slots, which determine the node that stores a key.
 
 use std::sync::LazyLock;
 
@@ -22,7 +22,7 @@ pub(crate) fn slot(key: &str) -> u16 {
     crc16(hashed(key).as_bytes()) % SLOTS as u16
 }
 
-/// Returns a form of the key that puts any key containing it into the same slot.
+/// Returns `key` with a hash tag, so that keys built from the result share its slot.
 pub(crate) fn tagged(key: &str) -> String {
     match hashed(key) {
         // An inner brace would end the tag early, so use a substitute tag with the same slot.

@@ -1,4 +1,4 @@
-//! The URLs of Redis and Valkey.
+//! Parses Redis and Valkey URLs.
 
 mod connection_string;
 mod redlock;
@@ -114,7 +114,7 @@ impl RedisNode {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL, an unknown option, or an option of the locks such as `lease`.
+    /// `Misconfigured` for an invalid URL, an unknown option, or a lock option such as `lease`.
     pub fn from_url(url: &str) -> Result<Self> {
         URL_FORMAT.read(url, node)
     }
@@ -144,7 +144,7 @@ fn with_options(
 ) -> Result<RedisNode> {
     let (username, password) = (address.username()?, address.password()?);
     let query = &mut address.query;
-    // Every rule maps a name to the same key.
+    // Ignored, because all naming rules produce the same key on Redis.
     query.take_names(NAMES)?;
 
     let username = secret::take_username(query, username)?;

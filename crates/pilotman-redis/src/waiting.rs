@@ -10,24 +10,23 @@ use pilotman_core::backend::{self, Attempt, Grant, OPERATION_LIMIT, next_pause, 
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, Result};
 
-use crate::lock::{AcquireMode, QueueEntry, RedisLock, Reply, ends};
+use crate::lock::{AcquireMode, QueueEntry, RedisLock, Reply, grant_deadline};
 use crate::node::{Live, Node};
 
 /// The time limit for one request, unless a sixth of the lease is shorter.
-pub(crate) const OPERATION: Duration = OPERATION_LIMIT;
-/// The delay between the holder's expiry and the first waiter's retry. Each later waiter adds it again, which staggers
-/// the retries.
-pub(crate) const AFTER_END: Duration = Duration::from_millis(2);
-pub(crate) const APART: Duration = Duration::from_millis(20);
+pub(crate) const REQUEST_TIMEOUT: Duration = OPERATION_LIMIT;
+/// The delay between the holder's expiry and the first waiter's retry. Each later waiter adds [`WAITER_STAGGER`].
+pub(crate) const EXPIRY_DELAY: Duration = Duration::from_millis(2);
+pub(crate) const WAITER_STAGGER: Duration = Duration::from_millis(20);
 /// The longest interval between a waiter's requests, in case a notification is lost.
-pub(crate) const REFRESH: Duration = Duration::from_secs(1);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The first polling interval while the holder is a program that sends no notifications.
 pub(crate) const POLL_FIRST: Duration = Duration::from_millis(10);
 pub(crate) const POLL_LONGEST: Duration = Duration::from_millis(250);
 /// The first pause after a failed request. It doubles with each failure.
 pub(crate) const RETRY_FIRST: Duration = Duration::from_millis(25);
 pub(crate) const RETRY_LONGEST: Duration = Duration::from_millis(500);
-/// The head start on a free lock for programs that don't use our queue, once one has been seen.
+/// How long waiters leave a free lock to programs that don't use our queue, once such a program has been seen.
 pub(crate) const LEAVE_FREE: Duration = Duration::from_millis(15);
 
 /// The reason why a waiter woke up.
@@ -47,35 +46,35 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
     let longest_poll = attempt.spec.options.retry.unwrap_or(POLL_LONGEST).max(Duration::from_millis(1));
     let mut poll = POLL_FIRST.min(longest_poll);
     let mut failing: Option<(Time, Duration)> = None;
-    let mut plain_seen = false;
+    let mut has_seen_foreign = false;
     // Whether a queue entry or a hold may exist on the server.
     let mut left_behind = false;
     loop {
         let sent = clock.now();
-        let asked = ask(node, lock, attempt, &place);
+        let request = ask(node, lock, attempt, &place);
         // A reconnect may continue after the wait has failed.
-        match if left_behind { within(node, OPERATION, asked).await } else { asked.await } {
+        match if left_behind { within(node, REQUEST_TIMEOUT, request).await } else { request.await } {
             Ok((Reply::Ours { token, .. }, live)) => {
                 node.confirm(&live).await?;
                 return Ok(Grant { token: lock.token(token), valid_from: Some(sent), ..Grant::default() });
             }
             Ok((Reply::Others { left, place: before, holder, ticket }, live)) => {
-                let plain = holder.is_foreign();
+                let has_foreign_holder = holder.is_foreign();
                 node.environment()?.events.contended(attempt.id);
                 failing = None;
                 left_behind = true;
-                plain_seen |= plain;
-                let until = if plain {
+                has_seen_foreign |= has_foreign_holder;
+                let until = if has_foreign_holder {
                     poll = next_pause(node.random(), poll, POLL_FIRST, longest_poll);
-                    sent.after(left.map_or(poll, |left| poll.min(left + AFTER_END)))
+                    sent.after(left.map_or(poll, |left| poll.min(left + EXPIRY_DELAY)))
                 } else {
                     poll = POLL_FIRST.min(longest_poll);
-                    let apart = APART * u32::try_from(before).unwrap_or(u32::MAX).min(50);
-                    let refresh = sent.after((place.first / 3).min(REFRESH));
-                    left.map_or(refresh, |left| refresh.min(clock.now().after(left + AFTER_END + apart)))
+                    let apart = WAITER_STAGGER * u32::try_from(before).unwrap_or(u32::MAX).min(50);
+                    let refresh = sent.after((place.first / 3).min(REFRESH_INTERVAL));
+                    left.map_or(refresh, |left| refresh.min(clock.now().after(left + EXPIRY_DELAY + apart)))
                 };
-                let answered = LastReply { sent, ticket, plain_seen };
-                match listen(node, &registered, &place, answered, until).await {
+                let last_reply = LastReply { sent, ticket, has_seen_foreign };
+                match listen(node, &registered, &place, last_reply, until).await {
                     WakeReason::Granted(grant) => {
                         node.confirm(&live).await?;
                         return Ok(Grant { token: grant.token.filter(|_| lock.needs_token), ..grant });
@@ -87,7 +86,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
             Err(error) if error.is_retryable() => {
                 left_behind |= !error.has_no_effect();
                 let (since, pause) = failing.unwrap_or((sent, RETRY_FIRST));
-                if clock.now().since(since) >= OPERATION {
+                if clock.now().since(since) >= REQUEST_TIMEOUT {
                     return Err(error.no_effect(!left_behind));
                 }
                 tracing::debug!(%error, lock.name = attempt.spec.target.name.as_str(), "asking again");
@@ -100,18 +99,18 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
     }
 }
 
-/// The last answer that said "not yours".
+/// The last reply that refused the lock.
 #[derive(Clone, Copy)]
 struct LastReply {
     /// The time at which the request was sent.
     sent: Time,
     ticket: u64,
-    plain_seen: bool,
+    has_seen_foreign: bool,
 }
 
 /// Acquires the lock or refreshes the queue entry, within the time limit for one request.
 async fn ask(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt, place: &QueueEntry) -> Result<(Reply, Arc<Live>)> {
-    // Connecting has a limit of its own.
+    // Connecting has its own timeout.
     node.listen(lock.keys.slot, &lock.keys.channels).await?;
     let limit = operation_limit(attempt.spec.lease);
     let limit = node.spec.response_timeout.map_or(limit, |set| set.min(limit));
@@ -119,8 +118,8 @@ async fn ask(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt, place: &Queu
 }
 
 /// Limits the time of an administrative request, including connecting.
-pub(crate) async fn asked<T>(node: &Arc<Node>, work: impl Future<Output = Result<T>>) -> Result<T> {
-    within(node, node.spec.connect_timeout + OPERATION, work).await
+pub(crate) async fn with_admin_timeout<T>(node: &Arc<Node>, work: impl Future<Output = Result<T>>) -> Result<T> {
+    within(node, node.spec.connect_timeout + REQUEST_TIMEOUT, work).await
 }
 
 /// Bounds one exchange with the server.
@@ -138,9 +137,9 @@ pub(crate) fn no_answer(limit: Duration) -> Error {
 /// Waits for a notification, or until `until`.
 async fn listen(
     node: &Node,
-    registered: &crate::push::Registered<'_>,
+    registered: &crate::push::Registration<'_>,
     place: &QueueEntry,
-    answered: LastReply,
+    last_reply: LastReply,
     mut until: Time,
 ) -> WakeReason {
     let Ok(environment) = node.environment() else { return WakeReason::Ask };
@@ -162,13 +161,13 @@ async fn listen(
         }
         // A grant for an earlier ticket may have expired. Only the ticket in the last reply is known to have been
         // granted after that reply.
-        let granted = mail.granted.iter().find(|(ticket, _)| *ticket == answered.ticket);
+        let granted = mail.granted.iter().find(|(ticket, _)| *ticket == last_reply.ticket);
         if let Some(&(_, token)) = granted {
             // A late grant may have expired, and needs a query to confirm it.
-            if clock.now() < ends(answered.sent, place.first) {
+            if clock.now() < grant_deadline(last_reply.sent, place.first) {
                 return WakeReason::Granted(Grant {
                     token: Some(token),
-                    valid_from: Some(answered.sent),
+                    valid_from: Some(last_reply.sent),
                     lease: Some(place.first),
                     ..Grant::default()
                 });
@@ -176,7 +175,7 @@ async fn listen(
             return WakeReason::Ask;
         }
         if mail.free {
-            if !answered.plain_seen {
+            if !last_reply.has_seen_foreign {
                 return WakeReason::Ask;
             }
             let pause = LEAVE_FREE + Duration::from_nanos(node.random() % LEAVE_FREE.as_nanos() as u64);

@@ -1,5 +1,5 @@
-//! Runs the conformance suite on each topology. One node and a quorum of three run in both tiers, the others only in
-//! the full tier.
+//! Runs the conformance suite on each topology. The single-node and three-node quorum topologies run in both test
+//! tiers, the others only in the full tier.
 
 mod quorum;
 mod suite;
@@ -14,13 +14,14 @@ use pilotman_testkit::certificates::Certificates;
 use pilotman_testkit::servers::redis::{LOCKER, LOCKER_PASSWORD, SERVICE};
 
 fn main() -> std::process::ExitCode {
-    let quorum =
-        |name, nodes, down, sentinel| quorum::of(quorum::Setting { name, nodes, down, sentinel, dotnet_rw: false });
-    let main = [suite::one("redis"), quorum("redlock-3", 3, 0, false)];
-    let further = [
-        suite::one("redis-oldest"),
-        suite::one("redis-newest"),
-        suite::one("valkey-newest"),
+    let quorum = |name, nodes, down, sentinel| {
+        quorum::fixture(quorum::QuorumConfig { name, nodes, down, sentinel, dotnet_rw: false })
+    };
+    let main = [suite::single_node("redis"), quorum("redlock-3", 3, 0, false)];
+    let full_tier = [
+        suite::single_node("redis-oldest"),
+        suite::single_node("redis-newest"),
+        suite::single_node("valkey-newest"),
         suite::server("redis-tls", tls),
         // A replica has to acknowledge each write.
         suite::server("redis-sentinel", |place| {
@@ -31,13 +32,19 @@ fn main() -> std::process::ExitCode {
         quorum("redlock-5-down-1", 5, 1, false),
         quorum("redlock-5-down-2", 5, 2, false),
         quorum("redlock-sentinel", 3, 0, true),
-        quorum::of(quorum::Setting { name: "redlock-dotnet", nodes: 3, down: 0, sentinel: false, dotnet_rw: true }),
+        quorum::fixture(quorum::QuorumConfig {
+            name: "redlock-dotnet",
+            nodes: 3,
+            down: 0,
+            sentinel: false,
+            dotnet_rw: true,
+        }),
     ];
-    let further = further.into_iter().flatten().map(|under_test| under_test.async_only().in_full_only());
-    pilotman_conformance::main_all(main.into_iter().flatten().chain(further).collect::<Vec<UnderTest>>())
+    let full_tier = full_tier.into_iter().flatten().map(|under_test| under_test.async_only().in_full_only());
+    pilotman_conformance::main_all(main.into_iter().flatten().chain(full_tier).collect::<Vec<UnderTest>>())
 }
 
-fn tls(place: &suite::Place) -> Result<RedisNode> {
+fn tls(place: &suite::ServerLocation) -> Result<RedisNode> {
     let certificates = Certificates::of(Path::new(&place.directory));
     // The files don't exist yet when the suite only reads the capabilities.
     let read = |file: &Path| std::fs::read(file).unwrap_or_default();

@@ -19,10 +19,10 @@ pub(super) async fn default_user(line: &ServerConnection) -> Result<Option<bool>
 /// Parses the reply to `ACL GETUSER`, and ignores its password hashes.
 fn is_open(user: &Value) -> Option<bool> {
     let field = |name: &str| {
-        let is = |key: &Value| text(key).as_deref() == Some(name);
+        let is_field = |key: &Value| text(key).as_deref() == Some(name);
         match user {
-            Value::Map(fields) => fields.iter().find(|(key, _)| is(key)).map(|(_, value)| value),
-            Value::Array(flat) => flat.chunks_exact(2).find(|two| is(&two[0])).map(|two| &two[1]),
+            Value::Map(fields) => fields.iter().find(|(key, _)| is_field(key)).map(|(_, value)| value),
+            Value::Array(flat) => flat.chunks_exact(2).find(|two| is_field(&two[0])).map(|two| &two[1]),
             _ => None,
         }
     };
@@ -30,9 +30,9 @@ fn is_open(user: &Value) -> Option<bool> {
         Value::Array(flags) | Value::Set(flags) => flags.iter().filter_map(text).collect::<Vec<_>>(),
         _ => return None,
     };
-    let has = |flag: &str| flags.iter().any(|set| set == flag);
+    let has_flag = |flag: &str| flags.iter().any(|set| set == flag);
     let nothing = field("commands").and_then(text).is_some_and(|commands| commands == "-@all");
-    Some(has("on") && has("nopass") && !nothing)
+    Some(has_flag("on") && has_flag("nopass") && !nothing)
 }
 
 pub(super) fn check(
@@ -114,7 +114,7 @@ mod tests {
             ("", "no", true),
             ("127.0.0.1 10.0.0.1", "no", true),
         ] {
-            let server_info = ServerInfo::of("", &[("bind", bind), ("protected-mode", protected)]);
+            let server_info = ServerInfo::from_parts("", &[("bind", bind), ("protected-mode", protected)]);
             assert_eq!(is_reachable(&server_info), reachable, "{bind} {protected}");
         }
         assert!(!is_reachable(&ServerInfo::default()));
@@ -138,7 +138,7 @@ mod tests {
         assert_eq!(found(true, &login(Some("job"), false), None, &there), [""; 0]);
         let nothing = check(None, None, &ServerInfo::default(), None, &there);
         assert_eq!(nothing, []);
-        let open = ServerInfo::of("", &[("bind", "*"), ("protected-mode", "no")]);
+        let open = ServerInfo::from_parts("", &[("bind", "*"), ("protected-mode", "no")]);
         assert_eq!(check(Some(false), Some(&nobody), &open, Some(true), &here)[0].about, "default-user");
     }
 }

@@ -1,4 +1,4 @@
-//! How far a server's clock is from ours.
+//! Measures the offset between a server's clock and ours.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -9,12 +9,12 @@ use redis::Value;
 use super::server_info::{answer, text};
 use crate::node::ServerConnection;
 
-/// The number of `TIME` requests. The fastest one counts.
+/// The number of `TIME` requests. The one with the shortest round trip is used.
 const SAMPLES: usize = 5;
-/// The offset in microseconds from which two clocks count as different.
-pub(super) const DIFFERENT: i64 = 100_000;
-/// The offset in microseconds that no network or scheduling delay explains.
-pub(super) const FAR_APART: i64 = 1_000_000;
+/// The smallest offset, in microseconds, that is worth reporting.
+pub(super) const NOTABLE_OFFSET: i64 = 100_000;
+/// The smallest offset, in microseconds, that network or scheduling delays can't explain.
+pub(super) const LARGE_OFFSET: i64 = 1_000_000;
 
 /// How far a server's clock is ahead of the local one, with the margin of error, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,14 +62,14 @@ pub(super) fn shown(micros: i64) -> String {
 }
 
 /// Reports the offset. Leases don't depend on it, but it shows an unsynchronised clock, which may be stepped later.
-pub(super) fn against_ours(offset: Offset) -> Finding {
-    let sure = (offset.ahead.saturating_abs() - offset.margin).max(0);
+pub(super) fn offset_finding(offset: Offset) -> Finding {
+    let min_offset = (offset.ahead.saturating_abs() - offset.margin).max(0);
     let which = if offset.ahead < 0 { "behind" } else { "ahead of" };
     let what = format!("its clock is {} {which} ours, give or take {}", shown(offset.ahead), shown(offset.margin));
     let advice = "synchronise both clocks with NTP, by slewing: a step forward ends leases early";
-    match sure {
-        FAR_APART.. => Finding::warning("clock", what).advice(advice),
-        DIFFERENT.. => Finding::note("clock", what).advice(advice),
+    match min_offset {
+        LARGE_OFFSET.. => Finding::warning("clock", what).advice(advice),
+        NOTABLE_OFFSET.. => Finding::note("clock", what).advice(advice),
         _ => Finding::fine("clock", what),
     }
 }
@@ -90,9 +90,9 @@ mod tests {
             (-3_000_000, 1_000, Warning),
             (i64::MIN, 0, Warning),
         ] {
-            assert_eq!(against_ours(Offset { ahead, margin }).severity, severity, "{ahead} {margin}");
+            assert_eq!(offset_finding(Offset { ahead, margin }).severity, severity, "{ahead} {margin}");
         }
-        assert!(against_ours(Offset { ahead: -3_000_000, margin: 5 }).what.contains("3 s behind ours"));
+        assert!(offset_finding(Offset { ahead: -3_000_000, margin: 5 }).what.contains("3 s behind ours"));
     }
 
     #[test]

@@ -9,9 +9,9 @@ use super::count;
 use super::server_info::{answer, lines, text};
 use crate::node::{Node, Primary};
 use crate::slots::SLOTS;
-use crate::waiting::asked;
+use crate::waiting::with_admin_timeout;
 
-/// Fewer primaries have no majority after one fails.
+/// The smallest cluster that keeps a majority when one primary fails.
 const MIN_PRIMARIES: usize = 3;
 
 /// Checks the cluster as a whole. Other topologies have no findings here.
@@ -23,7 +23,7 @@ pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Findin
     cmd.arg("INFO");
     for primary in primaries {
         let asking = async { answer(primary.line.ask(&cmd).await) };
-        match asked(node, asking).await {
+        match with_admin_timeout(node, asking).await {
             Ok(Some(info)) => {
                 return report(&text(&info).map(|text| lines(&text)).unwrap_or_default(), primaries.len());
             }

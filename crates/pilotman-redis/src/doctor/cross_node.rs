@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::Finding;
 
-use super::clock::{self, DIFFERENT, FAR_APART, Offset};
+use super::clock::{self, LARGE_OFFSET, NOTABLE_OFFSET, Offset};
 
 /// The time limit for resolving a host.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -14,7 +14,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The facts about one node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {
-    /// Its primary; the primaries of a cluster.
+    /// The node's primary, or all primaries if the node is a cluster.
     pub(super) servers: Vec<Server>,
 }
 
@@ -56,19 +56,19 @@ pub(super) fn cross_node(nodes: &[(String, Facts)]) -> Vec<Finding> {
 }
 
 /// Groups the nodes by a property of their servers, and returns the groups of two or more.
-fn shared<K: Ord>(nodes: &[(String, Facts)], of: impl Fn(&Server) -> Vec<K>) -> Vec<(K, Vec<&str>)> {
-    let mut by: BTreeMap<K, BTreeSet<usize>> = BTreeMap::new();
+fn group_by<K: Ord>(nodes: &[(String, Facts)], keys_for: impl Fn(&Server) -> Vec<K>) -> Vec<(K, Vec<&str>)> {
+    let mut groups: BTreeMap<K, BTreeSet<usize>> = BTreeMap::new();
     for (nth, (_, facts)) in nodes.iter().enumerate() {
-        for key in facts.servers.iter().flat_map(&of) {
-            by.entry(key).or_default().insert(nth);
+        for key in facts.servers.iter().flat_map(&keys_for) {
+            groups.entry(key).or_default().insert(nth);
         }
     }
-    let several = by.into_iter().filter(|(_, which)| which.len() > 1);
+    let several = groups.into_iter().filter(|(_, which)| which.len() > 1);
     several.map(|(key, which)| (key, which.into_iter().map(|nth| nodes[nth].0.as_str()).collect())).collect()
 }
 
 fn same_servers(nodes: &[(String, Facts)]) -> Vec<Finding> {
-    let several = shared(nodes, |server| server.run_id.iter().filter(|id| !id.is_empty()).cloned().collect());
+    let several = group_by(nodes, |server| server.run_id.iter().filter(|id| !id.is_empty()).cloned().collect());
     let found = several.into_iter().map(|(_, which)| {
         Finding::problem(
             "same-server",
@@ -84,7 +84,7 @@ fn same_machines(nodes: &[(String, Facts)]) -> Vec<Finding> {
         ip if ip.is_loopback() => IpAddr::from([127, 0, 0, 1]),
         ip => ip,
     };
-    let several = shared(nodes, |server| server.ips.iter().map(machine).collect());
+    let several = group_by(nodes, |server| server.ips.iter().map(machine).collect());
     // Report a machine with two addresses only once.
     let mut reported = BTreeSet::new();
     let found = several.into_iter().filter(|(_, which)| reported.insert(which.clone())).map(|(ip, which)| {
@@ -100,39 +100,39 @@ fn clocks(nodes: &[(String, Facts)]) -> Option<Finding> {
         .iter()
         .flat_map(|(name, facts)| facts.servers.iter().filter_map(|server| Some((name.as_str(), server.clock?))))
         .collect();
-    let mut most: Option<(i64, &str, &str)> = None;
+    let mut largest: Option<(i64, &str, &str)> = None;
     for (at, (name, one)) in read.iter().enumerate() {
         for (other_name, other) in read[at + 1..].iter().filter(|(other_name, _)| other_name != name) {
             let apart = one.ahead.saturating_sub(other.ahead).saturating_abs();
-            let sure = apart.saturating_sub(one.margin.saturating_add(other.margin)).max(0);
+            let min_offset = apart.saturating_sub(one.margin.saturating_add(other.margin)).max(0);
             let (ahead, behind) = if one.ahead >= other.ahead { (*name, *other_name) } else { (*other_name, *name) };
-            if most.is_none_or(|(most, ..)| sure > most) {
-                most = Some((sure, ahead, behind));
+            if largest.is_none_or(|(largest, ..)| min_offset > largest) {
+                largest = Some((min_offset, ahead, behind));
             }
         }
     }
-    let (apart, ahead, behind) = most?;
+    let (apart, ahead, behind) = largest?;
     let what = format!("the clock of {ahead} is {} or more ahead of that of {behind}", clock::shown(apart));
     let advice = "synchronise all clocks with NTP, by slewing: a step forward ends leases early, and tokens are \
                   based on the time";
     Some(match apart {
-        apart if apart > FAR_APART => Finding::problem("clock-difference", what).advice(advice),
-        apart if apart > DIFFERENT => Finding::warning("clock-difference", what).advice(advice),
+        apart if apart > LARGE_OFFSET => Finding::problem("clock-difference", what).advice(advice),
+        apart if apart > NOTABLE_OFFSET => Finding::warning("clock-difference", what).advice(advice),
         _ => Finding::fine("clock-difference", "the nodes' clocks agree to within a tenth of a second"),
     })
 }
 
 fn versions(nodes: &[(String, Facts)]) -> Option<Finding> {
-    let mut by: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    let mut groups: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (name, facts) in nodes {
         for version in facts.servers.iter().filter_map(|server| server.version.as_deref()) {
-            by.entry(version).or_default().insert(name);
+            groups.entry(version).or_default().insert(name);
         }
     }
-    if by.len() < 2 {
+    if groups.len() < 2 {
         return None;
     }
-    let each: Vec<String> = by
+    let each: Vec<String> = groups
         .iter()
         .map(|(version, names)| format!("{version} at {}", names.iter().copied().collect::<Vec<_>>().join(", ")))
         .collect();

@@ -1,4 +1,4 @@
-//! Recognises one server under two addresses, even if the user may not read its run id.
+//! Detects a server that is listed under two addresses, even without permission to read its run id.
 //!
 //! Each connection subscribes to a channel of its own. Only a connection to the same server sees that subscriber.
 
@@ -16,7 +16,7 @@ pub(super) struct Identities {
 }
 
 impl Identities {
-    /// Sets `id` to the id of the same server if that was seen before. Otherwise it makes up a missing id.
+    /// If this server was seen before, sets `id` to the id it had then. Otherwise generates an id if `id` is `None`.
     pub(super) async fn assign(
         &mut self,
         node: &Node,

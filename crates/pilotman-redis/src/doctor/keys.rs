@@ -5,11 +5,11 @@ use pilotman_core::backend::Finding;
 use super::Setup;
 use super::server_info::ServerInfo;
 
-/// The number of our permanent keys: the token counter, the mark and the membership record.
+/// The number of our permanent keys: the token counter, the flush marker and the membership record.
 const PERMANENT_KEYS: u64 = 3;
 
 pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Option<Finding> {
-    // In a cluster each slot has a counter that stays.
+    // Skip clusters, where each slot has its own permanent counter.
     if setup.spec.key_format.to_string() != "{}" || setup.spec.is_clustered() {
         return None;
     }
@@ -43,7 +43,7 @@ mod tests {
         let prefixed = plain.clone().key_format("app:{}").unwrap();
         let other = plain.clone().database(3);
         let found = |spec: &RedisNode, keyspace: &str| {
-            check(Setup { spec, part: Role::Single }, &ServerInfo::of(keyspace, &[])).is_some()
+            check(Setup { spec, part: Role::Single }, &ServerInfo::from_parts(keyspace, &[])).is_some()
         };
         assert!(found(&plain, "db0:keys=10,expires=2,avg_ttl=5"));
         assert!(!found(&plain, "db0:keys=10,expires=8,avg_ttl=5"));

@@ -16,7 +16,7 @@ pub(super) fn check(server_info: &ServerInfo) -> Vec<Finding> {
     if limit > 0
         && let Some(used) = server_info.number("used_memory")
     {
-        findings.extend(room(limit, used.saturating_sub(uncounted), policy == "noeviction"));
+        findings.extend(memory_usage(limit, used.saturating_sub(uncounted), policy == "noeviction"));
     }
     findings
 }
@@ -47,7 +47,7 @@ fn eviction(limit: u64, policy: &str) -> Finding {
 }
 
 /// Reports the used memory. `refuses` means that a full server refuses writes instead of evicting keys.
-fn room(limit: u64, used: u64, refuses: bool) -> Option<Finding> {
+fn memory_usage(limit: u64, used: u64, refuses: bool) -> Option<Finding> {
     let percent = u128::from(used) * 100 / u128::from(limit);
     let what = format!("{} of the {} of maxmemory are used", size(used), size(limit));
     let advice = "raise maxmemory, or give locks a server of their own";
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     fn severities(info: &str) -> Vec<(&'static str, Severity)> {
-        check(&ServerInfo::of(info, &[])).iter().map(|found| (found.about, found.severity)).collect()
+        check(&ServerInfo::from_parts(info, &[])).iter().map(|found| (found.about, found.severity)).collect()
     }
 
     #[test]

@@ -7,7 +7,7 @@ use super::{Role, Setup, version};
 
 /// The data that a restart loses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Loses {
+enum RestartLoss {
     Nothing,
     /// Only a crash of the machine loses data, not a crash of the process.
     LastSecond,
@@ -21,18 +21,18 @@ enum Loses {
 pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Vec<Finding> {
     let Some(aof) = server_info.info("aof_enabled").map(|enabled| enabled != "0") else { return Vec::new() };
     let mut findings = vec![restart(setup, server_info, aof)];
-    findings.extend(failing(server_info, aof));
+    findings.extend(check_last_save(server_info, aof));
     findings
 }
 
-fn loses(server_info: &ServerInfo, aof: bool) -> Loses {
+fn restart_loss(server_info: &ServerInfo, aof: bool) -> RestartLoss {
     match (aof, server_info.setting("appendfsync"), server_info.setting("save")) {
-        (true, Some("always"), _) => Loses::Nothing,
-        (true, Some("no"), _) => Loses::Unflushed,
-        (true, ..) => Loses::LastSecond,
-        (false, _, Some("")) => Loses::Everything,
-        (false, _, Some(_)) => Loses::SinceSnapshot,
-        (false, _, None) => Loses::SnapshotOrEverything,
+        (true, Some("always"), _) => RestartLoss::Nothing,
+        (true, Some("no"), _) => RestartLoss::Unflushed,
+        (true, ..) => RestartLoss::LastSecond,
+        (false, _, Some("")) => RestartLoss::Everything,
+        (false, _, Some(_)) => RestartLoss::SinceSnapshot,
+        (false, _, None) => RestartLoss::SnapshotOrEverything,
     }
 }
 
@@ -48,18 +48,22 @@ fn restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Finding {
                 .advice("set appendonly yes (CONFIG SET and redis.conf, or the parameters of a managed service)"),
         };
     }
-    let what = match loses(server_info, aof) {
-        Loses::Nothing => {
+    let what = match restart_loss(server_info, aof) {
+        RestartLoss::Nothing => {
             return Finding::fine("persistence", "a restart loses nothing: appendfsync is always");
         }
-        Loses::LastSecond => "a crash of its machine loses the locks of the last second or two (appendfsync everysec)",
-        Loses::Unflushed => {
+        RestartLoss::LastSecond => {
+            "a crash of its machine loses the locks of the last second or two (appendfsync everysec)"
+        }
+        RestartLoss::Unflushed => {
             "a crash of its machine loses the locks that the system had not written yet, up to about half a minute \
              (appendfsync no)"
         }
-        Loses::SinceSnapshot => "a restart loses the locks since the last snapshot (there is no append-only file)",
-        Loses::Everything => "a restart loses all locks (nothing is written to disk)",
-        Loses::SnapshotOrEverything => {
+        RestartLoss::SinceSnapshot => {
+            "a restart loses the locks since the last snapshot (there is no append-only file)"
+        }
+        RestartLoss::Everything => "a restart loses all locks (nothing is written to disk)",
+        RestartLoss::SnapshotOrEverything => {
             "a restart loses all locks, or those since the last snapshot (there is no append-only file)"
         }
     };
@@ -85,7 +89,7 @@ fn restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Finding {
 }
 
 /// Whether the last write to disk failed, after which writes are refused.
-fn failing(server_info: &ServerInfo, aof: bool) -> Option<Finding> {
+fn check_last_save(server_info: &ServerInfo, aof: bool) -> Option<Finding> {
     let failed = |field: &str| server_info.info(field).is_some_and(|status| status != "ok");
     let snapshots_matter =
         server_info.setting("save") != Some("") && server_info.setting("stop-writes-on-bgsave-error") != Some("no");
@@ -123,7 +127,7 @@ mod tests {
     const ON: &str = "redis_version:7.2.4 aof_enabled:1";
 
     fn found(spec: &RedisNode, part: Role, info: &str, settings: &[(&str, &str)]) -> Vec<Finding> {
-        check(Setup { spec, part }, &ServerInfo::of(info, settings))
+        check(Setup { spec, part }, &ServerInfo::from_parts(info, settings))
     }
 
     #[test]
@@ -152,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_for_the_disk_needs_a_file() {
+    fn wait_on_disk_needs_append_only_file() {
         let on_disk = RedisNode::endpoint("h").unwrap().wait_on_disk(0, Duration::from_secs(1));
         assert_eq!(found(&on_disk, Role::Single, ON, &[("appendfsync", "everysec")])[0].severity, Fine);
         for (info, setting) in [(OFF, ("save", "")), (ON, ("appendfsync", "no"))] {
@@ -162,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_refuses_is_a_problem() {
+    fn failed_disk_write_is_a_problem() {
         let plain = RedisNode::endpoint("h").unwrap();
         let snapshot = format!("{OFF} rdb_last_bgsave_status:err");
         let save = ("save", "3600 1");

@@ -1,11 +1,11 @@
-//! Replicas: how many there are, how far behind, and what a failover to them loses.
+//! Checks the number of replicas, their lag, and what a failover would lose.
 
 use pilotman_core::backend::Finding;
 
 use super::server_info::ServerInfo;
 use super::{Role, Setup, count, memory};
 
-/// A healthy replica reports its offset every second.
+/// How long a replica may go without reporting its offset. A healthy one reports every second.
 const SILENT_SECONDS: u64 = 5;
 const FAR_BEHIND: u64 = 1024 * 1024;
 
@@ -16,7 +16,7 @@ struct Replica {
     online: bool,
     /// Seconds since its last report.
     silent: u64,
-    /// Bytes that it does not have yet, as far as is known.
+    /// The estimated replication lag, in bytes.
     behind: u64,
 }
 
@@ -26,9 +26,9 @@ pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Vec<Finding> 
     }
     let replicas = replicas(server_info);
     let online = replicas.iter().filter(|replica| replica.online).count();
-    let mut findings = vec![enough(setup, online)];
+    let mut findings = vec![check_replica_count(setup, online)];
     findings.extend(replicas.iter().filter_map(lagging));
-    findings.extend(demanded(setup, server_info, online));
+    findings.extend(check_min_replicas(setup, server_info, online));
     findings
 }
 
@@ -57,7 +57,7 @@ fn replicas(server_info: &ServerInfo) -> Vec<Replica> {
 }
 
 /// Reports whether `wait_replicas` can be met, and what a failover loses.
-fn enough(setup: Setup<'_>, online: usize) -> Finding {
+fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
     let wanted = usize::try_from(setup.replicas()).unwrap_or(usize::MAX);
     let there = count(online, "replica");
     if online < wanted {
@@ -66,7 +66,7 @@ fn enough(setup: Setup<'_>, online: usize) -> Finding {
             format!(
                 "each lock waits for {}, and {} connected: no lock can be acquired",
                 count(wanted, "replica"),
-                are(online)
+                count_with_verb(online)
             ),
         )
         .advice("start the missing replicas, or ask for fewer with wait_replicas");
@@ -93,7 +93,10 @@ fn enough(setup: Setup<'_>, online: usize) -> Finding {
             true => "a cluster can't wait for replicas: compare fencing tokens, or use a quorum of independent servers",
             false => "use wait_replicas, or a quorum of independent servers (redlock://)",
         };
-        let what = format!("{} connected, and no lock waits for them: a failover can lose the last locks", are(online));
+        let what = format!(
+            "{} connected, and no lock waits for them: a failover can lose the last locks",
+            count_with_verb(online)
+        );
         return match setup.part {
             Role::Single => Finding::note("replicas", what).advice(advice),
             Role::QuorumMember => Finding::note("replicas", format!("{what} of this node's vote")),
@@ -109,7 +112,7 @@ fn enough(setup: Setup<'_>, online: usize) -> Finding {
     }
 }
 
-fn are(number: usize) -> String {
+fn count_with_verb(number: usize) -> String {
     match number {
         0 => "none is".to_owned(),
         1 => "1 replica is".to_owned(),
@@ -129,7 +132,7 @@ fn lagging(replica: &Replica) -> Option<Finding> {
 }
 
 /// Checks `min-replicas-to-write`, which stops an isolated primary from granting locks.
-fn demanded(setup: Setup<'_>, server_info: &ServerInfo, online: usize) -> Option<Finding> {
+fn check_min_replicas(setup: Setup<'_>, server_info: &ServerInfo, online: usize) -> Option<Finding> {
     // The server only reports this number if it requires replicas.
     let good = server_info.number("min_slaves_good_slaves");
     let max_lag = server_info.setting("min-replicas-max-lag").unwrap_or("10");
@@ -177,7 +180,7 @@ mod tests {
     const ONE: &str = "role:master master_repl_offset:1000 slave0:ip=10.0.0.2,port=6379,state=online,offset=990,lag=1";
 
     fn found(spec: &RedisNode, info: &str, settings: &[(&str, &str)]) -> Vec<(&'static str, Severity)> {
-        let server_info = ServerInfo::of(info, settings);
+        let server_info = ServerInfo::from_parts(info, settings);
         check(Setup { spec, part: Role::Single }, &server_info)
             .iter()
             .map(|found| (found.about, found.severity))
@@ -214,8 +217,8 @@ mod tests {
         }
         let far = "role:master master_repl_offset:9000000 slave0:ip=::1,port=1,state=online,offset=1,lag=0";
         assert!(found(&alone, far, &[]).contains(&("replica-lag", Warning)));
-        assert_eq!(replicas(&ServerInfo::of(far, &[]))[0].server, "::1:1");
-        assert_eq!(replicas(&ServerInfo::of("slave0:unexpected_reply", &[])), []);
+        assert_eq!(replicas(&ServerInfo::from_parts(far, &[]))[0].server, "::1:1");
+        assert_eq!(replicas(&ServerInfo::from_parts("slave0:unexpected_reply", &[])), []);
     }
 
     #[test]

@@ -1,6 +1,7 @@
-//! Checks for rights that the user lacks.
+//! Checks that the Redis user has the ACL permissions that locks need.
 //!
-//! Scripts on Redis 7 can query the rights. Elsewhere, each command is tried in a harmless form on a missing key.
+//! On Redis 7, a script can query the permissions. On older servers, each command is tried in a harmless form on a
+//! nonexistent key.
 
 use pilotman_core::Result;
 use pilotman_core::backend::Finding;
@@ -26,30 +27,30 @@ while at <= #ARGV do
 end
 return answers";
 
-/// A command that is needed.
+/// A command that the backend uses.
 #[derive(Debug, Clone, Copy)]
-struct Need {
+struct RequiredCommand {
     words: &'static [&'static str],
-    /// The optional feature that needs it; `None` if locks do.
+    /// The optional feature that uses the command, or `None` if locking itself does.
     only_for: Option<&'static str>,
     /// This form changes nothing, so it can be tried.
     harmless: bool,
 }
 
-const fn lock(words: &'static [&'static str]) -> Need {
-    Need { words, only_for: None, harmless: true }
+const fn lock(words: &'static [&'static str]) -> RequiredCommand {
+    RequiredCommand { words, only_for: None, harmless: true }
 }
 
-const fn only_for(what: &'static str, words: &'static [&'static str]) -> Need {
-    Need { words, only_for: Some(what), harmless: true }
+const fn only_for(what: &'static str, words: &'static [&'static str]) -> RequiredCommand {
+    RequiredCommand { words, only_for: Some(what), harmless: true }
 }
 
-const fn with_side_effect(need: Need) -> Need {
-    Need { harmless: false, ..need }
+const fn with_side_effect(need: RequiredCommand) -> RequiredCommand {
+    RequiredCommand { harmless: false, ..need }
 }
 
 /// The commands that locks use, mostly in scripts.
-const LOCK: &[Need] = &[
+const LOCK: &[RequiredCommand] = &[
     lock(&["EVAL", "return 1", "1", KEY]),
     lock(&["EVALSHA", "0000000000000000000000000000000000000000", "1", KEY]),
     lock(&["TIME"]),
@@ -62,7 +63,7 @@ const LOCK: &[Need] = &[
     lock(&["PTTL", KEY]),
     lock(&["PEXPIRE", KEY, "1"]),
     lock(&["HGET", KEY, "f"]),
-    // The last value is missing, and the server checks the rights first.
+    // Deliberately malformed, so nothing is written. The server checks permissions before it rejects the arguments.
     lock(&["HSET", KEY, "f", "v", "f"]),
     lock(&["HDEL", KEY, "f"]),
     lock(&["HVALS", KEY]),
@@ -79,7 +80,7 @@ const LOCK: &[Need] = &[
     with_side_effect(only_for("loading scripts beforehand", &["SCRIPT", "LOAD", "return 1"])),
 ];
 
-const ON_ONE: &[Need] = &[
+const OUTSIDE_CLUSTER: &[RequiredCommand] = &[
     lock(&["SUBSCRIBE", CHANNEL]),
     lock(&["PUBLISH", CHANNEL, ""]),
     lock(&["PUBSUB", "NUMSUB", CHANNEL]),
@@ -89,16 +90,16 @@ const ON_ONE: &[Need] = &[
     only_for("listing locks", &["GETRANGE", KEY, "0", "0"]),
 ];
 
-const IN_CLUSTER: &[Need] = &[
+const IN_CLUSTER: &[RequiredCommand] = &[
     lock(&["CLUSTER", "SLOTS"]),
-    // Subscribing would affect the connection of the locks.
+    // Subscribing would affect the connection that the locks use.
     with_side_effect(lock(&["SSUBSCRIBE", CHANNEL])),
     lock(&["SPUBLISH", CHANNEL, ""]),
     lock(&["PUBSUB", "SHARDNUMSUB", CHANNEL]),
 ];
 
 /// The additional commands of the .NET layouts.
-const DOTNET: &[Need] = &[
+const DOTNET: &[RequiredCommand] = &[
     lock(&["SISMEMBER", KEY, "m"]),
     lock(&["SREM", KEY, "m"]),
     lock(&["SCARD", KEY]),
@@ -110,9 +111,9 @@ const DOTNET: &[Need] = &[
 /// Commands with subcommands.
 const FAMILIES: [&str; 4] = ["CLIENT", "CLUSTER", "PUBSUB", "SCRIPT"];
 
-fn needs(spec: &RedisNode) -> Vec<Need> {
+fn needs(spec: &RedisNode) -> Vec<RequiredCommand> {
     let mut needs = LOCK.to_vec();
-    needs.extend(if spec.is_clustered() { IN_CLUSTER } else { ON_ONE });
+    needs.extend(if spec.is_clustered() { IN_CLUSTER } else { OUTSIDE_CLUSTER });
     if spec.dotnet_rw || spec.dotnet_semaphore {
         needs.extend(DOTNET);
     }
@@ -124,7 +125,7 @@ fn needs(spec: &RedisNode) -> Vec<Need> {
     needs
 }
 
-impl Need {
+impl RequiredCommand {
     fn name(self) -> String {
         let own = if FAMILIES.contains(&self.words[0]) { 2 } else { 1 };
         self.words[..own].join(" ")
@@ -139,14 +140,14 @@ impl Need {
 /// Whether the user may run a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Permission {
-    Yes,
+    Allowed,
     /// The command is not allowed.
-    NotRun,
+    CommandDenied,
     /// The command is allowed, but the key isn't.
-    NotKey,
-    NotChannel,
+    KeyDenied,
+    ChannelDenied,
     /// The command is unknown or renamed.
-    NotThere,
+    CommandMissing,
     /// No harmless check exists.
     Unknown,
 }
@@ -155,7 +156,7 @@ enum Permission {
 pub(super) async fn check(spec: &RedisNode, primary: &Primary) -> Result<Vec<Finding>> {
     let needs = needs(spec);
     let (key, channel) = own(spec);
-    let words = |need: Need| -> Vec<&str> {
+    let words = |need: RequiredCommand| -> Vec<&str> {
         let real = |word: &&'static str| match *word {
             KEY => key.as_str(),
             CHANNEL => channel.as_str(),
@@ -178,15 +179,15 @@ pub(super) async fn check(spec: &RedisNode, primary: &Primary) -> Result<Vec<Fin
     };
     let mut found = Vec::new();
     for (need, allowed) in needs.iter().zip(allowed) {
-        let may = match allowed {
-            Some(1) => Permission::Yes,
-            Some(2) => Permission::NotThere,
+        let permission = match allowed {
+            Some(1) => Permission::Allowed,
+            Some(2) => Permission::CommandMissing,
             // A forbidden command is safe to try, and its error gives the reason.
             Some(0) => try_out(primary, &words(*need)).await?,
             _ if need.harmless => try_out(primary, &words(*need)).await?,
             _ => Permission::Unknown,
         };
-        found.push((*need, may));
+        found.push((*need, permission));
     }
     let user = primary.login.as_ref().and_then(|login| login.user.as_deref()).unwrap_or("default");
     Ok(report(&found, spec.key_format.own().trim_end_matches("pilotman:"), user))
@@ -202,7 +203,7 @@ async fn try_out(primary: &Primary, words: &[&str]) -> Result<Permission> {
     let mut cmd = Cmd::new();
     cmd.arg(words);
     match primary.line.ask(&cmd).await {
-        Ok(_) => Ok(Permission::Yes),
+        Ok(_) => Ok(Permission::Allowed),
         Err(error) => refusal(error),
     }
 }
@@ -212,37 +213,37 @@ fn refusal(error: RedisError) -> Result<Permission> {
     let Some(code) = code(&error) else { return Err(failed(error)) };
     let detail = error.detail().unwrap_or_default();
     Ok(match code {
-        "NOPERM" if detail.contains("to run") => Permission::NotRun,
-        "NOPERM" if detail.contains("channel") => Permission::NotChannel,
-        "NOPERM" if detail.contains("key") => Permission::NotKey,
-        "NOPERM" => Permission::NotRun,
-        _ if detail.contains("unknown command") || detail.contains("unknown subcommand") => Permission::NotThere,
-        _ => Permission::Yes,
+        "NOPERM" if detail.contains("to run") => Permission::CommandDenied,
+        "NOPERM" if detail.contains("channel") => Permission::ChannelDenied,
+        "NOPERM" if detail.contains("key") => Permission::KeyDenied,
+        "NOPERM" => Permission::CommandDenied,
+        _ if detail.contains("unknown command") || detail.contains("unknown subcommand") => Permission::CommandMissing,
+        _ => Permission::Allowed,
     })
 }
 
-fn report(found: &[(Need, Permission)], prefix: &str, user: &str) -> Vec<Finding> {
-    let of = |wanted: Permission, needed: bool| {
+fn report(found: &[(RequiredCommand, Permission)], prefix: &str, user: &str) -> Vec<Finding> {
+    let commands_with = |wanted: Permission, needed: bool| {
         found
             .iter()
-            .filter(move |(need, may)| *may == wanted && need.only_for.is_none() == needed)
+            .filter(move |(need, permission)| *permission == wanted && need.only_for.is_none() == needed)
             .map(|(need, _)| *need)
     };
-    let names = |needs: &[Need]| needs.iter().map(|need| need.name()).collect::<Vec<_>>().join(", ");
+    let names = |needs: &[RequiredCommand]| needs.iter().map(|need| need.name()).collect::<Vec<_>>().join(", ");
     let mut findings = Vec::new();
 
-    let forbidden: Vec<Need> = of(Permission::NotRun, true).collect();
+    let forbidden: Vec<RequiredCommand> = commands_with(Permission::CommandDenied, true).collect();
     let (mut lacks, mut rules): (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
     if !forbidden.is_empty() {
         lacks.push(format!("run {}", names(&forbidden)));
         rules.extend(forbidden.iter().map(|need| need.rule()));
     }
     let shown = if prefix.is_empty() { "all keys".to_owned() } else { format!("keys that begin with '{prefix}'") };
-    if found.iter().any(|(_, may)| *may == Permission::NotKey) {
+    if found.iter().any(|(_, permission)| *permission == Permission::KeyDenied) {
         lacks.push(format!("read and write {shown}"));
         rules.push(format!("~{prefix}*"));
     }
-    if found.iter().any(|(_, may)| *may == Permission::NotChannel) {
+    if found.iter().any(|(_, permission)| *permission == Permission::ChannelDenied) {
         lacks.push(format!("use channels that begin with '{prefix}pilotman:'"));
         rules.push(format!("&{prefix}pilotman:*"));
     }
@@ -252,14 +253,14 @@ fn report(found: &[(Need, Permission)], prefix: &str, user: &str) -> Vec<Finding
                 .advice(format!("ACL SETUSER {user} {}", rules.join(" "))),
         );
     }
-    let missing: Vec<Need> = of(Permission::NotThere, true).collect();
+    let missing: Vec<RequiredCommand> = commands_with(Permission::CommandMissing, true).collect();
     if !missing.is_empty() {
         let what = format!("the server has no {}, or has renamed it", names(&missing));
         findings.push(Finding::problem("commands", what).advice("don't rename them, or use a newer server"));
     }
-    let optional: Vec<Need> = of(Permission::NotRun, false)
-        .chain(of(Permission::NotThere, false))
-        .chain(of(Permission::NotKey, false))
+    let optional: Vec<RequiredCommand> = commands_with(Permission::CommandDenied, false)
+        .chain(commands_with(Permission::CommandMissing, false))
+        .chain(commands_with(Permission::KeyDenied, false))
         .collect();
     if !optional.is_empty() {
         let mut uses: Vec<&str> = optional.iter().filter_map(|need| need.only_for).collect();
@@ -271,8 +272,8 @@ fn report(found: &[(Need, Permission)], prefix: &str, user: &str) -> Vec<Finding
                 .advice(format!("locks don't need it; else ACL SETUSER {user} {}", rules.join(" "))),
         );
     }
-    let unknown: Vec<Need> =
-        found.iter().filter(|(_, may)| *may == Permission::Unknown).map(|(need, _)| *need).collect();
+    let unknown: Vec<RequiredCommand> =
+        found.iter().filter(|(_, permission)| *permission == Permission::Unknown).map(|(need, _)| *need).collect();
     if !unknown.is_empty() {
         let what = format!("whether {} is allowed can't be found out without changing something", names(&unknown));
         findings.push(Finding::note("rights", what));
@@ -293,7 +294,7 @@ mod tests {
 
     #[test]
     fn every_command_of_the_scripts_is_checked() {
-        let known: Vec<&str> = LOCK.iter().chain(ON_ONE).chain(DOTNET).map(|need| need.words[0]).collect();
+        let known: Vec<&str> = LOCK.iter().chain(OUTSIDE_CLUSTER).chain(DOTNET).map(|need| need.words[0]).collect();
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/scripts");
         let mut folders = vec![sources];
         let mut calls = 0;
@@ -316,19 +317,19 @@ mod tests {
 
     #[test]
     fn missing_right_is_named_once_with_its_rule() {
-        let found = |words: &[&str], may: Permission| {
-            let need = LOCK.iter().chain(ON_ONE).find(|need| need.name() == words.join(" ")).unwrap();
-            (*need, may)
+        let found = |words: &[&str], permission: Permission| {
+            let need = LOCK.iter().chain(OUTSIDE_CLUSTER).find(|need| need.name() == words.join(" ")).unwrap();
+            (*need, permission)
         };
         let all = [
-            found(&["GET"], Permission::Yes),
-            found(&["EVALSHA"], Permission::NotRun),
-            found(&["PUBSUB", "NUMSUB"], Permission::NotRun),
-            found(&["DEL"], Permission::NotKey),
-            found(&["EXISTS"], Permission::NotKey),
-            found(&["PUBLISH"], Permission::NotChannel),
-            found(&["ZADD"], Permission::NotThere),
-            found(&["SCAN"], Permission::NotRun),
+            found(&["GET"], Permission::Allowed),
+            found(&["EVALSHA"], Permission::CommandDenied),
+            found(&["PUBSUB", "NUMSUB"], Permission::CommandDenied),
+            found(&["DEL"], Permission::KeyDenied),
+            found(&["EXISTS"], Permission::KeyDenied),
+            found(&["PUBLISH"], Permission::ChannelDenied),
+            found(&["ZADD"], Permission::CommandMissing),
+            found(&["SCAN"], Permission::CommandDenied),
             found(&["GETSET"], Permission::Unknown),
         ];
         let findings = report(&all, "app:", "job");
@@ -346,7 +347,7 @@ mod tests {
                 "note: rights: whether GETSET is allowed can't be found out without changing something",
             ]
         );
-        let fine = report(&[found(&["GET"], Permission::Yes)], "", "default");
+        let fine = report(&[found(&["GET"], Permission::Allowed)], "", "default");
         assert_eq!((fine.len(), fine[0].severity), (1, Severity::Fine));
     }
 }

@@ -13,9 +13,9 @@ use super::server_info::{answer, pairs};
 use crate::failure::{code, failed};
 use crate::node::{Node, ServerConnection};
 use crate::options::Topology;
-use crate::waiting::asked;
+use crate::waiting::with_admin_timeout;
 
-/// Fewer Sentinels have no majority after one fails.
+/// The smallest number of Sentinels that keeps a majority when one fails.
 const MIN_SENTINELS: usize = 3;
 
 /// One Sentinel's view of the service.
@@ -37,7 +37,7 @@ pub(super) async fn check(node: &Arc<Node>) -> Vec<Finding> {
     let Topology::Sentinel { service, .. } = &node.spec.topology else { return Vec::new() };
     let asking = node.sentinels().await.into_iter().map(|(server, line)| async move {
         let view = match line {
-            Ok(line) => asked(node, ask(&line, service)).await,
+            Ok(line) => with_admin_timeout(node, ask(&line, service)).await,
             Err(error) => Err(error),
         };
         (server, view)

@@ -122,7 +122,7 @@ impl ServerInfo {
     }
 
     #[cfg(test)]
-    pub(super) fn of(info: &str, settings: &[(&str, &str)]) -> Self {
+    pub(super) fn from_parts(info: &str, settings: &[(&str, &str)]) -> Self {
         let info = info.split(' ').collect::<Vec<_>>().join("\n");
         let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         Self { info: lines(&info), settings }
@@ -156,7 +156,7 @@ mod tests {
         };
         let note = pilotman_core::backend::Severity::Note;
         assert_eq!(about(ServerInfo::default()), [("info", note), ("config", note)]);
-        assert_eq!(about(ServerInfo::of("run_id:1", &[])), [("config", note)]);
-        assert_eq!(about(ServerInfo::of("run_id:1", &[("save", "")])), []);
+        assert_eq!(about(ServerInfo::from_parts("run_id:1", &[])), [("config", note)]);
+        assert_eq!(about(ServerInfo::from_parts("run_id:1", &[("save", "")])), []);
     }
 }

@@ -1,34 +1,36 @@
-//! Whether the clocks of replicas agree with that of their primary. The expiry of a key is replicated as a time of day, so after
-//! a failover the new primary's clock decides when leases end.
+//! Compares each replica's clock with its primary's. Key expiry is replicated as an absolute time, so after a failover
+//! the new primary's clock decides when leases end.
 
 use std::sync::Arc;
 
 use futures_util::future::join_all;
 use pilotman_core::backend::Finding;
 
-use super::clock::{self, DIFFERENT, FAR_APART, Offset};
+use super::clock::{self, LARGE_OFFSET, NOTABLE_OFFSET, Offset};
 use super::replication;
 use super::server_info::{answer, lines, text};
 use crate::node::{Node, Primary, ServerConnection};
-use crate::waiting::asked;
+use crate::waiting::with_admin_timeout;
 
 /// Compares the clocks of all replicas that can be reached.
 pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Finding> {
-    join_all(primaries.iter().map(|primary| of_one(node, &primary.line))).await.concat()
+    join_all(primaries.iter().map(|primary| check_replicas(node, &primary.line))).await.concat()
 }
 
-async fn of_one(node: &Arc<Node>, primary: &ServerConnection) -> Vec<Finding> {
+async fn check_replicas(node: &Arc<Node>, primary: &ServerConnection) -> Vec<Finding> {
     let mut info = redis::cmd("INFO");
     info.arg("replication");
     // Other checks report a refused command.
-    let Ok(Some(info)) = asked(node, async { answer(primary.ask(&info).await) }).await else { return Vec::new() };
+    let Ok(Some(info)) = with_admin_timeout(node, async { answer(primary.ask(&info).await) }).await else {
+        return Vec::new();
+    };
     let info = text(&info).map(|text| lines(&text)).unwrap_or_default();
     let replicas = replication::addresses(|field| info.get(field).map(String::as_str));
-    let Ok(Some(ours)) = asked(node, clock::measure(primary)).await else { return Vec::new() };
+    let Ok(Some(ours)) = with_admin_timeout(node, clock::measure(primary)).await else { return Vec::new() };
     let asked = replicas.into_iter().map(|(host, port)| async move {
         let server = format!("{host}:{port}");
-        let measured = async { clock::measure(&node.line_to(host, port).await?).await };
-        match asked(node, measured).await {
+        let measured = async { clock::measure(&node.connect_to_server(host, port).await?).await };
+        match with_admin_timeout(node, measured).await {
             Ok(Some(offset)) => against_primary(ours, offset).at(&server),
             Ok(None) => unknown("can't be read by this user").at(&server),
             Err(error) => unknown(&format!("can't be read: {error}")).at(&server),
@@ -44,16 +46,17 @@ fn unknown(why: &str) -> Finding {
 
 fn against_primary(primary: Offset, replica: Offset) -> Finding {
     let apart = replica.ahead.saturating_sub(primary.ahead);
-    let sure = apart.saturating_abs().saturating_sub(primary.margin.saturating_add(replica.margin)).max(0);
+    let min_offset = apart.saturating_abs().saturating_sub(primary.margin.saturating_add(replica.margin)).max(0);
     let (which, harm) = match apart {
         0.. => ("ahead of", "leases end that much too early, so others can acquire locks that are still in use"),
         _ => ("behind", "the locks of dead holders are free that much later"),
     };
-    let what = format!("its clock is {} {which} that of its primary: after a failover {harm}", clock::shown(sure));
+    let what =
+        format!("its clock is {} {which} that of its primary: after a failover {harm}", clock::shown(min_offset));
     let advice = "synchronise the clocks of all servers with NTP";
-    match sure {
-        FAR_APART.. if apart > 0 => Finding::problem("replica-clock", what).advice(advice),
-        DIFFERENT.. => Finding::warning("replica-clock", what).advice(advice),
+    match min_offset {
+        LARGE_OFFSET.. if apart > 0 => Finding::problem("replica-clock", what).advice(advice),
+        NOTABLE_OFFSET.. => Finding::warning("replica-clock", what).advice(advice),
         _ => Finding::fine("replica-clock", "its clock agrees with that of its primary"),
     }
 }

@@ -9,7 +9,7 @@ use super::server_info::ServerInfo;
 const OLDEST: (u32, u32) = (6, 0);
 /// The first version with sharded channels.
 const CLUSTER: (u32, u32) = (7, 0);
-/// `WAITAOF`.
+/// The first version with `WAITAOF`.
 pub(super) const ON_DISK: (u32, u32) = (7, 2);
 
 /// Returns the product and its version.
@@ -69,16 +69,16 @@ mod tests {
             (&cluster, "6.2.7", true),
             (&cluster, "7.0.0", false),
         ] {
-            let server_info = ServerInfo::of(&format!("redis_version:{version}"), &[]);
+            let server_info = ServerInfo::from_parts(&format!("redis_version:{version}"), &[]);
             let finding = check(Setup { spec, part: Role::Single }, &server_info).unwrap();
             let expected = if too_old { Severity::Problem } else { Severity::Fine };
             assert_eq!(finding.severity, expected, "{finding}");
             assert!(finding.what.contains(version), "{finding}");
         }
-        let valkey = ServerInfo::of("redis_version:7.2.4 valkey_version:8.1.1", &[]);
+        let valkey = ServerInfo::from_parts("redis_version:7.2.4 valkey_version:8.1.1", &[]);
         assert_eq!((shown(&valkey).as_deref(), number(&valkey)), (Some("Valkey 8.1.1"), Some((7, 2))));
         for odd in ["redis_version:x", "redis_version:7", "a:b"] {
-            assert_eq!(number(&ServerInfo::of(odd, &[])), None);
+            assert_eq!(number(&ServerInfo::from_parts(odd, &[])), None);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The connections to a cluster, and their replacement.
+//! Opens cluster connections, and replaces them when they stop working.
 //!
-//! The driver reconnects by itself, but it keeps a silent connection and the certificates that it started with. So a
-//! request without an answer starts a check. If new connections reach its slot and the old ones don't, they take over.
+//! The driver reconnects by itself, but it never drops an unresponsive connection or reloads certificates. So an
+//! unanswered request triggers a probe of its slot. If only new connections reach that slot, they replace the old ones.
 
 use std::convert::Infallible;
 use std::io;
@@ -27,12 +27,13 @@ use super::connect::{certificates, connector, install_tls, tcp_settings};
 use super::health::text;
 use super::silence::{PROBE_TIMEOUT, Silence};
 use super::{CHECK_INTERVAL, Conn, Live, Node, lock};
-use crate::failure::{self, failed, unconnected};
+use crate::failure::{self, connect_error, failed};
 use crate::options::{Password, Topology};
 use crate::slots;
 
-/// How many commands may be in flight. The driver serves all of them in one task. When that task has used up its budget
-/// of the runtime, a command can keep a lock for which the driver waits for ever once a slot has moved.
+/// The maximum number of commands in flight. This avoids a deadlock in the driver, which polls all commands in one
+/// task. If that task exhausts its cooperative budget, a suspended command can keep an internal lock that the driver
+/// needs after a slot migration.
 const MAX_IN_FLIGHT: usize = 16;
 /// A command counts as in flight for this long at most, so that a hung node doesn't block commands to the others.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(50);
@@ -40,11 +41,11 @@ const PERMIT_TIMEOUT: Duration = Duration::from_millis(50);
 /// Two connections to each node.
 pub(super) struct Cluster {
     pub(super) commands: ClusterConnection,
-    /// Separate from the commands. The server notifies subscribers when a slot moves, and the driver takes that for the
-    /// reply to the last request. All later replies would then go to the wrong requests.
+    /// The connection for subscriptions. It is separate because the server notifies subscribers when a slot moves, and
+    /// the driver mistakes that for a reply. All later replies would then go to the wrong requests.
     pub(super) channels: ClusterConnection,
     permits: Semaphore,
-    /// The address of each node, and its `CLIENT INFO` about the connection for commands.
+    /// Each node's address, with the `CLIENT INFO` of our command connection to it.
     clients: Mutex<Vec<(String, String)>>,
     is_replaced: watch::Sender<bool>,
 }
@@ -55,7 +56,7 @@ pub(super) struct Replacement {
     old_clients: Vec<(String, String)>,
 }
 
-/// Starts a check when it is dropped, unless the request got its answer.
+/// Probes the slot on drop, unless the request was answered.
 struct RequestGuard<'a> {
     node: &'a Arc<Node>,
     live: &'a Arc<Live>,
@@ -105,7 +106,7 @@ impl Cluster {
         self.commands.clone().route_command(cmd.clone(), routing).await?.extract_error()
     }
 
-    /// Records how the nodes know the connections. A silent connection can't report that any more.
+    /// Records each connection's `CLIENT INFO` in advance, so that it can be killed once it stops responding.
     async fn identify(&self) {
         let all = RoutingInfo::MultiNode((MultipleNodeRoutingInfo::AllNodes, None));
         match timeout(CHECK_INTERVAL, self.route(redis::cmd("CLIENT").arg("INFO"), all)).await {
@@ -122,7 +123,7 @@ impl Cluster {
         let address = node.rsplit_once(':').and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?)));
         let (Some((host, port)), Some(id), Some(peer)) = (address, field("id="), field("addr=")) else { return };
         let mut kill = redis::cmd("CLIENT");
-        // After a restart, the id alone may be that of another client.
+        // Match the address too: after a restart, the id may belong to another client.
         kill.arg("KILL").arg("ID").arg(id).arg("ADDR").arg(peer);
         let routing = RoutingInfo::SingleNode(SingleNodeRoutingInfo::ByAddress { host, port });
         let answer = timeout(CHECK_INTERVAL, self.route(&kill, routing)).await;
@@ -140,13 +141,13 @@ impl Node {
     ) -> RedisResult<Value> {
         let mut guard = RequestGuard { node: self, live, slot, is_answered: false };
         let answer = live.send(slot, cmd).await;
-        // Without a connection to the right node, the driver asks another one.
+        // `MOVED` counts as unanswered: the driver falls back to another node when it can't reach the right one.
         guard.is_answered = !answer.as_ref().is_err_and(|error| matches!(failure::code(error), None | Some("MOVED")));
         drop(guard);
         answer
     }
 
-    /// Replaces the connections if only new ones reach this slot. A node that is down costs the others nothing.
+    /// Replaces the connections if only new ones reach this slot. If the slot's node is simply down, they are kept.
     async fn check_slot(self: &Arc<Self>, live: &Live, slot: u16) {
         let Conn::Cluster(old) = &live.conn else { return };
         if *old.is_replaced.borrow() {
@@ -154,7 +155,7 @@ impl Node {
         }
         let mut probe = redis::cmd("EXISTS");
         probe.arg(format!("{}token:{{{}}}", self.spec.key_format.own(), slots::tag(slot)));
-        let open = self.in_time(PROBE_TIMEOUT.saturating_add(self.spec.connect_timeout), async {
+        let open = self.with_timeout(PROBE_TIMEOUT.saturating_add(self.spec.connect_timeout), async {
             sleep(PROBE_TIMEOUT).await;
             let new = self.open_cluster().await?;
             new.send(slot, &probe).await.map_err(failed)?;
@@ -192,8 +193,8 @@ impl Node {
         let for_channels = ClusterConfig::new().set_push_sender(move |push: PushInfo| {
             if let Some(node) = node.upgrade() {
                 match push.kind {
-                    // Also when the slot of a channel has moved to another node.
-                    PushKind::Disconnection | PushKind::SUnsubscribe => node.listen_again(),
+                    // The server sends `SUnsubscribe` when a channel's slot moves to another node.
+                    PushKind::Disconnection | PushKind::SUnsubscribe => node.resubscribe(),
                     _ => node.pushes.take(&push),
                 }
             }
@@ -231,14 +232,14 @@ impl Node {
         Ok(live)
     }
 
-    /// Returns the error of a failed connect, with the reason of the first node if it gives one.
+    /// Converts a connect error, using the first node's reason for refusing if it gives one.
     async fn explain_cluster(&self, mut error: RedisError) -> Error {
         if let Topology::Cluster(nodes) = &self.spec.topology
             && let Some(Ok(connector)) = nodes.first().map(|first| connector(first.clone(), &self.spec, None, None))
         {
             error = connector.recover_refusal(error).await;
         }
-        unconnected(error, "the cluster", self.spec.tls.is_some())
+        connect_error(error, "the cluster", self.spec.tls.is_some())
     }
 
     fn build_cluster_client(&self) -> Result<ClusterClient> {
@@ -271,7 +272,7 @@ impl Node {
             let username = spec.username.clone().unwrap_or_else(|| "default".to_owned());
             builder = builder.set_credentials_provider(Credentials { username, password: password.clone() });
         }
-        builder.build().map_err(|error| unconnected(error, "the cluster", spec.tls.is_some()))
+        builder.build().map_err(|error| connect_error(error, "the cluster", spec.tls.is_some()))
     }
 }
 

@@ -13,10 +13,10 @@ use super::connect::Connector;
 use super::{exchange, health};
 use crate::failure::{failed, is_broken};
 use crate::options::Confirm;
-use crate::waiting::OPERATION;
+use crate::waiting::REQUEST_TIMEOUT;
 
 /// The expiry of the dummy key, which each confirmation refreshes.
-const KEPT_MILLIS: u64 = 24 * 60 * 60 * 1000;
+const KEY_TTL_MILLIS: u64 = 24 * 60 * 60 * 1000;
 
 type Reply = oneshot::Sender<Result<()>>;
 
@@ -30,25 +30,25 @@ pub(super) struct ConfirmRequest {
     pub(super) connector: Connector,
     /// The run id of the server whose writes are to be confirmed; empty if it is not known.
     pub(super) run_id: String,
-    /// A key that nobody reads.
+    /// The dummy key that is written before each `WAIT`.
     pub(super) key: String,
     pub(super) wanted: Confirm,
 }
 
 impl Confirmer {
     pub(super) async fn start(request: ConfirmRequest) -> Result<Self> {
-        let mut connection = Some(request.connector.open_silent().await?);
-        let (sender, mut asked) = mpsc::unbounded_channel::<Reply>();
+        let mut connection = Some(request.connector.open_without_pushes().await?);
+        let (sender, mut requests) = mpsc::unbounded_channel::<Reply>();
         tokio::spawn(async move {
-            while let Some(first) = asked.recv().await {
+            while let Some(first) = requests.recv().await {
                 let mut waiting = vec![first];
-                while let Ok(next) = asked.try_recv() {
+                while let Ok(next) = requests.try_recv() {
                     waiting.push(next);
                 }
                 let result = request.confirm(&mut connection).await;
                 if connection.is_none() {
                     // Close before replying, so that callers see that the confirmer has ended.
-                    asked.close();
+                    requests.close();
                 }
                 for reply in waiting {
                     // The caller may have been cancelled.
@@ -76,21 +76,21 @@ impl ConfirmRequest {
     /// Confirms the writes so far. Clears `connection` if it has ended and can't be reopened.
     async fn confirm(&self, connection: &mut Option<MultiplexedConnection>) -> Result<()> {
         if let Some(open) = connection.take()
-            && let Ok(answer) = self.in_time(self.ask(&open)).await
+            && let Ok(answer) = self.with_timeout(self.ask(&open)).await
             && !answer.as_ref().is_err_and(is_broken)
         {
             *connection = Some(open);
-            return self.judge(&answer.map_err(failed)?);
+            return self.check_reply(&answer.map_err(failed)?);
         }
         // This connection is idle between confirmations, so the server or a firewall may have dropped it.
-        let open = self.in_time(self.reopen()).await??;
-        let answer = self.in_time(self.ask(connection.insert(open))).await?;
-        self.judge(&answer.map_err(failed)?)
+        let open = self.with_timeout(self.reopen()).await??;
+        let answer = self.with_timeout(self.ask(connection.insert(open))).await?;
+        self.check_reply(&answer.map_err(failed)?)
     }
 
-    /// Limits the time of an exchange. The callers have given up by then.
-    async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        let limit = self.wanted.within + OPERATION;
+    /// Applies a timeout to an exchange. Callers have already given up when it fires.
+    async fn with_timeout<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        let limit = self.wanted.within + REQUEST_TIMEOUT;
         tokio::time::timeout(limit, work).await.map_err(|_| {
             Error::unavailable(format!("{} gave no answer within {limit:?}", self.connector.server)).no_effect(false)
         })
@@ -98,7 +98,7 @@ impl ConfirmRequest {
 
     /// Reconnects to the same server instance. Another instance may not have the writes.
     async fn reopen(&self) -> Result<MultiplexedConnection> {
-        let connection = self.connector.open_silent().await?;
+        let connection = self.connector.open_without_pushes().await?;
         let identity = health::identify(&connection).await.map_err(failed)?;
         match identity {
             Some(identity) if !self.run_id.is_empty() && identity.run_id != self.run_id => {
@@ -118,22 +118,22 @@ impl ConfirmRequest {
             wait.arg(1);
         }
         wait.arg(self.wanted.replicas).arg(millis);
-        // A full server allows this write.
+        // Unlike `SET`, `PEXPIRE` works even if the server is out of memory.
         let mut touch = redis::cmd("PEXPIRE");
-        touch.arg(&self.key).arg(KEPT_MILLIS);
+        touch.arg(&self.key).arg(KEY_TTL_MILLIS);
         let (touched, answer) = tokio::join!(exchange(connection, &touch), exchange(connection, &wait));
         if touched? != Value::Int(0) {
             return answer;
         }
         // The key was not there, so nothing was written.
         let mut set = redis::cmd("SET");
-        set.arg(&self.key).arg("").arg("PX").arg(KEPT_MILLIS);
+        set.arg(&self.key).arg("").arg("PX").arg(KEY_TTL_MILLIS);
         let (set, answer) = tokio::join!(exchange(connection, &set), exchange(connection, &wait));
         set?;
         answer
     }
 
-    fn judge(&self, answer: &Value) -> Result<()> {
+    fn check_reply(&self, answer: &Value) -> Result<()> {
         let (on_disk, replicas) = match answer {
             Value::Int(replicas) => (1, *replicas),
             Value::Array(parts) => match parts[..] {

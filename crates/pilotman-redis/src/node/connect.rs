@@ -23,17 +23,17 @@ use super::loan::Lender;
 use super::silence::Silence;
 use super::socket::Socket;
 use super::{Conn, Live, Node, Session, exchange, lock, sentinel};
-use crate::failure::{self, failed, unconnected};
+use crate::failure::{self, connect_error, failed};
 use crate::incident::IncidentKind;
 use crate::options::{Password, RedisNode, Source, Tls, Topology};
 
-/// After one primary is found, the other servers have this long to reveal a second one.
+/// How long to wait for the other servers after finding a primary, in case a second one claims that role.
 const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for an unreachable peer. A frozen peer still acknowledges packets, so it stays connected.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a server has to repeat why it closes new connections.
+/// The timeout for reconnecting to find out why a server closes new connections.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Commands that may wait to be written.
+/// The maximum number of commands queued for writing.
 const BUFFER: usize = 4096;
 
 /// A new connection and the identity of its server.
@@ -56,12 +56,12 @@ pub(super) struct Connector {
 
 impl Connector {
     /// Opens a connection that receives no notifications.
-    pub(super) async fn open_silent(&self) -> Result<MultiplexedConnection> {
+    pub(super) async fn open_without_pushes(&self) -> Result<MultiplexedConnection> {
         Ok(open(self, |_: PushInfo| Ok(())).await?.0)
     }
 
-    /// Returns the server's reason for closing a new connection, or else `error`. The driver logs in with several
-    /// commands, and drops a reply that comes alone. So this connects again with a single command.
+    /// Returns the server's reason for closing a new connection, falling back to `error`. The driver pipelines its
+    /// login commands, and discards the reason if it is the only reply. So this reconnects with a single command.
     pub(super) async fn recover_refusal(&self, error: RedisError) -> RedisError {
         if !error.is_connection_dropped() || error.is_connection_refusal() {
             return error;
@@ -84,7 +84,7 @@ impl Node {
                 _ => self.set_up(self.find().await?).await,
             }
         };
-        self.in_time(limit, work).await
+        self.with_timeout(limit, work).await
     }
 
     /// Finds the primary, and connects to it.
@@ -107,7 +107,7 @@ impl Node {
     }
 
     /// Limits the time for connecting.
-    pub(super) async fn in_time<T>(&self, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(super) async fn with_timeout<T>(&self, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
         match tokio::time::timeout(limit, work).await {
             Ok(result) => result,
             Err(_) => Err(Error::unavailable(format!("no connection to the Redis within {limit:?}"))
@@ -202,7 +202,7 @@ impl Node {
             open(&connector, move |push: PushInfo| deliver(&node, &pushing, generation, &push)).await?;
         let identity = health::identify(&connection)
             .await
-            .map_err(|error| unconnected(error, &server, is_tls(&connector.info)))?;
+            .map_err(|error| connect_error(error, &server, is_tls(&connector.info)))?;
         Ok(NewConnection { connection, lender, server, identity, generation, connector })
     }
 
@@ -230,7 +230,7 @@ impl Node {
             exchange(&connection, &set_name),
             subscribing.subscribe(&channel),
             load,
-            self.end_predecessor(&connection, &run_id)
+            self.kill_previous_connection(&connection, &run_id)
         );
         if let Err(error) = named {
             tracing::debug!(%error, "this connection has no name");
@@ -261,7 +261,7 @@ impl Node {
 
     /// Kills the previous connection on the server. Otherwise its pending requests could run after newer ones, such as
     /// an acquire after the release that undoes it.
-    async fn end_predecessor(&self, connection: &MultiplexedConnection, run_id: &str) {
+    async fn kill_previous_connection(&self, connection: &MultiplexedConnection, run_id: &str) {
         let (mut ask, mut kill) = (redis::cmd("CLIENT"), redis::cmd("CLIENT"));
         let session = match exchange(connection, ask.arg("ID")).await {
             // Client ids are unique only within one run of the server.
@@ -306,7 +306,7 @@ where
     match connect_to(connector.info.clone(), config(connector.resolver.clone()).set_push_sender(push)).await {
         Ok(opened) => Ok(opened),
         Err(error) => {
-            Err(unconnected(connector.recover_refusal(error).await, &connector.server, is_tls(&connector.info)))
+            Err(connect_error(connector.recover_refusal(error).await, &connector.server, is_tls(&connector.info)))
         }
     }
 }
@@ -387,17 +387,17 @@ pub(super) fn connector(
     if let Some(password) = password {
         settings = settings.set_password(password.read()?);
     }
-    let about = |error: RedisError| {
+    let certificate_error = |error: RedisError| {
         Error::misconfigured("these certificates or keys can't be used")
             .with_advice("give them in PEM")
             .with_source(error)
     };
-    let info = address.into_connection_info().map_err(about)?;
+    let info = address.into_connection_info().map_err(certificate_error)?;
     let mut info = info.set_redis_settings(settings).set_tcp_settings(tcp_settings());
     if let Some(tls) = &spec.tls
         && is_tls(&info)
     {
-        let client = redis::Client::build_with_tls(info, certificates(tls)?).map_err(about)?;
+        let client = redis::Client::build_with_tls(info, certificates(tls)?).map_err(certificate_error)?;
         info = client.get_connection_info().clone();
     }
     Ok(Connector { info, resolver, server })

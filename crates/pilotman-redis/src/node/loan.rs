@@ -1,10 +1,11 @@
-//! Lends a connection to the runtime of a task that keeps it busy, which saves two thread switches for each request.
+//! Lends a connection to the runtime of a task that uses it heavily, which saves two thread switches per request.
 //!
-//! One future reads and writes the connection, and the I/O thread normally polls it. During a loan, a task of the callers'
-//! runtime polls it, and the [socket](super::socket) follows. Requests keep their order, because they still pass through
-//! one queue and one socket.
+//! One future reads and writes the connection, and the I/O thread normally polls it. During a loan, a task on the
+//! caller's runtime polls it instead, and the [socket](super::socket) moves to that runtime. Requests keep their order,
+//! because they still pass through one queue and one socket.
 //!
-//! Concurrent tasks get no loan. The I/O thread writes their requests in batches, which saves more.
+//! A connection that several tasks use concurrently is not lent: the I/O thread batches their requests, which is
+//! faster.
 //!
 //! No hold depends on the borrower. The I/O thread ends the loan without its help:
 //!
@@ -23,7 +24,7 @@ use tokio::task;
 
 use super::lock;
 
-/// A task gets the connection after this many requests in a row, if they average one for each [`INTERVAL`] or more.
+/// The number of consecutive requests from one task that starts a loan, if they average at least one per [`INTERVAL`].
 const STREAK: u32 = 8;
 /// How often the I/O thread checks that the borrower polls the connection.
 const INTERVAL: Duration = Duration::from_millis(5);
@@ -39,26 +40,27 @@ pub(super) struct Lender {
 
 /// The latest requests, which all came from one task.
 struct Streak {
-    /// `None`: from callers that can't borrow.
+    /// `None` if the requests came from callers that can't borrow the connection.
     task: Option<task::Id>,
     requests: u32,
     since: Instant,
 }
 
 struct Connection {
-    /// Reads and writes. `None`: it has ended or panicked.
+    /// The future that does the I/O, or `None` once it has completed or panicked.
     future: Option<BoxFuture<'static, ()>>,
-    /// Increases with each change of runtime. A task of an earlier epoch must not poll: it would take the wake-ups.
+    /// Increases with each change of runtime. A task from an earlier epoch must not poll, or it would steal the
+    /// wake-ups.
     epoch: u64,
     was_polled: bool,
 }
 
 impl Lender {
-    /// Drives the future of a connection to its end. The current runtime is its owner.
+    /// Spawns the connection's future on the current runtime, which becomes its owner.
     pub(super) fn start(future: impl Future<Output = ()> + Send + 'static) -> Self {
         let borrower = watch::Sender::new(None);
         let connection = Connection { future: Some(Box::pin(future)), epoch: 0, was_polled: false };
-        tokio::spawn(own(Arc::new(Mutex::new(connection)), borrower.clone()));
+        tokio::spawn(run_owner(Arc::new(Mutex::new(connection)), borrower.clone()));
         let streak = Streak { task: None, requests: 0, since: Instant::now() };
         Self { owner: Handle::current().id(), streak: Mutex::new(streak), borrower }
     }
@@ -85,7 +87,7 @@ impl Lender {
 }
 
 /// The task of the owner. It drives the connection between loans.
-async fn own(connection: Arc<Mutex<Connection>>, borrower: watch::Sender<Option<Handle>>) {
+async fn run_owner(connection: Arc<Mutex<Connection>>, borrower: watch::Sender<Option<Handle>>) {
     let mut changes = borrower.subscribe();
     let mut needs_pause = false;
     loop {
@@ -112,7 +114,8 @@ async fn own(connection: Arc<Mutex<Connection>>, borrower: watch::Sender<Option<
     }
 }
 
-/// Returns the only future that drives the connection from now on. It completes with the connection or the next takeover.
+/// Returns a future that becomes the connection's sole driver. It completes when the connection closes or is taken over
+/// again.
 fn take_over(connection: &Arc<Mutex<Connection>>) -> impl Future<Output = ()> + Send + use<> {
     let epoch = {
         let mut connection = lock(connection);
@@ -134,7 +137,8 @@ fn take_over(connection: &Arc<Mutex<Connection>>) -> impl Future<Output = ()> + 
     })
 }
 
-/// Returns whether a runtime can watch sockets. Tokio reveals that only by a panic, so each runtime gets to fail once.
+/// Returns whether a runtime has an I/O driver. Tokio reveals a missing driver only by panicking, so that result is
+/// cached.
 #[cfg(all(unix, panic = "unwind"))]
 fn has_io_driver(runtime: &Handle) -> bool {
     static WITHOUT: Mutex<Vec<Id>> = Mutex::new(Vec::new());

@@ -24,10 +24,10 @@ pub(super) async fn find(node: &Arc<Node>) -> Result<NewConnection> {
     let Topology::Sentinel { sentinels, service, .. } = &node.spec.topology else {
         unreachable!("only called for Sentinels")
     };
-    let mut asked = JoinSet::new();
+    let mut queries = JoinSet::new();
     for sentinel in sentinels.clone() {
         let node = node.clone();
-        asked.spawn(async move {
+        queries.spawn(async move {
             let name = sentinel.to_string();
             let found = async {
                 let (connection, _) = listen(&node, sentinel).await?;
@@ -36,9 +36,9 @@ pub(super) async fn find(node: &Arc<Node>) -> Result<NewConnection> {
             (name, found.await)
         });
     }
-    let mut said = Vec::new();
+    let mut failures = Vec::new();
     let mut tried: Vec<ConnectionAddr> = Vec::new();
-    while let Some(answer) = asked.join_next().await {
+    while let Some(answer) = queries.join_next().await {
         let Ok((sentinel, found)) = answer else { continue };
         match found {
             Ok(primary) if tried.contains(&primary) => {}
@@ -53,16 +53,16 @@ pub(super) async fn find(node: &Arc<Node>) -> Result<NewConnection> {
                         return Ok(reached);
                     }
                     Err(error) if error.kind() == pilotman_core::ErrorKind::Misconfigured => return Err(error),
-                    Err(error) => said.push(format!("{sentinel} names {shown}, but {error}")),
+                    Err(error) => failures.push(format!("{sentinel} names {shown}, but {error}")),
                 }
             }
             Err(error) if error.kind() == pilotman_core::ErrorKind::Misconfigured && sentinels.len() == 1 => {
                 return Err(error);
             }
-            Err(error) => said.push(format!("{sentinel}: {error}")),
+            Err(error) => failures.push(format!("{sentinel}: {error}")),
         }
     }
-    Err(Error::unavailable(format!("no Sentinel knows a working primary of '{service}': {}", said.join("; ")))
+    Err(Error::unavailable(format!("no Sentinel knows a working primary of '{service}': {}", failures.join("; ")))
         .with_advice("a failover takes a few seconds; check the Sentinels if the error persists")
         .no_effect(true))
 }
@@ -143,7 +143,7 @@ fn watch(node: &Arc<Node>) {
                             None => break,
                             Some(push) if push.kind == PushKind::Disconnection => break,
                             Some(push) => {
-                                if let Some(primary) = strong.switched(&push) {
+                                if let Some(primary) = strong.parse_switch_master(&push) {
                                     strong.follow(&primary);
                                 }
                             }
@@ -164,7 +164,7 @@ fn watch(node: &Arc<Node>) {
 
 impl Node {
     /// Returns the new primary from a message of the form `<service> <old host> <old port> <new host> <new port>`.
-    fn switched(&self, push: &PushInfo) -> Option<String> {
+    fn parse_switch_master(&self, push: &PushInfo) -> Option<String> {
         let Topology::Sentinel { service, .. } = &self.spec.topology else { return None };
         let Some(Value::BulkString(text)) = push.data.last() else { return None };
         let words: Vec<&str> = std::str::from_utf8(text).ok()?.split(' ').collect();
@@ -174,7 +174,7 @@ impl Node {
         }
     }
 
-    /// Gives up the connection unless it leads to this primary.
+    /// Drops the connection unless it goes to `primary`.
     fn follow(&self, primary: &str) {
         if let Some(live) = self.current()
             && live.server != primary

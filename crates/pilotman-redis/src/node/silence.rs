@@ -14,7 +14,7 @@ const SILENCE_LIMIT: Duration = Duration::from_millis(250);
 /// The time limit for the probe.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Tracks how long a connection has owed a reply.
+/// Tracks how long a reply has been outstanding on a connection.
 #[derive(Default)]
 pub(super) struct Silence {
     /// The start of the silence as a [`Time`], or 0 if no reply is pending.
@@ -24,7 +24,7 @@ pub(super) struct Silence {
 
 impl Silence {
     /// Records a request. Returns whether the connection needs a probe.
-    fn asked(&self, now: Time) -> bool {
+    fn record_request(&self, now: Time) -> bool {
         match self.since.load(Ordering::Relaxed) {
             0 => {
                 self.since.store(now.as_nanos(), Ordering::Relaxed);
@@ -59,8 +59,8 @@ impl Node {
     /// Call this before each request. Cancelled requests also make a connection look silent, so it is probed before it
     /// is dropped.
     pub(super) fn watch_silence(self: &Arc<Self>, live: &Arc<Live>) {
-        // In a cluster, answers of other nodes would hide the silence: see `check_slot`.
-        if self.spec.is_clustered() || !live.silence.asked(self.now()) {
+        // In a cluster, replies from other nodes would mask the silence, so `check_slot` handles that case.
+        if self.spec.is_clustered() || !live.silence.record_request(self.now()) {
             return;
         }
         let (node, live) = (self.clone(), live.clone());

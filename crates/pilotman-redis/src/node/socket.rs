@@ -13,7 +13,7 @@ use tokio::runtime::{Handle, Id};
 
 /// A socket that registers with whichever runtime polls it. That runtime must have an I/O driver.
 pub(super) struct Socket {
-    /// `None`: a move has failed, which closes the socket.
+    /// `None` after a failed move between runtimes, which closes the socket.
     stream: Option<Box<dyn Stream>>,
     runtime: Id,
 }
@@ -36,7 +36,7 @@ impl Stream for tokio::net::UnixStream {
 }
 
 impl Socket {
-    /// Connects to a server. `None`: only the driver can, because it keeps the TLS settings to itself.
+    /// Connects to a server. Returns `None` for TLS, because the driver doesn't expose its TLS settings.
     pub(super) async fn connect(info: &ConnectionInfo) -> io::Result<Option<Self>> {
         let stream: Box<dyn Stream> = match info.addr() {
             ConnectionAddr::Tcp(host, port) => Box::new(connect_tcp(host, *port, info.tcp_settings()).await?),

@@ -1,5 +1,5 @@
-//! Connections to each server of a node, for diagnostics. They are separate from the locks' connection, so that probes
-//! don't disturb locks and work for a user who may not lock.
+//! Diagnostic connections to each of a node's servers. They are separate from the lock connection, so probes don't
+//! disturb locks, and work even if the user lacks permission to lock.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(crate) struct ServerConnection {
 
 enum Transport {
     One(MultiplexedConnection),
-    /// The primary of this slot. The connection is that of the locks.
+    /// The primary that serves this slot, reached through the lock connection.
     Slot(ClusterConnection, u16),
 }
 
@@ -64,7 +64,7 @@ impl Node {
         if self.spec.is_clustered() {
             return self.primaries_of_cluster().await;
         }
-        let reached = self.in_time(self.spec.connect_timeout, self.find()).await?;
+        let reached = self.with_timeout(self.spec.connect_timeout, self.find()).await?;
         let info = &reached.connector.info;
         let settings = info.redis_settings();
         let primary = Primary {
@@ -87,14 +87,14 @@ impl Node {
         cmd.arg("SLOTS");
         let answer = live.send(0, &cmd).await.map_err(failed)?;
         let found = parse_slots(&answer).ok_or_else(|| unexpected_reply("CLUSTER SLOTS", &answer))?;
-        let given = matches!(self.spec.topology, Topology::ClusterClient(_));
+        let is_user_supplied = matches!(self.spec.topology, Topology::ClusterClient(_));
         let login = Login { user: self.spec.username.clone(), password: self.spec.password.is_some() };
         Ok(found
             .into_iter()
             .map(|(server, slot)| Primary {
                 line: ServerConnection { server, transport: Transport::Slot(cluster.commands.clone(), slot) },
-                tls: (!given).then_some(self.spec.tls.is_some()),
-                login: (!given).then(|| login.clone()),
+                tls: (!is_user_supplied).then_some(self.spec.tls.is_some()),
+                login: (!is_user_supplied).then(|| login.clone()),
             })
             .collect())
     }
@@ -106,10 +106,10 @@ impl Node {
             return Vec::new();
         }
         let node = self.clone();
-        each(endpoints, move |endpoint| {
+        query_each(endpoints, move |endpoint| {
             let node = node.clone();
             async move {
-                let reached = node.in_time(node.spec.connect_timeout, node.reach(endpoint)).await?;
+                let reached = node.with_timeout(node.spec.connect_timeout, node.reach(endpoint)).await?;
                 Ok(reached.identity.is_none_or(|identity| identity.primary))
             }
         })
@@ -117,8 +117,8 @@ impl Node {
     }
 
     /// Connects to any server of the set with the primary's credentials.
-    pub(crate) async fn line_to(self: &Arc<Self>, host: String, port: u16) -> Result<ServerConnection> {
-        let reached = self.in_time(self.spec.connect_timeout, self.reach(ConnectionAddr::Tcp(host, port))).await?;
+    pub(crate) async fn connect_to_server(self: &Arc<Self>, host: String, port: u16) -> Result<ServerConnection> {
+        let reached = self.with_timeout(self.spec.connect_timeout, self.reach(ConnectionAddr::Tcp(host, port))).await?;
         Ok(ServerConnection { server: reached.server, transport: Transport::One(reached.connection) })
     }
 
@@ -126,12 +126,12 @@ impl Node {
     pub(crate) async fn sentinels(self: &Arc<Self>) -> Vec<(String, Result<ServerConnection>)> {
         let Topology::Sentinel { sentinels, .. } = &self.spec.topology else { return Vec::new() };
         let node = self.clone();
-        each(sentinels, move |address| {
+        query_each(sentinels, move |address| {
             let node = node.clone();
             async move {
                 let server = address.to_string();
                 let connecting = async { Ok(sentinel::listen(&node, address).await?.0) };
-                let connection = node.in_time(node.spec.connect_timeout, connecting).await?;
+                let connection = node.with_timeout(node.spec.connect_timeout, connecting).await?;
                 Ok(ServerConnection { server, transport: Transport::One(connection) })
             }
         })
@@ -140,18 +140,18 @@ impl Node {
 }
 
 /// Queries all addresses concurrently, and returns the results in the same order.
-async fn each<T, F>(addresses: &[ConnectionAddr], ask: impl Fn(ConnectionAddr) -> F) -> Vec<(String, Result<T>)>
+async fn query_each<T, F>(addresses: &[ConnectionAddr], ask: impl Fn(ConnectionAddr) -> F) -> Vec<(String, Result<T>)>
 where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
 {
-    let mut asked = JoinSet::new();
+    let mut queries = JoinSet::new();
     for (nth, address) in addresses.iter().enumerate() {
         let (server, asking) = (address.to_string(), ask(address.clone()));
-        asked.spawn(async move { (nth, server, asking.await) });
+        queries.spawn(async move { (nth, server, asking.await) });
     }
     let mut answers = Vec::new();
-    while let Some(answer) = asked.join_next().await {
+    while let Some(answer) = queries.join_next().await {
         // A task that panicked has already printed its message, and has no result.
         answers.extend(answer);
     }

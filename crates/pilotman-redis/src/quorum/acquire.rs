@@ -1,8 +1,8 @@
-//! One attempt to get a quorum, with a single round of requests or through the nodes' queues.
+//! Acquires a lock on a quorum, either in one round of requests or by waiting in the nodes' queues.
 //!
-//! A vote counts from just before its request was sent. A pushed vote counts from the last request that the node
-//! refused. A vote stops counting when the attempt offers to yield it. A quorum of simultaneous votes holds the lock
-//! until the first of them expires.
+//! A vote's lease starts just before its request was sent. For a pushed vote, that is the last request that the node
+//! refused. A vote stops counting when the attempt offers to yield it to an earlier waiter. A quorum of simultaneous
+//! votes holds the lock until the first of them expires.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -22,10 +22,11 @@ use super::lock::{NodeReply, NodeSet, PendingReplies, QuorumLock, Reply, bit, le
 use super::nodes::{Quorum, no_quorum};
 use super::request::{QueueEntry, Requests};
 use super::{follow_up, release, tokens};
-use crate::lock::{ends, first_lease};
-use crate::push::{Mail, Registered};
+use crate::lock::{first_lease, grant_deadline};
+use crate::push::{Mail, Registration};
 use crate::waiting::{
-    AFTER_END, APART, LEAVE_FREE, POLL_FIRST, POLL_LONGEST, REFRESH, RETRY_FIRST, RETRY_LONGEST, no_answer,
+    EXPIRY_DELAY, LEAVE_FREE, POLL_FIRST, POLL_LONGEST, REFRESH_INTERVAL, RETRY_FIRST, RETRY_LONGEST, WAITER_STAGGER,
+    no_answer,
 };
 
 mod tally;
@@ -34,7 +35,7 @@ use tally::{Progress, Winner};
 
 /// An attempt with some votes but no quorum offers them to earlier waiters after this delay. The delay then doubles.
 const TIE_BREAK_DELAY: Duration = Duration::from_millis(2);
-/// If only a slow node can decide, the attempt waits this long, plus three times what the other nodes took.
+/// If the outcome depends on a slow node, the attempt waits this long, plus three times the other nodes' response time.
 const SLOW_NODE_GRACE: Duration = Duration::from_millis(5);
 
 /// The state of one attempt.
@@ -68,17 +69,17 @@ struct NodeState {
     refusal: Option<Refusal>,
     /// The node's grants don't count.
     is_quarantined: bool,
-    /// The numbers of the last request and of the request in flight.
+    /// The sequence numbers of the last request and of the request in flight.
     number: u64,
     in_flight: Option<u64>,
     next_request: Time,
     error: Option<Error>,
     failing: Option<(Time, Duration)>,
-    /// The node's time in ms until which an unanswered request may still yield the grant.
+    /// When the unanswered offers to yield this grant expire, in ms on the node's clock.
     may_yield_until: u64,
-    /// That time for the request in flight.
+    /// When the offer in the in-flight request expires; 0 if that request makes no offer.
     yields_until: u64,
-    /// The time in ms of the server that has this lock, and when its reply arrived.
+    /// The server's time in ms from its last reply, and the local time at which that reply arrived.
     clock: Option<(u64, Time)>,
     /// The node may have a grant or a queue entry.
     touched: bool,
@@ -176,14 +177,14 @@ impl<'a> QuorumAcquire<'a> {
         })
     }
 
-    /// Makes all later requests queue.
+    /// Takes a ticket, so that later requests join the nodes' queues.
     fn take_ticket(&mut self) {
         self.ticket = Some(self.quorum.median_time());
         self.grant_lease = first_lease(lease(self.attempt));
     }
 
     fn refresh(&self) -> Duration {
-        (self.grant_lease / 3).min(REFRESH)
+        (self.grant_lease / 3).min(REFRESH_INTERVAL)
     }
 
     /// Sends a request to each node that is due.
@@ -205,11 +206,12 @@ impl<'a> QuorumAcquire<'a> {
                 _ => 0,
             };
             let entry = self.ticket.map(|ticket| QueueEntry { ticket, yields_until: node.yields_until });
-            // Outside the queue, all requests share one timer.
+            // Requests that don't queue share one timer, in `request_all`.
             let timeout = self.quorum.members[at].node.spec.response_timeout;
             let limit = timeout.or(self.ticket.map(|_| self.limit)).map(|limit| limit.min(self.limit));
             let request = request.get_or_insert_with(|| {
-                // A queued request may hand the lock to others, and free turns are timed by tokens.
+                // A queued request may hand the lock to another waiter, and free turns are scheduled from token
+                // timestamps.
                 let needs_token = entry.is_some()
                     || self.quorum.options.leave_free > 0
                     || !self.attempt.spec.options.declines_token();
@@ -258,11 +260,12 @@ impl<'a> QuorumAcquire<'a> {
                 if other.is_foreign() {
                     self.quorum.has_foreign_holders.store(true, Ordering::Relaxed);
                     self.poll = next_pause(self.quorum.random(), self.poll, POLL_FIRST.min(longest_poll), longest_poll);
-                    node.next_request = now.after(left.map_or(self.poll, |left| self.poll.min(left + AFTER_END)));
+                    node.next_request = now.after(left.map_or(self.poll, |left| self.poll.min(left + EXPIRY_DELAY)));
                 } else {
-                    let apart = APART * u32::try_from(position).unwrap_or(u32::MAX).min(50);
+                    let apart = WAITER_STAGGER * u32::try_from(position).unwrap_or(u32::MAX).min(50);
                     let regular = sent.after(refresh);
-                    node.next_request = left.map_or(regular, |left| regular.min(now.after(left + AFTER_END + apart)));
+                    node.next_request =
+                        left.map_or(regular, |left| regular.min(now.after(left + EXPIRY_DELAY + apart)));
                 }
                 node.refusal = Some(Refusal { sent, place, holder });
             }
@@ -310,7 +313,7 @@ impl<'a> QuorumAcquire<'a> {
         // A grant for an earlier queue entry may have expired. Only the entry of the last refusal can have been granted
         // after that refusal.
         if let Some(&(_, token)) = mail.granted.iter().find(|(place, _)| *place == refusal.place) {
-            if confirms || node.may_yield_until > 0 || now >= ends(refusal.sent, self.grant_lease) {
+            if confirms || node.may_yield_until > 0 || now >= grant_deadline(refusal.sent, self.grant_lease) {
                 node.next_request = now;
                 return;
             }
@@ -393,12 +396,11 @@ impl<'a> QuorumAcquire<'a> {
         self.remember_votes();
     }
 
-    /// Waits in the queues for a quorum. With a finite `end`, it returns `None` at that time or when another client
-    /// wins.
+    /// Waits in the queues for a quorum. If `end` is finite, returns `None` at that time or when another client wins.
     async fn wait_until(&mut self, end: Time) -> Result<Option<Grant>> {
         let quorum = self.quorum.clone();
         let (clock, attempt) = (quorum.clock()?, self.attempt.id);
-        let registered: Vec<Registered<'_>> =
+        let registered: Vec<Registration<'_>> =
             quorum.members.iter().map(|member| member.node.pushes.register(attempt)).collect();
         loop {
             let now = quorum.now();
@@ -456,12 +458,12 @@ impl<'a> QuorumAcquire<'a> {
     /// Offers the votes to earlier waiters if they have not become a quorum. The interval grows until another vote
     /// arrives.
     fn break_tie_if_due(&mut self, now: Time) {
-        let have = self.nodes.iter().filter(|node| node.has_grant()).count();
-        let more = have > self.last_vote_count;
-        self.last_vote_count = have;
+        let grant_count = self.nodes.iter().filter(|node| node.has_grant()).count();
+        let has_new_grant = grant_count > self.last_vote_count;
+        self.last_vote_count = grant_count;
         match self.tie_break_at {
-            _ if have == 0 => self.tie_break_at = None,
-            Some(at) if !more && now >= at => {
+            _ if grant_count == 0 => self.tie_break_at = None,
+            Some(at) if !has_new_grant && now >= at => {
                 self.tie_break_interval = (self.tie_break_interval * 2).min(self.refresh());
                 self.tie_break_at = Some(now.after(self.tie_break_interval));
                 for node in &mut self.nodes {
@@ -471,7 +473,7 @@ impl<'a> QuorumAcquire<'a> {
                     }
                 }
             }
-            Some(_) if !more => {}
+            Some(_) if !has_new_grant => {}
             _ => {
                 self.tie_break_interval = TIE_BREAK_DELAY;
                 self.tie_break_at = Some(now.after(TIE_BREAK_DELAY));
@@ -496,7 +498,7 @@ impl<'a> QuorumAcquire<'a> {
         // The hold lasts as long as a quorum of its votes.
         votes.sort_by_key(|(_, vote)| std::cmp::Reverse(vote.from));
         let from = votes[self.lock.needed - 1].1.from;
-        if self.quorum.now() >= ends(from, self.grant_lease) {
+        if self.quorum.now() >= grant_deadline(from, self.grant_lease) {
             return match self.ticket {
                 Some(_) => Ok(None),
                 None => {

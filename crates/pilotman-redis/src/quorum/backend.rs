@@ -88,7 +88,7 @@ impl RedlockBackend {
         QuorumLock::new(&self.quorum.members, target)
     }
 
-    /// Returns the lock with its free turns.
+    /// Prepares a lock, including its free-turn schedule.
     fn prepared(&self, target: &Target) -> Result<QuorumLock> {
         let mut lock = self.lock(target)?;
         if lock.kind == Kind::Mutex {
@@ -189,7 +189,7 @@ impl Backend for RedlockBackend {
     }
 
     fn direct(&self) -> Option<&dyn DirectBackend> {
-        self.quorum.serves_callers().then_some(self)
+        self.quorum.allows_direct_requests().then_some(self)
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {

@@ -81,7 +81,8 @@ impl Background {
         }
     }
 
-    /// Runs `work` in a batch after [`BATCH_DELAY`]. Beyond [`MAX_JOBS`] it is dropped, and leases clean up instead.
+    /// Runs `work` in a batch after [`BATCH_DELAY`]. Beyond [`MAX_JOBS`] it is dropped, and the keys are left to
+    /// expire.
     pub(super) fn defer(&self, work: BoxFuture<'static, ()>) {
         if self.state.count.load(Ordering::Acquire) >= MAX_JOBS {
             tracing::debug!(lock.backend = "redlock", "too many background jobs; a release is not retried");

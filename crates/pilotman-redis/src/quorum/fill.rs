@@ -1,7 +1,8 @@
-//! Takes a hold on the nodes that lack it. A hold on all nodes survives the failure of any minority.
+//! Fills nodes: copies a hold to the nodes that lack it, so that it survives the failure of any minority.
 //!
-//! A filled node doesn't count at once, because another holder may have come and gone before the fill. It counts when a
-//! renewal confirms it together with a quorum of counted nodes, or when the missing counted nodes are only silent.
+//! A filled node doesn't count toward the quorum at once, because another holder may have come and gone before the
+//! fill. It counts once a renewal succeeds on it and on a quorum of counted nodes. It can also stand in for counted
+//! nodes that don't reply, as long as none has reported the hold gone.
 
 use std::sync::Arc;
 

@@ -10,7 +10,8 @@ use super::lock::{NodeSet, bit};
 use super::nodes::Quorum;
 use super::renew;
 
-/// The most rounds after a grant. One round fills a node and the next counts it. Regular renewals do the rest.
+/// The maximum number of follow-up rounds. One round fills a node and the next confirms it. Regular renewals do the
+/// rest.
 const MAX_ROUNDS: u8 = 3;
 
 /// Schedules a follow-up, which only runs if the hold lasts for [`BATCH_DELAY`].

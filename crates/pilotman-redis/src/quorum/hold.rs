@@ -1,4 +1,4 @@
-//! Tracks the nodes that count for a hold.
+//! Tracks which nodes count toward a hold's quorum.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -26,7 +26,7 @@ pub(super) struct QuorumHold {
     needed: usize,
     /// The nodes that were sent an acquire request.
     reached: NodeSet,
-    /// For each node, its time in ms until which a request in flight may still yield the grant.
+    /// When each node's unanswered offers to yield expire, in ms on that node's clock.
     may_yield_until: Vec<u64>,
     state: Mutex<State>,
     /// The acquire requests that were in flight at the grant.
@@ -203,12 +203,13 @@ impl QuorumHold {
     /// Returns the nodes that may have a grant or a queue entry.
     pub(super) fn touched(&self) -> NodeSet {
         let state = self.state();
-        let nothing = |vote: &Vote| match vote {
+        let left_no_state = |vote: &Vote| match vote {
             Vote::Conflicted => true,
             Vote::Failed(error) => error.has_no_effect(),
             _ => false,
         };
-        let answered = (0..state.votes.len()).filter(|at| !nothing(&state.votes[*at])).fold(0, |all, at| all | bit(at));
+        let answered =
+            (0..state.votes.len()).filter(|at| !left_no_state(&state.votes[*at])).fold(0, |all, at| all | bit(at));
         state.counted | state.queued | (answered & self.reached)
     }
 

@@ -1,4 +1,4 @@
-//! Shows and breaks the holds that a quorum of the nodes has.
+//! Inspects and force-releases locks on a quorum.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use redis::Value;
 use super::lock::QuorumLock;
 use super::nodes::{Quorum, no_quorum};
 use super::scripts::Scripts;
-use crate::failure::{no_lock, unexpected_reply};
+use crate::failure::{not_a_lock, unexpected_reply};
 use crate::inspect::{is_data, mutex_holder, shared_holder};
 use crate::lock::{Kind, number};
 use crate::scripts::Script;
-use crate::waiting::asked;
+use crate::waiting::with_admin_timeout;
 
 /// One node's holds, by name, and its number of waiters.
 struct NodeView {
@@ -41,7 +41,7 @@ async fn everywhere(
                 node.confirm(&answer.live).await?;
                 Ok(answer.value)
             };
-            asked(node, work).await
+            with_admin_timeout(node, work).await
         }
     });
     let mut votes = Vec::new();
@@ -126,7 +126,7 @@ async fn holders(quorum: &Arc<Quorum>, lock: &QuorumLock) -> Result<(Vec<(String
     let holders = with_quorum(lock.needed.min(values.len()), holds);
     let accepts_all = quorum.members.iter().any(|member| member.node.spec.foreign_without_expiry);
     if !accepts_all && holders.iter().any(|(name, _)| is_data(name)) {
-        return Err(no_lock(&lock.keys[0].lock));
+        return Err(not_a_lock(&lock.keys[0].lock));
     }
     Ok((holders, waiters))
 }

@@ -15,8 +15,8 @@ use super::scripts::{Layout, Scripts};
 use crate::dotnet;
 use crate::free_turns::LockTurns;
 use crate::keys::Keys;
-use crate::lock::{Kind, Other, number};
-use crate::push::show_quorum_id;
+use crate::lock::{HolderKind, Kind, number};
+use crate::push::format_quorum_id;
 
 /// A set of nodes, with one bit for each.
 pub(super) type NodeSet = u64;
@@ -63,7 +63,7 @@ pub(super) struct QuorumLock {
     pub(super) layout: Layout,
     /// The keys on each node. Nodes with the same key format share them.
     pub(super) keys: Vec<Arc<Keys>>,
-    /// The key of the writer on each node, in the layout of .NET; otherwise empty.
+    /// The writer key on each node. Empty unless the lock uses the .NET layout.
     writers: Vec<String>,
     /// The number of permits, as a script argument.
     pub(super) permits: String,
@@ -94,16 +94,16 @@ pub(super) enum Reply {
     Granted {
         token: u64,
         is_quarantined: bool,
-        /// How long the lock is still left free for single attempts.
+        /// The time left in the current free turn.
         free: Duration,
     },
     Contended {
         is_quarantined: bool,
-        /// How long the holder has left, if its hold ends.
+        /// The holder's remaining lease, or `None` if the key has no expiry.
         left: Option<Duration>,
         /// The number of the request that added our queue entry; 0 without an entry.
         place: u64,
-        other: Other,
+        other: HolderKind,
         /// A hash of the holder; empty if there are several.
         holder: String,
         /// The number of waiters ahead.
@@ -111,7 +111,7 @@ pub(super) enum Reply {
     },
 }
 
-/// Returns how many of `nodes` must grant a lock. One holder too many would need more grants than all nodes can give.
+/// Returns the quorum size: the smallest at which the nodes can't issue enough grants for more holders than permits.
 pub(super) fn needed(nodes: usize, primitive: Primitive) -> usize {
     let permits = match primitive {
         Primitive::Permit(permits) => permits.get() as usize,
@@ -140,7 +140,7 @@ impl QuorumLock {
                     Arc::new(keys)
                 }
                 Some(keys) if is_like_first => Arc::clone(keys),
-                _ => Arc::new(Keys::of_target(&spec.key_format, spec.is_clustered(), true, target)?),
+                _ => Arc::new(Keys::for_target(&spec.key_format, spec.is_clustered(), true, target)?),
             });
         }
         let needed = needed(members.len(), target.primitive);
@@ -179,8 +179,8 @@ impl QuorumLock {
     /// Returns the name of a hold on the nodes.
     pub(super) fn hold_id(&self, id: AttemptId) -> String {
         match self.kind {
-            Kind::Mutex => show_quorum_id(id),
-            Kind::Shared { mode, .. } => format!("{mode}:{}", show_quorum_id(id)),
+            Kind::Mutex => format_quorum_id(id),
+            Kind::Shared { mode, .. } => format!("{mode}:{}", format_quorum_id(id)),
         }
     }
 
@@ -209,10 +209,10 @@ pub(super) fn request_limit(attempt: &Attempt) -> Duration {
     operation_limit(Some(lease(attempt))) * 3 / 4
 }
 
-/// Returns the reply to an acquire that proposed this token, and the node's time in microseconds.
+/// Parses an acquire reply, and the node's time in microseconds. `proposal` is the token that the request proposed.
 pub(super) fn parse_reply(value: &Value, proposal: u64) -> Option<(Reply, u64)> {
     let parts = match value {
-        // The short reply of `acquire_fast.lua`. Like a token, a time has 16 digits.
+        // `acquire_fast.lua` replies with just the node's time, which has 16 digits.
         Value::Int(1_000_000_000_000_000..) => {
             let reply = Reply::Granted { token: proposal, is_quarantined: false, free: Duration::ZERO };
             return Some((reply, number(value)?));
@@ -232,7 +232,7 @@ pub(super) fn parse_reply(value: &Value, proposal: u64) -> Option<(Reply, u64)> 
             // Negative if the hold never expires.
             left: u64::try_from(*left).ok().map(Duration::from_millis),
             place: number(place)?,
-            other: Other::read(other),
+            other: HolderKind::read(other),
             holder: text(holder)?.to_owned(),
             // Nil if the entry has left the queue. The next request adds it again.
             position: number(position).unwrap_or(0),
@@ -278,7 +278,7 @@ mod tests {
     }
 
     proptest! {
-        /// One holder more than there are permits would need more grants than the nodes give.
+        /// Exceeding the permit count would take more grants than the nodes can issue.
         #[test]
         fn permits_are_never_exceeded(nodes in 1usize..65, count in 1u32..1000) {
             let quorum = needed(nodes, Primitive::Permit(NonZeroU32::new(count).unwrap()));
@@ -309,7 +309,7 @@ mod tests {
             is_quarantined: false,
             left: None,
             place: 4,
-            other: Other::Plain,
+            other: HolderKind::Plain,
             holder: "abc".to_owned(),
             position: 2,
         };

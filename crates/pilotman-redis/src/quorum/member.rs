@@ -10,9 +10,9 @@ use redis::Value;
 use super::status::NodeStatus;
 use crate::node::{Live, Node};
 
-/// How long a clock reading and a clock check stay valid. Neither shows a later step of the clock.
+/// How long a clock reading or check stays valid. They expire because the clock may be stepped afterwards.
 const CLOCK_VALIDITY: Duration = Duration::from_secs(5);
-/// The shortest time between two updates of the last use in the membership record.
+/// The minimum interval between updates of the membership record's last-use time.
 const USE_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a failed connection attempt. It doubles up to [`RETRY_LONGEST`].
 const RETRY_FIRST: Duration = Duration::from_millis(50);
@@ -36,9 +36,9 @@ struct State {
     initial_quarantine_end: Time,
     clock: Option<Reading>,
     error: Option<Error>,
-    /// When this process last recorded a use of the set.
+    /// When this process last updated the membership record's last-use time.
     last_use: Time,
-    /// Why connecting failed, the end of the pause, and the length of the next pause.
+    /// The last connect error, the time of the next retry, and the next back-off delay.
     down: Option<(Error, Time, Duration)>,
     /// The generation of the last connection that passed the membership check; 0 if none has.
     admitted: u64,
@@ -217,7 +217,7 @@ impl Member {
         state.record_reads += 1;
     }
 
-    /// Returns how the record of an admitted node must begin. It is empty for a cluster, whose slots have no record.
+    /// Returns the expected prefix of the membership record. It is empty for a cluster, whose slots have no record.
     pub(super) fn record_prefix(&self) -> Arc<str> {
         self.state().record_prefix.clone()
     }

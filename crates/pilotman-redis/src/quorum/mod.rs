@@ -1,6 +1,6 @@
 //! Redlock: locks on a quorum of independent nodes.
 
-// Each module imports only modules that this list names after it:
+// Each module imports only those listed after it:
 // - `records`, `backend`: the interface to the engine
 // - `inspect`: showing and breaking holds
 // - `acquire`: one attempt, until a quorum grants it

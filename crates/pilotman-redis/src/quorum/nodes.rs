@@ -15,7 +15,7 @@ use super::background::Background;
 use super::hold::{HoldRegistry, NewHold};
 use super::lock::{NodeSet, bit};
 use super::member::Member;
-use super::options::{Redlock, in_node};
+use super::options::{Redlock, with_node_label};
 use super::status::QuorumStatus;
 use crate::incident::IncidentKind;
 use crate::node::{Live, Node, Notice};
@@ -35,7 +35,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Quorum {
     pub(super) options: Redlock,
     pub(super) members: Vec<Arc<Member>>,
-    /// The name of the set in the membership records.
+    /// The node set's id in the membership records.
     pub(super) set: String,
     environment: OnceLock<Environment>,
     pub(super) background: Background,
@@ -43,7 +43,7 @@ pub(super) struct Quorum {
     new_holds: Mutex<Vec<NewHold>>,
     /// A program that ignores our queues has held a lock.
     pub(super) has_foreign_holders: AtomicBool,
-    /// The nodes that were seen outside quarantine, and since when they are a majority.
+    /// The nodes seen out of quarantine, and the time at which they became a majority.
     voting: AtomicU64,
     voting_since: AtomicU64,
     joining: tokio::sync::Mutex<()>,
@@ -59,7 +59,7 @@ impl Quorum {
         });
         Arc::new(Self {
             members: members.collect(),
-            set: options.set(),
+            set: options.node_set_id(),
             options,
             environment: OnceLock::new(),
             background: Background::default(),
@@ -92,7 +92,7 @@ impl Quorum {
             });
         }
         // A backend belongs to the first engine that starts it.
-        let _ = self.environment.set(environment);
+        let _ = self.environment.node_set_id(environment);
     }
 
     /// Returns the name of this process on all nodes.
@@ -140,8 +140,8 @@ impl Quorum {
         }
     }
 
-    /// Returns since when a majority is known to be outside quarantine. Earlier votes don't count: a node may have
-    /// voted and lost its data, and another client may then have taken all nodes for unused.
+    /// Returns the time at which a majority was first known to be out of quarantine. Earlier votes don't count: a node
+    /// may have voted and lost its data, leading another client to conclude that all nodes are unused.
     pub(super) fn votes_count_from(&self) -> Time {
         match self.options.quarantine {
             true => Time::from_nanos(self.voting_since.load(Ordering::Acquire)),
@@ -207,7 +207,7 @@ impl Quorum {
         }
     }
 
-    /// Returns the connection to a node. After a failure, it returns that error for a while.
+    /// Returns the connection to a node. After a failure, returns the same error until the next retry is due.
     pub(super) async fn connect(&self, at: usize) -> Result<Arc<Live>> {
         let member = &self.members[at];
         if !member.node.is_connected()
@@ -264,7 +264,7 @@ impl Quorum {
         Ok(())
     }
 
-    /// Records on a node that the set is in use, if that is due.
+    /// Updates the last-use time in a node's membership record, if an update is due.
     pub(super) fn record_use(self: &Arc<Self>, at: usize, now: Time) {
         if !self.members[at].is_use_due(now) {
             return;
@@ -277,7 +277,7 @@ impl Quorum {
         });
     }
 
-    /// Waits until a majority is admitted, or can't be.
+    /// Waits until a majority of the nodes is admitted, or too many have failed.
     pub(super) async fn ready(self: &Arc<Self>) -> Result<()> {
         let mut connecting: FuturesUnordered<_> =
             (0..self.members.len()).map(|at| async move { (at, self.admit(at).await) }).collect();
@@ -305,7 +305,7 @@ impl Quorum {
     }
 
     /// Returns whether a caller's task can send the requests itself.
-    pub(super) fn serves_callers(&self) -> bool {
+    pub(super) fn allows_direct_requests(&self) -> bool {
         let now = self.now();
         self.members.iter().all(|member| member.node.runs_on_any_thread())
             && self.members.iter().filter(|member| member.is_ready(now)).count() >= self.majority()
@@ -318,13 +318,13 @@ impl Quorum {
                 self.admit(at).await?;
                 self.join(at).await
             };
-            crate::waiting::asked(&self.members[at].node, joined).await
+            crate::waiting::with_admin_timeout(&self.members[at].node, joined).await
         });
         let joined = join_all(joined).await;
         // Now that all clocks are known, compare them.
         let compared = joined.into_iter().enumerate().map(|(at, joined)| async move {
             joined?;
-            crate::waiting::asked(&self.members[at].node, self.admit(at)).await
+            crate::waiting::with_admin_timeout(&self.members[at].node, self.admit(at)).await
         });
         let mut down = Vec::new();
         for (at, result) in join_all(compared).await.into_iter().enumerate() {
@@ -333,7 +333,7 @@ impl Quorum {
                 Ok(()) => {}
                 // Report it even with a majority, because it won't fix itself.
                 Err(error) if error.kind() == ErrorKind::Misconfigured => {
-                    return Err(in_node(&self.members[at].label, &error));
+                    return Err(with_node_label(&self.members[at].label, &error));
                 }
                 Err(error) => down.push((at, error)),
             }
@@ -375,8 +375,8 @@ impl Quorum {
         }
     }
 
-    /// Returns whether a release skips the hand-off, so that other programs get a chance. Once such a program was seen,
-    /// one release in sixteen does.
+    /// Returns whether this release should skip the hand-off to give other programs a chance. Once such a program has
+    /// been seen, one release in sixteen skips it.
     pub(super) fn leaves_free(&self) -> bool {
         let is_left_longer = self.options.leave_free > 0;
         !is_left_longer && self.has_foreign_holders.load(Ordering::Relaxed) && self.random().is_multiple_of(16)

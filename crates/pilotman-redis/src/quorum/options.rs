@@ -10,9 +10,9 @@ use pilotman_core::{Error, Result};
 use super::status::QuorumStatus;
 use crate::options::RedisNode;
 
-/// The default of the longest lease.
+/// The default for [`Redlock::longest_lease`].
 const LONGEST_LEASE: Duration = Duration::from_secs(60);
-/// A set of nodes is a `u64` with one bit for each.
+/// The maximum number of nodes, because node sets are stored as `u64` bitmasks.
 const MAX_NODES: usize = 64;
 
 /// A quorum of independent Redis nodes: a lock is held when more than half of them have granted it.
@@ -60,9 +60,9 @@ impl Redlock {
         }
     }
 
-    /// Names the set of nodes. All programs that use the nodes must use the same name. A node in use refuses other
-    /// sets, because clients with different lists could each have a majority. Default: a hash of the addresses as
-    /// written, in any order.
+    /// Names the node set. All programs that use the nodes must use the same name. Once in use, a node rejects clients
+    /// configured with a different node set, because each could otherwise get its own majority. Default: a hash of the
+    /// addresses as written, in any order.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
@@ -97,7 +97,7 @@ impl Redlock {
 
     /// Shares reader-writer locks with the .NET library DistributedLock, by using its keys on all nodes. Default: `false`.
     ///
-    /// All programs that use a name must agree on this, because the two layouts don't exclude each other.
+    /// All programs that share a lock must use the same setting, because the two layouts don't exclude each other.
     pub fn dotnet_rw(mut self, shared: bool) -> Self {
         self.nodes.iter_mut().for_each(|node| node.dotnet_rw = shared);
         self
@@ -132,7 +132,7 @@ impl Redlock {
         FreeTurns::with_share(self.leave_free)?;
         for (at, node) in self.nodes.iter().enumerate() {
             let label = node.label();
-            node.check().map_err(|error| in_node(&label, &error))?;
+            node.check().map_err(|error| with_node_label(&label, &error))?;
             if node.leave_free > 0 {
                 return Err(Error::misconfigured(format!("leave-free is set for the node {label}"))
                     .with_advice("set it for the quorum: all nodes leave a lock free at the same time"));
@@ -146,7 +146,7 @@ impl Redlock {
                 return Err(Error::misconfigured(format!("only one of the nodes {first} and {label} has rw=dotnet"))
                     .with_advice("set it for the whole quorum"));
             }
-            if let Some(first) = self.nodes[..at].iter().find(|other| other.is_same_place(node)) {
+            if let Some(first) = self.nodes[..at].iter().find(|other| other.has_same_address(node)) {
                 return Err(Error::misconfigured(format!("the nodes {} and {label} are the same", first.label()))
                     .with_advice("one server would have two votes; name each node once"));
             }
@@ -166,16 +166,16 @@ impl Redlock {
         Ok(())
     }
 
-    /// Returns the name of the set in the membership records.
-    pub(super) fn set(&self) -> String {
+    /// Returns the node set's id in the membership records.
+    pub(super) fn node_set_id(&self) -> String {
         let count = self.nodes.len();
         if let Some(name) = &self.name {
             return format!("{name}/{count}");
         }
-        let mut places: Vec<_> = self.nodes.iter().map(RedisNode::place).collect();
-        places.sort();
-        // The standard library's hash may change with the compiler, and this name must not.
-        let hash = places
+        let mut node_addresses: Vec<_> = self.nodes.iter().map(RedisNode::canonical_address).collect();
+        node_addresses.sort();
+        // Use FNV-1a: the id must be stable, and the standard library's hash may change between Rust versions.
+        let hash = node_addresses
             .join("\n")
             .bytes()
             .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3));
@@ -188,7 +188,7 @@ fn is_plain(byte: u8) -> bool {
 }
 
 /// Adds the node's label to an error.
-pub(super) fn in_node(label: &str, error: &Error) -> Error {
+pub(super) fn with_node_label(label: &str, error: &Error) -> Error {
     error.clone().with_part(&format!("the node {label}"))
 }
 
@@ -215,10 +215,10 @@ mod tests {
 
     #[test]
     fn set_name_ignores_node_order() {
-        assert_eq!(nodes(&["a", "b:1", "c"]).set(), nodes(&["c:6379", "A", "b:1"]).set());
-        assert_ne!(nodes(&["a", "b", "c"]).set(), nodes(&["a", "b", "d"]).set());
-        assert_ne!(nodes(&["a", "b", "c"]).set(), nodes(&["a", "b"]).set());
-        assert_eq!(nodes(&["a", "b"]).name("us").set(), nodes(&["c", "d"]).name("us").set());
+        assert_eq!(nodes(&["a", "b:1", "c"]).node_set_id(), nodes(&["c:6379", "A", "b:1"]).node_set_id());
+        assert_ne!(nodes(&["a", "b", "c"]).node_set_id(), nodes(&["a", "b", "d"]).node_set_id());
+        assert_ne!(nodes(&["a", "b", "c"]).node_set_id(), nodes(&["a", "b"]).node_set_id());
+        assert_eq!(nodes(&["a", "b"]).name("us").node_set_id(), nodes(&["c", "d"]).name("us").node_set_id());
     }
 
     #[test]

@@ -82,7 +82,7 @@ impl RecordStore for RedlockBackend {
                     records::changed(&quorum.members[at].node, key, seen).await
                 })
                 .collect();
-            // A read may miss a record that only a minority has.
+            // Wait for a majority, because a read may miss a record that only a minority has.
             let (mut missing, mut result) = (quorum.majority(), Ok(()));
             while let Some(change) = changes.next().await {
                 match change {

@@ -23,7 +23,7 @@ use crate::waiting::within;
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_LONGEST: Duration = Duration::from_secs(2);
 
-/// What the release requests to all nodes share.
+/// The state shared by a release's per-node requests.
 struct QuorumRelease {
     quorum: Arc<Quorum>,
     attempt: Attempt,
@@ -62,7 +62,7 @@ impl QuorumRelease {
         }
         let entry = if self.queued & bit(at) == 0 { String::new() } else { lock.entry(at, id, self.quorum.process()) };
         let mut arguments = Parts::<8>::from_iter([self.proposal.as_str(), &self.hold_id, node.publish()]);
-        // Each argument costs the server time.
+        // Omit unused arguments to save server time.
         if self.leaves_free || !entry.is_empty() || lock.turns.arguments().next().is_some() {
             arguments.extend([if self.leaves_free { "1" } else { "0" }, &entry]);
             arguments.extend(lock.turns.arguments());
@@ -73,7 +73,7 @@ impl QuorumRelease {
         let answer = node.run(&lock.scripts().release, lock.keys[at].slot, &keys, &arguments).await?;
         match answer.value {
             Value::Int(1) => Ok(true),
-            // The first of two requests may have released it.
+            // On a retry, the first request may have released the hold.
             Value::Int(0) => Ok(answer.repeated),
             value => Err(unexpected_reply("a release", &value)),
         }

@@ -19,7 +19,7 @@ use crate::failure::unexpected_reply;
 use crate::lock::millis;
 use crate::waiting::within;
 
-/// The most holds per script. A longer script would delay other clients.
+/// The maximum number of holds per script call. A larger batch would delay other clients.
 const BATCH_SIZE: usize = 128;
 
 /// The renewals in flight.

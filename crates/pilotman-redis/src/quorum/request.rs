@@ -1,6 +1,6 @@
-//! The acquire request to a node.
+//! Sends an acquire request to one node.
 //!
-//! Each node has a future of its own, so that future stays small: the nodes share their arguments, and rare steps are boxed.
+//! There is one future per node, so it must stay small: arguments are shared between nodes, and rare steps are boxed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,16 +12,16 @@ use pilotman_core::{Error, Result};
 
 use super::lock::{NodeReply, NodeSet, Parts, QuorumLock, Reply, bit, parse_reply};
 use super::nodes::Quorum;
-use crate::failure::{no_lock, unexpected_reply};
-use crate::lock::{Other, millis};
+use crate::failure::{not_a_lock, unexpected_reply};
+use crate::lock::{HolderKind, millis};
 use crate::waiting::within;
 
-/// What all requests of one attempt share.
+/// The state shared by all requests of one attempt.
 pub(super) struct Requests {
     quorum: Arc<Quorum>,
     attempt: Attempt,
     hold_id: String,
-    /// The attempt doesn't wait for holders.
+    /// Whether this is a single attempt, which doesn't wait for the lock.
     is_single: bool,
     is_stopped: AtomicBool,
     /// The nodes that were sent a request.
@@ -42,7 +42,7 @@ pub(super) struct Request {
 #[derive(Clone, Copy)]
 pub(super) struct QueueEntry {
     pub(super) ticket: u64,
-    /// The node's time in ms until which it passes our grant to an earlier waiter; 0 keeps the grant.
+    /// Until this time (in ms on its clock), the node may pass our grant to an earlier waiter. 0 forbids that.
     pub(super) yields_until: u64,
 }
 
@@ -136,8 +136,8 @@ impl Request {
             parse_reply(&answer.value, self.proposal).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
         match reply {
             Reply::NotMember => return Ok((reply, 0)),
-            Reply::Contended { other: Other::Data, .. } if !node.spec.foreign_without_expiry => {
-                return Err(no_lock(&keys.lock).no_effect(entry.is_none()));
+            Reply::Contended { other: HolderKind::Data, .. } if !node.spec.foreign_without_expiry => {
+                return Err(not_a_lock(&keys.lock).no_effect(entry.is_none()));
             }
             Reply::Granted { is_quarantined, .. } | Reply::Contended { is_quarantined, .. } => {
                 member.read_clock(&answer.live, micros, sent);

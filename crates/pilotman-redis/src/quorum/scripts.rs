@@ -18,7 +18,7 @@ pub(super) enum Layout {
     Mutex,
     /// A sorted set, for reader-writer locks and semaphores.
     Shared,
-    /// The reader-writer lock of .NET.
+    /// The .NET reader-writer layout.
     DotnetRw,
 }
 
@@ -26,7 +26,7 @@ pub(super) enum Layout {
 pub(super) struct Scripts {
     pub(super) acquire: Script,
     pub(super) release: Script,
-    /// A single Redis uses the same script.
+    /// Shared with the single-node backend.
     pub(super) renew: &'static Script,
     pub(super) fill: Script,
     pub(super) raise: Script,

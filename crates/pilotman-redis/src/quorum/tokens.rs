@@ -1,8 +1,9 @@
 //! Agrees on a fencing token that is larger than those of all earlier holders.
 //!
-//! Each node returns a token larger than its earlier ones: usually the proposal. If the nodes differ, the largest token
-//! wins, but a quorum must store it first, while it still has the hold. Any later quorum shares a node with that one,
-//! and so gets a larger token. Otherwise, the next holder might never reach the one node that knows the token.
+//! Each node returns a token larger than its earlier ones, usually the one that the client proposed. If the tokens
+//! differ, the largest wins, but a quorum of nodes must first store it while they still have the hold. Any later quorum
+//! overlaps that one, and so gets a larger token. Without this step, the next holder might miss the only node that
+//! knows the token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,11 +30,11 @@ pub(super) async fn agree(
 ) -> Option<u64> {
     let lock: &QuorumLock = attempt.spec.prepared();
     let token = given.iter().map(|(_, token)| *token).max()?;
-    let mut raised = given.iter().filter(|(_, of)| *of == token).count();
+    let mut raised = given.iter().filter(|(_, node_token)| *node_token == token).count();
     if raised >= lock.needed {
         return Some(token);
     }
-    let behind = given.iter().filter(|(_, of)| *of < token).map(|(at, _)| *at);
+    let behind = given.iter().filter(|(_, node_token)| *node_token < token).map(|(at, _)| *at);
     let mut raising: FuturesUnordered<_> = behind.map(|at| raise(quorum, lock, attempt, at, token, limit)).collect();
     while let Some(result) = raising.next().await {
         match result {

@@ -1,5 +1,5 @@
-//! Addresses without a scheme: `host:port`, and the connection strings of StackExchange.Redis. .NET programs and the
-//! portals of cloud providers use them.
+//! Parses addresses without a scheme: `host:port`, and the StackExchange.Redis connection strings that .NET programs
+//! and cloud portals use.
 
 use pilotman_core::address::{Address, EndpointList, Query};
 use pilotman_core::{Error, Result};

@@ -1,4 +1,4 @@
-//! The URLs of a quorum of independent Redis nodes.
+//! Parses `redlock://` URLs.
 
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL, an unknown option, or an option of the locks such as `lease`.
+    /// `Misconfigured` for an invalid URL, an unknown option, or a lock option such as `lease`.
     pub fn from_url(url: &str) -> Result<Self> {
         REDLOCK_URL_FORMAT.read(url, quorum)
     }
@@ -140,7 +140,7 @@ fn nodes_from_urls(address: &Address, urls: &[String]) -> Result<Vec<RedisNode>>
         return Err(error.with_advice(format!("write it into the URL of each node; the quorum's options are {known}")));
     }
     let nodes = urls.iter().enumerate();
-    nodes.map(|(at, url)| node(url).map_err(|error| in_node(at + 1, &error))).collect()
+    nodes.map(|(at, url)| node(url).map_err(|error| with_node_number(at + 1, &error))).collect()
 }
 
 fn node(url: &str) -> Result<RedisNode> {
@@ -152,7 +152,7 @@ fn node(url: &str) -> Result<RedisNode> {
 }
 
 /// Identifies the node by its position, because its URL may contain a secret.
-fn in_node(number: usize, error: &Error) -> Error {
+fn with_node_number(number: usize, error: &Error) -> Error {
     Error::new(error.kind(), format!("node {number} of the quorum")).with_source(error.clone())
 }
 

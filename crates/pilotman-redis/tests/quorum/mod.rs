@@ -14,19 +14,19 @@ use tokio::net::TcpSocket;
 
 /// The quorum under test.
 #[derive(Clone, Copy)]
-pub(crate) struct Setting {
+pub(crate) struct QuorumConfig {
     pub(crate) name: &'static str,
     pub(crate) nodes: usize,
     /// The number of nodes that are down.
     pub(crate) down: usize,
     /// The last node is a Sentinel set.
     pub(crate) sentinel: bool,
-    /// Reader-writer locks use the layout of .NET.
+    /// Reader-writer locks use the .NET layout.
     pub(crate) dotnet_rw: bool,
 }
 
-/// Where a run keeps its locks: `<ports, separated by dots>-<random>`, and `@<ports of Sentinels>` after it.
-struct Place {
+/// Where a run keeps its locks, encoded as `<dot-separated ports>-<random>[@<Sentinel ports>]`.
+struct ServerLocation {
     ports: Vec<u16>,
     sentinels: Vec<u16>,
     random: String,
@@ -36,15 +36,15 @@ fn ports(text: &str) -> Vec<u16> {
     text.split('.').filter_map(|port| port.parse().ok()).collect()
 }
 
-fn shown(ports: &[u16]) -> String {
+fn join_ports(ports: &[u16]) -> String {
     ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(".")
 }
 
-impl Place {
+impl ServerLocation {
     fn parse(place: &str) -> Self {
         let (before, sentinels) = place.split_once('@').unwrap_or((place, ""));
         let (before, random) = before.split_once('-').unwrap_or((before, ""));
-        // Before there are servers, the suite only asks what the backend claims.
+        // Use a dummy port until the servers start. At that stage the suite only reads the capabilities.
         let mut nodes = ports(before);
         if nodes.is_empty() {
             nodes.push(1);
@@ -78,14 +78,15 @@ fn closed_port() -> TcpSocket {
     socket
 }
 
-/// Returns a quorum, or `None` if its servers are skipped.
-pub(crate) fn of(setting: Setting) -> Option<UnderTest> {
-    let Setting { name, nodes, down, sentinel, dotnet_rw } = setting;
+/// Returns a quorum fixture, or `None` if its servers are skipped.
+pub(crate) fn fixture(setting: QuorumConfig) -> Option<UnderTest> {
+    let QuorumConfig { name, nodes, down, sentinel, dotnet_rw } = setting;
     if is_skipped("redlock") || (sentinel && is_skipped("redis-sentinel")) {
         return None;
     }
     let under_test = UnderTest::new(name, move |place| {
-        RedlockBackend::new(Place::parse(place).redlock(down).dotnet_rw(dotnet_rw)).expect("these options are right")
+        RedlockBackend::new(ServerLocation::parse(place).redlock(down).dotnet_rw(dotnet_rw))
+            .expect("these options are right")
     })
     .each_case(move || {
         let servers = shared("redlock").expect("redlock");
@@ -93,14 +94,14 @@ pub(crate) fn of(setting: Setting) -> Option<UnderTest> {
         let mut ports: Vec<u16> = servers.ports()[..nodes - usize::from(sentinel) - down].to_vec();
         let closed: Vec<_> = (0..down).map(|_| closed_port()).collect();
         ports.extend(closed.iter().map(|socket| socket.local_addr().unwrap().port()));
-        let mut place = format!("{}-{}", shown(&ports), unique());
+        let mut place = format!("{}-{}", join_ports(&ports), unique());
         if let Some(sentinels) = &sentinels {
-            place.push_str(&format!("@{}", shown(&sentinels.ports())));
+            place.push_str(&format!("@{}", join_ports(&sentinels.ports())));
         }
         (place, Box::new(closed) as Box<dyn Any>)
     })
     .lose(move |hold| {
-        let place = Place::parse(hold.place);
+        let place = ServerLocation::parse(hold.place);
         if hold.primitive != Primitive::Mutex {
             return false;
         }
@@ -112,12 +113,12 @@ pub(crate) fn of(setting: Setting) -> Option<UnderTest> {
         });
         removed.count() > 0
     })
-    .clean_up(move |place| nothing_left(&Place::parse(place), down));
+    .clean_up(move |place| nothing_left(&ServerLocation::parse(place), down));
     Some(under_test)
 }
 
 /// Waits until the keys of killed processes have expired.
-fn nothing_left(place: &Place, down: usize) {
+fn nothing_left(place: &ServerLocation, down: usize) {
     let stays = [":token", ":mark", ":quorum"];
     for port in &place.ports[..place.ports.len() - down] {
         let Ok(mut client) = Client::connect(*port) else { continue };

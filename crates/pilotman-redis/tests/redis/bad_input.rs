@@ -1,4 +1,4 @@
-//! Wrong configuration, wrong servers, wrong keys: clear errors without secrets, and nothing left behind.
+//! Tests that bad options, servers and keys give clear errors, leak no secrets and leave no keys behind.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -10,13 +10,13 @@ use pilotman_redis::{RedisBackend, RedisNode};
 use pilotman_testkit::servers::redis::{LOCKER, LOCKER_PASSWORD, Node, Replicated, Reply, Tls};
 
 use crate::common::{
-    LONG, SHORTLY, assert_says, at, get, granted, insistent_waiter, keys, locks, locks_at, ms, nothing_left,
+    LONG, SHORT_TIMEOUT, assert_error, at, get, granted, keys, locks, locks_at, ms, nothing_left, retrying_waiter,
 };
 
 async fn refused(locks: &Locks) -> pilotman_core::Error {
     let start = Instant::now();
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
-    assert!(start.elapsed() < SHORTLY, "{:?}: {error}", start.elapsed());
+    assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}: {error}", start.elapsed());
     // A waiter gets the same error, after retries if it is transient.
     let waited = locks.mutex("m").acquire_timeout(LONG).await.unwrap_err();
     assert_eq!(waited.kind(), error.kind(), "{waited}");
@@ -24,7 +24,7 @@ async fn refused(locks: &Locks) -> pilotman_core::Error {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_password_is_a_wrong_configuration() {
+async fn wrong_password_is_misconfigured() {
     let node = Node::start(&[]).unwrap();
     let mut admin = node.connect().unwrap();
     admin.call(&["CONFIG", "SET", "requirepass", "right-secret"]).unwrap();
@@ -36,7 +36,7 @@ async fn a_wrong_password_is_a_wrong_configuration() {
     ];
     for node in wrong {
         let error = refused(&locks(node)).await;
-        assert_says(&error, ErrorKind::Misconfigured, &words);
+        assert_error(&error, ErrorKind::Misconfigured, &words);
         assert!(!error.is_retryable() && error.has_no_effect());
     }
     assert_eq!(admin.call(&["KEYS", "*"]).unwrap().items(), []);
@@ -49,25 +49,25 @@ async fn tls_and_plain_text_are_told_apart() {
     let (plain, tls) = (Node::start(&[]).unwrap(), Tls::start(&[]).unwrap());
     let ca = std::fs::read(&tls.certificates.ca).unwrap();
     let user = |node: RedisNode| node.username(LOCKER).password(LOCKER_PASSWORD);
-    // Depending on the random bytes of the greeting, a plain server refuses it or waits for the rest of a line.
+    // Depending on the random bytes in the TLS hello, a plaintext server either rejects it or waits for more input.
     let error = refused(&locks(at(plain.port()).ca(ca.clone()).connect_timeout(ms(1500)))).await;
     assert!([ErrorKind::Misconfigured, ErrorKind::Unavailable].contains(&error.kind()));
-    assert_says(&error, error.kind(), &["port speaks TLS"]);
+    assert_error(&error, error.kind(), &["port speaks TLS"]);
     assert!(error.has_no_effect());
     let error = refused(&locks(user(at(tls.node.port())).connect_timeout(ms(1500)))).await;
-    assert_says(&error, ErrorKind::Unavailable, &["rediss://"]);
+    assert_error(&error, ErrorKind::Unavailable, &["rediss://"]);
     assert!(error.has_no_effect());
-    // A server whose authority is not trusted, and one with another name.
-    let strangers = std::fs::read(&Tls::start(&[]).unwrap().certificates.ca).unwrap();
+    // An untrusted CA, then a mismatched server name.
+    let untrusted_ca = std::fs::read(&Tls::start(&[]).unwrap().certificates.ca).unwrap();
     for (node, words) in [
-        (at(tls.node.port()).ca(strangers), ["TLS", "authority", "ca-file"]),
+        (at(tls.node.port()).ca(untrusted_ca), ["TLS", "authority", "ca-file"]),
         (at(tls.node.port()).ca(ca.clone()).server_name("example.com"), ["TLS", "another name", "server-name"]),
     ] {
         let error = refused(&locks(user(node))).await;
-        assert_says(&error, ErrorKind::Misconfigured, &words);
+        assert_error(&error, ErrorKind::Misconfigured, &words);
     }
     let error = refused(&locks(user(at(tls.node.port())).ca(&b"no certificate"[..]))).await;
-    assert_says(&error, ErrorKind::Misconfigured, &[]);
+    assert_error(&error, ErrorKind::Misconfigured, &[]);
     let named = user(at(tls.node.port())).ca(ca).server_name("localhost").key_format("lock:{}").unwrap();
     tls.node.cli(&["ACL", "SETUSER", LOCKER, "&lock:*"]).unwrap();
     assert!(locks(named).mutex("m").try_acquire().await.unwrap().is_some());
@@ -82,7 +82,7 @@ async fn error_names_the_missing_right() {
     let user =
         |format: &str| locks(at(node.port()).username("narrow").password("user-secret").key_format(format).unwrap());
     let error = refused(&user("{}")).await;
-    assert_says(&error, ErrorKind::Misconfigured, &["lacks a permission", "keys and channels", "prefix"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["lacks a permission", "keys and channels", "prefix"]);
     assert_eq!(keys(&node), [""; 0]);
     let locks = user("mine:{}");
     let (rw, semaphore, mutex) = (locks.rw_lock("rw"), locks.semaphore("s", 1), locks.mutex("m"));
@@ -91,8 +91,8 @@ async fn error_names_the_missing_right() {
     }
 }
 
-/// A server that answers whatever comes with the same bytes.
-fn answering(bytes: &'static [u8]) -> u16 {
+/// Starts a server that replies to every command with `bytes`, and returns its port.
+fn start_fake_server(bytes: &'static [u8]) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     thread::spawn(move || {
@@ -132,10 +132,10 @@ async fn non_redis_server_causes_an_error_not_a_panic() {
     ];
     let attempts = answers.map(|answer| {
         tokio::spawn(async move {
-            let locks = locks(at(answering(answer)).password("a-secret").connect_timeout(ms(1500)));
+            let locks = locks(at(start_fake_server(answer)).password("a-secret").connect_timeout(ms(1500)));
             let start = Instant::now();
             let error = locks.mutex("m").try_acquire().await.unwrap_err();
-            assert!(start.elapsed() < SHORTLY, "{:?} after {answer:?}", start.elapsed());
+            assert!(start.elapsed() < SHORT_TIMEOUT, "{:?} after {answer:?}", start.elapsed());
             let waited = locks.mutex("m").acquire_timeout(ms(3000)).await.unwrap_err();
             for error in [error, waited] {
                 let shown = format!("{error} {error:?}");
@@ -162,10 +162,10 @@ async fn a_server_that_is_not_there_is_unavailable_at_once() {
     let start = Instant::now();
     let error = locks_at(port).mutex("m").try_acquire().await.unwrap_err();
     assert!(start.elapsed() < ms(4000), "{:?}", start.elapsed());
-    assert_says(&error, ErrorKind::Unavailable, &[&port.to_string(), "runs"]);
+    assert_error(&error, ErrorKind::Unavailable, &[&port.to_string(), "runs"]);
     assert!(error.is_retryable() && error.has_no_effect());
     let error = locks(RedisNode::endpoint("no-such-host.invalid").unwrap()).check().await.unwrap_err();
-    assert_says(&error, ErrorKind::Unavailable, &["no-such-host.invalid"]);
+    assert_error(&error, ErrorKind::Unavailable, &["no-such-host.invalid"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -183,7 +183,7 @@ async fn a_key_of_another_kind_is_left_alone() {
         let tried = lock.try_acquire().await.unwrap_err();
         let waited = lock.acquire_timeout(LONG).await.unwrap_err();
         for error in [tried, waited] {
-            assert_says(&error, ErrorKind::Misconfigured, &["other than a lock of this kind", "another name"]);
+            assert_error(&error, ErrorKind::Misconfigured, &["other than a lock of this kind", "another name"]);
             assert!(error.has_no_effect(), "{error:?}");
         }
     }
@@ -198,7 +198,7 @@ async fn a_replica_alone_is_refused_at_once() {
     let start = Instant::now();
     let error = locks_at(set.replicas[0].port()).mutex("m").try_acquire().await.unwrap_err();
     assert!(start.elapsed() < ms(4000), "{:?}", start.elapsed());
-    assert_says(&error, ErrorKind::Unavailable, &["read-only replica", "connect to the primary"]);
+    assert_error(&error, ErrorKind::Unavailable, &["read-only replica", "connect to the primary"]);
     assert!(error.has_no_effect());
     assert_eq!(keys(&set.primary), [""; 0]);
 }
@@ -220,17 +220,17 @@ async fn a_lease_out_of_bounds_reaches_no_server() {
     // The test kit's own requests count too.
     assert!(counted <= 10, "{counted}");
     for lease in [RedisBackend::SHORTEST_LEASE, RedisBackend::LONGEST_LEASE] {
-        let guard = granted("a lease within bounds", LONG, insistent_waiter(&locks.mutex("m").lease(lease))).await;
+        let guard = granted("a lease within bounds", LONG, retrying_waiter(&locks.mutex("m").lease(lease))).await;
         guard.release().await.unwrap();
     }
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[test]
 fn a_key_format_without_one_placeholder_is_refused() {
     for format in ["", "locks:", "{}{}", "{0}:{0}"] {
         let error = at(6379).key_format(format).unwrap_err();
-        assert_says(&error, ErrorKind::Misconfigured, &["placeholder", "{}"]);
+        assert_error(&error, ErrorKind::Misconfigured, &["placeholder", "{}"]);
     }
 }
 

@@ -1,4 +1,4 @@
-//! A cluster whose slots move while their locks are held and waited for.
+//! Tests holders and waiters in a cluster during slot migrations, failovers and hangs.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use pilotman_core::{Guard, Locks, Release};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::servers::redis::{Cluster, Reply};
 
-use crate::common::{LONG, SHORTLY, eventually, granted, locks, ms, run_isolated, waiter};
+use crate::common::{LONG, SHORT_TIMEOUT, eventually, granted, locks, ms, run_isolated, waiter};
 
 const COUNT: usize = 100;
 const LEASE: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ fn keys(cluster: &Cluster) -> Vec<String> {
 async fn nothing_left(cluster: &Cluster) {
     let start = Instant::now();
     while !keys(cluster).is_empty() {
-        assert!(start.elapsed() < SHORTLY, "left behind: {:?}", keys(cluster));
+        assert!(start.elapsed() < SHORT_TIMEOUT, "left behind: {:?}", keys(cluster));
         tokio::time::sleep(ms(20)).await;
     }
 }
@@ -109,7 +109,7 @@ async fn locks_and_notifications_survive_slot_migration() {
     renewed().await;
     assert!(!next.is_finished());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let guard = granted("served at the new place", SHORTLY, next).await;
+    let guard = granted("served at the new place", SHORT_TIMEOUT, next).await;
     // Notifications work again: polling couldn't be this fast.
     let mut fastest = Duration::MAX;
     let mut guard = guard;
@@ -119,7 +119,7 @@ async fn locks_and_notifications_survive_slot_migration() {
         tokio::time::sleep(ms(300)).await;
         let start = Instant::now();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
-        guard = granted("handed on", SHORTLY, next).await;
+        guard = granted("handed on", SHORT_TIMEOUT, next).await;
         fastest = fastest.min(start.elapsed());
     }
     assert!(fastest < ms(500), "pushes don't follow the slot: the fastest of four hand-offs took {fastest:?}");
@@ -129,10 +129,10 @@ async fn locks_and_notifications_survive_slot_migration() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "long: a lease has to pass after the failover"]
-async fn holds_and_waiters_go_on_over_a_failover_of_their_shard() {
+async fn holds_and_waiters_survive_shard_failover() {
     let mut cluster = Cluster::start(&[]).unwrap();
-    let of = cluster.owner(cluster.slot("m").unwrap()).unwrap();
-    let replica = cluster.add_replica(of).unwrap();
+    let owner_index = cluster.owner(cluster.slot("m").unwrap()).unwrap();
+    let replica = cluster.add_replica(owner_index).unwrap();
     let (ours, others) = (locks_of(&cluster), locks_of(&cluster));
     let guard = ours.mutex("m").lease(LEASE).acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
@@ -147,7 +147,7 @@ async fn holds_and_waiters_go_on_over_a_failover_of_their_shard() {
     guard.ensure_held().unwrap();
     assert!(!next.is_finished());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let next = granted("handed on after the failover", SHORTLY, next).await;
+    let next = granted("handed on after the failover", SHORT_TIMEOUT, next).await;
     // A notification that arrives through a replica, whose subscribers aren't counted, must not act as a grant.
     let third = locks_of(&cluster);
     assert!(third.mutex("m").try_acquire().await.unwrap().is_none(), "two holders");
@@ -158,7 +158,7 @@ async fn holds_and_waiters_go_on_over_a_failover_of_their_shard() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "long: a lease has to pass while the node hangs"]
-async fn a_node_that_hangs_costs_no_holds_on_the_others() {
+async fn holds_on_other_nodes_survive_a_hung_node() {
     // With full coverage required, the others would refuse everything once they notice.
     let mut cluster = Cluster::start(&["--cluster-require-full-coverage", "no"]).unwrap();
     let ours = locks_of(&cluster);
@@ -167,8 +167,8 @@ async fn a_node_that_hangs_costs_no_holds_on_the_others() {
     let mutexes: Vec<_> = names.iter().map(|name| ours.mutex(name).lease(lease)).collect();
     let held: Vec<Guard> =
         join_all(mutexes.iter().map(|mutex| mutex.acquire())).await.into_iter().map(Result::unwrap).collect();
-    let on = |node: usize, name: &str| cluster.owner(cluster.slot(name).unwrap()).unwrap() == node;
-    let hung: BTreeSet<&String> = names.iter().filter(|name| on(0, name)).collect();
+    let is_on_node = |node: usize, name: &str| cluster.owner(cluster.slot(name).unwrap()).unwrap() == node;
+    let hung: BTreeSet<&String> = names.iter().filter(|name| is_on_node(0, name)).collect();
     assert!(!hung.is_empty() && hung.len() < names.len());
     let hung: BTreeSet<String> = hung.into_iter().cloned().collect();
     cluster.nodes[0].freeze().unwrap();

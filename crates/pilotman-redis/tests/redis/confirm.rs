@@ -1,13 +1,13 @@
-//! Locks that count once replicas, or the disk, have them.
+//! Tests `wait_replicas` and `wait_on_disk`, which confirm a grant before it counts.
 
 use pilotman_core::{ErrorKind, Release};
 use pilotman_testkit::servers::redis::{Node, Replicated, ServerRelease};
 
-use crate::common::{LONG, assert_says, at, eventually, get, granted, keys, locks, locks_at, ms, queued, waiter};
+use crate::common::{LONG, assert_error, at, eventually, get, granted, keys, locks, locks_at, ms, queued, waiter};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts the newest servers"]
-async fn what_a_frozen_replica_lacks_is_not_confirmed_by_any_release() {
+async fn frozen_replica_prevents_confirmation_on_all_versions() {
     for release in ServerRelease::available() {
         let mut set = Replicated::start_release(release, 1, &[]).unwrap();
         let locks = locks(at(set.primary.port()).wait_replicas(1, ms(500)));
@@ -15,7 +15,7 @@ async fn what_a_frozen_replica_lacks_is_not_confirmed_by_any_release() {
         drop(locks.mutex("first").acquire().await.unwrap());
         set.replicas[0].freeze().unwrap();
         let error = locks.mutex("m").try_acquire().await.unwrap_err();
-        assert_says(&error, ErrorKind::Unavailable, &["0 of 1 replicas"]);
+        assert_error(&error, ErrorKind::Unavailable, &["0 of 1 replicas"]);
         eventually("it was released", LONG, || get(&set.primary, "m").is_none()).await;
         set.replicas[0].thaw().unwrap();
         eventually("the replica hears of it", LONG, || set.primary.info("slave0").unwrap().contains("lag=0")).await;
@@ -27,14 +27,14 @@ async fn what_a_frozen_replica_lacks_is_not_confirmed_by_any_release() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts the newest servers"]
-async fn what_is_not_on_disk_is_not_confirmed() {
+async fn unsynced_grant_is_not_confirmed() {
     // WAITAOF needs Redis 7.2.
     let too_old = [ServerRelease::OldestRedis, ServerRelease::Debian];
     for release in ServerRelease::available().into_iter().filter(|release| !too_old.contains(release)) {
         let node = Node::start_release(release, &["--appendonly", "yes", "--appendfsync", "no"]).unwrap();
         let locks = locks(at(node.port()).wait_on_disk(0, ms(500)));
         let error = locks.mutex("m").try_acquire().await.unwrap_err();
-        assert_says(&error, ErrorKind::Unavailable, &["not on disk"]);
+        assert_error(&error, ErrorKind::Unavailable, &["not on disk"]);
         node.cli(&["CONFIG", "SET", "appendfsync", "always"]).unwrap();
         let guard = locks.mutex("m").acquire().await.unwrap();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
@@ -43,7 +43,7 @@ async fn what_is_not_on_disk_is_not_confirmed() {
 
 /// The confirmation connection is idle during a wait, so the server may close it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiter_that_waited_for_long_is_confirmed() {
+async fn grant_is_confirmed_after_a_long_wait() {
     let set = Replicated::start(1, &["--timeout", "1"]).unwrap();
     let (holder, waiting) = (locks_at(set.primary.port()), locks(at(set.primary.port()).wait_replicas(1, ms(2000))));
     drop(waiting.mutex("first").acquire().await.unwrap());

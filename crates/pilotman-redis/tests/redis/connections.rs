@@ -1,4 +1,4 @@
-//! Servers that refuse connections, and connections to a cluster that stop working.
+//! Tests refused connections, and cluster connections that stop working.
 
 use std::io::Write;
 use std::net::TcpListener;
@@ -10,7 +10,7 @@ use pilotman_testkit::certificates::Certificates;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::redis::{ADMIN_PASSWORD, Cluster, Node, Tls};
 
-use crate::common::{LONG, assert_says, at, eventually, get, locks, ms};
+use crate::common::{LONG, assert_error, at, eventually, get, locks, ms};
 
 fn cluster_at(port: u16) -> RedisNode {
     RedisNode::cluster([format!("127.0.0.1:{port}")]).unwrap()
@@ -23,7 +23,7 @@ async fn error_quotes_a_server_at_maxclients() {
     only.call(&["CONFIG", "SET", "maxclients", "1"]).unwrap();
     for options in [at(node.port()), at(node.port()).password("secret").database(1), cluster_at(node.port())] {
         let error = locks(options).mutex("m").try_acquire().await.unwrap_err();
-        assert_says(&error, ErrorKind::Unavailable, &["max number of clients reached", "maxclients"]);
+        assert_error(&error, ErrorKind::Unavailable, &["max number of clients reached", "maxclients"]);
         assert!(error.is_retryable() && error.has_no_effect(), "{error:?}");
     }
 }
@@ -39,7 +39,7 @@ async fn error_quotes_a_server_in_protected_mode() {
         }
     });
     let error = locks(at(port)).mutex("m").try_acquire().await.unwrap_err();
-    assert_says(&error, ErrorKind::Misconfigured, &["running in protected mode", "set a password"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["running in protected mode", "set a password"]);
 }
 
 #[tokio::test]

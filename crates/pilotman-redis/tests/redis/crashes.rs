@@ -1,4 +1,5 @@
-//! Leases: kept while their holder lives, free soon after it died, and never extended for somebody else.
+//! Tests that a lease is renewed while its holder lives, expires soon after a crash, and is never extended for another
+//! holder.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,8 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
 use crate::common::{
-    KEPT, LONG, SHORTLY, believes, get, granted, insistent_waiter, locks_at, ms, nothing_left, queued, waiter, within,
+    LONG, SAFE_LEASE, SHORT_TIMEOUT, considers_held, get, granted, locks_at, ms, nothing_left, queued, retrying_waiter,
+    waiter, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -20,11 +22,11 @@ async fn shortest_lease_is_renewed_and_handed_off() {
     // test retries.
     let (mut ended, start) = (0, Instant::now());
     loop {
-        let guard = granted("ours", LONG, insistent_waiter(&lock(&ours))).await;
-        let next = insistent_waiter(&lock(&others));
+        let guard = granted("ours", LONG, retrying_waiter(&lock(&ours))).await;
+        let next = retrying_waiter(&lock(&others));
         while guard.ensure_held().is_ok() && guard.renewals() < 5 {
             let handed_on = next.is_finished();
-            assert!(!(handed_on && believes(&guard.held())), "two holders");
+            assert!(!(handed_on && considers_held(&guard.held())), "two holders");
             tokio::time::sleep(ms(1)).await;
         }
         let renewals = guard.renewals();
@@ -37,7 +39,7 @@ async fn shortest_lease_is_renewed_and_handed_off() {
         assert!(start.elapsed() < LONG, "a lease of 100 ms was never renewed five times");
     }
     println!("leases of 100 ms that ended before one was renewed five times: {ended}");
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,10 +62,10 @@ async fn dead_holders_lock_is_freed_on_time_among_100_000_expiring_keys() {
     proxy.requests(Flow::Drop);
     let died = Instant::now();
     for (guard, next) in held.iter().zip(waits) {
-        // The server itself would find the key minutes later.
+        // Redis's active expiry would take minutes to reach this key.
         let limit = (LEASE * 5).saturating_sub(died.elapsed());
         let next = granted("the waiter follows the dead", limit, next).await;
-        assert!(!believes(&guard.held()), "{} has two holders", guard.name());
+        assert!(!considers_held(&guard.held()), "{} has two holders", guard.name());
         assert_eq!(guard.ensure_held().unwrap_err().loss(), Some(&LossReason::Expired));
         next.ensure_held().unwrap();
     }
@@ -74,8 +76,8 @@ async fn dead_holders_lock_is_freed_on_time_among_100_000_expiring_keys() {
 async fn a_lease_is_not_extended_for_another_holder() {
     let node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
-    let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
-    let gone = locks.mutex("gone").lease(KEPT).acquire().await.unwrap();
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
+    let gone = locks.mutex("gone").lease(SAFE_LEASE).acquire().await.unwrap();
     node.cli(&["DEL", "m", "gone"]).unwrap();
     node.cli(&["SET", "m", "somebody else", "NX", "PX", "60000"]).unwrap();
     for guard in [&guard, &gone] {
@@ -84,8 +86,8 @@ async fn a_lease_is_not_extended_for_another_holder() {
     }
     assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
     assert_eq!(gone.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
-    // When the next renewal would have come.
-    tokio::time::sleep(KEPT / 3).await;
+    // Wait until the next renewal would have been due.
+    tokio::time::sleep(SAFE_LEASE / 3).await;
     assert_eq!(get(&node, "m").as_deref(), Some("somebody else"));
     let left = node.cli(&["PTTL", "m"]).unwrap().integer().unwrap();
     assert!((50_000..=60_000).contains(&left), "{left}");

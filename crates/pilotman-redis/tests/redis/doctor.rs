@@ -8,7 +8,7 @@ use pilotman_testkit::servers::redis::{
     Cluster, LOCKER, LOCKER_PASSWORD, Node, Replicated, Reply, SERVICE, Sentinels, ServerRelease, Tls,
 };
 
-use crate::common::{LONG, among, assert_says, at, eventually, locks, ms};
+use crate::common::{LONG, assert_error, at, eventually, locks, ms, replica_set};
 
 use Severity::{Fine, Note, Problem, Warning};
 
@@ -26,7 +26,7 @@ async fn diagnosed(node: RedisNode) -> Vec<Finding> {
 
 /// Returns the only finding with this code.
 #[track_caller]
-fn about<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
+fn finding_by_code<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
     let found: Vec<_> = findings.iter().filter(|finding| finding.about == about).collect();
     assert_eq!(found.len(), 1, "{about}: {findings:?}");
     found[0]
@@ -53,16 +53,16 @@ async fn eviction_is_a_problem_and_no_persistence_is_a_warning() {
     let before = state(&node);
     let findings = diagnosed(at(node.port())).await;
     assert_eq!(problems(&findings), ["eviction"]);
-    let eviction = about(&findings, "eviction");
+    let eviction = finding_by_code(&findings, "eviction");
     assert!(eviction.what.contains("volatile-lru") && eviction.what.contains("100 MiB"), "{eviction}");
     assert!(eviction.advice.as_ref().unwrap().contains("noeviction"), "{eviction}");
     assert_eq!(eviction.node.as_deref(), Some(format!("127.0.0.1:{}", node.port()).as_str()));
-    let persistence = about(&findings, "persistence");
+    let persistence = finding_by_code(&findings, "persistence");
     assert_eq!(persistence.severity, Warning, "{persistence}");
     assert!(persistence.what.contains("all locks") && persistence.advice.as_ref().unwrap().contains("wait_on_disk"));
     for (fine, severity) in [("version", Fine), ("rights", Fine), ("memory", Fine), ("replicas", Fine), ("clock", Fine)]
     {
-        assert_eq!(about(&findings, fine).severity, severity);
+        assert_eq!(finding_by_code(&findings, fine).severity, severity);
     }
     // The server caches scripts, and a diagnosis runs two.
     let mut after = state(&node);
@@ -77,16 +77,16 @@ async fn a_server_that_keeps_everything_has_no_warning() {
     let node = Node::start(&["--appendonly", "yes", "--appendfsync", "always"]).unwrap();
     let findings = diagnosed(at(node.port())).await;
     assert!(findings.iter().all(|finding| finding.severity <= Note), "{findings:?}");
-    assert_eq!(about(&findings, "persistence").severity, Fine);
+    assert_eq!(finding_by_code(&findings, "persistence").severity, Fine);
     // WAITAOF needs Redis 7.2.
     let findings = diagnosed(at(node.port()).wait_on_disk(0, ms(1000))).await;
-    assert_eq!(about(&findings, "persistence").severity, Fine);
+    assert_eq!(finding_by_code(&findings, "persistence").severity, Fine);
     let old = node.info("redis_version").unwrap().starts_with("7.0");
     assert_eq!(problems(&findings), if old { &["version", "commands"][..] } else { &[] });
 }
 
 /// Waits until the primary reports its replica online. The replica knows it earlier.
-async fn in_step(primary: &Node) {
+async fn wait_for_replica(primary: &Node) {
     let online = || primary.info("slave0").is_ok_and(|replica| replica.contains("state=online"));
     eventually("the replica is in step", LONG, online).await;
 }
@@ -94,27 +94,30 @@ async fn in_step(primary: &Node) {
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_that_locks_wait_for_must_be_there() {
     let mut set = Replicated::start(1, &[]).unwrap();
-    in_step(&set.primary).await;
+    wait_for_replica(&set.primary).await;
     let ports = [set.primary.port(), set.replicas[0].port()];
-    let findings = diagnosed(among(&ports)).await;
+    let findings = diagnosed(replica_set(&ports)).await;
     assert_eq!(problems(&findings), [""; 0]);
-    assert_eq!((about(&findings, "replicas").severity, about(&findings, "role").severity), (Note, Fine));
-    assert_eq!(about(&findings, "min-replicas").severity, Note);
-    assert_eq!(problems(&diagnosed(among(&ports).wait_replicas(1, ms(1000))).await), [""; 0]);
+    assert_eq!(
+        (finding_by_code(&findings, "replicas").severity, finding_by_code(&findings, "role").severity),
+        (Note, Fine)
+    );
+    assert_eq!(finding_by_code(&findings, "min-replicas").severity, Note);
+    assert_eq!(problems(&diagnosed(replica_set(&ports).wait_replicas(1, ms(1000))).await), [""; 0]);
 
     let findings = diagnosed(at(ports[0]).wait_replicas(2, ms(1000))).await;
     assert_eq!(problems(&findings), ["replicas"]);
-    let replicas = about(&findings, "replicas");
+    let replicas = finding_by_code(&findings, "replicas");
     assert!(replicas.what.contains("2 replicas, and 1 replica is connected"), "{replicas}");
 
     set.replicas[0].kill().unwrap();
     eventually("the primary notices", LONG, || set.primary.info("connected_slaves").unwrap() == "0").await;
-    let findings = diagnosed(among(&ports).wait_replicas(1, ms(1000))).await;
+    let findings = diagnosed(replica_set(&ports).wait_replicas(1, ms(1000))).await;
     assert_eq!(problems(&findings), ["replicas"]);
-    let answer = about(&findings, "answer");
+    let answer = finding_by_code(&findings, "answer");
     assert_eq!((answer.severity, answer.node.as_deref()), (Warning, Some(&*format!("127.0.0.1:{}", ports[1]))));
-    let findings = diagnosed(among(&ports)).await;
-    assert_eq!(about(&findings, "replicas").severity, Warning);
+    let findings = diagnosed(replica_set(&ports)).await;
+    assert_eq!(finding_by_code(&findings, "replicas").severity, Warning);
 }
 
 fn user(node: &Node, rules: &[&str]) -> RedisNode {
@@ -140,15 +143,15 @@ async fn missing_rights_are_named_exactly_by_all_releases() {
 async fn missing_rights(release: ServerRelease) {
     // Redis 6 can't forbid a subcommand, or check the right to a write without running it. That gives a note.
     let is_old = release == ServerRelease::OldestRedis;
-    let knows = |rules: &[&str]| !is_old || !rules.iter().any(|rule| rule.contains('|') || *rule == "-getset");
+    let is_supported = |rules: &[&str]| !is_old || !rules.iter().any(|rule| rule.contains('|') || *rule == "-getset");
     let node = Node::start_release(release, &[]).unwrap();
     let enough = ["~app:*", "&app:*", "+@all"];
-    let with = |rules: &[&'static str]| user(&node, &[&enough[..], rules].concat());
+    let user_with = |rules: &[&'static str]| user(&node, &[&enough[..], rules].concat());
     let rights = |findings: &[Finding]| {
         let found = findings.iter().find(|finding| finding.about == "rights" && finding.severity == Problem);
         found.map(|finding| (finding.what.clone(), finding.advice.clone().unwrap()))
     };
-    assert_eq!(rights(&diagnosed(with(&[])).await), None);
+    assert_eq!(rights(&diagnosed(user_with(&[])).await), None);
     for (rules, lacks, advice) in [
         (&["-zadd", "-pubsub|numsub"][..], "run ZADD, PUBSUB NUMSUB", "+zadd +pubsub|numsub"),
         (&["-getset"], "run GETSET", "+getset"),
@@ -164,21 +167,21 @@ async fn missing_rights(release: ServerRelease) {
             "+get ~app:* &app:pilotman:*",
         ),
     ] {
-        if !knows(rules) {
+        if !is_supported(rules) {
             continue;
         }
-        let found = rights(&diagnosed(with(rules)).await);
+        let found = rights(&diagnosed(user_with(rules)).await);
         let expected = (format!("the user 'job' may not {lacks}"), format!("ACL SETUSER job {advice}"));
         assert_eq!(found, Some(expected), "{rules:?}");
     }
-    let replicated = with(&["-wait"]).wait_replicas(1, ms(1000));
+    let replicated = user_with(&["-wait"]).wait_replicas(1, ms(1000));
     let (what, _) = rights(&diagnosed(replicated).await).unwrap();
     assert!(what.ends_with("may not run WAIT"), "{what}");
     // A missing optional right is no problem.
     let optional = ["-scan", "-client|setname", "-script|load"];
-    if knows(&optional) {
-        let findings = diagnosed(with(&optional)).await;
-        let note = about(&findings, "rights");
+    if is_supported(&optional) {
+        let findings = diagnosed(user_with(&optional)).await;
+        let note = finding_by_code(&findings, "rights");
         assert_eq!(note.severity, Note);
         for name in ["SCAN", "CLIENT SETNAME", "SCRIPT LOAD"] {
             assert!(note.what.contains(name), "{note}");
@@ -192,8 +195,8 @@ async fn renamed_command_is_reported() {
     let node = Node::start(&["--rename-command", "ZREM", "", "--rename-command", "CONFIG", ""]).unwrap();
     let findings = diagnosed(at(node.port())).await;
     assert_eq!(problems(&findings), ["commands"]);
-    assert!(about(&findings, "commands").what.contains("has no ZREM, or"), "{findings:?}");
-    assert_eq!(about(&findings, "config").severity, Note);
+    assert!(finding_by_code(&findings, "commands").what.contains("has no ZREM, or"), "{findings:?}");
+    assert_eq!(finding_by_code(&findings, "config").severity, Note);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -202,13 +205,13 @@ async fn forbidden_checks_are_notes() {
     let enough = ["~app:*", "&app:*", "+@all"];
     let findings = diagnosed(user(&node, &[&enough[..], &["-config"]].concat())).await;
     assert_eq!(problems(&findings), ["eviction"], "INFO tells that, too");
-    assert_eq!(about(&findings, "config").severity, Note);
-    assert_eq!(about(&findings, "persistence").severity, Warning);
+    assert_eq!(finding_by_code(&findings, "config").severity, Note);
+    assert_eq!(finding_by_code(&findings, "persistence").severity, Warning);
     let findings = diagnosed(user(&node, &[&enough[..], &["-config", "-info", "-acl"]].concat())).await;
     assert_eq!(problems(&findings), [""; 0]);
-    let info = about(&findings, "info");
+    let info = finding_by_code(&findings, "info");
     assert!(info.severity == Note && info.what.contains("eviction"), "{info}");
-    assert_eq!(about(&findings, "rights").severity, Fine);
+    assert_eq!(finding_by_code(&findings, "rights").severity, Fine);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -218,7 +221,7 @@ async fn diagnosis_uses_the_configured_user_and_tls() {
     let locker = at(tls.node.port()).ca(ca).username(LOCKER).password(LOCKER_PASSWORD).key_format("lock:{}").unwrap();
     let findings = diagnosed(locker).await;
     assert_eq!(problems(&findings), [""; 0]);
-    assert_eq!(about(&findings, "config").severity, Note);
+    assert_eq!(finding_by_code(&findings, "config").severity, Note);
     assert!(findings.iter().all(|finding| !["tls", "default-user"].contains(&finding.about)), "{findings:?}");
     let open = Node::start(&["--bind", "127.0.0.1", "--protected-mode", "no"]).unwrap();
     let findings = diagnosed(at(open.port())).await;
@@ -231,12 +234,12 @@ async fn sentinels_must_have_a_quorum() {
     let named = |sentinels: &[Node]| {
         RedisNode::sentinel(sentinels.iter().map(|node| format!("127.0.0.1:{}", node.port())), SERVICE).unwrap()
     };
-    in_step(set.primary().unwrap()).await;
+    wait_for_replica(set.primary().unwrap()).await;
     let findings = diagnosed(named(&set.sentinels)).await;
     assert_eq!(problems(&findings), [""; 0]);
-    let sentinels = about(&findings, "sentinels");
+    let sentinels = finding_by_code(&findings, "sentinels");
     assert!(sentinels.severity == Fine && sentinels.what.contains("3 Sentinels, of which 2"), "{sentinels}");
-    assert_eq!(about(&findings, "replicas").severity, Note);
+    assert_eq!(finding_by_code(&findings, "replicas").severity, Note);
     let few = diagnosed(named(&set.sentinels[..1])).await;
     assert!(few.iter().any(|finding| finding.what.contains("1 of 3 Sentinels")), "{few:?}");
 
@@ -248,15 +251,15 @@ async fn sentinels_must_have_a_quorum() {
     eventually("the quorum is lost", LONG, lost).await;
     let findings = diagnosed(named(&set.sentinels)).await;
     assert_eq!(problems(&findings), ["sentinel-quorum"]);
-    let away = findings.iter().filter(|finding| (finding.about, finding.severity) == ("sentinel", Warning));
-    assert_eq!(away.count(), 2, "{findings:?}");
+    let unreachable = findings.iter().filter(|finding| (finding.about, finding.severity) == ("sentinel", Warning));
+    assert_eq!(unreachable.count(), 2, "{findings:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_cluster_primary_is_checked() {
     let mut cluster = Cluster::start(&[]).unwrap();
     cluster.add_replica(0).unwrap();
-    in_step(&cluster.nodes[0]).await;
+    wait_for_replica(&cluster.nodes[0]).await;
     let named = |cluster: &Cluster| {
         RedisNode::cluster(cluster.nodes.iter().map(|node| format!("127.0.0.1:{}", node.port()))).unwrap()
     };
@@ -268,7 +271,7 @@ async fn every_cluster_primary_is_checked() {
     let evicts: Vec<_> = findings.iter().filter(|finding| finding.severity == Problem).collect();
     assert_eq!((evicts.len(), evicts[0].about), (1, "eviction"), "{findings:?}");
     assert_eq!(evicts[0].node.as_deref(), Some(&*format!("127.0.0.1:{}", evicting.port())));
-    assert_eq!(about(&findings, "cluster").severity, Fine);
+    assert_eq!(finding_by_code(&findings, "cluster").severity, Fine);
     for about in ["rights", "version", "clock"] {
         let fine = findings.iter().filter(|finding| (finding.about, finding.severity) == (about, Fine));
         assert_eq!(fine.count(), 3, "{about}: {findings:?}");
@@ -295,12 +298,12 @@ async fn existing_clients_are_checked() {
     let client = redis_client(&node);
     let findings = diagnosed(RedisNode::client(client)).await;
     assert_eq!(problems(&findings), [""; 0]);
-    assert_eq!(about(&findings, "rights").severity, Fine);
+    assert_eq!(finding_by_code(&findings, "rights").severity, Fine);
     let cluster = Cluster::start(&[]).unwrap();
     let urls = cluster.nodes.iter().map(Node::url);
     let client = pilotman_redis::redis::cluster::ClusterClient::new(urls.collect::<Vec<_>>()).unwrap();
     let findings = diagnosed(RedisNode::cluster_client(client)).await;
-    assert_eq!(about(&findings, "cluster").severity, Fine);
+    assert_eq!(finding_by_code(&findings, "cluster").severity, Fine);
     assert_eq!(problems(&findings), [""; 0]);
 }
 
@@ -313,26 +316,26 @@ async fn unreachable_server_is_an_error() {
     let mut node = Node::start(&[]).unwrap();
     node.cli(&["ACL", "SETUSER", "job", "on", ">right-secret", "~*", "&*", "+@all"]).unwrap();
     let wrong = locks(at(node.port()).username("job").password("wrong-secret")).diagnose().await.unwrap_err();
-    assert_says(&wrong, ErrorKind::Misconfigured, &["user name or password"]);
+    assert_error(&wrong, ErrorKind::Misconfigured, &["user name or password"]);
     node.freeze().unwrap();
     let hung = locks(at(node.port()).connect_timeout(ms(300))).diagnose().await.unwrap_err();
-    assert_says(&hung, ErrorKind::Unavailable, &["within 300ms"]);
+    assert_error(&hung, ErrorKind::Unavailable, &["within 300ms"]);
     node.thaw().unwrap();
     let closed = locks(at(node.port()));
     closed.close().await;
     assert_eq!(closed.diagnose().await.unwrap_err().kind(), ErrorKind::Closed);
     node.kill().unwrap();
     let gone = locks(at(node.port())).diagnose().await.unwrap_err();
-    assert_says(&gone, ErrorKind::Unavailable, &[&node.port().to_string()]);
+    assert_error(&gone, ErrorKind::Unavailable, &[&node.port().to_string()]);
 }
 
-/// After a failover leases end by the new primary's clock.
+/// After a failover, the new primary's clock decides when leases end.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_whose_clock_is_ahead_is_a_problem() {
     let primary = Node::start(&[]).unwrap();
     let replica = Node::start_with_clock(&["--replicaof", "127.0.0.1", &primary.port().to_string()]).unwrap();
-    in_step(&primary).await;
-    let clock = async || about(&diagnosed(at(primary.port())).await, "replica-clock").clone();
+    wait_for_replica(&primary).await;
+    let clock = async || finding_by_code(&diagnosed(at(primary.port())).await, "replica-clock").clone();
     let fine = clock().await;
     assert_eq!((fine.severity, fine.node), (Fine, Some(format!("127.0.0.1:{}", replica.port()))));
     replica.step_clock(60).unwrap();
@@ -342,8 +345,9 @@ async fn a_replica_whose_clock_is_ahead_is_a_problem() {
     assert_eq!(clock().await.severity, Warning);
 }
 
-/// How the tests make each finding appear and vanish: here on servers, or in unit tests from recorded replies.
-const MADE: [(&str, &str, &str); 28] = [
+/// Each finding, what triggers it, and what clears it. Some are tested here, the rest in unit tests with recorded
+/// replies.
+const FINDINGS: [(&str, &str, &str); 28] = [
     ("answer", "a replica of the list is killed", "it is started"),
     ("clock", "TIME of a server minutes away", "TIME of this machine"),
     ("clock-difference", "TIME of two nodes that differ", "TIME that agrees"),
@@ -376,5 +380,5 @@ const MADE: [(&str, &str, &str); 28] = [
 
 #[test]
 fn each_finding_was_made_to_appear_and_to_vanish() {
-    assert_all_made(env!("CARGO_MANIFEST_DIR"), &MADE);
+    assert_all_made(env!("CARGO_MANIFEST_DIR"), &FINDINGS);
 }

@@ -1,4 +1,4 @@
-//! Reader-writer locks and semaphores in the layout of the .NET library, beside a client that sends that library's commands.
+//! Tests the .NET layouts for reader-writer locks and semaphores against a simulated DistributedLock client.
 
 use pilotman_core::{ErrorKind, Locks, LossReason, Primitive, Release};
 use pilotman_testkit::servers::redis::{Node, Reply};
@@ -23,7 +23,7 @@ fn exists(node: &Node, key: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_and_writers_of_both_exclude_each_other() {
+async fn rw_locks_exclude_dotnet_clients() {
     let node = Node::start(&[]).unwrap();
     let catalogue = dotnet(&node).rw_lock("catalogue");
     // A .NET reader.
@@ -84,7 +84,7 @@ async fn holds_are_renewed_seen_broken_and_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn permits_of_both_are_counted_together() {
+async fn permits_are_shared_with_dotnet_clients() {
     let node = Node::start(&[]).unwrap();
     let locks = dotnet(&node);
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis();

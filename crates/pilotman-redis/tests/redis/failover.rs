@@ -9,11 +9,11 @@ use pilotman_core::{Guard, Held, Locks, Release};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::servers::redis::{SERVICE, Sentinels, ServerRelease};
 
-use crate::common::{LONG, believes, eventually, locks, ms, run_isolated, within};
+use crate::common::{LONG, considers_held, eventually, locks, ms, run_isolated, within};
 
 const COUNT: usize = 100;
-/// How many tasks share the names.
-const TAKERS: usize = 10;
+/// The number of rival tasks, which divide the locks among them.
+const RIVALS: usize = 10;
 /// One lease outlasts a failover, and the other doesn't.
 const LEASES: [Duration; 2] = [Duration::from_secs(8), Duration::from_millis(1200)];
 
@@ -32,7 +32,7 @@ async fn take(locks: Locks, lease: Duration, held: Vec<Held>, stop: Arc<AtomicBo
         for held in left {
             match locks.mutex(held.name()).lease(lease).try_acquire().await {
                 Ok(Some(guard)) => {
-                    if believes(&held) {
+                    if considers_held(&held) {
                         overlaps += 1;
                     }
                     taken.push(guard);
@@ -51,21 +51,27 @@ async fn take(locks: Locks, lease: Duration, held: Vec<Held>, stop: Arc<AtomicBo
     (taken, overlaps)
 }
 
-/// How the primary ends.
+/// What triggers the failover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum Trigger {
     Killed,
     /// The Sentinels promote the replica on request. The old primary keeps accepting writes for several seconds.
     Planned,
 }
 
-struct Found {
+struct Outcome {
     kept: usize,
     taken: usize,
     overlaps: usize,
 }
 
-async fn fail_over(release: ServerRelease, end: End, count: usize, confirmed: bool, lease: Duration) -> Found {
+async fn fail_over(
+    release: ServerRelease,
+    trigger: Trigger,
+    count: usize,
+    confirmed: bool,
+    lease: Duration,
+) -> Outcome {
     let mut set = Sentinels::start_release(release, &[]).unwrap();
     let ours = locks(node(&set, confirmed));
     let names: Vec<_> = (0..count).map(|nth| ours.mutex(format!("m{nth}")).lease(lease)).collect();
@@ -74,39 +80,39 @@ async fn fail_over(release: ServerRelease, end: End, count: usize, confirmed: bo
     let others = locks(node(&set, confirmed));
     others.check().await.unwrap();
     let stop = Arc::new(AtomicBool::new(false));
-    let takers: Vec<_> = held
-        .chunks(count / TAKERS)
+    let rivals: Vec<_> = held
+        .chunks(count / RIVALS)
         .map(|held| tokio::spawn(take(others.clone(), lease, held.iter().map(Guard::held).collect(), stop.clone())))
         .collect();
     tokio::time::sleep(ms(500)).await;
-    match end {
-        End::Killed => {
+    match trigger {
+        Trigger::Killed => {
             let old = set.primary_port().unwrap();
             set.primary().unwrap().kill().unwrap();
             set.wait_failed_over(old).unwrap();
             let new = set.primary_port().unwrap();
             let back = set.nodes.iter_mut().find(|node| node.port() == old).unwrap();
             back.restart().unwrap();
-            // The sentinels would do that, too, but later; till then nothing could be confirmed.
+            // The Sentinels would do this eventually, but until then no write could be confirmed.
             back.cli(&["REPLICAOF", "127.0.0.1", &new.to_string()]).unwrap();
         }
-        End::Planned => {
+        Trigger::Planned => {
             set.failover().unwrap();
             set.wait_ready().unwrap();
         }
     }
     tokio::time::sleep(lease * 2).await;
-    let kept = held.iter().filter(|guard| believes(&guard.held())).count();
+    let kept = held.iter().filter(|guard| considers_held(&guard.held())).count();
     stop.store(true, Ordering::Relaxed);
-    let mut found = Found { kept, taken: 0, overlaps: 0 };
-    for taker in takers {
-        let (taken, overlaps) = within("the takers end", LONG, taker).await.unwrap();
+    let mut found = Outcome { kept, taken: 0, overlaps: 0 };
+    for rival in rivals {
+        let (taken, overlaps) = within("the takers end", LONG, rival).await.unwrap();
         found.taken += taken.len();
         found.overlaps += overlaps;
         drop(taken);
     }
     for guard in held {
-        let kept = believes(&guard.held());
+        let kept = considers_held(&guard.held());
         let released = within("a release ends", LONG, guard.release()).await.unwrap();
         assert_eq!(kept, released == Release::Released, "{released:?}");
     }
@@ -124,9 +130,10 @@ async fn fail_over(release: ServerRelease, end: End, count: usize, confirmed: bo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_failover_with_confirmed_locks_has_no_overlap() {
-    let Found { kept, taken, overlaps } = fail_over(ServerRelease::Debian, End::Killed, TAKERS, true, LEASES[1]).await;
+    let Outcome { kept, taken, overlaps } =
+        fail_over(ServerRelease::Debian, Trigger::Killed, RIVALS, true, LEASES[1]).await;
     assert_eq!(overlaps, 0);
-    assert!(kept + taken <= TAKERS, "{kept} kept and {taken} taken");
+    assert!(kept + taken <= RIVALS, "{kept} kept and {taken} taken");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -136,7 +143,8 @@ async fn a_failover_with_100_confirmed_locks_has_no_overlap() {
         return;
     }
     for lease in LEASES {
-        let Found { kept, taken, overlaps } = fail_over(ServerRelease::Debian, End::Killed, COUNT, true, lease).await;
+        let Outcome { kept, taken, overlaps } =
+            fail_over(ServerRelease::Debian, Trigger::Killed, COUNT, true, lease).await;
         println!("failover with WAIT 1, lease {lease:?}: kept {kept}, taken {taken}, overlaps: {overlaps} of {COUNT}");
         assert_eq!(overlaps, 0);
         assert!(kept + taken <= COUNT, "{kept} kept and {taken} taken");
@@ -150,7 +158,8 @@ async fn a_failover_with_100_unconfirmed_locks_ends_and_its_overlaps_are_counted
         return;
     }
     for lease in LEASES {
-        let Found { kept, taken, overlaps } = fail_over(ServerRelease::Debian, End::Killed, COUNT, false, lease).await;
+        let Outcome { kept, taken, overlaps } =
+            fail_over(ServerRelease::Debian, Trigger::Killed, COUNT, false, lease).await;
         println!("failover without WAIT, lease {lease:?}: kept {kept}, taken {taken}, overlaps: {overlaps} of {COUNT}");
     }
 }
@@ -159,9 +168,9 @@ async fn a_failover_with_100_unconfirmed_locks_ends_and_its_overlaps_are_counted
 #[ignore = "long: it starts the newest servers"]
 async fn a_failover_of_the_newest_servers_with_confirmed_locks_has_no_overlap() {
     for release in ServerRelease::available() {
-        let Found { kept, taken, overlaps } = fail_over(release, End::Killed, TAKERS, true, LEASES[1]).await;
+        let Outcome { kept, taken, overlaps } = fail_over(release, Trigger::Killed, RIVALS, true, LEASES[1]).await;
         assert_eq!(overlaps, 0, "{release:?}");
-        assert!(kept + taken <= TAKERS, "{release:?}: {kept} kept and {taken} taken");
+        assert!(kept + taken <= RIVALS, "{release:?}: {kept} kept and {taken} taken");
     }
 }
 
@@ -169,8 +178,8 @@ async fn a_failover_of_the_newest_servers_with_confirmed_locks_has_no_overlap() 
 #[ignore = "long: the old primary goes on for ten seconds"]
 async fn a_planned_failover_with_confirmed_locks_has_no_overlap() {
     for confirmed in [true, false] {
-        let Found { kept, taken, overlaps } =
-            fail_over(ServerRelease::Debian, End::Planned, COUNT, confirmed, LEASES[1]).await;
+        let Outcome { kept, taken, overlaps } =
+            fail_over(ServerRelease::Debian, Trigger::Planned, COUNT, confirmed, LEASES[1]).await;
         println!("planned failover, WAIT 1: {confirmed}: kept {kept}, taken {taken}, overlaps: {overlaps} of {COUNT}");
         if confirmed {
             assert_eq!(overlaps, 0);

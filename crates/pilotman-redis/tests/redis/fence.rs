@@ -4,7 +4,7 @@ use pilotman_core::{ErrorKind, Fence};
 use pilotman_redis::{fence, redis};
 use pilotman_testkit::servers::redis::{Cluster, Node};
 
-use crate::common::{assert_says, get, locks_at};
+use crate::common::{assert_error, get, locks_at};
 
 async fn connect(port: u16) -> redis::aio::MultiplexedConnection {
     let client = redis::Client::open(format!("redis://127.0.0.1:{port}")).unwrap();
@@ -39,16 +39,16 @@ async fn any_command_with_one_key_can_be_fenced() {
 
     // By default the key of a lock is its plain name.
     let error = fence::set(&mut connection, &next, "invoice:42", "paid").await.unwrap_err();
-    assert_says(&error, ErrorKind::Misconfigured, &["that of a lock", "use another key"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["that of a lock", "use another key"]);
     guard.ensure_held().unwrap();
     guard.release().await.unwrap();
 
     let error = fence::query::<()>(&mut connection, &next, redis::cmd("LPUSH").arg("totals").arg(1)).await.unwrap_err();
-    assert_says(&error, ErrorKind::Misconfigured, &["another type"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["another type"]);
     let error = fence::query::<()>(&mut connection, &next, redis::cmd("HSET").arg("totals").arg(1)).await.unwrap_err();
-    assert_says(&error, ErrorKind::Misconfigured, &["refuses the command HSET"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["refuses the command HSET"]);
     let error = fence::query::<i64>(&mut connection, &next, &redis::cmd("PING")).await.unwrap_err();
-    assert_says(&error, ErrorKind::Misconfigured, &["has no key"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["has no key"]);
     let error = fence::query::<i64>(&mut connection, &next, redis::cmd("HGETALL").arg("totals")).await.unwrap_err();
     assert!(error.to_string().contains("another type than the program expects"), "{error}");
 }
@@ -64,6 +64,6 @@ async fn keys_in_a_cluster_have_the_slot_of_the_lock() {
         fence::set(&mut connection, &fence(8), key, 1).await.unwrap();
         assert_eq!(fence::set(&mut connection, &fence(7), key, 2).await.unwrap_err().kind(), ErrorKind::Stale);
         let error = fence::set(&mut connection, &fence(9), "{elsewhere}", 1).await.unwrap_err();
-        assert_says(&error, ErrorKind::Misconfigured, &["another hash slot", "in braces"]);
+        assert_error(&error, ErrorKind::Misconfigured, &["another hash slot", "in braces"]);
     }
 }

@@ -4,13 +4,13 @@ use pilotman_core::{Error, ErrorKind, Primitive};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
 use crate::common::{LONG, at, eventually, get, keys, locks, locks_at, nothing_left, within};
-use crate::redlock::quorum::{Quorum, of};
+use crate::redlock::quorum::{Quorum, quorum_locks};
 
 const DATA: &str = "important hunter2";
 const TOKENS: [&str; 2] = ["0123456789abcdef0123456789abcdef", "3f2504e0-4f89-11d3-9a0c-0305e82c3301"];
 
-/// Every way to ask for a lock or about it.
-async fn asked(locks: &pilotman_core::Locks, name: &str) -> Vec<Error> {
+/// Runs every operation on a mutex, and returns the errors.
+async fn errors_from_all_operations(locks: &pilotman_core::Locks, name: &str) -> Vec<Error> {
     vec![
         locks.mutex(name).try_acquire().await.unwrap_err(),
         within("an answer", LONG, locks.mutex(name).acquire()).await.unwrap_err(),
@@ -34,7 +34,7 @@ async fn data_is_neither_shown_nor_touched() {
     let node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
     node.cli(&["SET", "users", DATA]).unwrap();
-    let errors = asked(&locks, "users").await;
+    let errors = errors_from_all_operations(&locks, "users").await;
     assert_refused(&errors, "users");
     assert!(errors[0].advice().unwrap().contains("foreign=no-expiry"));
     eventually("nobody waits for it", LONG, || keys(&node) == ["users"]).await;
@@ -47,7 +47,7 @@ async fn data_is_neither_shown_nor_touched() {
     ] {
         node.cli(fill).unwrap();
         let before = node.cli(&["DUMP", name]).unwrap().to_string();
-        assert_refused(&asked(&locks, name).await, name);
+        assert_refused(&errors_from_all_operations(&locks, name).await, name);
         assert_eq!(node.cli(&["DUMP", name]).unwrap().to_string(), before);
     }
     // Data that starts with our prefix doesn't break the listing.
@@ -81,16 +81,17 @@ async fn foreign_locks_are_respected_and_broken_without_showing_their_value() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_on_the_nodes_of_a_quorum_is_neither_shown_nor_touched() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     for node in &quorum.0 {
         node.cli(&["SET", "users", DATA]).unwrap();
         node.cli(&["SET", "m", TOKENS[0]]).unwrap();
     }
-    assert_refused(&asked(&locks, "users").await, "users");
-    let lenient =
-        of(pilotman_redis::Redlock::new(quorum.ports().into_iter().map(|port| at(port).foreign_without_expiry(true)))
-            .name("test"));
+    assert_refused(&errors_from_all_operations(&locks, "users").await, "users");
+    let lenient = quorum_locks(
+        pilotman_redis::Redlock::new(quorum.ports().into_iter().map(|port| at(port).foreign_without_expiry(true)))
+            .name("test"),
+    );
     assert!(lenient.mutex("users").try_acquire().await.unwrap().is_none());
     for node in &quorum.0 {
         eventually("nobody waits for it", LONG, || get(node, "users").as_deref() == Some(DATA)).await;

@@ -8,11 +8,11 @@ use pilotman_testkit::servers::redis::{Node, Reply};
 use tokio::task::JoinHandle;
 
 use crate::common::{
-    LONG, SHORTLY, at, eventually, get, granted, locks, locks_at, ms, nothing_left, queued, waiter, within,
+    LONG, SHORT_TIMEOUT, at, eventually, get, granted, locks, locks_at, ms, nothing_left, queued, waiter, within,
 };
-use crate::redlock::quorum::{Quorum, of};
+use crate::redlock::quorum::{Quorum, quorum_locks};
 
-/// Turns are due after each hold that lasts for a period.
+/// The `leave_free` percentage. A free turn is due after any hold that lasts a full period.
 const SHARE: u32 = 90;
 
 fn leaving_free(node: &Node) -> Locks {
@@ -23,21 +23,21 @@ fn period() -> Duration {
     FreeTurns::with_share(SHARE).unwrap().unwrap().period()
 }
 
-/// How long the mutex `m` is still left free.
-fn free(node: &Node) -> Option<Duration> {
+/// Returns the time left in the free turn of the mutex `m`.
+fn free_turn_left(node: &Node) -> Option<Duration> {
     match node.cli(&["PTTL", "pilotman:free:{m}"]).unwrap() {
         Reply::Integer(left) => u64::try_from(left).ok().map(ms),
         other => panic!("{other:?}"),
     }
 }
 
-/// Waits until `there` returns `true` or the free turn ends. A busy machine may miss the turn.
-async fn in_turn(begun: Instant, there: impl Fn() -> bool + Send + Sync) {
-    eventually("it is there within the turn", LONG, || begun.elapsed() >= FreeTurns::LENGTH || there()).await;
+/// Waits until `condition` holds or the free turn ends. A busy machine may miss the turn.
+async fn wait_during_turn(begun: Instant, condition: impl Fn() -> bool + Send + Sync) {
+    eventually("it is there within the turn", LONG, || begun.elapsed() >= FreeTurns::LENGTH || condition()).await;
 }
 
 /// Releases the waiter's guard, and returns the time of its grant.
-fn releasing(waiter: JoinHandle<Result<Guard>>) -> JoinHandle<Instant> {
+fn release_when_granted(waiter: JoinHandle<Result<Guard>>) -> JoinHandle<Instant> {
     tokio::spawn(async move {
         let guard = waiter.await.unwrap().unwrap();
         let at = Instant::now();
@@ -56,7 +56,7 @@ async fn single_attempts_get_lock_in_turn_and_waiters_after_it() {
     tokio::time::sleep(period()).await;
     let begun = Instant::now();
     guard.release().await.unwrap();
-    let (holder, left) = (get(&node, "m"), free(&node));
+    let (holder, left) = (get(&node, "m"), free_turn_left(&node));
     if begun.elapsed() < FreeTurns::LENGTH {
         assert_eq!(holder, None, "it is left free");
         assert!(left.is_some_and(|left| left <= FreeTurns::LENGTH));
@@ -64,11 +64,11 @@ async fn single_attempts_get_lock_in_turn_and_waiters_after_it() {
 
     // Waiters queue although the lock is free, even in a process without the option.
     let queue = || node.cli(&["ZCARD", "pilotman:queue:mutex:{m}"]).unwrap();
-    let second = releasing(waiter(&second.mutex("m")));
-    in_turn(begun, || queue() == Reply::Integer(2)).await;
+    let second = release_when_granted(waiter(&second.mutex("m")));
+    wait_during_turn(begun, || queue() == Reply::Integer(2)).await;
     let plain = locks_at(node.port());
-    let third = releasing(waiter(&plain.mutex("m")));
-    in_turn(begun, || queue() == Reply::Integer(3)).await;
+    let third = release_when_granted(waiter(&plain.mutex("m")));
+    wait_during_turn(begun, || queue() == Reply::Integer(3)).await;
     let in_order = begun.elapsed() < FreeTurns::LENGTH;
 
     // Single attempts succeed, in this process too, and the lock stays free after they release it.
@@ -81,14 +81,14 @@ async fn single_attempts_get_lock_in_turn_and_waiters_after_it() {
     let foreign = node.cli(&["SET", "m", "0123456789abcdef0123456789abcdef", "NX", "PX", "50"]).unwrap();
     assert!(begun.elapsed() >= FreeTurns::LENGTH || foreign == Reply::Text("OK".into()), "{foreign:?}");
 
-    let first = granted("the first waiter gets it after the turn", SHORTLY, first).await;
+    let first = granted("the first waiter gets it after the turn", SHORT_TIMEOUT, first).await;
     assert!(begun.elapsed() >= FreeTurns::LENGTH, "{:?}", begun.elapsed());
     assert!(!second.is_finished() && !third.is_finished());
     first.release().await.unwrap();
-    let second = within("the next one", SHORTLY, second).await.unwrap();
-    let third = within("the last one", SHORTLY, third).await.unwrap();
+    let second = within("the next one", SHORT_TIMEOUT, second).await.unwrap();
+    let third = within("the last one", SHORT_TIMEOUT, third).await.unwrap();
     assert!(!in_order || second < third, "the last waiter got it first");
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 /// Returns whether the queue of `m` has `count` entries on every node.
@@ -99,8 +99,8 @@ fn queued_everywhere(quorum: &Quorum, count: i64) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_of_a_quorum_leave_lock_free_at_the_same_time() {
-    let quorum = Quorum::entered(3).await;
-    let (ours, other) = (of(quorum.redlock().leave_free(SHARE)), quorum.ready().await);
+    let quorum = Quorum::enrolled(3).await;
+    let (ours, other) = (quorum_locks(quorum.redlock().leave_free(SHARE)), quorum.ready().await);
     let guard = ours.mutex("m").acquire().await.unwrap();
     let first = waiter(&other.mutex("m"));
     eventually("it stands in the queues", LONG, || queued_everywhere(&quorum, 1)).await;
@@ -109,8 +109,9 @@ async fn nodes_of_a_quorum_leave_lock_free_at_the_same_time() {
     guard.release().await.unwrap();
     let late = quorum.ready().await;
     let second = waiter(&late.mutex("m"));
-    // This includes a process with a waiting task. The task requeues, which is harmless because it was last.
-    in_turn(begun, || queued_everywhere(&quorum, 2)).await;
+    // Single attempts succeed even in a process with a waiting task. That task requeues, which is harmless because it
+    // was last.
+    wait_during_turn(begun, || queued_everywhere(&quorum, 2)).await;
     let in_order = begun.elapsed() < FreeTurns::LENGTH;
     for single in [&ours, &late] {
         let guard = single.mutex("m").try_acquire().await.unwrap();
@@ -118,19 +119,19 @@ async fn nodes_of_a_quorum_leave_lock_free_at_the_same_time() {
             guard.expect("it is left to single attempts").release().await.unwrap();
         }
     }
-    let [first, second] = [first, second].map(releasing);
-    let first = within("no waiter is forgotten", SHORTLY, first).await.unwrap();
-    let second = within("no waiter is forgotten", SHORTLY, second).await.unwrap();
+    let [first, second] = [first, second].map(release_when_granted);
+    let first = within("no waiter is forgotten", SHORT_TIMEOUT, first).await.unwrap();
+    let second = within("no waiter is forgotten", SHORT_TIMEOUT, second).await.unwrap();
     assert!(first.min(second) >= begun + FreeTurns::LENGTH, "a waiter got it within the turn");
     assert!(!in_order || first < second, "the last waiter got it first");
-    // Hand-offs within a process end, too.
+    // A free turn also interrupts local hand-offs.
     let guard = ours.mutex("m").acquire().await.unwrap();
     let waits = waiter(&ours.mutex("m"));
     tokio::time::sleep(period()).await;
     guard.release().await.unwrap();
     eventually("the lock is left free", LONG, || quorum.0.iter().filter(|node| get(node, "m").is_none()).count() > 1)
         .await;
-    granted("it waits on", SHORTLY, waits).await.release().await.unwrap();
+    granted("it waits on", SHORT_TIMEOUT, waits).await.release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,21 +139,21 @@ async fn hand_offs_within_a_process_end_when_a_turn_is_due() {
     let node = Node::start(&[]).unwrap();
     let ours = leaving_free(&node);
     let guard = ours.mutex("m").acquire().await.unwrap();
-    let waits: Vec<_> = (0..3).map(|_| releasing(waiter(&ours.mutex("m")))).collect();
+    let waits: Vec<_> = (0..3).map(|_| release_when_granted(waiter(&ours.mutex("m")))).collect();
     tokio::time::sleep(period()).await;
     guard.release().await.unwrap();
-    eventually("the lock is left free", LONG, || free(&node).is_some() && get(&node, "m").is_none()).await;
-    // The single attempt keeps what it gets, although tasks of its process came first.
+    eventually("the lock is left free", LONG, || free_turn_left(&node).is_some() && get(&node, "m").is_none()).await;
+    // The single attempt succeeds, although other tasks in its process were waiting first.
     match ours.mutex("m").try_acquire().await.unwrap() {
         Some(single) => {
             single.release().await.unwrap();
         }
-        None => assert!(free(&node).is_none(), "it is left to single attempts"),
+        None => assert!(free_turn_left(&node).is_none(), "it is left to single attempts"),
     }
     for wait in waits {
-        within("none is forgotten", SHORTLY, wait).await.unwrap();
+        within("none is forgotten", SHORT_TIMEOUT, wait).await.unwrap();
     }
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,6 +165,6 @@ async fn lock_is_handed_off_at_once_without_the_option() {
     queued(&node, "m", 1).await;
     tokio::time::sleep(period()).await;
     guard.release().await.unwrap();
-    assert!(get(&node, "m").is_some() && free(&node).is_none(), "it has its next holder");
-    drop(granted("the next one", SHORTLY, next).await);
+    assert!(get(&node, "m").is_some() && free_turn_left(&node).is_none(), "it has its next holder");
+    drop(granted("the next one", SHORT_TIMEOUT, next).await);
 }

@@ -4,7 +4,8 @@ use pilotman_core::{ErrorKind, Guard, HoldState, Release};
 use pilotman_testkit::servers::redis::Node;
 
 use crate::common::{
-    KEPT, LONG, SHORTLY, assert_says, at, eventually, granted, keys, locks, locks_at, ms, nothing_left, queued, waiter,
+    LONG, SAFE_LEASE, SHORT_TIMEOUT, assert_error, at, eventually, granted, keys, locks, locks_at, ms, nothing_left,
+    queued, waiter,
 };
 
 fn fill(node: &Node) {
@@ -17,7 +18,7 @@ fn empty(node: &Node) {
     node.cli(&["CONFIG", "SET", "maxmemory", "0"]).unwrap();
 }
 
-/// Waits until each of them is renewed once more.
+/// Waits until each guard is renewed once more.
 async fn renewed(guards: [&Guard; 3]) {
     let before = guards.map(Guard::renewals);
     eventually("all are renewed", LONG, || {
@@ -32,13 +33,13 @@ async fn full_server_keeps_holds_and_waiters_and_hands_off() {
     let node = Node::start(&[]).unwrap();
     // The waiters keep retrying, because the server refuses for only a second.
     let (ours, others) = (locks_at(node.port()), locks(at(node.port()).connect_timeout(ms(1000))));
-    let mutex = ours.mutex("m").lease(KEPT).acquire().await.unwrap();
-    let read = ours.rw_lock("rw").lease(KEPT).read().await.unwrap();
-    let permit = ours.semaphore("s", 1).lease(KEPT).acquire().await.unwrap();
+    let mutex = ours.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
+    let read = ours.rw_lock("rw").lease(SAFE_LEASE).read().await.unwrap();
+    let permit = ours.semaphore("s", 1).lease(SAFE_LEASE).acquire().await.unwrap();
     let waits = [
-        waiter(&others.mutex("m").lease(KEPT)),
-        waiter(others.rw_lock("rw").lease(KEPT).writer()),
-        waiter(&others.semaphore("s", 1).lease(KEPT)),
+        waiter(&others.mutex("m").lease(SAFE_LEASE)),
+        waiter(others.rw_lock("rw").lease(SAFE_LEASE).writer()),
+        waiter(&others.semaphore("s", 1).lease(SAFE_LEASE)),
     ];
     eventually("all wait", LONG, || keys(&node).iter().filter(|key| key.contains(":queue:")).count() == 3).await;
     fill(&node);
@@ -46,18 +47,18 @@ async fn full_server_keeps_holds_and_waiters_and_hands_off() {
     assert!(waits.iter().all(|waiter| !waiter.is_finished()));
     assert_eq!(mutex.release().await.unwrap(), Release::Released);
     let [for_mutex, for_write, for_permit] = waits;
-    let next = granted("the mutex is handed on by a full server", SHORTLY, for_mutex).await;
+    let next = granted("the mutex is handed on by a full server", SHORT_TIMEOUT, for_mutex).await;
     assert_eq!(read.release().await.unwrap(), Release::Released);
-    let write = granted("the writer gets in at a full server", SHORTLY, for_write).await;
+    let write = granted("the writer gets in at a full server", SHORT_TIMEOUT, for_write).await;
     empty(&node);
     renewed([&next, &write, &permit]).await;
     fill(&node);
     assert_eq!(permit.release().await.unwrap(), Release::Released);
-    let permit = granted("the permit is handed on by a full server", SHORTLY, for_permit).await;
+    let permit = granted("the permit is handed on by a full server", SHORT_TIMEOUT, for_permit).await;
     for guard in [next, write, permit] {
         assert_eq!(guard.release().await.unwrap(), Release::Released);
     }
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,12 +69,12 @@ async fn full_server_refuses_new_locks_without_leftovers() {
     let (rw, semaphore, mutex) = (locks.rw_lock("rw"), locks.semaphore("s", 1), locks.mutex("m"));
     for lock in [&*mutex, rw.reader(), rw.writer(), &*semaphore] {
         let error = lock.try_acquire().await.unwrap_err();
-        assert_says(&error, ErrorKind::Unavailable, &["no memory left", "maxmemory"]);
+        assert_error(&error, ErrorKind::Unavailable, &["no memory left", "maxmemory"]);
         assert!(error.is_retryable() && error.has_no_effect(), "{error:?}");
     }
     // A waiter eventually gets the error too.
     let error = locks.mutex("m").acquire_timeout(LONG).await.unwrap_err();
-    assert_says(&error, ErrorKind::Unavailable, &["no memory left", "maxmemory"]);
+    assert_error(&error, ErrorKind::Unavailable, &["no memory left", "maxmemory"]);
     assert_eq!(keys(&node), [""; 0]);
     empty(&node);
     assert!(locks.mutex("m").try_acquire().await.unwrap().is_some());
@@ -83,28 +84,28 @@ async fn full_server_refuses_new_locks_without_leftovers() {
 async fn a_server_that_cannot_save_puts_a_hold_at_risk_and_no_more() {
     let node = Node::start(&["--save", "3600 1"]).unwrap();
     let locks = locks_at(node.port());
-    let guard = locks.mutex("held").lease(KEPT).acquire().await.unwrap();
+    let guard = locks.mutex("held").lease(SAFE_LEASE).acquire().await.unwrap();
     // Removing the directory makes saving fail, even for root.
     std::fs::remove_dir_all(node.directory()).unwrap();
     node.cli(&["BGSAVE"]).unwrap();
     let refuses = || node.cli(&["SET", "x", "1"]).is_err_and(|error| error.to_string().contains("MISCONF"));
     eventually("the server refuses writes", LONG, refuses).await;
     let error = locks.mutex("wanted").try_acquire().await.unwrap_err();
-    assert_says(&error, ErrorKind::Unavailable, &["can't save", "disk"]);
+    assert_error(&error, ErrorKind::Unavailable, &["can't save", "disk"]);
     assert!(error.has_no_effect());
     eventually("a renewal is refused", LONG, || guard.state() == HoldState::AtRisk).await;
     node.cli(&["CONFIG", "SET", "stop-writes-on-bgsave-error", "no"]).unwrap();
     eventually("a renewal succeeds", LONG, || guard.state() == HoldState::Held).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     node.cli(&["DEL", "x"]).unwrap();
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn flushed_scripts_are_reloaded() {
     let node = Node::start(&[]).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(node.port()));
-    let guard = ours.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = ours.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
     queued(&node, "m", 1).await;
     while guard.renewals() == 0 {
@@ -114,8 +115,8 @@ async fn flushed_scripts_are_reloaded() {
     }
     node.cli(&["SCRIPT", "FLUSH"]).unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let next = granted("a reloaded script hands off the lock", SHORTLY, next).await;
+    let next = granted("a reloaded script hands off the lock", SHORT_TIMEOUT, next).await;
     node.cli(&["SCRIPT", "FLUSH"]).unwrap();
     assert_eq!(next.release().await.unwrap(), Release::Released);
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }

@@ -7,14 +7,14 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::Node;
 
 use crate::common::{
-    KEPT, LONG, SHORTLY, at, eventually, granted, locks, locks_at, ms, nothing_left, queued, waiter, within,
+    LONG, SAFE_LEASE, SHORT_TIMEOUT, at, eventually, granted, locks, locks_at, ms, nothing_left, queued, waiter, within,
 };
 
 /// The allowance for a busy machine.
 const SLACK: Duration = Duration::from_millis(1500);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_server_holds_up_no_acquire_and_no_release() {
+async fn acquire_and_release_time_out_on_a_frozen_server() {
     let mut node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
     let held = locks.mutex("held").acquire().await.unwrap();
@@ -33,15 +33,15 @@ async fn a_frozen_server_holds_up_no_acquire_and_no_release() {
     assert!(start.elapsed() < ms(2000) + SLACK, "{:?}", start.elapsed());
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     node.thaw().unwrap();
-    // Long before the leases of 30 s end.
-    nothing_left(&node, SHORTLY).await;
+    // The keys must be gone long before their 30 s leases expire.
+    nothing_left(&node, SHORT_TIMEOUT).await;
     // The background release may still be waiting for its reply.
-    drop(locks.mutex("held").acquire_timeout(SHORTLY).await.unwrap());
+    drop(locks.mutex("held").acquire_timeout(SHORT_TIMEOUT).await.unwrap());
 }
 
-/// This holds regardless of the connect timeout.
+/// The waiter fails promptly, however long its connect timeout is.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiter_hears_of_a_server_that_died_or_hangs() {
+async fn waiter_fails_when_server_dies_or_hangs() {
     const CONNECTING: Duration = Duration::from_secs(25);
     let (mut dead, mut hung) = (Node::start(&[]).unwrap(), Node::start(&[]).unwrap());
     let mut waits = Vec::new();
@@ -64,7 +64,7 @@ async fn a_waiter_hears_of_a_server_that_died_or_hangs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_server_holds_up_no_close() {
+async fn frozen_server_does_not_block_close() {
     let mut node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
     let held = locks.mutex("held").acquire().await.unwrap();
@@ -78,11 +78,11 @@ async fn a_frozen_server_holds_up_no_close() {
     assert!(start.elapsed() < ms(4000) + SLACK, "{:?}", start.elapsed());
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     node.thaw().unwrap();
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_never_answered_holds_up_nobody_either() {
+async fn server_frozen_before_connect_does_not_block_callers() {
     let mut node = Node::start(&[]).unwrap();
     node.freeze().unwrap();
     let locks = locks_at(node.port());
@@ -93,7 +93,7 @@ async fn a_server_that_never_answered_holds_up_nobody_either() {
     locks.close().await;
     assert!(start.elapsed() < ms(4000) + SLACK, "{:?}", start.elapsed());
     node.thaw().unwrap();
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -101,7 +101,7 @@ async fn slow_reply_puts_hold_at_risk_without_losing_it() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let locks = locks_at(proxy.port());
-    let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     proxy.replies(Flow::Hold);
     eventually("a renewal has no answer", LONG, || guard.state() == HoldState::AtRisk).await;
     proxy.replies(Flow::Pass);
@@ -116,7 +116,7 @@ async fn a_connection_that_falls_silent_is_replaced() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let (ours, others) = (locks_at(proxy.port()), locks_at(node.port()));
-    let held = ours.mutex("held").lease(KEPT).acquire().await.unwrap();
+    let held = ours.mutex("held").lease(SAFE_LEASE).acquire().await.unwrap();
     let awaited = others.mutex("awaited").acquire().await.unwrap();
     let waiting = waiter(&ours.mutex("awaited"));
     queued(&node, "awaited", 1).await;
@@ -124,17 +124,17 @@ async fn a_connection_that_falls_silent_is_replaced() {
     let lost = ours.mutex("asked for").try_acquire().await;
     assert_eq!(lost.unwrap_err().kind(), ErrorKind::Unavailable);
     let start = Instant::now();
-    drop(within("others are free", SHORTLY, ours.mutex("free").acquire()).await.unwrap());
+    drop(within("others are free", SHORT_TIMEOUT, ours.mutex("free").acquire()).await.unwrap());
     println!("works again after {:?}", start.elapsed());
     assert_eq!(awaited.release().await.unwrap(), Release::Released);
-    drop(granted("the waiter has kept its place", SHORTLY, waiting).await);
+    drop(granted("the waiter has kept its place", SHORT_TIMEOUT, waiting).await);
     let before = held.renewals();
     eventually("it is renewed", LONG, || held.renewals() > before || held.state() == HoldState::Lost).await;
     held.ensure_held().unwrap();
     // Requests stuck in the old connection must not run.
     proxy.unstick();
     assert_eq!(held.release().await.unwrap(), Release::Released);
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
     tokio::time::sleep(ms(100)).await;
     nothing_left(&node, ms(0)).await;
 }

@@ -12,7 +12,7 @@ use pilotman_redis::{Incident, IncidentKind, RedisNode};
 use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::redis::{Node, Replicated};
 
-use crate::common::{LONG, among, at, locks, ms};
+use crate::common::{LONG, at, locks, ms, replica_set};
 
 #[derive(Clone, Default)]
 struct IncidentLog(Arc<Mutex<Vec<Incident>>>);
@@ -28,9 +28,9 @@ impl IncidentLog {
     }
 
     /// Uses the locks until a matching incident is reported. An idle server isn't checked.
-    async fn wait(&self, locks: &Locks, what: &str, is_it: impl Fn(&IncidentKind) -> bool) {
+    async fn wait(&self, locks: &Locks, what: &str, is_expected: impl Fn(&IncidentKind) -> bool) {
         let start = Instant::now();
-        while !self.kinds().iter().any(&is_it) {
+        while !self.kinds().iter().any(&is_expected) {
             assert!(start.elapsed() < LONG, "{what} was not reported, only {:?}", self.kinds());
             // The result doesn't matter here.
             let _ = locks.mutex("m").try_acquire().await;
@@ -75,7 +75,7 @@ async fn cut_connection_is_reported_only_as_a_disconnect() {
 async fn promotion_is_reported() {
     let mut set = Replicated::start(1, &[]).unwrap();
     let log = IncidentLog::default();
-    let locks = log.listen(among(&[set.primary.port(), set.replicas[0].port()]));
+    let locks = log.listen(replica_set(&[set.primary.port(), set.replicas[0].port()]));
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
@@ -98,7 +98,7 @@ async fn flush_is_reported_once() {
 }
 
 /// Starts a proxy that shifts the server's clock forward once the flag is set.
-fn clock_before(port: u16) -> (u16, Arc<AtomicBool>) {
+fn start_clock_proxy(port: u16) -> (u16, Arc<AtomicBool>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let own = listener.local_addr().unwrap().port();
     let ahead = Arc::new(AtomicBool::new(false));
@@ -120,7 +120,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, ahead: Option<Arc<AtomicBool>>) 
     while let Ok(length @ 1..) = from.read(&mut buffer) {
         let bytes = &mut buffer[..length];
         if ahead.as_ref().is_some_and(|ahead| ahead.load(Ordering::Relaxed)) {
-            // Seconds since the epoch have ten digits, and nothing else that a server answers here has.
+            // Timestamps in seconds are the only ten-digit strings in these replies.
             let seconds = b"$10\r\n1";
             for at in 0..bytes.len().saturating_sub(seconds.len()) {
                 if bytes[at..].starts_with(seconds) {
@@ -138,7 +138,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, ahead: Option<Arc<AtomicBool>>) 
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_step_is_reported() {
     let node = Node::start(&[]).unwrap();
-    let (port, ahead) = clock_before(node.port());
+    let (port, ahead) = start_clock_proxy(node.port());
     let log = IncidentLog::default();
     let locks = log.listen(at(port));
     let stepped = |forwards: bool| move |kind: &IncidentKind| matches!(kind, IncidentKind::ClockStepped { forward, by } if *forward == forwards && *by > LONG);

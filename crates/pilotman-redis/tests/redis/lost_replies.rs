@@ -4,7 +4,9 @@ use pilotman_core::{HoldState, Release};
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
-use crate::common::{KEPT, LONG, SHORTLY, eventually, get, granted, locks_at, ms, nothing_left, queued, waiter};
+use crate::common::{
+    LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, get, granted, locks_at, ms, nothing_left, queued, waiter,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acquire_is_retried_after_a_lost_reply() {
@@ -15,12 +17,12 @@ async fn acquire_is_retried_after_a_lost_reply() {
     let (rw, semaphore, mutex) = (locks.rw_lock("lost-rw"), locks.semaphore("lost-s", 1), locks.mutex("lost-m"));
     for (nth, lock) in [&*mutex, rw.reader(), rw.writer(), &*semaphore].into_iter().enumerate() {
         proxy.lose_reply(lock.name(), 0);
-        // One attempt: the hold that the first request made is this attempt's own.
+        // A single attempt succeeds, because the retry recognises the hold that the first request created.
         let guard = lock.try_acquire().await.unwrap().expect("the lock is free");
         assert!(proxy.wait_lost_replies(nth + 1, LONG), "no reply was lost");
         guard.ensure_held().unwrap();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
-        nothing_left(&node, SHORTLY).await;
+        nothing_left(&node, SHORT_TIMEOUT).await;
     }
 }
 
@@ -40,8 +42,8 @@ async fn cancelled_acquire_leaves_nothing() {
     assert!(get(&node, "m").is_some());
     proxy.cut(Cut::Reset);
     proxy.pass().unwrap();
-    // Its lease is 30 s.
-    nothing_left(&node, SHORTLY).await;
+    // The key must be gone long before its 30 s lease expires.
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -59,13 +61,13 @@ async fn release_survives_a_lost_reply() {
         assert_eq!(guard.release().await.unwrap(), Release::Released);
         assert!(proxy.wait_lost_replies(round + 1, LONG), "no reply was lost");
         if let Some(next) = next {
-            let next = granted("handed on once", SHORTLY, next).await;
+            let next = granted("handed on once", SHORT_TIMEOUT, next).await;
             tokio::time::sleep(ms(100)).await;
             next.ensure_held().unwrap();
             assert!(get(&node, "m").is_some(), "the repeated release took the next holder's lock");
         }
     }
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -73,7 +75,7 @@ async fn renewal_survives_a_lost_reply() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::before(node.port()).unwrap();
     let locks = locks_at(proxy.port());
-    let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     for round in 0..2 {
         proxy.lose_reply("EVALSHA", 0);
         assert!(proxy.wait_lost_replies(round + 1, LONG), "no reply was lost");

@@ -1,4 +1,4 @@
-//! Programs that lock with a plain `SET key id NX PX`.
+//! Tests interoperability with programs that lock with a plain `SET key id NX PX`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use pilotman_testkit::servers::redis::{Node, Reply};
 
-use crate::common::{LONG, SHORTLY, get, granted, locks_at, ms, nothing_left, queued, waiter};
+use crate::common::{LONG, SHORT_TIMEOUT, get, granted, locks_at, ms, nothing_left, queued, waiter};
 
 const PLAIN: [&str; 6] = ["SET", "m", "plain", "NX", "PX", "60000"];
 
@@ -26,7 +26,7 @@ async fn waiter_polls_until_a_foreign_holder_releases() {
     assert!(!waits.is_finished());
     assert_eq!(get(&node, "m").as_deref(), Some("plain"));
     node.cli(&["DEL", "m"]).unwrap();
-    let guard = granted("the plain holder is followed", SHORTLY, waits).await;
+    let guard = granted("the plain holder is followed", SHORT_TIMEOUT, waits).await;
     assert_eq!(node.cli(&PLAIN).unwrap(), Reply::Nil, "we exclude plain holders");
     guard.release().await.unwrap();
     assert_eq!(node.cli(&PLAIN).unwrap(), ok());
@@ -35,8 +35,8 @@ async fn waiter_polls_until_a_foreign_holder_releases() {
     let waits = waiter(&locks.mutex("m"));
     queued(&node, "m", 1).await;
     node.cli(&["DEL", "m"]).unwrap();
-    drop(granted("the endless plain holder is followed", SHORTLY, waits).await);
-    nothing_left(&node, SHORTLY).await;
+    drop(granted("the endless plain holder is followed", SHORT_TIMEOUT, waits).await);
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -44,7 +44,7 @@ async fn waiter_gets_lock_after_a_foreign_hold_expires() {
     let node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
     node.cli(&["SET", "m", "plain", "NX", "PX", "1500"]).unwrap();
-    drop(granted("the dead plain holder is followed", SHORTLY, waiter(&locks.mutex("m"))).await);
+    drop(granted("the dead plain holder is followed", SHORT_TIMEOUT, waiter(&locks.mutex("m"))).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -94,5 +94,5 @@ async fn a_plain_poller_gets_its_turn_among_hand_offs() {
     for task in tasks {
         task.await.unwrap();
     }
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }

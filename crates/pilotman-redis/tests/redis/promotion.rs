@@ -7,8 +7,8 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Replicated, Reply};
 
 use crate::common::{
-    LONG, SHORTLY, among, assert_says, at, believes, eventually, get, granted, keys, locks, locks_at, ms, queued,
-    waiter,
+    LONG, SHORT_TIMEOUT, assert_error, at, considers_held, eventually, get, granted, keys, locks, locks_at, ms, queued,
+    replica_set, waiter,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -23,7 +23,7 @@ async fn a_stale_lock_and_queue_on_a_promoted_server_are_gone_within_one_lease()
     ];
     let dead = [waiter(&waiting.mutex("m").lease(LEASE)), waiter(waiting.rw_lock("rw").lease(LEASE).writer())];
     queued(&set.replicas[0], "m", 1).await;
-    let locks = locks(among(&[set.primary.port(), set.replicas[0].port()]));
+    let locks = locks(replica_set(&[set.primary.port(), set.replicas[0].port()]));
     locks.check().await.unwrap();
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
@@ -33,7 +33,7 @@ async fn a_stale_lock_and_queue_on_a_promoted_server_are_gone_within_one_lease()
     for (next, held) in next.into_iter().zip(&held) {
         let limit = (LEASE * 4).saturating_sub(promoted.elapsed());
         let next = granted("a stale lock and a dead waiter keep nobody", limit, next).await;
-        assert!(!believes(&held.held()), "{} has two holders", held.name());
+        assert!(!considers_held(&held.held()), "{} has two holders", held.name());
         next.ensure_held().unwrap();
     }
     dead.iter().for_each(tokio::task::JoinHandle::abort);
@@ -43,7 +43,7 @@ async fn a_stale_lock_and_queue_on_a_promoted_server_are_gone_within_one_lease()
 async fn a_set_without_a_primary_is_an_error_at_once_and_works_after_a_promotion() {
     let mut set = Replicated::start(2, &[]).unwrap();
     let ports = [set.primary.port(), set.replicas[0].port(), set.replicas[1].port()];
-    let (used, unused) = (locks(among(&ports)), locks(among(&ports)));
+    let (used, unused) = (locks(replica_set(&ports)), locks(replica_set(&ports)));
     let guard = used.mutex("m").lease(ms(9000)).acquire().await.unwrap();
     eventually("the replicas have it", LONG, || get(&set.replicas[1], "m").is_some()).await;
     set.primary.kill().unwrap();
@@ -51,7 +51,7 @@ async fn a_set_without_a_primary_is_an_error_at_once_and_works_after_a_promotion
         let start = Instant::now();
         let error = locks.mutex("other").try_acquire().await.unwrap_err();
         assert!(start.elapsed() < ms(4000), "{:?}", start.elapsed());
-        assert_says(&error, ErrorKind::Unavailable, &["primary", "a replica", "promote"]);
+        assert_error(&error, ErrorKind::Unavailable, &["primary", "a replica", "promote"]);
         assert!(error.is_retryable());
     }
     set.promote(1).unwrap();
@@ -71,8 +71,8 @@ async fn a_set_without_a_primary_is_an_error_at_once_and_works_after_a_promotion
 async fn two_primaries_are_refused() {
     let (one, other) = (Node::start(&[]).unwrap(), Node::start(&[]).unwrap());
     let start = Instant::now();
-    let error = locks(among(&[one.port(), other.port()])).mutex("m").try_acquire().await.unwrap_err();
-    assert_says(&error, ErrorKind::Unavailable, &["both", &one.port().to_string(), &other.port().to_string()]);
+    let error = locks(replica_set(&[one.port(), other.port()])).mutex("m").try_acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, &["both", &one.port().to_string(), &other.port().to_string()]);
     assert!(start.elapsed() < ms(4000));
     assert_eq!([keys(&one), keys(&other)], [vec![""; 0], vec![""; 0]]);
 }
@@ -81,11 +81,11 @@ async fn two_primaries_are_refused() {
 async fn client_leaves_a_demoted_primary() {
     let mut set = Replicated::start(1, &[]).unwrap();
     let ports = [set.primary.port(), set.replicas[0].port()];
-    let (ours, others) = (locks(among(&ports)), locks(among(&ports)));
+    let (ours, others) = (locks(replica_set(&ports)), locks(replica_set(&ports)));
     let guard = ours.mutex("m").lease(ms(4500)).acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
     queued(&set.replicas[0], "m", 1).await;
-    // Both run and nobody is cut off.
+    // Swap the roles while both servers run and all connections stay open.
     let new = set.replicas[0].port().to_string();
     set.promote(0).unwrap();
     set.replicas[0].cli(&["REPLICAOF", "127.0.0.1", &new]).unwrap();
@@ -94,10 +94,10 @@ async fn client_leaves_a_demoted_primary() {
     eventually("it is renewed", LONG, || guard.renewals() >= demoted + 2).await;
     guard.ensure_held().unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(granted("handed on at the new primary", SHORTLY, next).await);
+    drop(granted("handed on at the new primary", SHORT_TIMEOUT, next).await);
 }
 
-/// A set whose replica copies through a proxy, so that it can be made to lag.
+/// Starts a primary and a replica that replicates through a proxy, so that it can be made to lag.
 async fn lagging() -> (Replicated, Proxy) {
     let set = Replicated::start(1, &[]).unwrap();
     let proxy = Proxy::before(set.primary.port()).unwrap();
@@ -118,9 +118,9 @@ async fn unreplicated_grant_fails_with_wait_replicas() {
     proxy.replies(Flow::Hold);
     let start = Instant::now();
     let error = locks.mutex("wanted").try_acquire().await.unwrap_err();
-    assert_says(&error, ErrorKind::Unavailable, &["0 of 1 replicas"]);
-    assert!(start.elapsed() < SHORTLY, "{:?}", start.elapsed());
-    eventually("the grant is released", SHORTLY, || get(&set.primary, "wanted").is_none()).await;
+    assert_error(&error, ErrorKind::Unavailable, &["0 of 1 replicas"]);
+    assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
+    eventually("the grant is released", SHORT_TIMEOUT, || get(&set.primary, "wanted").is_none()).await;
     eventually("a renewal is not confirmed", LONG, || guard.state() == HoldState::AtRisk).await;
     proxy.replies(Flow::Pass);
     eventually("a renewal is confirmed", LONG, || guard.state() == HoldState::Held).await;
@@ -133,7 +133,7 @@ async fn promoting_a_lagging_replica_grants_unconfirmed_locks_twice_and_is_repor
     const LEASE: Duration = Duration::from_secs(3);
     let (mut set, proxy) = lagging().await;
     let ports = [set.primary.port(), set.replicas[0].port()];
-    let (ours, others) = (locks(among(&ports)), locks(among(&ports)));
+    let (ours, others) = (locks(replica_set(&ports)), locks(replica_set(&ports)));
     proxy.replies(Flow::Hold);
     let mut held = Vec::new();
     for nth in 0..COUNT {
@@ -145,12 +145,12 @@ async fn promoting_a_lagging_replica_grants_unconfirmed_locks_twice_and_is_repor
     let mut taken = Vec::new();
     for guard in &held {
         taken.push(others.mutex(guard.name()).acquire_timeout(LONG).await.unwrap());
-        overlaps += usize::from(believes(&guard.held()));
+        overlaps += usize::from(considers_held(&guard.held()));
     }
     println!("a lagging replica promoted, no WAIT: overlaps: {overlaps} of {COUNT}");
     eventually("every holder sees the loss within its lease", LEASE * 3, || {
         held.iter().all(|guard| guard.state() == HoldState::Lost)
     })
     .await;
-    assert!(taken.iter().all(|guard| believes(&guard.held())));
+    assert!(taken.iter().all(|guard| considers_held(&guard.held())));
 }

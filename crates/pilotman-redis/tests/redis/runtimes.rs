@@ -1,4 +1,4 @@
-//! A runtime that borrows the connection harms no hold, whatever it does.
+//! Tests that holds survive whatever happens to a runtime that has borrowed the connection.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -14,7 +14,7 @@ use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::redis::Node;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::common::{LONG, SHORTLY, eventually, get, locks_at, ms, nothing_left};
+use crate::common::{LONG, SHORT_TIMEOUT, eventually, get, locks_at, ms, nothing_left};
 
 const WORKER: &str = "borrower";
 
@@ -26,7 +26,7 @@ fn run_task<T: Send + 'static>(runtime: &Runtime, task: impl Future<Output = T> 
     runtime.block_on(runtime.spawn(task)).unwrap()
 }
 
-/// Notes wake-ups that come from other threads than the worker.
+/// Detects wake-ups from any thread other than the worker.
 struct SwitchDetector(Waker, Arc<AtomicBool>);
 
 impl Wake for SwitchDetector {
@@ -36,7 +36,7 @@ impl Wake for SwitchDetector {
     }
 }
 
-/// Acquires and releases until no other thread takes part in that.
+/// Acquires and releases until the connection is lent to this runtime, so that no other thread is involved.
 async fn borrow_connection(locks: &Locks) {
     let (start, has_switched) = (Instant::now(), Arc::new(AtomicBool::new(true)));
     while has_switched.swap(false, Ordering::SeqCst) {
@@ -113,7 +113,7 @@ fn loss_is_reported_while_the_borrower_is_blocked() {
     let node = Node::start(&[]).unwrap();
     run_task(&runtime(), async move {
         let locks = locks_at(node.port());
-        // No renewal comes to end the loan.
+        // Use a long lease, so that no renewal ends the loan.
         let guard = locks.mutex("m").lease(100 * LONG).acquire().await.unwrap();
         let value = get(&node, "m").unwrap();
         let [_, id, _, _, owner] = value.splitn(5, ':').collect::<Vec<_>>()[..] else { panic!("{value}") };
@@ -142,7 +142,7 @@ fn release_never_overtakes_the_acquire_that_it_undoes() {
             }
         }
         locks.check().await.unwrap();
-        nothing_left(&node, SHORTLY).await;
+        nothing_left(&node, SHORT_TIMEOUT).await;
     });
 }
 
@@ -176,7 +176,7 @@ fn callers_of_all_kinds_share_a_connection() {
             }
         });
     };
-    // Alone, each one is busy enough to borrow.
+    // Run each runtime alone first, so that it is busy enough to borrow the connection.
     runtimes.iter().for_each(pairs_on);
     thread::scope(|scope| {
         for runtime in &runtimes {

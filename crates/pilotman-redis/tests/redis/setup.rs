@@ -7,16 +7,16 @@ use pilotman_core::{Error, ErrorKind, HoldState, Lock, Locks, Primitive, Release
 use pilotman_redis::RedisNode;
 use pilotman_testkit::servers::redis::{Cluster, Node, Replicated, Sentinels, ServerRelease};
 
-use crate::common::{KEPT, LONG, among, assert_says, at, eventually, granted, locks, ms, waiter};
-use crate::redlock::quorum::{Quorum, of, redlock};
+use crate::common::{LONG, SAFE_LEASE, assert_error, at, eventually, granted, locks, ms, replica_set, waiter};
+use crate::redlock::quorum::{Quorum, quorum_locks, redlock};
 
 async fn refused(node: RedisNode) -> Error {
     locks(node).mutex("m").try_acquire().await.unwrap_err()
 }
 
-async fn what_will_never_work_is_misconfigured(release: ServerRelease) {
+async fn assert_permanent_errors_are_misconfigured(release: ServerRelease) {
     let node = Node::start_release(release, &["--rename-command", "GETSET", ""]).unwrap();
-    let wrong = |error: &Error, words: &[&str]| assert_says(error, ErrorKind::Misconfigured, words);
+    let wrong = |error: &Error, words: &[&str]| assert_error(error, ErrorKind::Misconfigured, words);
     wrong(&refused(at(node.port()).database(99)).await, &["no database of this number"]);
     wrong(&refused(at(node.port())).await, &["command that locks need", "doctor"]);
     let cluster = RedisNode::cluster([format!("127.0.0.1:{}", node.port())]).unwrap();
@@ -28,14 +28,14 @@ async fn what_will_never_work_is_misconfigured(release: ServerRelease) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_lacks_what_locks_need_is_misconfigured() {
-    what_will_never_work_is_misconfigured(ServerRelease::Debian).await;
+    assert_permanent_errors_are_misconfigured(ServerRelease::Debian).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts the newest servers"]
 async fn a_newer_server_that_lacks_what_locks_need_is_misconfigured() {
     for release in ServerRelease::available() {
-        what_will_never_work_is_misconfigured(release).await;
+        assert_permanent_errors_are_misconfigured(release).await;
     }
 }
 
@@ -43,15 +43,15 @@ async fn a_newer_server_that_lacks_what_locks_need_is_misconfigured() {
 async fn a_cluster_or_a_sentinel_addressed_as_a_server_is_misconfigured() {
     let cluster = Cluster::start(&[]).unwrap();
     let error = refused(at(cluster.nodes[0].port())).await;
-    assert_says(&error, ErrorKind::Misconfigured, &["part of a Redis Cluster", "redis-cluster://"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["part of a Redis Cluster", "redis-cluster://"]);
     drop(cluster);
     let sentinels = Sentinels::start(&[]).unwrap();
     let error = refused(at(sentinels.sentinels[0].port())).await;
-    assert_says(&error, ErrorKind::Misconfigured, &["is a Sentinel", "redis-sentinel://"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["is a Sentinel", "redis-sentinel://"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_password_that_changes_is_read_again_and_costs_no_hold_and_no_wait() {
+async fn holds_and_waiters_survive_password_rotation() {
     let node = Node::start(&[]).unwrap();
     a_password_changes(&[&node], || at(node.port())).await;
 }
@@ -80,7 +80,7 @@ async fn a_password_changes(nodes: &[&Node], options: impl Fn() -> RedisNode + S
     };
     set("first-secret");
     let (ours, others) = (locks(user()), locks(user()));
-    let guard = ours.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = ours.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
     let queues = || nodes.iter().any(|node| node.cli(&["KEYS", "*queue:mutex:*"]).unwrap().items().len() == 1);
     eventually("it waits", LONG, queues).await;
@@ -101,8 +101,8 @@ async fn a_password_changes(nodes: &[&Node], options: impl Fn() -> RedisNode + S
 const RIGHTS: &str = "+@read +@write +@scripting +@connection +@pubsub +time";
 const IN_CLUSTER: &str = "+cluster|slots";
 
-/// Every primitive, with a waiter, as a user who has no other rights.
-async fn all_work(node: impl Fn() -> RedisNode + Send + Sync) {
+/// Exercises every primitive, with a waiter, as a user with only the documented permissions.
+async fn assert_all_primitives_work(node: impl Fn() -> RedisNode + Send + Sync) {
     let user = || locks(node().username("job").password("job-secret").key_format("app:{}").unwrap());
     let (ours, others) = (user(), user());
     let all = |locks: &Locks| -> [Lock; 4] {
@@ -138,20 +138,20 @@ fn allow(node: &Node, rights: &str) {
 async fn documented_rights_suffice() {
     let node = Node::start(&[]).unwrap();
     allow(&node, RIGHTS);
-    all_work(|| at(node.port())).await;
+    assert_all_primitives_work(|| at(node.port())).await;
     let cluster = Cluster::start(&[]).unwrap();
     cluster.nodes.iter().for_each(|node| allow(node, &format!("{RIGHTS} {IN_CLUSTER}")));
     let hosts: Vec<String> = cluster.nodes.iter().map(|node| format!("127.0.0.1:{}", node.port())).collect();
-    all_work(|| RedisNode::cluster(&hosts).unwrap()).await;
+    assert_all_primitives_work(|| RedisNode::cluster(&hosts).unwrap()).await;
 }
 
-/// A server says in its greeting whether it is a replica.
+/// The `HELLO` reply shows whether a server is a replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_primary_of_a_set_is_found_without_the_right_to_info() {
     let set = Replicated::start(1, &[]).unwrap();
     let ports = [set.primary.port(), set.replicas[0].port()];
     [&set.primary, &set.replicas[0]].into_iter().for_each(|node| allow(node, RIGHTS));
-    let node = among(&ports).username("job").password("job-secret").key_format("app:{}").unwrap();
+    let node = replica_set(&ports).username("job").password("job-secret").key_format("app:{}").unwrap();
     let guard = locks(node).mutex("m").acquire().await.unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
@@ -159,11 +159,11 @@ async fn the_primary_of_a_set_is_found_without_the_right_to_info() {
 /// This client can't read the run id, and must not mistake that for a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_without_the_right_to_info_begins_no_quarantine() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     quorum.0.iter().for_each(|node| allow(node, RIGHTS));
     let user = |port| at(port).username("job").password("job-secret").key_format("app:{}").unwrap();
-    let limited = || of(redlock(quorum.ports().into_iter().map(user)));
-    let full = || of(redlock(quorum.ports().into_iter().map(|port| at(port).key_format("app:{}").unwrap())));
+    let limited = || quorum_locks(redlock(quorum.ports().into_iter().map(user)));
+    let full = || quorum_locks(redlock(quorum.ports().into_iter().map(|port| at(port).key_format("app:{}").unwrap())));
     full().check().await.unwrap();
     for locks in [full(), limited(), full(), limited()] {
         let guard = locks.mutex("m").acquire_timeout(LONG).await.unwrap();

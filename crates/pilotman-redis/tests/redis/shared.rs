@@ -6,7 +6,9 @@ use pilotman_core::{LossReason, Primitive, Release};
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
-use crate::common::{LONG, SHORTLY, believes, eventually, granted, locks_at, ms, nothing_left, waiter, within};
+use crate::common::{
+    LONG, SHORT_TIMEOUT, considers_held, eventually, granted, locks_at, ms, nothing_left, waiter, within,
+};
 
 async fn rw_queued(node: &Node, count: i64) {
     let queue = ["ZCARD", "pilotman:queue:rw:{rw}"];
@@ -33,7 +35,7 @@ async fn renewal_does_not_extend_a_dead_reader() {
     // The dead reader's hold has expired, although renewals extended the shared key beyond the time limit.
     assert_eq!(read.release().await.unwrap(), Release::Released);
     drop(granted("nothing keeps the writer", ms(4000), write).await);
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,7 +52,7 @@ async fn a_writer_waits_for_the_lease_of_a_dead_reader_and_no_longer() {
     assert_eq!(read.release().await.unwrap(), Release::Released);
     // The other reader's lease was longer.
     let write = granted("the writer follows the dead reader", LEASE * 5, write).await;
-    assert!(!believes(&dead.held()), "a reader beside a writer");
+    assert!(!considers_held(&dead.held()), "a reader beside a writer");
     write.ensure_held().unwrap();
 }
 
@@ -69,19 +71,19 @@ async fn a_writer_that_waits_goes_before_readers_that_come_later() {
     tokio::time::sleep(ms(100)).await;
     assert!(!write.is_finished());
     assert_eq!(beside.release().await.unwrap(), Release::Released);
-    let write = granted("the writer has its turn", SHORTLY, write).await;
+    let write = granted("the writer has its turn", SHORT_TIMEOUT, write).await;
     tokio::time::sleep(ms(100)).await;
     assert!(reads.iter().all(|read| !read.is_finished()));
     assert_eq!(write.release().await.unwrap(), Release::Released);
     let mut held = Vec::new();
     for read in reads {
-        held.push(granted("the readers have theirs, together", SHORTLY, read).await);
+        held.push(granted("the readers have theirs, together", SHORT_TIMEOUT, read).await);
     }
     for read in &held {
         read.ensure_held().unwrap();
     }
     drop(held);
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,7 +104,7 @@ async fn permits_stay_exact_when_holders_die() {
         assert!(died.elapsed() < LEASE * 5, "the dead holder's permit is not given on");
         tokio::time::sleep(ms(1)).await;
     }
-    assert!(!believes(&dead.held()), "four holders of three permits");
+    assert!(!considers_held(&dead.held()), "four holders of three permits");
     tokio::time::sleep(ms(500)).await;
     assert_eq!(waits.iter().filter(|wait| wait.is_finished()).count(), 1, "four holders of three permits");
     first.ensure_held().unwrap();
@@ -111,12 +113,12 @@ async fn permits_stay_exact_when_holders_die() {
     assert_eq!(first.release().await.unwrap(), Release::Released);
     let mut held = Vec::new();
     for wait in waits {
-        held.push(granted("the other one has its turn", SHORTLY, wait).await);
+        held.push(granted("the other one has its turn", SHORT_TIMEOUT, wait).await);
     }
     held.push(second);
     assert!(living.semaphore("s", 3).try_acquire().await.unwrap().is_none());
     drop(held);
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,8 +130,8 @@ async fn force_release_notifies_all_holders() {
     rw_queued(&node, 1).await;
     assert_eq!(breaker.force_release("rw", Primitive::Read).await.unwrap().len(), 2);
     for guard in &held {
-        assert_eq!(within("the holder sees the loss", SHORTLY, guard.lost()).await, LossReason::Gone);
+        assert_eq!(within("the holder sees the loss", SHORT_TIMEOUT, guard.lost()).await, LossReason::Gone);
     }
-    let write = granted("the writer has it", SHORTLY, write).await;
+    let write = granted("the writer has it", SHORT_TIMEOUT, write).await;
     assert!(held.iter().all(|read| read.token() < write.token()));
 }

@@ -1,13 +1,15 @@
-//! Fencing tokens strictly increase, whatever the server forgets.
+//! Tests that fencing tokens strictly increase even after data loss, and tests locks without tokens.
 
 use futures_util::FutureExt;
 use pilotman_core::{ErrorKind, Locks, Release};
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::redis::{Node, Replicated};
 
-use crate::common::{LONG, SHORTLY, among, at, get, granted, locks, locks_at, nothing_left, queued, waiter};
+use crate::common::{
+    LONG, SHORT_TIMEOUT, at, get, granted, locks, locks_at, nothing_left, queued, replica_set, waiter,
+};
 
-/// One hold of each primitive; their tokens must be larger than all before.
+/// Acquires each primitive once, and checks that every token exceeds the previous one.
 async fn take(locks: &Locks, last: &mut u64) {
     let (rw, semaphore, mutex) = (locks.rw_lock("rw"), locks.semaphore("s", 2), locks.mutex("m"));
     for lock in [&*mutex, rw.reader(), rw.writer(), &*semaphore] {
@@ -32,7 +34,7 @@ async fn tokens_increase_over_a_flush_and_a_restart_without_persistence() {
         node.restart().unwrap();
     }
     take(&locks, &mut last).await;
-    // A counter that is ahead of the clock, as after a clock that was set back.
+    // Put the counter ahead of the clock, as if the clock had been set back.
     let ahead = last + 3_600_000_000;
     node.cli(&["SET", "pilotman:token", &ahead.to_string()]).unwrap();
     last = ahead;
@@ -42,7 +44,7 @@ async fn tokens_increase_over_a_flush_and_a_restart_without_persistence() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_over_a_failover_that_loses_the_last_ones() {
     let mut set = Replicated::start(1, &[]).unwrap();
-    let locks = locks(among(&[set.primary.port(), set.replicas[0].port()]));
+    let locks = locks(replica_set(&[set.primary.port(), set.replicas[0].port()]));
     let mut last = 0;
     take(&locks, &mut last).await;
     // From here on, the replica receives nothing.
@@ -70,7 +72,7 @@ async fn mutex_without_token_excludes_and_creates_no_token() {
     let waiting = waiter(&others.mutex("m"));
     queued(&node, "m", 1).await;
     assert_eq!(second.release().await.unwrap(), Release::Released);
-    let token = granted("the hand-off", SHORTLY, waiting).await.token().unwrap();
+    let token = granted("the hand-off", SHORT_TIMEOUT, waiting).await.token().unwrap();
     assert!(mutex.fenced().unwrap().acquire().await.unwrap().token() > token);
 }
 
@@ -83,7 +85,7 @@ async fn mutex_without_token_overtakes_no_waiter() {
     queued(&node, "m", 1).await;
     node.cli(&["DEL", "m"]).unwrap();
     assert!(ours.mutex("m").without_token().try_acquire().await.unwrap().is_none());
-    assert_eq!(granted("the waiter is first", SHORTLY, waiting).await.token(), None);
+    assert_eq!(granted("the waiter is first", SHORT_TIMEOUT, waiting).await.token(), None);
 }
 
 #[tokio::test]
@@ -118,5 +120,5 @@ async fn mutex_without_token_survives_a_lost_reply_but_never_follows_a_repeated_
     node.cli(&["ZADD", "pilotman:queue:mutex:{lost-m}", "1", "dead"]).unwrap();
     proxy.lose_reply("EVALSHA", 0);
     assert_eq!(mutex.try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }

@@ -8,7 +8,8 @@ use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
 use crate::common::{
-    LONG, SHORTLY, at, eventually, get, granted, listening, locks, locks_at, ms, nothing_left, queued, waiter, within,
+    LONG, SHORT_TIMEOUT, at, eventually, get, granted, listening, locks, locks_at, ms, nothing_left, queued, waiter,
+    within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -37,7 +38,7 @@ async fn processes_are_served_in_the_order_in_which_they_came() {
     let order = order.lock().unwrap().clone();
     assert!(order.iter().map(|(nth, _)| *nth).eq(0..6), "{order:?}");
     assert!(order.iter().map(|(_, token)| *token).is_sorted_by(|a, b| a < b) && order[0].1 > token, "{order:?}");
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -55,7 +56,7 @@ async fn a_waiter_that_has_gone_is_passed_over_at_once() {
     proxy.cut(Cut::Reset);
     listening(&node, 2).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(granted("the next one that lives gets it", SHORTLY, next).await);
+    drop(granted("the next one that lives gets it", SHORT_TIMEOUT, next).await);
     dead.abort();
 }
 
@@ -80,7 +81,7 @@ async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_late_grant() {
     next.ensure_held().unwrap();
     assert_eq!(next.release().await.unwrap(), Release::Released);
     drop(granted("the hung waiter has its turn", LONG, hung).await);
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -100,11 +101,11 @@ async fn queue_position_survives_a_reconnect() {
         listening(&node, 3).await;
     }
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let first = granted("the first one is still the first", SHORTLY, first).await;
+    let first = granted("the first one is still the first", SHORT_TIMEOUT, first).await;
     assert!(!second.is_finished());
     assert_eq!(first.release().await.unwrap(), Release::Released);
-    drop(granted("the second one follows", SHORTLY, second).await);
-    nothing_left(&node, SHORTLY).await;
+    drop(granted("the second one follows", SHORT_TIMEOUT, second).await);
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -121,8 +122,8 @@ async fn grant_lost_with_its_connection_is_recovered() {
     assert!(get(&node, "m").is_some_and(|now| Some(now) != before), "it was handed on");
     proxy.cut(Cut::Reset);
     proxy.pass().unwrap();
-    drop(granted("what was pushed is asked for", SHORTLY, next).await);
-    nothing_left(&node, SHORTLY).await;
+    drop(granted("what was pushed is asked for", SHORT_TIMEOUT, next).await);
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -133,7 +134,7 @@ async fn lost_notification_is_recovered_by_the_next_refresh() {
     let guard = ours.mutex("m").acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
     queued(&node, "m", 1).await;
-    // Right after a refresh nothing but the push is on its way for a while.
+    // Wait for a refresh, so that the push is the only message that gets dropped.
     let lives_until = || node.cli(&["HVALS", "pilotman:waiters:mutex:{m}"]).unwrap();
     let before = lives_until();
     eventually("the place is refreshed", LONG, || lives_until() != before).await;
@@ -143,9 +144,9 @@ async fn lost_notification_is_recovered_by_the_next_refresh() {
     tokio::time::sleep(ms(100)).await;
     assert!(!next.is_finished(), "the push was not lost");
     proxy.replies(Flow::Pass);
-    let guard = granted("the next refresh finds it", SHORTLY, next).await;
+    let guard = granted("the next refresh finds it", SHORT_TIMEOUT, next).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -156,7 +157,7 @@ async fn a_key_that_is_deleted_is_found_free_without_a_push() {
     let next = waiter(&others.mutex("m"));
     queued(&node, "m", 1).await;
     assert_eq!(node.cli(&["DEL", "m"]).unwrap(), Reply::Integer(1));
-    drop(granted("the next refresh finds it", SHORTLY, next).await);
+    drop(granted("the next refresh finds it", SHORT_TIMEOUT, next).await);
     assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
 }
 
@@ -172,9 +173,9 @@ async fn force_release_notifies_the_holder_and_hands_off() {
     let broken = breaker.force_release("m", Primitive::Mutex).await.unwrap();
     assert_eq!(broken.len(), 1);
     assert_eq!(broken[0].token, guard.token());
-    assert_eq!(within("the holder sees the loss", SHORTLY, guard.lost()).await, LossReason::Gone);
+    assert_eq!(within("the holder sees the loss", SHORT_TIMEOUT, guard.lost()).await, LossReason::Gone);
     assert_eq!(guard.state(), HoldState::Lost);
-    let next = granted("the waiter has it", SHORTLY, next).await;
+    let next = granted("the waiter has it", SHORT_TIMEOUT, next).await;
     assert!(next.token() > guard.token());
     assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
     next.ensure_held().unwrap();
@@ -184,7 +185,7 @@ async fn force_release_notifies_the_holder_and_hands_off() {
     let after = ours.mutex("m").try_acquire().await.unwrap().expect("it was broken");
     assert!(after.token() > token);
     drop(after);
-    nothing_left(&node, SHORTLY).await;
+    nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -195,7 +196,7 @@ async fn a_waiter_outlives_a_restart_of_the_server() {
     let next = waiter(&others.mutex("m"));
     queued(&node, "m", 1).await;
     node.restart().unwrap();
-    // Nothing of it was on disk.
+    // The restart loses the lock, because nothing was persisted.
     let next = granted("the waiter gets the lock of the new server", LONG, next).await;
     assert_eq!(within("the holder sees the loss", LONG, guard.lost()).await, LossReason::Gone);
     next.ensure_held().unwrap();
@@ -223,14 +224,14 @@ async fn dead_waiters_do_not_block_a_free_lock() {
 }
 
 /// Checks that a release notifies the waiter at once. Without a notification, the waiter polls once a second.
-async fn is_pushed(lock: &Lock, other: &Lock) {
+async fn assert_grant_is_pushed(lock: &Lock, other: &Lock) {
     for _ in 0..10 {
         let guard = lock.acquire().await.unwrap();
         let wait = waiter(other);
         tokio::time::sleep(ms(200)).await;
         guard.release().await.unwrap();
         let start = Instant::now();
-        drop(granted("it is handed on", SHORTLY, wait).await);
+        drop(granted("it is handed on", SHORT_TIMEOUT, wait).await);
         if start.elapsed() < ms(500) {
             return;
         }
@@ -241,10 +242,10 @@ async fn is_pushed(lock: &Lock, other: &Lock) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn any_character_of_the_key_format_is_fine() {
     let server = Node::start(&[]).unwrap();
-    let with = || locks(at(server.port()).key_format("a|b|{}").unwrap());
-    let (one, other) = (with(), with());
-    is_pushed(&one.mutex("m"), &other.mutex("m")).await;
-    is_pushed(&one.semaphore("s", 1), &other.semaphore("s", 1)).await;
+    let new_client = || locks(at(server.port()).key_format("a|b|{}").unwrap());
+    let (one, other) = (new_client(), new_client());
+    assert_grant_is_pushed(&one.mutex("m"), &other.mutex("m")).await;
+    assert_grant_is_pushed(&one.semaphore("s", 1), &other.semaphore("s", 1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

@@ -11,21 +11,21 @@ use pilotman_testkit::servers::{is_skipped, shared};
 use pilotman_testkit::unique;
 
 /// Returns the node for a run's servers, without the key format.
-pub(crate) type Connect = fn(&Place) -> pilotman_core::Result<RedisNode>;
+pub(crate) type Connect = fn(&ServerLocation) -> pilotman_core::Result<RedisNode>;
 
 /// Where a run keeps its locks: `<ports, separated by dots>-<random>@<directory of the server>`.
-pub(crate) struct Place {
+pub(crate) struct ServerLocation {
     pub(crate) ports: Vec<u16>,
     random: String,
     #[allow(dead_code, reason = "not every topology needs it")]
     pub(crate) directory: String,
 }
 
-impl Place {
+impl ServerLocation {
     fn parse(place: &str) -> Self {
         let (before, directory) = place.split_once('@').unwrap_or((place, ""));
         let (ports, random) = before.split_once('-').unwrap_or((before, ""));
-        // Before a server starts, the suite only reads the capabilities.
+        // Use a dummy port until the server starts. At that stage the suite only reads the capabilities.
         let mut ports: Vec<u16> = ports.split('.').filter_map(|port| port.parse().ok()).collect();
         if ports.is_empty() {
             ports.push(1);
@@ -42,13 +42,13 @@ impl Place {
     }
 }
 
-/// A server of the test kit, or `None` if its tests are to be left out.
+/// Returns a fixture for a test kit server, or `None` if that server is skipped.
 pub(crate) fn server(server: &'static str, connect: Connect) -> Option<UnderTest> {
     if is_skipped(server) {
         return None;
     }
     let under_test = UnderTest::new(server, move |place| {
-        let place = Place::parse(place);
+        let place = ServerLocation::parse(place);
         let node = connect(&place).and_then(|node| node.key_format(format!("{}{{}}", place.prefix())));
         node.and_then(RedisBackend::new).expect("these options are right")
     });
@@ -60,12 +60,12 @@ pub(crate) fn server(server: &'static str, connect: Connect) -> Option<UnderTest
 }
 
 /// Returns a single-node fixture, which can also break holds like an administrator and check for leftover keys.
-pub(crate) fn one(server: &'static str) -> Option<UnderTest> {
+pub(crate) fn single_node(server: &'static str) -> Option<UnderTest> {
     if is_skipped(server) {
         return None;
     }
     let connect = |place: &str| {
-        let place = Place::parse(place);
+        let place = ServerLocation::parse(place);
         let node = RedisNode::endpoint(&place.addresses()[0]);
         let node = node.and_then(|node| node.key_format(format!("{}{{}}", place.prefix())));
         node.and_then(RedisBackend::new).expect("these options are right")
@@ -76,17 +76,17 @@ pub(crate) fn one(server: &'static str) -> Option<UnderTest> {
             (format!("{port}-{}@", unique()), Box::new(()) as Box<dyn Any>)
         })
         .lose(|hold| {
-            let place = Place::parse(hold.place);
+            let place = ServerLocation::parse(hold.place);
             let mut client = Client::connect(place.ports[0]).expect("the server answers");
             hold.primitive == Primitive::Mutex
                 && client.call(&["DEL", hold.physical]).expect("a key can be removed").integer() == Some(1)
         })
-        .clean_up(|place| nothing_left(&Place::parse(place)));
+        .clean_up(|place| nothing_left(&ServerLocation::parse(place)));
     Some(under_test)
 }
 
 /// Checks that only the counter, the marker and records remain once the leases of killed processes expire.
-fn nothing_left(place: &Place) {
+fn nothing_left(place: &ServerLocation) {
     let Ok(mut client) = Client::connect(place.ports[0]) else { return };
     let start = Instant::now();
     loop {

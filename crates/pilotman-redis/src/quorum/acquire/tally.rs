@@ -4,7 +4,7 @@ use pilotman_core::clock::Time;
 use pilotman_core::{Vote, Votes};
 
 use super::{NodeGrant, NodeState, QuorumAcquire};
-use crate::lock::ends;
+use crate::lock::grant_deadline;
 use crate::quorum::lock::{NodeSet, bit};
 
 /// The result of an attempt so far.
@@ -33,7 +33,8 @@ impl QuorumAcquire<'_> {
     pub(super) fn votes(&self, now: Time) -> impl Iterator<Item = (usize, NodeGrant)> {
         let since = self.quorum.votes_count_from();
         self.nodes.iter().enumerate().filter_map(move |(at, node)| {
-            let vote = node.vote.filter(|vote| now < ends(vote.from, self.grant_lease) && vote.from >= since)?;
+            let vote =
+                node.vote.filter(|vote| now < grant_deadline(vote.from, self.grant_lease) && vote.from >= since)?;
             let member = &self.quorum.members[at];
             let counts = !node.is_quarantined
                 && !member.is_quarantined(now)
@@ -76,15 +77,19 @@ impl QuorumAcquire<'_> {
         // give up.
         let is_unknown = |node: &&NodeState| node.vote.is_none() && node.refusal.is_none() && !node.is_offered();
         let unknown = self.nodes.iter().filter(is_unknown).count();
-        let have = |least: usize| {
+        let rival_has_at_least = |least: usize| {
             // An empty hash stands for several readers or permits.
             holders().any(|one| one.is_empty() || holders().filter(|other| *other == one).count() >= least)
         };
         let is_open = |node: &NodeState| is_unknown(&node) && node.in_flight.is_some();
         Progress::Lost(match () {
-            () if have(needed) => Winner::Another,
-            () if have(needed.saturating_sub(unknown)) && self.nodes.iter().any(is_open) => Winner::Undecided,
-            () if have(needed.saturating_sub(unknown)) || !self.nodes.iter().any(NodeState::has_grant) => {
+            () if rival_has_at_least(needed) => Winner::Another,
+            () if rival_has_at_least(needed.saturating_sub(unknown)) && self.nodes.iter().any(is_open) => {
+                Winner::Undecided
+            }
+            () if rival_has_at_least(needed.saturating_sub(unknown))
+                || !self.nodes.iter().any(NodeState::has_grant) =>
+            {
                 Winner::Another
             }
             () => Winner::Nobody,

@@ -1,4 +1,4 @@
-//! The median of the nodes' clocks, and the check for a stepped clock.
+//! Computes the median of the nodes' clocks, and detects clock steps.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,7 +13,7 @@ use crate::quorum::member::Member;
 use crate::waiting::within;
 
 impl Quorum {
-    /// Returns how many clocks it takes to find a wrong one.
+    /// Returns how many clock readings are needed to identify a wrong clock.
     fn clocks_needed(&self) -> usize {
         self.members.iter().filter(|member| !member.node.spec.is_clustered()).count() / 2 + 1
     }
@@ -24,8 +24,8 @@ impl Quorum {
         self.members.iter().filter(|member| member.clock(now).is_some()).count() >= self.clocks_needed()
     }
 
-    /// Returns the offset of a node's clock from the median and its margin of error, in ms. With recorded deviations, a
-    /// majority of the clocks locates the median. Without them, it takes all clocks.
+    /// Returns a node's clock offset from the median and its margin of error, in ms. Estimating the median needs a
+    /// majority of the clocks if their deviations are on record, and all clocks otherwise.
     pub(in crate::quorum) fn deviation(&self, at: usize) -> Option<(i128, u128)> {
         let now = self.now();
         let known: Vec<_> =
@@ -62,7 +62,8 @@ impl Quorum {
         self.background.finish(check).await
     }
 
-    /// Checks the clocks of a majority. It sends nothing while the nodes are in use.
+    /// Ensures that a majority of the clocks were checked recently. Sends no requests while the nodes are in regular
+    /// use.
     pub(in crate::quorum) async fn check_clocks(self: &Arc<Self>, limit: Duration) {
         for _ in 0..2 {
             let now = self.now();

@@ -1,8 +1,9 @@
 //! Finds a server that is listed under two addresses, and would have two votes.
 //!
-//! Run ids show it, but a user may lack the right to read them. So each connection also subscribes to a channel named after
-//! its process and its node, and then counts the subscribers of the other nodes' channels. Of two connections to one server,
-//! at least the later one sees the other. Channels span databases, and a subscription ends with its connection.
+//! Comparing run ids would suffice, but the user may lack permission to read them. So each connection also subscribes
+//! to a channel named after its process and node, and then counts the subscribers on the other nodes' channels. If two
+//! connections reach the same server, at least the later one sees the other. Channels span databases, and a
+//! subscription ends with its connection.
 
 use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::{Error, Result};
@@ -14,7 +15,7 @@ use crate::node::Live;
 use crate::waiting::within;
 
 impl Quorum {
-    /// Fails if another node is the same server. Only the first success on a connection sends requests.
+    /// Fails if another node is the same server. A success is cached for the life of the connection.
     pub(in crate::quorum) async fn ensure_distinct(&self, at: usize, live: &Live) -> Result<()> {
         let member = &self.members[at];
         if member.is_distinct(live) {

@@ -1,4 +1,4 @@
-//! The membership record on each node. It exposes clients with another list of nodes, and nodes that have lost locks.
+//! Maintains each node's membership record, which detects clients with a different node list and nodes that lost locks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -121,8 +121,8 @@ impl Quorum {
         known
     }
 
-    /// Ends the quarantine of all nodes if all were unused at one moment. It claims every node before it lifts any. All
-    /// clients go in the same order, so nobody interrupts the client that has lifted the first node.
+    /// Lifts the quarantine on all nodes if they were all unused at the same moment. Every node is claimed first. All
+    /// clients visit the nodes in the same order, so none can interrupt a client that has lifted the first quarantine.
     async fn lift_all(&self, nonce: &str, yields: bool) -> bool {
         let all = || 0..self.members.len();
         let mut expected = Vec::new();
@@ -171,7 +171,7 @@ impl Quorum {
             Action::Lift { nonce } => ("lift", nonce, "0"),
         };
         let deviation = self.deviation(at);
-        // Connecting has a limit of its own.
+        // Connecting has its own timeout.
         let live = self.connect(at).await?;
         let work = async {
             let key = format!("{}quorum", node.spec.key_format.own());

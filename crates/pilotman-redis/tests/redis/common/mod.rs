@@ -12,22 +12,22 @@ pub(crate) const LONG: Duration = Duration::from_secs(30);
 
 /// The time limit for immediate effects on a busy machine. It is below the 10 s after which a 30 s lease is renewed or
 /// a dead waiter's grant expires.
-pub(crate) const SHORTLY: Duration = Duration::from_secs(8);
+pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A lease that is long enough to survive the stalls of a busy machine.
-pub(crate) const KEPT: Duration = Duration::from_secs(9);
+pub(crate) const SAFE_LEASE: Duration = Duration::from_secs(9);
 
 pub(crate) const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// One server on this port, or a proxy before it.
+/// Returns the options for the server or proxy on this port.
 pub(crate) fn at(port: u16) -> RedisNode {
     RedisNode::endpoint(format!("127.0.0.1:{port}")).unwrap()
 }
 
-/// Several servers of which one is the primary.
-pub(crate) fn among(ports: &[u16]) -> RedisNode {
+/// Returns the options for a primary and its replicas.
+pub(crate) fn replica_set(ports: &[u16]) -> RedisNode {
     RedisNode::endpoints(ports.iter().map(|port| format!("127.0.0.1:{port}"))).unwrap()
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn waiter(lock: &Lock) -> JoinHandle<Result<Guard>> {
 }
 
 /// Starts a waiter that retries if a short lease expires before the grant arrives.
-pub(crate) fn insistent_waiter(lock: &Lock) -> JoinHandle<Result<Guard>> {
+pub(crate) fn retrying_waiter(lock: &Lock) -> JoinHandle<Result<Guard>> {
     let lock = lock.clone();
     tokio::spawn(async move {
         let start = Instant::now();
@@ -60,7 +60,7 @@ pub(crate) fn insistent_waiter(lock: &Lock) -> JoinHandle<Result<Guard>> {
     })
 }
 
-/// The outcome of a wait, which must come within this time.
+/// Returns the waiter's guard. Panics if the wait fails or exceeds `limit`.
 #[track_caller]
 pub(crate) fn granted(
     what: &'static str,
@@ -155,13 +155,13 @@ pub(crate) fn nothing_left(node: &Node, limit: Duration) -> impl Future<Output =
 }
 
 /// Returns whether a holder believes that it still holds the lock.
-pub(crate) fn believes(held: &Held) -> bool {
+pub(crate) fn considers_held(held: &Held) -> bool {
     matches!(held.state(), HoldState::Held | HoldState::AtRisk)
 }
 
 /// Asserts that an error has this kind and text, gives advice, and contains no secret.
 #[track_caller]
-pub(crate) fn assert_says(error: &Error, kind: ErrorKind, words: &[&str]) {
+pub(crate) fn assert_error(error: &Error, kind: ErrorKind, words: &[&str]) {
     let shown = format!("{error} {error:?}");
     assert_eq!(error.kind(), kind, "{shown}");
     for word in words {

@@ -1,4 +1,5 @@
-//! Wrong lists, leases and credentials give clear errors that name the node. Also covers the life cycle of `Locks`.
+//! Tests that bad node lists, leases and credentials give clear errors that name the node. Also covers the life cycle
+//! of `Locks`.
 
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -9,15 +10,15 @@ use pilotman_core::{Error, ErrorKind, Locks, Release, Verdict, Vote};
 use pilotman_redis::{QuorumStatus, RedisBackend, RedisNode, Redlock, RedlockBackend};
 use pilotman_testkit::servers::redis::Node;
 
-use crate::common::{LONG, SHORTLY, assert_says, at, eventually, ms, waiter, within};
-use crate::redlock::quorum::{Quorum, counted, of, queued, redlock};
+use crate::common::{LONG, SHORT_TIMEOUT, assert_error, at, eventually, ms, waiter, within};
+use crate::redlock::quorum::{Quorum, queued, quorum_locks, redlock, vote_counts};
 
-/// Short, because tests wait for it to pass.
+/// The longest lease. It is short because tests wait for it to pass.
 const LONGEST: Duration = Duration::from_secs(3);
 
 /// Asserts the kind of an error and words in its text.
 #[track_caller]
-fn says(error: &Error, kind: ErrorKind, words: &[&str]) {
+fn assert_kind_and_text(error: &Error, kind: ErrorKind, words: &[&str]) {
     let shown = format!("{error} {error:?}");
     assert_eq!(error.kind(), kind, "{shown}");
     for word in words {
@@ -32,14 +33,14 @@ fn refused(redlock: Redlock) -> Error {
 
 #[test]
 fn a_quorum_without_nodes_is_refused() {
-    assert_says(&refused(Redlock::new([])), ErrorKind::Misconfigured, &["without nodes"]);
+    assert_error(&refused(Redlock::new([])), ErrorKind::Misconfigured, &["without nodes"]);
 }
 
 #[test]
 fn the_same_address_twice_is_refused() {
     let nodes = ["10.0.0.1:6379", "10.0.0.2", "10.0.0.1"].map(|address| RedisNode::endpoint(address).unwrap());
     let error = refused(Redlock::new(nodes));
-    assert_says(&error, ErrorKind::Misconfigured, &["10.0.0.1", "the same", "two votes"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["10.0.0.1", "the same", "two votes"]);
 }
 
 #[test]
@@ -61,26 +62,26 @@ async fn one_node_works() {
     let quorum = Quorum::start(1);
     let (locks, other) = (quorum.locks(), quorum.locks());
     let guard = locks.mutex("m").acquire().await.unwrap();
-    assert_eq!(counted(guard.votes()), (1, 0, 0, Verdict::Acquired));
+    assert_eq!(vote_counts(guard.votes()), (1, 0, 0, Verdict::Acquired));
     let next = waiter(&other.mutex("m"));
     queued(&quorum.0[0], "m", 1).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let next = within("it is handed on", SHORTLY, next).await.unwrap().unwrap();
+    let next = within("it is handed on", SHORT_TIMEOUT, next).await.unwrap().unwrap();
     assert_eq!(next.release().await.unwrap(), Release::Released);
-    quorum.nothing_left(SHORTLY).await;
+    quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
-/// It tolerates no more failures than one node fewer.
+/// Four nodes tolerate only one failure, like three.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_even_number_works() {
-    let mut quorum = Quorum::entered(4).await;
+    let mut quorum = Quorum::enrolled(4).await;
     let locks = quorum.ready().await;
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     quorum.0[0].kill().unwrap();
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     quorum.0[1].kill().unwrap();
-    let error = within("an answer", SHORTLY, locks.mutex("m").try_acquire()).await.unwrap_err();
-    assert_says(&error, ErrorKind::NoQuorum, &["3 needed"]);
+    let error = within("an answer", SHORT_TIMEOUT, locks.mutex("m").try_acquire()).await.unwrap_err();
+    assert_error(&error, ErrorKind::NoQuorum, &["3 needed"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,18 +90,18 @@ async fn one_server_under_two_addresses_is_refused() {
     let [first, second] = [0, 1].map(|nth| quorum.0[nth].port());
     let twice = || {
         let other_name = RedisNode::endpoint(format!("localhost:{first}")).unwrap();
-        of(redlock([at(first), other_name, at(second)]))
+        quorum_locks(redlock([at(first), other_name, at(second)]))
     };
     let error = twice().check().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["127.0.0.1", "localhost", "same server", "two votes"]);
+    assert_kind_and_text(&error, ErrorKind::Misconfigured, &["127.0.0.1", "localhost", "same server", "two votes"]);
     // One server must never make a majority.
     quorum.0[1].cli(&["CONFIG", "SET", "requirepass", "secret"]).unwrap();
     let locks = twice();
     for _ in 0..3 {
         let error = locks.mutex("m").try_acquire().await.unwrap_err();
-        says(&error, ErrorKind::Misconfigured, &["same server"]);
+        assert_kind_and_text(&error, ErrorKind::Misconfigured, &["same server"]);
         let error = locks.mutex("m").acquire_timeout(LONG).await.unwrap_err();
-        says(&error, ErrorKind::Misconfigured, &["same server"]);
+        assert_kind_and_text(&error, ErrorKind::Misconfigured, &["same server"]);
     }
     assert_eq!(crate::redlock::quorum::left(&quorum.0[0]), [""; 0]);
 }
@@ -108,19 +109,19 @@ async fn one_server_under_two_addresses_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_over_the_agreed_maximum_is_refused() {
     let quorum = Quorum::start(3);
-    let agreed = of(quorum.redlock().longest_lease(ms(20_000)));
+    let agreed = quorum_locks(quorum.redlock().longest_lease(ms(20_000)));
     agreed.check().await.unwrap();
     let error = agreed.mutex("m").lease(ms(20_001)).try_acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("20s") && error.has_no_effect(), "{error}");
     assert!(agreed.mutex("m").lease(ms(20_000)).try_acquire().await.unwrap().is_some());
     // Another program sets a longer lease than the recorded one.
-    let greedy = of(quorum.redlock().longest_lease(ms(40_000)));
+    let greedy = quorum_locks(quorum.redlock().longest_lease(ms(40_000)));
     let error = greedy.mutex("m").try_acquire().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["20s", "40s"]);
-    says(&greedy.check().await.unwrap_err(), ErrorKind::Misconfigured, &["20s", "40s"]);
+    assert_kind_and_text(&error, ErrorKind::Misconfigured, &["20s", "40s"]);
+    assert_kind_and_text(&greedy.check().await.unwrap_err(), ErrorKind::Misconfigured, &["20s", "40s"]);
     // A shorter one is accepted.
-    let modest = of(quorum.redlock().longest_lease(ms(5000)));
+    let modest = quorum_locks(quorum.redlock().longest_lease(ms(5000)));
     modest.check().await.unwrap();
     assert!(modest.mutex("other").try_acquire().await.unwrap().is_some());
     for bad in [RedisBackend::SHORTEST_LEASE - ms(1), RedisBackend::LONGEST_LEASE + ms(1)] {
@@ -131,9 +132,9 @@ async fn a_lease_over_the_agreed_maximum_is_refused() {
 /// Two lists could each have a majority.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_list_of_nodes_is_refused() {
-    let quorum = Quorum::entered(3).await;
-    let error = of(Redlock::new(quorum.ports().into_iter().take(2).map(at))).check().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["another set of nodes", "same list", "127.0.0.1"]);
+    let quorum = Quorum::enrolled(3).await;
+    let error = quorum_locks(Redlock::new(quorum.ports().into_iter().take(2).map(at))).check().await.unwrap_err();
+    assert_kind_and_text(&error, ErrorKind::Misconfigured, &["another set of nodes", "same list", "127.0.0.1"]);
 }
 
 /// A new list works once the old one has been unused for the longest lease.
@@ -141,8 +142,9 @@ async fn another_list_of_nodes_is_refused() {
 #[ignore = "long: the longest lease has to pass"]
 async fn another_list_of_nodes_is_refused_until_the_old_one_is_out_of_use() {
     let quorum = Quorum::start(5);
-    let list =
-        |nodes: &[usize]| of(Redlock::new(nodes.iter().map(|nth| at(quorum.0[*nth].port()))).longest_lease(LONGEST));
+    let list = |nodes: &[usize]| {
+        quorum_locks(Redlock::new(nodes.iter().map(|nth| at(quorum.0[*nth].port()))).longest_lease(LONGEST))
+    };
     let (old, new) = (list(&[0, 1, 2]), list(&[2, 3, 4, 0]));
     old.check().await.unwrap();
     let guard = old.mutex("m").lease(LONGEST).acquire().await.unwrap();
@@ -163,13 +165,13 @@ async fn another_list_of_nodes_is_refused_until_the_old_one_is_out_of_use() {
     }
     println!("the new list works {:?} after the end of the old one", start.elapsed());
     drop(within("a lock", LONG, new.mutex("m").lease(LONGEST).acquire()).await.unwrap());
-    says(&list(&[0, 1, 2]).check().await.unwrap_err(), ErrorKind::Misconfigured, &["another set"]);
+    assert_kind_and_text(&list(&[0, 1, 2]).check().await.unwrap_err(), ErrorKind::Misconfigured, &["another set"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_same_list_in_another_order_is_the_same_set() {
     let quorum = Quorum::start(3);
-    let list = |order: [usize; 3]| of(Redlock::new(order.map(|nth| at(quorum.0[nth].port()))));
+    let list = |order: [usize; 3]| quorum_locks(Redlock::new(order.map(|nth| at(quorum.0[nth].port()))));
     let (one, other) = (list([0, 1, 2]), list([2, 0, 1]));
     let guard = one.mutex("m").acquire().await.unwrap();
     assert!(other.mutex("m").try_acquire().await.unwrap().is_none());
@@ -179,40 +181,45 @@ async fn the_same_list_in_another_order_is_the_same_set() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_with_a_wrong_password_is_named_and_costs_its_vote_only() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     quorum.0[1].cli(&["CONFIG", "SET", "requirepass", "right-secret"]).unwrap();
     let bad = quorum.0[1].port();
-    let with = |password: &str| {
-        of(redlock(
+    let with_password = |password: &str| {
+        quorum_locks(redlock(
             quorum.ports().into_iter().map(|port| if port == bad { at(port).password(password) } else { at(port) }),
         ))
     };
-    let locks = with("wrong-secret");
+    let locks = with_password("wrong-secret");
     let error = locks.check().await.unwrap_err();
-    says(&error, ErrorKind::Misconfigured, &["user name or password", &format!("127.0.0.1:{bad}")]);
+    assert_kind_and_text(&error, ErrorKind::Misconfigured, &["user name or password", &format!("127.0.0.1:{bad}")]);
     let guard = locks.mutex("m").acquire().await.unwrap();
     guard.ensure_held().unwrap();
-    let other = with("wrong-secret");
+    let other = with_password("wrong-secret");
     let next = waiter(&other.mutex("m"));
     queued(&quorum.0[0], "m", 1).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let next = within("it is handed on", SHORTLY, next).await.unwrap().unwrap();
-    let told = |vote: &Vote| matches!(vote, Vote::Failed(error) if error.kind() == ErrorKind::Misconfigured);
+    let next = within("it is handed on", SHORT_TIMEOUT, next).await.unwrap().unwrap();
+    let is_misconfigured =
+        |vote: &Vote| matches!(vote, Vote::Failed(error) if error.kind() == ErrorKind::Misconfigured);
     eventually("the guard's votes say why", LONG, || {
-        next.votes().unwrap().nodes.iter().any(|node| node.node.ends_with(&bad.to_string()) && told(&node.vote))
+        next.votes()
+            .unwrap()
+            .nodes
+            .iter()
+            .any(|node| node.node.ends_with(&bad.to_string()) && is_misconfigured(&node.vote))
     })
     .await;
     drop(next);
-    with("right-secret").check().await.unwrap();
+    with_password("right-secret").check().await.unwrap();
 }
 
 /// Adding the node's name must not drop the advice.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_error_of_one_node_keeps_its_advice() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     quorum.0[1].cli(&["CONFIG", "SET", "requirepass", "right-secret"]).unwrap();
     let error = quorum.locks().check().await.unwrap_err();
-    assert_says(&error, ErrorKind::Misconfigured, &["password", &quorum.0[1].port().to_string()]);
+    assert_error(&error, ErrorKind::Misconfigured, &["password", &quorum.0[1].port().to_string()]);
 }
 
 /// With quarantine off, a node that keeps every write votes at once after a restart.
@@ -221,8 +228,8 @@ async fn without_quarantine_a_node_that_kept_everything_votes_at_once() {
     let kept = ["--appendonly", "yes", "--appendfsync", "always"];
     let mut quorum = Quorum(crate::redlock::quorum::start(3, |_| Node::start(&kept).unwrap()));
     let redlock = quorum.redlock().quarantine(false);
-    quorum.enter_as(redlock.clone()).await;
-    let locks = of(redlock.clone());
+    quorum.enroll_with(redlock.clone()).await;
+    let locks = quorum_locks(redlock.clone());
     let guard = locks.mutex("m").acquire().await.unwrap();
     quorum.held_on("m", 3).await;
     for node in &mut quorum.0[..2] {
@@ -231,7 +238,7 @@ async fn without_quarantine_a_node_that_kept_everything_votes_at_once() {
     }
     // The nodes kept the lock. A node that is still loading doesn't show it.
     quorum.held_on("m", 3).await;
-    for locks in [locks, of(redlock)] {
+    for locks in [locks, quorum_locks(redlock)] {
         let other = locks.mutex("other").acquire_timeout(LONG).await.unwrap();
         assert_eq!(other.release().await.unwrap(), Release::Released);
     }
@@ -246,9 +253,9 @@ async fn a_quorum_without_its_passwords_is_a_wrong_configuration() {
     }
     let locks = quorum.locks();
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
-    assert_says(&error, ErrorKind::Misconfigured, &["password"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["password"]);
     let error = within("an answer", ms(9000), locks.mutex("m").acquire()).await.unwrap_err();
-    assert_says(&error, ErrorKind::Misconfigured, &["password"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["password"]);
     // The error names each node.
     for port in quorum.ports().into_iter().take(2) {
         assert!(error.to_string().contains(&port.to_string()), "{error}");
@@ -257,27 +264,27 @@ async fn a_quorum_without_its_passwords_is_a_wrong_configuration() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn semaphores_are_refused_with_the_reason() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let error = quorum.locks().semaphore("s", 2).try_acquire().await.unwrap_err();
-    assert_says(&error, ErrorKind::Unsupported, &["2 permits", "3 of 3 nodes", "Redlock::semaphores"]);
-    let allowed = || of(quorum.redlock().semaphores(true));
+    assert_error(&error, ErrorKind::Unsupported, &["2 permits", "3 of 3 nodes", "Redlock::semaphores"]);
+    let allowed = || quorum_locks(quorum.redlock().semaphores(true));
     let (one, two, three) = (allowed(), allowed(), allowed());
     let first = one.semaphore("s", 2).acquire().await.unwrap();
     let second = two.semaphore("s", 2).acquire().await.unwrap();
-    assert_eq!(counted(first.votes()), (3, 0, 0, Verdict::Acquired));
+    assert_eq!(vote_counts(first.votes()), (3, 0, 0, Verdict::Acquired));
     assert!(three.semaphore("s", 2).try_acquire().await.unwrap().is_none());
     assert_eq!(second.release().await.unwrap(), Release::Released);
-    assert!(within("a permit", SHORTLY, three.semaphore("s", 2).acquire()).await.is_ok());
+    assert!(within("a permit", SHORT_TIMEOUT, three.semaphore("s", 2).acquire()).await.is_ok());
 }
 
-/// RedLock.net's configuration-changed event.
+/// Corresponds to RedLock.net's `ConfigurationChanged` event.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_changes_are_reported() {
-    let mut quorum = Quorum::entered(3).await;
-    let told: Arc<Mutex<Vec<QuorumStatus>>> = Arc::default();
-    let tell = told.clone();
+    let mut quorum = Quorum::enrolled(3).await;
+    let reported: Arc<Mutex<Vec<QuorumStatus>>> = Arc::default();
+    let reports = reported.clone();
     let redlock = quorum.redlock().longest_lease(ms(60_000)).on_change(move |status| {
-        tell.lock().unwrap().push(status.clone());
+        reports.lock().unwrap().push(status.clone());
     });
     let backend = RedlockBackend::new(redlock).unwrap();
     let watch = backend.watch();
@@ -287,7 +294,7 @@ async fn node_changes_are_reported() {
     let status = watch.status();
     assert_eq!((status.needed, status.nodes.len(), status.voting()), (2, 3, 3), "{status}");
     assert!(status.has_quorum());
-    assert!(told.lock().unwrap().last().is_some_and(|status| status.voting() == 3));
+    assert!(reported.lock().unwrap().last().is_some_and(|status| status.voting() == 3));
     quorum.0[0].kill().unwrap();
     let _guard = locks.mutex("m").lease(ms(6000)).acquire().await.unwrap();
     eventually("one is down", LONG, || watch.status().voting() == 2).await;
@@ -295,8 +302,10 @@ async fn node_changes_are_reported() {
     assert!(!watch.status().nodes[0].is_connected);
     quorum.0[1].kill().unwrap();
     eventually("there is no quorum", LONG, || !watch.status().has_quorum()).await;
-    eventually("the change was reported", LONG, || told.lock().unwrap().last().is_some_and(|last| !last.has_quorum()))
-        .await;
+    eventually("the change was reported", LONG, || {
+        reported.lock().unwrap().last().is_some_and(|last| !last.has_quorum())
+    })
+    .await;
     // The nodes restart empty. They connect, but may have lost locks.
     for nth in [0, 1] {
         quorum.0[nth].restart().unwrap();
@@ -314,13 +323,13 @@ async fn node_changes_are_reported() {
     assert!(!watch.status().has_quorum(), "{}", watch.status());
     let shown = watch.status().to_string();
     assert!(shown.contains("quarantined"), "{shown}");
-    let count = told.lock().unwrap().len();
+    let count = reported.lock().unwrap().len();
     assert!((3..60).contains(&count), "reported {count} times");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_factory_is_used_again_and_closed() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.locks();
     for nth in 0..20 {
         let guard = locks.mutex(format!("m{}", nth % 3)).acquire().await.unwrap();
@@ -345,14 +354,14 @@ async fn one_factory_is_used_again_and_closed() {
     for nth in 0..3 {
         eventually("the connections end with the last guard", LONG, || connections(nth) == 0).await;
     }
-    quorum.nothing_left(SHORTLY).await;
+    quorum.nothing_left(SHORT_TIMEOUT).await;
     // Another client still works.
     assert!(quorum.locks().mutex("m").try_acquire().await.unwrap().is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_acquire_leaves_nothing_in_any_node() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let (holder, other) = (quorum.ready().await, quorum.ready().await);
     for nth in 0..30_u64 {
         let guard = holder.mutex("m").acquire().await.unwrap();
@@ -367,13 +376,13 @@ async fn a_dropped_acquire_leaves_nothing_in_any_node() {
         // Also drop a single attempt in flight.
         drop(tokio::time::timeout(Duration::from_micros(nth * 50), other.mutex("m").try_acquire()).await);
     }
-    quorum.nothing_left(SHORTLY).await;
+    quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
 #[test]
 fn a_cancelled_blocking_wait_leaves_nothing_in_any_node() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let quorum = runtime.block_on(Quorum::entered(3));
+    let quorum = runtime.block_on(Quorum::enrolled(3));
     let (holder, other) = (blocking::Locks::from(quorum.locks()), blocking::Locks::from(quorum.locks()));
     let guard = holder.mutex("m").acquire().unwrap();
     let cancel = CancelToken::new();
@@ -391,14 +400,14 @@ fn a_cancelled_blocking_wait_leaves_nothing_in_any_node() {
         for wait in waits {
             assert_eq!(wait.join().unwrap().kind(), ErrorKind::Cancelled);
         }
-        assert!(start.elapsed() < SHORTLY, "{:?}", start.elapsed());
+        assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
     });
     for node in &quorum.0 {
         runtime.block_on(queued(node, "m", 0));
     }
     guard.ensure_held().unwrap();
     assert_eq!(guard.release().unwrap(), Release::Released);
-    runtime.block_on(quorum.nothing_left(SHORTLY));
+    runtime.block_on(quorum.nothing_left(SHORT_TIMEOUT));
 }
 
 /// If a node is missing at first use, the others can't prove that they lost no lock. The error reports their
@@ -407,15 +416,15 @@ fn a_cancelled_blocking_wait_leaves_nothing_in_any_node() {
 async fn first_use_with_a_missing_node_reports_quarantine() {
     let mut quorum = Quorum::start(3);
     quorum.0[2].kill().unwrap();
-    let locks = of(quorum.redlock().longest_lease(LONGEST));
+    let locks = quorum_locks(quorum.redlock().longest_lease(LONGEST));
     let error = within("an answer", LONG, locks.mutex("m").lease(LONGEST).try_acquire()).await.unwrap_err();
-    assert_says(&error, ErrorKind::NoQuorum, &["quarantined for the longest lease"]);
+    assert_error(&error, ErrorKind::NoQuorum, &["quarantined for the longest lease"]);
     let start = Instant::now();
     drop(within("they vote again", LONG, locks.mutex("m").lease(LONGEST).acquire()).await.unwrap());
     println!("after {:?}", start.elapsed());
     // Without quarantine, they vote at once.
     let mut quorum = Quorum::start(3);
     quorum.0[2].kill().unwrap();
-    let locks = of(quorum.redlock().quarantine(false));
-    assert!(within("an answer", SHORTLY, locks.mutex("m").try_acquire()).await.unwrap().is_some());
+    let locks = quorum_locks(quorum.redlock().quarantine(false));
+    assert!(within("an answer", SHORT_TIMEOUT, locks.mutex("m").try_acquire()).await.unwrap().is_some());
 }

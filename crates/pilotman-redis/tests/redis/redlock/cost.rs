@@ -1,4 +1,4 @@
-//! The work that locks cause on the nodes.
+//! Tests how much work locks cause on the nodes.
 
 use futures_util::future::join_all;
 
@@ -7,7 +7,7 @@ use crate::redlock::quorum::{Quorum, queued, scripts_run};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_acquires_share_the_checks_of_a_new_connection() {
-    let quorum = Quorum::entered(1).await;
+    let quorum = Quorum::enrolled(1).await;
     let (locks, before) = (quorum.locks(), scripts_run(&quorum.0[0]));
     let mutexes: Vec<_> = (0..50).map(|nth| locks.mutex(format!("m{nth}"))).collect();
     let guards = join_all(mutexes.iter().map(|mutex| mutex.try_acquire())).await;
@@ -18,7 +18,7 @@ async fn concurrent_acquires_share_the_checks_of_a_new_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_without_token_excludes_and_writes_no_counter() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let (locks, other) = (quorum.ready().await, quorum.ready().await);
     let mutex = locks.mutex("m").without_token();
     let guard = mutex.try_acquire().await.unwrap().unwrap();
@@ -40,14 +40,14 @@ async fn lock_without_token_excludes_and_writes_no_counter() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uncontended_pair_takes_the_short_scripts() {
-    let quorum = Quorum::entered(1).await;
+    let quorum = Quorum::enrolled(1).await;
     let (mutex, node) = (quorum.ready().await.mutex("m"), &quorum.0[0]);
     let stats = || node.cli(&["INFO", "commandstats"]).unwrap().to_string();
     node.cli(&["CONFIG", "RESETSTAT"]).unwrap();
     mutex.try_acquire().await.unwrap().unwrap().release().await.unwrap();
     // The general scripts call EXISTS again.
     assert!(stats().contains("cmdstat_exists:calls=2,") && stats().contains("cmdstat_mget:calls=1,"), "{}", stats());
-    // Earlier releases didn't need this right.
+    // Locking must work without `MGET`, because older pilotman versions didn't need that permission.
     node.cli(&["ACL", "SETUSER", "default", "-mget"]).unwrap();
     drop(mutex.try_acquire().await.unwrap().unwrap());
     eventually("the release", LONG, || get(node, "m").is_none()).await;

@@ -1,4 +1,4 @@
-//! Defects of other libraries that could also occur here. Each test is named after the library and its defect.
+//! Tests that known defects of other libraries don't occur here. Each test is named after the library and its defect.
 //!
 //! Other files cover these: rslock's failed `extend` that unlocks (`renewal::transient_oom…`) and its wait for a hung
 //! node (`hung`); redsync's bare majority (`faults`); Redisson's unrenewed and endlessly renewed locks (`renewal`);
@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use pilotman_core::{ErrorKind, HoldState, Primitive, Release};
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{KEPT, LONG, SHORTLY, eventually, granted, ms, run_isolated, waiter, within};
-use crate::redlock::quorum::{Quorum, SOON, queued, scripts_run};
+use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, granted, ms, run_isolated, waiter, within};
+use crate::redlock::quorum::{FAST_LIMIT, Quorum, queued, scripts_run};
 
-/// A lease below a constant of the library (500 ms) panicked, or was never extended.
+/// A lease shorter than the library's internal 500 ms constant caused a panic, or was never extended.
 #[tokio::test(flavor = "multi_thread")]
 async fn rslock_a_short_lease_underflows() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let mutex = locks.mutex("m").lease(ms(400));
     let start = Instant::now();
@@ -40,7 +40,7 @@ async fn rslock_a_short_lease_underflows() {
 /// The library kept a grant that arrived too late to use.
 #[tokio::test(flavor = "multi_thread")]
 async fn rslock_a_grant_that_comes_too_late_is_kept() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
     // The requests arrive at once, and the replies are delayed.
@@ -48,16 +48,16 @@ async fn rslock_a_grant_that_comes_too_late_is_kept() {
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
     assert!([ErrorKind::NoQuorum, ErrorKind::Unavailable].contains(&error.kind()), "{error}");
     // The grants are released before their lease ends.
-    quorum.nothing_left(SHORTLY).await;
+    quorum.nothing_left(SHORT_TIMEOUT).await;
     proxies.0.iter().for_each(|proxy| proxy.pass().unwrap());
     drop(within("it is free", LONG, locks.mutex("m").acquire()).await.unwrap());
 }
 
-/// A guard that was dropped did nothing, or blocked: with a runtime, without one, and in another thread.
+/// Dropping a guard did nothing, or blocked. Tested inside a runtime, outside one, and on another thread.
 #[test]
 fn rslock_a_dropped_guard_does_nothing_or_blocks() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let quorum = runtime.block_on(Quorum::entered(3));
+    let quorum = runtime.block_on(Quorum::enrolled(3));
     let locks = quorum.locks();
     let acquire = |name: &str| runtime.block_on(locks.mutex(name).acquire()).unwrap();
     let (here, there, inside) = (acquire("here"), acquire("there"), acquire("inside"));
@@ -65,14 +65,14 @@ fn rslock_a_dropped_guard_does_nothing_or_blocks() {
     drop(here);
     thread::spawn(move || drop(there)).join().unwrap();
     runtime.block_on(async move { drop(inside) });
-    assert!(start.elapsed() < SHORTLY, "{:?}", start.elapsed());
-    runtime.block_on(quorum.nothing_left(SHORTLY));
+    assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
+    runtime.block_on(quorum.nothing_left(SHORT_TIMEOUT));
 }
 
 /// The first node to reply decided whether a lock was free.
 #[tokio::test(flavor = "multi_thread")]
 async fn rslock_is_freed_trusts_the_first_node() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let holders = || async { locks.inspect("m", Primitive::Mutex).await.unwrap().holders };
     quorum.0[0].cli(&["SET", "m", "somebody else", "PX", "60000"]).unwrap();
@@ -96,10 +96,10 @@ async fn rslock_is_freed_trusts_the_first_node() {
 /// The work under a lock paused during each extension.
 #[tokio::test(flavor = "multi_thread")]
 async fn rslock_work_pauses_during_an_extension() {
-    let mut quorum = Quorum::entered(3).await;
+    let mut quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let ticks = Arc::new(AtomicU64::new(0));
-    let (ticking, mutex) = (ticks.clone(), locks.mutex("m").lease(KEPT));
+    let (ticking, mutex) = (ticks.clone(), locks.mutex("m").lease(SAFE_LEASE));
     let work = tokio::spawn(async move {
         mutex
             .run(|_| async move {
@@ -115,21 +115,22 @@ async fn rslock_work_pauses_during_an_extension() {
     let frozen = Instant::now();
     let mut last = ticks.load(Ordering::Relaxed);
     // A renewal starts after a third of the lease.
-    while frozen.elapsed() < KEPT * 2 / 3 {
+    while frozen.elapsed() < SAFE_LEASE * 2 / 3 {
         tokio::time::sleep(ms(300)).await;
         let now = ticks.load(Ordering::Relaxed);
         assert!(now > last, "it stands still after {:?}", frozen.elapsed());
         last = now;
     }
-    let ended: pilotman_core::Result<()> = within("it is cancelled with the lease", KEPT * 2, work).await.unwrap();
+    let ended: pilotman_core::Result<()> =
+        within("it is cancelled with the lease", SAFE_LEASE * 2, work).await.unwrap();
     assert_eq!(ended.unwrap_err().kind(), ErrorKind::Lost);
     quorum.0.iter_mut().for_each(|node| node.thaw().unwrap());
 }
 
-/// With an even number of nodes a tie was no result, and the attempt never ended.
+/// With an even number of nodes, a tied vote left the attempt pending forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_redlock_a_tie_never_settles() {
-    let quorum = Quorum::entered(2).await;
+    let quorum = Quorum::enrolled(2).await;
     let locks = [quorum.ready().await, quorum.ready().await];
     for nth in 0..20 {
         let tries = locks.each_ref().map(|locks| {
@@ -150,7 +151,7 @@ async fn node_redlock_a_tie_never_settles() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_redlock_the_lease_begins_at_the_wrong_time() {
     const LEASE: Duration = Duration::from_secs(6);
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
     let slow = proxies.ready().await;
     proxies.0.iter().for_each(|proxy| proxy.delay(ms(150), ms(150)));
@@ -165,13 +166,13 @@ async fn node_redlock_the_lease_begins_at_the_wrong_time() {
 #[ignore = "long: the wait has to last longer than a first lease"]
 async fn node_redlock_the_lease_of_a_waiter_begins_at_the_wrong_time() {
     const LEASE: Duration = Duration::from_secs(6);
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let (other, holder) = (quorum.ready().await, quorum.ready().await);
     let guard = within("it is free", LONG, holder.mutex("m").lease(LEASE).acquire()).await.unwrap();
     let next = waiter(&other.mutex("m").lease(LEASE));
     tokio::time::sleep(LEASE * 2 / 3).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let next = granted("it is handed on", SHORTLY, next).await;
+    let next = granted("it is handed on", SHORT_TIMEOUT, next).await;
     let left = next.remaining().unwrap();
     assert!(left > ms(1000) && left <= LEASE, "{left:?}");
 }
@@ -179,7 +180,7 @@ async fn node_redlock_the_lease_of_a_waiter_begins_at_the_wrong_time() {
 /// Releasing an expired lock retried for seconds, and returned a generic error.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_redlock_release_of_an_expired_lock_tries_for_seconds() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
     let guard = locks.mutex("m").lease(ms(2000)).acquire().await.unwrap();
@@ -188,24 +189,24 @@ async fn node_redlock_release_of_an_expired_lock_tries_for_seconds() {
     let start = Instant::now();
     let released = guard.release().await.unwrap();
     assert!(matches!(released, Release::AlreadyLost(_)), "{released:?}");
-    assert!(start.elapsed() < SOON * 2, "{:?}", start.elapsed());
+    assert!(start.elapsed() < FAST_LIMIT * 2, "{:?}", start.elapsed());
 }
 
 /// Unlock and extend had no timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn redsync_a_release_waits_for_ever() {
-    let mut quorum = Quorum::entered(3).await;
+    let mut quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(ms(6000)).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
     quorum.0[1..].iter_mut().for_each(|node| node.freeze().unwrap());
     let start = Instant::now();
     let error = guard.release().await.unwrap_err();
-    assert!(start.elapsed() < ms(2000) + SOON * 2, "{:?}", start.elapsed());
+    assert!(start.elapsed() < ms(2000) + FAST_LIMIT * 2, "{:?}", start.elapsed());
     assert_eq!(error.kind(), ErrorKind::NoQuorum, "{error}");
     let start = Instant::now();
     locks.close().await;
-    assert!(start.elapsed() < SHORTLY, "a close took {:?}", start.elapsed());
+    assert!(start.elapsed() < SHORT_TIMEOUT, "a close took {:?}", start.elapsed());
     quorum.0[1..].iter_mut().for_each(|node| node.thaw().unwrap());
     quorum.nothing_left(LONG).await;
 }
@@ -214,7 +215,7 @@ async fn redsync_a_release_waits_for_ever() {
 #[tokio::test(flavor = "multi_thread")]
 async fn redisson_waiters_run_out_of_subscriptions() {
     const NAMES: usize = 100;
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let (holder, other) = (quorum.ready().await, quorum.ready().await);
     let mut guards = Vec::new();
     for nth in 0..NAMES {
@@ -234,7 +235,7 @@ async fn redisson_waiters_run_out_of_subscriptions() {
         assert_eq!(guard.release().await.unwrap(), Release::Released);
     }
     println!("{NAMES} hand-offs in {:?}", start.elapsed());
-    quorum.nothing_left(SHORTLY).await;
+    quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
 /// Many locks at once overflowed the stack when they were renewed.
@@ -245,7 +246,7 @@ async fn redisson_many_locks_overflow_the_stack() {
         return;
     }
     const LEASE: Duration = Duration::from_millis(1500);
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let mut guards = Vec::new();
     // Acquire in batches, because the test is about renewals.
@@ -274,7 +275,7 @@ async fn redisson_many_locks_overflow_the_stack() {
 /// Waiters polled, and took up to 800 ms to notice a release.
 #[tokio::test(flavor = "multi_thread")]
 async fn medallion_waiters_poll() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let (holder, other) = (quorum.ready().await, quorum.ready().await);
     let mut times = Vec::new();
     for _ in 0..10 {
@@ -285,7 +286,7 @@ async fn medallion_waiters_poll() {
         }
         let start = Instant::now();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
-        let next = granted("it is handed on", SHORTLY, next).await;
+        let next = granted("it is handed on", SHORT_TIMEOUT, next).await;
         times.push(start.elapsed());
         assert_eq!(next.release().await.unwrap(), Release::Released);
     }
@@ -299,7 +300,7 @@ async fn medallion_waiters_poll() {
     let asked = scripts_run(&quorum.0[0]) - before;
     assert!(asked <= 6, "asked {asked} times in two seconds");
     drop(guard);
-    drop(granted("it is handed on", SHORTLY, next).await);
+    drop(granted("it is handed on", SHORT_TIMEOUT, next).await);
 }
 
 /// A late reply to one renewal counted for the next.
@@ -307,7 +308,7 @@ async fn medallion_waiters_poll() {
 #[ignore = "long: a lease has to pass"]
 async fn medallion_an_old_renewal_counts_for_a_new_one() {
     const LEASE: Duration = Duration::from_secs(3);
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();

@@ -1,10 +1,10 @@
-//! `rw=dotnet` on a quorum, beside a client that follows the protocol of the .NET library.
+//! Tests `rw=dotnet` on a quorum against a simulated DistributedLock client.
 
 use pilotman_core::{Locks, LossReason, Primitive, Release};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
-use crate::common::{KEPT, LONG, eventually, get, waiter, within};
-use crate::redlock::quorum::{Quorum, of};
+use crate::common::{LONG, SAFE_LEASE, eventually, get, waiter, within};
+use crate::redlock::quorum::{Quorum, quorum_locks};
 
 const THEIRS: &str = "web-1_3f2504e04f8911d39a0c0305e82c3301";
 const READ: &str = "if redis.call('EXISTS', KEYS[2]) == 1 then return 0 end
@@ -18,7 +18,7 @@ const RELEASE: &str = "if redis.call('GET', KEYS[2]) == ARGV[1] then return redi
     return redis.call('SREM', KEYS[1], ARGV[1])";
 
 /// Runs a step of the .NET client on all nodes. Without a majority, it releases and returns `false`.
-fn theirs(quorum: &Quorum, script: &str) -> bool {
+fn run_as_dotnet(quorum: &Quorum, script: &str) -> bool {
     let run = |script: &str| {
         let reply = |node: &Node| node.cli(&["EVAL", script, "2", "c.readers", "c.writer", THEIRS]).unwrap();
         quorum.0.iter().filter(|node| reply(node) == Reply::Integer(1)).count()
@@ -35,8 +35,8 @@ fn marks(quorum: &Quorum) -> usize {
 }
 
 async fn start() -> (Quorum, Locks) {
-    let quorum = Quorum::entered(3).await;
-    let locks = of(quorum.redlock().dotnet_rw(true));
+    let quorum = Quorum::enrolled(3).await;
+    let locks = quorum_locks(quorum.redlock().dotnet_rw(true));
     locks.check().await.unwrap();
     (quorum, locks)
 }
@@ -45,7 +45,7 @@ async fn start() -> (Quorum, Locks) {
 async fn our_writer_waits_for_their_reader_and_keeps_new_ones_out() {
     let (quorum, locks) = start().await;
     let lock = locks.rw_lock("c");
-    assert!(theirs(&quorum, READ));
+    assert!(run_as_dotnet(&quorum, READ));
     assert!(lock.try_write().await.unwrap().is_none());
     assert_eq!(marks(&quorum), 0, "a single attempt leaves no mark");
     lock.try_read().await.unwrap().expect("readers share the lock").release().await.unwrap();
@@ -53,15 +53,15 @@ async fn our_writer_waits_for_their_reader_and_keeps_new_ones_out() {
     eventually("the writer leaves its mark", LONG, || marks(&quorum) == 3).await;
     assert!(lock.try_read().await.unwrap().is_none());
     waiting.abort();
-    eventually("cancelling removes the mark", KEPT / 2, || marks(&quorum) == 0).await;
+    eventually("cancelling removes the mark", SAFE_LEASE / 2, || marks(&quorum) == 0).await;
     let waiting = waiter(lock.writer());
     eventually("the writer leaves its mark", LONG, || marks(&quorum) == 3).await;
     // The failed attempt also releases their first reader, which has the same id.
-    assert!(!theirs(&quorum, READ));
+    assert!(!run_as_dotnet(&quorum, READ));
     let write = within("the writer follows", LONG, waiting).await.unwrap().unwrap();
-    assert!(!theirs(&quorum, READ) && !theirs(&quorum, WRITE));
+    assert!(!run_as_dotnet(&quorum, READ) && !run_as_dotnet(&quorum, WRITE));
     assert_eq!(write.release().await.unwrap(), Release::Released);
-    quorum.nothing_left(KEPT / 2).await;
+    quorum.nothing_left(SAFE_LEASE / 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -69,19 +69,19 @@ async fn their_writer_waits_for_our_reader_and_keeps_new_ones_out() {
     let (quorum, locks) = start().await;
     let lock = locks.rw_lock("c");
     let read = lock.read().await.unwrap();
-    assert!(!theirs(&quorum, WRITE) && theirs(&quorum, WAIT));
+    assert!(!run_as_dotnet(&quorum, WRITE) && run_as_dotnet(&quorum, WAIT));
     assert!(lock.try_read().await.unwrap().is_none());
     read.release().await.unwrap();
     assert!(lock.try_write().await.unwrap().is_none());
-    assert!(theirs(&quorum, WRITE));
+    assert!(run_as_dotnet(&quorum, WRITE));
     assert!(lock.try_read().await.unwrap().is_none() && lock.try_write().await.unwrap().is_none());
     let waiting = waiter(lock.reader());
-    assert!(theirs(&quorum, RELEASE));
+    assert!(run_as_dotnet(&quorum, RELEASE));
     within("the reader follows", LONG, waiting).await.unwrap().unwrap().release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn holds_of_both_are_shown_and_broken() {
+async fn own_and_dotnet_holds_can_be_inspected_and_broken() {
     let (quorum, locks) = start().await;
     let mut last = 0;
     for (side, script) in [(Primitive::Read, READ), (Primitive::Write, WRITE)] {
@@ -92,7 +92,7 @@ async fn holds_of_both_are_shown_and_broken() {
         assert_eq!((found.holders.len(), found.token), (1, Some(last)), "{found:?}");
         assert_eq!(locks.force_release("c", side).await.unwrap().len(), 1);
         assert_eq!(within("the loss is reported", LONG, guard.lost()).await, LossReason::Gone);
-        assert!(theirs(&quorum, script));
+        assert!(run_as_dotnet(&quorum, script));
         assert_eq!(locks.force_release("c", side).await.unwrap()[0].owner, "another program");
         quorum.nothing_left(LONG).await;
     }

@@ -1,12 +1,12 @@
-//! One server under two addresses never has two votes, even if the user may not read its run id.
+//! Tests that a server listed under two addresses gets only one vote, even without permission to read its run id.
 
 use pilotman_core::backend::Severity;
 use pilotman_core::{ErrorKind, Locks};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::proxy::Proxy;
 
-use crate::common::{LONG, assert_says, at, ms, within};
-use crate::redlock::quorum::{Quorum, of, redlock};
+use crate::common::{LONG, assert_error, at, ms, within};
+use crate::redlock::quorum::{Quorum, quorum_locks, redlock};
 
 /// Starts servers with a user who lacks `+info`.
 fn servers(count: usize) -> Quorum {
@@ -32,9 +32,9 @@ async fn duplicate_server_is_refused_without_info() {
     let port = quorum.0[0].port();
     let alias = Proxy::before(port).unwrap();
     for second in [without_info(alias.port()), without_info(alias.port()).database(1), at(alias.port())] {
-        let locks = || of(redlock([without_info(port), second.clone()]).quarantine(false));
-        assert_says(&locks().mutex("m").try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, &["same server"]);
-        assert_says(&locks().check().await.unwrap_err(), ErrorKind::Misconfigured, &["same server"]);
+        let locks = || quorum_locks(redlock([without_info(port), second.clone()]).quarantine(false));
+        assert_error(&locks().mutex("m").try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, &["same server"]);
+        assert_error(&locks().check().await.unwrap_err(), ErrorKind::Misconfigured, &["same server"]);
         assert_eq!(duplicate_findings(&locks()).await, [Severity::Problem]);
     }
 }
@@ -42,7 +42,7 @@ async fn duplicate_server_is_refused_without_info() {
 #[tokio::test(flavor = "multi_thread")]
 async fn distinct_servers_vote_without_info() {
     let quorum = servers(2);
-    let locks = of(redlock(quorum.ports().into_iter().map(without_info)).quarantine(false));
+    let locks = quorum_locks(redlock(quorum.ports().into_iter().map(without_info)).quarantine(false));
     locks.check().await.unwrap();
     assert_eq!(locks.mutex("m").acquire().await.unwrap().votes().unwrap().granted(), 2);
     assert_eq!(duplicate_findings(&locks).await, []);
@@ -55,7 +55,7 @@ async fn duplicate_that_connects_after_the_grant_renews_nothing() {
     let ports = quorum.ports();
     let alias = Proxy::before(ports[0]).unwrap();
     alias.refuse();
-    let locks = of(redlock([ports[0], alias.port(), ports[1]].map(without_info)).quarantine(false));
+    let locks = quorum_locks(redlock([ports[0], alias.port(), ports[1]].map(without_info)).quarantine(false));
     locks.check().await.unwrap();
     let guard = locks.mutex("m").lease(ms(6000)).acquire().await.unwrap();
     alias.accept_again().unwrap();

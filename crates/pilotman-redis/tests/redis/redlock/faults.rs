@@ -13,29 +13,29 @@ use pilotman_testkit::servers::redis::{Node, Reply};
 use tokio::task::JoinHandle;
 
 use crate::common::{LONG, eventually, ms, run_isolated, within};
-use crate::redlock::history::{Believer, History};
-use crate::redlock::quorum::{Proxies, Quorum, of, start};
+use crate::redlock::history::{History, HoldTracker};
+use crate::redlock::quorum::{Proxies, Quorum, quorum_locks, start};
 
 /// The first renewal comes after a second. Until then, the holder learns nothing about its nodes.
 pub(crate) const LEASE: Duration = Duration::from_secs(3);
 pub(crate) const LONGEST: Duration = Duration::from_secs(4);
 
-/// A holder that has the nodes 0 and 1 of three.
-pub(crate) struct Bare {
+/// A holder with a bare majority: nodes 0 and 1 of three.
+pub(crate) struct BareMajority {
     pub(crate) locks: Locks,
     pub(crate) guard: Guard,
-    _ways: Proxies,
+    _proxies: Proxies,
 }
 
-pub(crate) async fn bare_majority(quorum: &Quorum, how: fn(Redlock) -> Redlock) -> Bare {
+pub(crate) async fn bare_majority(quorum: &Quorum, configure: fn(Redlock) -> Redlock) -> BareMajority {
     let proxies = quorum.proxies();
-    let locks = of(how(proxies.redlock().longest_lease(LONGEST)));
+    let locks = quorum_locks(configure(proxies.redlock().longest_lease(LONGEST)));
     locks.check().await.unwrap();
     proxies.cut(2);
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
-    let has: Vec<_> = quorum.0.iter().map(|node| node.cli(&["EXISTS", "m"]).unwrap()).collect();
-    assert_eq!(has, [1, 1, 0].map(Reply::Integer));
-    Bare { locks, guard, _ways: proxies }
+    let key_exists: Vec<_> = quorum.0.iter().map(|node| node.cli(&["EXISTS", "m"]).unwrap()).collect();
+    assert_eq!(key_exists, [1, 1, 0].map(Reply::Integer));
+    BareMajority { locks, guard, _proxies: proxies }
 }
 
 /// A client that keeps trying to acquire until it is stopped.
@@ -59,8 +59,8 @@ impl Rival {
                     got = mutex.acquire_timeout(ms(100)).await.ok();
                 }
                 if let Some(guard) = got {
-                    let believer = history.acquired(who, &guard);
-                    believer.for_a(ms(30)).await;
+                    let tracker = history.acquired(who, &guard);
+                    tracker.hold_for(ms(30)).await;
                     drop(guard);
                 }
                 if stopped.load(Ordering::Relaxed) {
@@ -81,40 +81,40 @@ impl Rival {
 
 /// The clients that compete with the holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Who {
+enum Rivals {
     /// An existing client and new ones.
     Both,
     /// Only new clients, which have not seen the fault.
     New,
 }
 
-/// Lets rivals compete with a holder while `breaks` damages node 1.
+/// Lets rivals compete with a holder while `inject_fault` damages node 1.
 async fn rivals_against_a_bare_majority(
     mut quorum: Quorum,
-    how: fn(Redlock) -> Redlock,
-    who: Who,
-    breaks: impl FnOnce(&mut Node),
+    configure: fn(Redlock) -> Redlock,
+    who: Rivals,
+    inject_fault: impl FnOnce(&mut Node),
 ) -> History {
-    let redlock = how(quorum.redlock().longest_lease(LONGEST));
-    quorum.enter_as(redlock.clone()).await;
-    let known = of(redlock.clone());
+    let redlock = configure(quorum.redlock().longest_lease(LONGEST));
+    quorum.enroll_with(redlock.clone()).await;
+    let known = quorum_locks(redlock.clone());
     known.check().await.unwrap();
     // This makes the client read each node's clock.
     known.mutex("warm").try_acquire().await.unwrap();
     let history = History::default();
-    let bare = bare_majority(&quorum, how).await;
+    let bare = bare_majority(&quorum, configure).await;
     let holder = history.acquired("the holder", &bare.guard);
-    let believing = tokio::spawn(async move {
+    let tracking = tokio::spawn(async move {
         let believed = Instant::now();
-        holder.for_a(LONG).await;
+        holder.hold_for(LONG).await;
         believed.elapsed()
     });
-    breaks(&mut quorum.0[1]);
-    let mut rivals = vec![Rival::start("a new one", &history, move || of(redlock.clone()))];
-    if who == Who::Both {
+    inject_fault(&mut quorum.0[1]);
+    let mut rivals = vec![Rival::start("a new one", &history, move || quorum_locks(redlock.clone()))];
+    if who == Rivals::Both {
         rivals.push(Rival::start("an existing client", &history, move || known.clone()));
     }
-    let believed = within("the loss is reported", LEASE * 4, believing).await.unwrap();
+    let believed = within("the loss is reported", LEASE * 4, tracking).await.unwrap();
     println!("the holder believed for {believed:?}");
     eventually("somebody else has it then", LONG, || history.len() > 1).await;
     for rival in rivals {
@@ -125,71 +125,71 @@ async fn rivals_against_a_bare_majority(
     history
 }
 
-fn as_it_is(redlock: Redlock) -> Redlock {
+fn unchanged(redlock: Redlock) -> Redlock {
     redlock
 }
 
-async fn a_restart_lets_no_rival_in(who: Who) {
-    rivals_against_a_bare_majority(Quorum::start(3), as_it_is, who, |node| node.restart().unwrap()).await.check();
+async fn a_restart_lets_no_rival_in(who: Rivals) {
+    rivals_against_a_bare_majority(Quorum::start(3), unchanged, who, |node| node.restart().unwrap()).await.check();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_restarted_empty_under_a_bare_majority_lets_no_rival_in() {
-    a_restart_lets_no_rival_in(Who::Both).await;
+    a_restart_lets_no_rival_in(Rivals::Both).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn a_node_restarted_empty_under_a_bare_majority_lets_no_newcomer_in() {
-    a_restart_lets_no_rival_in(Who::New).await;
+    a_restart_lets_no_rival_in(Rivals::New).await;
 }
 
 /// Shows that the quarantine is what keeps the rivals out.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
-async fn without_quarantine_the_history_is_wrong() {
+async fn holders_overlap_without_quarantine() {
     let off = |redlock: Redlock| redlock.quarantine(false);
     let restart = |node: &mut Node| node.restart().unwrap();
-    let history = rivals_against_a_bare_majority(Quorum::start(3), off, Who::Both, restart).await;
+    let history = rivals_against_a_bare_majority(Quorum::start(3), off, Rivals::Both, restart).await;
     assert!(history.violation().is_some_and(|wrong| wrong.contains("both held it")));
 }
 
-async fn a_flush_lets_no_rival_in(who: Who) {
+async fn a_flush_lets_no_rival_in(who: Rivals) {
     let flush = |node: &mut Node| assert_eq!(node.cli(&["FLUSHALL"]).unwrap(), Reply::Text("OK".to_owned()));
-    rivals_against_a_bare_majority(Quorum::start(3), as_it_is, who, flush).await.check();
+    rivals_against_a_bare_majority(Quorum::start(3), unchanged, who, flush).await.check();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn a_node_flushed_under_a_bare_majority_lets_no_rival_in() {
-    a_flush_lets_no_rival_in(Who::Both).await;
+    a_flush_lets_no_rival_in(Rivals::Both).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn a_node_flushed_under_a_bare_majority_lets_no_newcomer_in() {
-    a_flush_lets_no_rival_in(Who::New).await;
+    a_flush_lets_no_rival_in(Rivals::New).await;
 }
 
-async fn a_step_lets_no_rival_in(who: Who) {
+async fn a_step_lets_no_rival_in(who: Rivals) {
     let step = |node: &mut Node| {
         node.step_clock(120).unwrap();
         assert_eq!(node.cli(&["EXISTS", "m"]).unwrap(), Reply::Integer(0), "its time is over there");
     };
     let quorum = Quorum(start(3, |_| Node::start_with_clock(&[]).unwrap()));
-    rivals_against_a_bare_majority(quorum, as_it_is, who, step).await.check();
+    rivals_against_a_bare_majority(quorum, unchanged, who, step).await.check();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clock_stepped_forward_under_a_bare_majority_lets_no_rival_in() {
-    a_step_lets_no_rival_in(Who::Both).await;
+    a_step_lets_no_rival_in(Rivals::Both).await;
 }
 
 /// No client saw the step, but the clock now differs from the others.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn a_clock_stepped_forward_under_a_bare_majority_lets_no_newcomer_in() {
-    a_step_lets_no_rival_in(Who::New).await;
+    a_step_lets_no_rival_in(Rivals::New).await;
 }
 
 /// The lease lasts longer on that node, which delays nobody.
@@ -201,23 +201,23 @@ async fn a_clock_stepped_back_under_a_holder_costs_nobody_anything() {
     let (locks, other) = (proxies.ready().await, quorum.ready().await);
     let history = History::default();
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
-    let believer = history.acquired("the holder", &guard);
+    let tracker = history.acquired("the holder", &guard);
     quorum.held_on("m", 3).await;
     quorum.0[1].step_clock(-120).unwrap();
     let before = guard.renewals();
     eventually("one clock takes no lock away", LONG, || guard.renewals() >= before + 2).await;
-    assert!(believer.believes());
+    assert!(tracker.considers_held());
     proxies.die();
     let next = within("its lease ends", LONG, other.mutex("m").acquire()).await.unwrap();
-    assert!(!believer.believes());
-    history.acquired("the next one", &next).believes();
+    assert!(!tracker.considers_held());
+    history.acquired("the next one", &next).considers_held();
     history.check();
 }
 
 /// Four clients contend, and one node hangs partway through.
 async fn one_node_hung_during_contended_rounds(counts: &[usize]) {
     for &count in counts {
-        let mut quorum = Quorum::entered(count).await;
+        let mut quorum = Quorum::enrolled(count).await;
         let history = History::default();
         let mut clients = Vec::new();
         for nth in 0..4 {
@@ -230,8 +230,8 @@ async fn one_node_hung_during_contended_rounds(counts: &[usize]) {
                         drop(mutex.try_acquire().await.unwrap());
                     }
                     let guard = mutex.acquire().await.unwrap();
-                    let believer = history.acquired(&format!("client {nth}"), &guard);
-                    assert!(believer.for_a(ms(3)).await, "no lease ends");
+                    let tracker = history.acquired(&format!("client {nth}"), &guard);
+                    assert!(tracker.hold_for(ms(3)).await, "no lease ends");
                     assert_eq!(guard.release().await.unwrap(), Release::Released);
                 }
             }));
@@ -261,16 +261,17 @@ async fn one_node_hung_during_a_hundred_contended_rounds() {
     one_node_hung_during_contended_rounds(&[3, 5]).await;
 }
 
-fn count_held(holds: &[(Guard, History, Believer)]) -> usize {
-    holds.iter().filter(|(_, _, believer)| believer.believes()).count()
+fn count_held(holds: &[(Guard, History, HoldTracker)]) -> usize {
+    holds.iter().filter(|(_, _, tracker)| tracker.considers_held()).count()
 }
 
 /// Waits until each hold is renewed once more or reported lost.
-async fn renewed_or_lost(holds: &[(Guard, History, Believer)]) {
+async fn renewed_or_lost(holds: &[(Guard, History, HoldTracker)]) {
     let before: Vec<_> = holds.iter().map(|(guard, ..)| guard.renewals()).collect();
     eventually("all are renewed, or lost", LONG, || {
-        let settled =
-            |(guard, _, believer): &(Guard, _, Believer), before| !believer.believes() || guard.renewals() > before;
+        let settled = |(guard, _, tracker): &(Guard, _, HoldTracker), before| {
+            !tracker.considers_held() || guard.renewals() > before
+        };
         // Check every hold each time, because the check records its history.
         holds.iter().zip(&before).filter(|(hold, before)| !settled(hold, **before)).count() == 0
     })
@@ -280,14 +281,14 @@ async fn renewed_or_lost(holds: &[(Guard, History, Believer)]) {
 /// Kills two of five nodes under many contended holds. Each hold survives, or is reported lost before a rival gets it.
 async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
     const LEASE: Duration = Duration::from_secs(6);
-    let mut quorum = Quorum::entered(5).await;
+    let mut quorum = Quorum::enrolled(5).await;
     let (locks, rival) = (quorum.ready().await, quorum.ready().await);
-    let mut holds: Vec<(Guard, History, Believer)> = Vec::new();
+    let mut holds: Vec<(Guard, History, HoldTracker)> = Vec::new();
     for nth in 0..locks_held {
         let guard = locks.mutex(format!("m{nth}")).lease(LEASE).acquire().await.unwrap();
         let history = History::default();
-        let believer = history.acquired("the holder", &guard);
-        holds.push((guard, history, believer));
+        let tracker = history.acquired("the holder", &guard);
+        holds.push((guard, history, tracker));
     }
     if renewed_before {
         eventually("all are renewed", LONG, || holds.iter().all(|(guard, ..)| guard.renewals() >= 1)).await;
@@ -302,7 +303,7 @@ async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
             for (nth, history) in histories.iter().enumerate() {
                 // It may fail without a quorum.
                 if let Ok(Some(guard)) = rival.mutex(format!("m{nth}")).lease(LEASE).try_acquire().await {
-                    history.acquired("the rival", &guard).believes();
+                    history.acquired("the rival", &guard).considers_held();
                     kept.push(guard);
                 }
                 tries += 1;
@@ -331,7 +332,7 @@ async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
 
 /// All five nodes have granted each lock, although the acquire waited for only three.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_of_five_lost_under_new_holds_keeps_them() {
+async fn new_holds_survive_losing_two_of_five_nodes() {
     let kept = two_of_five_lost(10, false).await;
     assert!(kept >= 6, "{kept}");
 }

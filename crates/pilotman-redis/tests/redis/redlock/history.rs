@@ -1,19 +1,19 @@
-//! Records on one monotonic clock when holders believed that they held a lock, and checks the result.
+//! Records the intervals in which clients believed that they held a lock, and checks them for overlaps.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use pilotman_core::{Guard, Held};
 
-use crate::common::{believes, ms};
+use crate::common::{considers_held, ms};
 
 /// The history of one lock.
 #[derive(Clone, Default)]
-pub(crate) struct History(Arc<Mutex<Vec<Belief>>>);
+pub(crate) struct History(Arc<Mutex<Vec<HoldInterval>>>);
 
 /// An interval in which a client certainly believed that it held the lock.
 #[derive(Debug, Clone)]
-struct Belief {
+struct HoldInterval {
     who: String,
     token: u64,
     from: Instant,
@@ -21,7 +21,7 @@ struct Belief {
 }
 
 /// Extends a holder's interval.
-pub(crate) struct Believer {
+pub(crate) struct HoldTracker {
     history: History,
     at: usize,
     held: Held,
@@ -29,12 +29,12 @@ pub(crate) struct Believer {
 
 impl History {
     /// Starts an interval. Call it as soon as the acquire returns.
-    pub(crate) fn acquired(&self, who: &str, guard: &Guard) -> Believer {
+    pub(crate) fn acquired(&self, who: &str, guard: &Guard) -> HoldTracker {
         let from = Instant::now();
         let token = guard.token().expect("a quorum has tokens");
-        let mut beliefs = self.0.lock().unwrap();
-        beliefs.push(Belief { who: who.to_owned(), token, from, until: from });
-        Believer { history: self.clone(), at: beliefs.len() - 1, held: guard.held() }
+        let mut intervals = self.0.lock().unwrap();
+        intervals.push(HoldInterval { who: who.to_owned(), token, from, until: from });
+        HoldTracker { history: self.clone(), at: intervals.len() - 1, held: guard.held() }
     }
 
     /// Asserts that no intervals overlap and that tokens increase.
@@ -46,9 +46,9 @@ impl History {
     }
 
     pub(crate) fn violation(&self) -> Option<String> {
-        let mut beliefs = self.0.lock().unwrap().clone();
-        beliefs.sort_by_key(|belief| belief.from);
-        beliefs.windows(2).find_map(|pair| {
+        let mut intervals = self.0.lock().unwrap().clone();
+        intervals.sort_by_key(|interval| interval.from);
+        intervals.windows(2).find_map(|pair| {
             let [one, next] = pair else { return None };
             if one.until > next.from {
                 let both = one.until - next.from;
@@ -63,24 +63,24 @@ impl History {
     }
 }
 
-impl Believer {
+impl HoldTracker {
     /// Returns whether the guard is still held. The time is read first, so the interval is never too long.
-    pub(crate) fn believes(&self) -> bool {
+    pub(crate) fn considers_held(&self) -> bool {
         let now = Instant::now();
-        let believes = believes(&self.held);
-        if believes {
-            let mut beliefs = self.history.0.lock().unwrap();
-            let until = &mut beliefs[self.at].until;
+        let considers_held = considers_held(&self.held);
+        if considers_held {
+            let mut intervals = self.history.0.lock().unwrap();
+            let until = &mut intervals[self.at].until;
             *until = now.max(*until);
         }
-        believes
+        considers_held
     }
 
     /// Holds for this long or until a loss. Returns whether the guard is still held.
-    pub(crate) async fn for_a(&self, while_: Duration) -> bool {
+    pub(crate) async fn hold_for(&self, duration: Duration) -> bool {
         let start = Instant::now();
-        while self.believes() {
-            if start.elapsed() >= while_ {
+        while self.considers_held() {
+            if start.elapsed() >= duration {
                 return true;
             }
             tokio::time::sleep(ms(1)).await;
@@ -92,14 +92,14 @@ impl Believer {
 #[test]
 fn history_check_detects_violations() {
     let start = Instant::now();
-    let belief = |who: &str, token, from, until| Belief {
+    let interval = |who: &str, token, from, until| HoldInterval {
         who: who.to_owned(),
         token,
         from: start + ms(from),
         until: start + ms(until),
     };
-    let wrong = |beliefs: Vec<Belief>| History(Arc::new(Mutex::new(beliefs))).violation();
-    assert_eq!(wrong(vec![belief("b", 2, 10, 20), belief("a", 1, 0, 10)]), None);
-    assert!(wrong(vec![belief("a", 1, 0, 11), belief("b", 2, 10, 20)]).unwrap().contains("both"));
-    assert!(wrong(vec![belief("a", 2, 0, 5), belief("b", 2, 10, 20)]).unwrap().contains("token"));
+    let wrong = |intervals: Vec<HoldInterval>| History(Arc::new(Mutex::new(intervals))).violation();
+    assert_eq!(wrong(vec![interval("b", 2, 10, 20), interval("a", 1, 0, 10)]), None);
+    assert!(wrong(vec![interval("a", 1, 0, 11), interval("b", 2, 10, 20)]).unwrap().contains("both"));
+    assert!(wrong(vec![interval("a", 2, 0, 5), interval("b", 2, 10, 20)]).unwrap().contains("token"));
 }

@@ -1,4 +1,4 @@
-//! A hold survives the failure of any minority of its nodes at any time.
+//! Tests that a hold survives the failure of any minority of its nodes at any time.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ impl Numbers {
 /// Fails a minority of five nodes after the grant. Returns a description if the hold was lost.
 async fn trial(nth: u64) -> Option<String> {
     let mut numbers = Numbers(nth);
-    let mut quorum = Quorum::entered(5).await;
+    let mut quorum = Quorum::enrolled(5).await;
     let (locks, others) = (quorum.ready().await, quorum.ready().await);
     let history = History::default();
     let is_contended = nth.is_multiple_of(2);
@@ -49,7 +49,7 @@ async fn trial(nth: u64) -> Option<String> {
     } else {
         mutex.acquire().await.unwrap()
     };
-    let believer = history.acquired("the holder", &guard);
+    let tracker = history.acquired("the holder", &guard);
     let rival = is_contended.then(|| Rival::start("a rival", &history, move || others.clone()));
     let failure = [Failure::Hung, Failure::Dead, Failure::Emptied][numbers.below(3) as usize];
     if let Failure::Emptied = failure {
@@ -71,10 +71,10 @@ async fn trial(nth: u64) -> Option<String> {
         }
     }
     let before = guard.renewals();
-    eventually("it is renewed, or lost", LONG, || !believer.believes() || guard.renewals() >= before + 2).await;
+    eventually("it is renewed, or lost", LONG, || !tracker.considers_held() || guard.renewals() >= before + 2).await;
     let lost = guard.ensure_held().err();
     let described = format!("{nth}: {failing:?} {failure:?} after {moment:?}, contended: {is_contended}: {lost:?}");
-    drop((believer, guard));
+    drop((tracker, guard));
     if let Some(rival) = rival {
         rival.stop().await;
     }

@@ -1,4 +1,4 @@
-//! What a quorum of nodes does when nodes, networks, clocks and programs misbehave; each test breaks nodes of its own.
+//! Tests the quorum backend with faulty nodes, networks, clocks and clients. Each test has its own nodes.
 
 mod history;
 mod minority;

@@ -1,5 +1,5 @@
-//! The tests of RedLock.net under their original names, on real servers and without needless sleeps. Tests that it has
-//! in a blocking and an async form exist in both.
+//! Ports of RedLock.net's tests under their original names, on real servers and without needless sleeps. Where the
+//! original has a blocking and an async version, so does the port.
 
 use std::thread;
 use std::time::Instant;
@@ -10,12 +10,12 @@ use pilotman_redis::{RedisNode, Redlock, RedlockBackend, redis};
 use pilotman_testkit::servers::redis::{LOCKER, LOCKER_PASSWORD, Node, Reply, Tls};
 use tokio::runtime::Runtime;
 
-use crate::common::{KEPT, LONG, SHORTLY, assert_says, at, eventually, get, granted, ms, waiter, within};
-use crate::redlock::quorum::{Quorum, counted, of, redlock, start};
+use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, assert_error, at, eventually, get, granted, ms, waiter, within};
+use crate::redlock::quorum::{Quorum, quorum_locks, redlock, start, vote_counts};
 
 /// Starts nodes for a blocking test.
-fn entered(count: usize) -> Quorum {
-    Runtime::new().unwrap().block_on(Quorum::entered(count))
+fn enrolled(count: usize) -> Quorum {
+    Runtime::new().unwrap().block_on(Quorum::enrolled(count))
 }
 
 fn kill(quorum: &mut Quorum, nodes: impl IntoIterator<Item = usize>) {
@@ -31,11 +31,11 @@ fn blocking(locks: Locks) -> blocking::Locks {
 /// `TestSingleLock`: three servers are up and two are down.
 #[test]
 fn test_single_lock() {
-    let mut quorum = entered(5);
+    let mut quorum = enrolled(5);
     kill(&mut quorum, [3, 4]);
     let locks = blocking(quorum.locks());
     let guard = locks.mutex("testredislock").acquire_timeout(LONG).unwrap();
-    let (granted, conflicted, failed, verdict) = counted(guard.votes());
+    let (granted, conflicted, failed, verdict) = vote_counts(guard.votes());
     assert_eq!((granted, conflicted, verdict), (3, 0, Verdict::Acquired));
     assert!(failed <= 2);
     assert_eq!(guard.name(), "testredislock");
@@ -45,11 +45,11 @@ fn test_single_lock() {
 /// `TestSingleLockAsync`.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_single_lock_async() {
-    let mut quorum = Quorum::entered(5).await;
+    let mut quorum = Quorum::enrolled(5).await;
     kill(&mut quorum, [3, 4]);
     let locks = quorum.locks();
     let guard = locks.mutex("testredislock").try_acquire().await.unwrap().expect("three of five are enough");
-    assert_eq!(counted(guard.votes()).3, Verdict::Acquired);
+    assert_eq!(vote_counts(guard.votes()).3, Verdict::Acquired);
     assert_eq!(guard.state(), HoldState::Held);
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
@@ -57,44 +57,44 @@ async fn test_single_lock_async() {
 /// `TestOverlappingLocks`.
 #[test]
 fn test_overlapping_locks() {
-    let quorum = entered(3);
+    let quorum = enrolled(3);
     let (first, second) = (blocking(quorum.locks()), blocking(quorum.locks()));
     let guard = first.mutex("m").acquire().unwrap();
     assert!(second.mutex("m").try_acquire().unwrap().is_none());
     let error = second.mutex("m").acquire_timeout(ms(100)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
-    assert_eq!(counted(error.votes().cloned()).3, Verdict::Conflicted, "{error}");
+    assert_eq!(vote_counts(error.votes().cloned()).3, Verdict::Conflicted, "{error}");
     guard.ensure_held().unwrap();
 }
 
 /// `TestOverlappingLocksAsync`.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_overlapping_locks_async() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let (first, second) = (quorum.ready().await, quorum.ready().await);
     let guard = first.mutex("m").acquire().await.unwrap();
     quorum.held_on("m", 3).await;
     assert!(second.mutex("m").try_acquire().await.unwrap().is_none());
     let error = second.mutex("m").acquire_timeout(ms(100)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
-    let (granted, conflicted, failed, verdict) = counted(error.votes().cloned());
+    let (granted, conflicted, failed, verdict) = vote_counts(error.votes().cloned());
     assert_eq!((granted, failed, verdict), (0, 0, Verdict::Conflicted), "{error}");
     assert!(conflicted >= 2, "{error}");
     guard.ensure_held().unwrap();
 }
 
-/// `TestBlockingConcurrentLocks`: two threads, each holds it for longer than a lease, which is renewed.
+/// `TestBlockingConcurrentLocks`: two threads each hold the lock for longer than its lease.
 #[test]
 #[ignore = "long: two leases have to pass"]
 fn test_blocking_concurrent_locks() {
-    let quorum = entered(3);
+    let quorum = enrolled(3);
     let held = thread::scope(|scope| {
         let threads = [0, 1].map(|_| {
             let locks = blocking(quorum.locks());
             scope.spawn(move || {
-                let guard = locks.mutex("m").lease(KEPT).acquire_timeout(LONG).unwrap();
+                let guard = locks.mutex("m").lease(SAFE_LEASE).acquire_timeout(LONG).unwrap();
                 let from = Instant::now();
-                thread::sleep(KEPT + ms(500));
+                thread::sleep(SAFE_LEASE + ms(500));
                 let until = Instant::now();
                 guard.ensure_held().unwrap();
                 assert_eq!(guard.release().unwrap(), Release::Released);
@@ -110,7 +110,7 @@ fn test_blocking_concurrent_locks() {
 /// `TestSequentialLocks`: acquire, release, and acquire again at once.
 #[test]
 fn test_sequential_locks() {
-    let quorum = entered(3);
+    let quorum = enrolled(3);
     let locks = [blocking(quorum.locks()), blocking(quorum.locks())];
     let mut last = 0;
     for locks in [&locks[0], &locks[1], &locks[0], &locks[0]] {
@@ -124,8 +124,8 @@ fn test_sequential_locks() {
 /// `TestRenewing`.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_renewing() {
-    let quorum = Quorum::entered(3).await;
-    let guard = quorum.locks().mutex("m").lease(KEPT).acquire().await.unwrap();
+    let quorum = Quorum::enrolled(3).await;
+    let guard = quorum.locks().mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     assert_eq!(guard.renewals(), 0);
     eventually("it is renewed", LONG, || guard.renewals() > 2).await;
     guard.ensure_held().unwrap();
@@ -134,42 +134,42 @@ async fn test_renewing() {
 /// `TestContendedExtendCancellation`: a lock acquired after a wait is renewed too.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_contended_extend_cancellation() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let (first, second) = (quorum.locks(), quorum.locks());
-    let one = first.mutex("m").lease(KEPT).acquire().await.unwrap();
-    let next = waiter(&second.mutex("m").lease(KEPT));
+    let one = first.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
+    let next = waiter(&second.mutex("m").lease(SAFE_LEASE));
     eventually("it is renewed", LONG, || one.renewals() >= 1).await;
     assert_eq!(one.release().await.unwrap(), Release::Released);
-    let next = granted("the second one gets it", SHORTLY, next).await;
+    let next = granted("the second one gets it", SHORT_TIMEOUT, next).await;
     eventually("the next one is renewed", LONG, || next.renewals() >= 2).await;
     next.ensure_held().unwrap();
 }
 
-/// `TestLockReleasedAfterTimeout`: the process of the holder dies.
+/// `TestLockReleasedAfterTimeout`: the holder's process dies.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_lock_released_after_timeout() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
-    let guard = proxies.locks().mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = proxies.locks().mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     proxies.die();
     let other = quorum.locks();
     assert!(other.mutex("m").try_acquire().await.unwrap().is_none());
-    let next = within("the lease ends", KEPT * 4, other.mutex("m").acquire()).await.unwrap();
+    let next = within("the lease ends", SAFE_LEASE * 4, other.mutex("m").acquire()).await.unwrap();
     assert_eq!(guard.state(), HoldState::Lost);
     assert!(next.token() > guard.token());
 }
 
 async fn quorum_of(nodes: usize, killed: usize) -> pilotman_core::Result<Option<pilotman_core::Guard>> {
-    let mut quorum = Quorum::entered(nodes).await;
+    let mut quorum = Quorum::enrolled(nodes).await;
     kill(&mut quorum, 0..killed);
-    let guard = within("an answer", SHORTLY, quorum.locks().mutex("m").try_acquire()).await;
+    let guard = within("an answer", SHORT_TIMEOUT, quorum.locks().mutex("m").try_acquire()).await;
     if let Ok(Some(guard)) = &guard {
         guard.ensure_held().unwrap();
     }
     guard
 }
 
-/// `TestQuorum`, the first of four.
+/// `TestQuorum`: all nodes are up.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_quorum_all_live() {
     assert!(quorum_of(3, 0).await.unwrap().is_some());
@@ -179,8 +179,8 @@ async fn test_quorum_all_live() {
 #[tokio::test(flavor = "multi_thread")]
 async fn test_quorum_none_live() {
     let error = quorum_of(3, 3).await.unwrap_err();
-    assert_says(&error, ErrorKind::NoQuorum, &["0 of 3 nodes", "2 needed"]);
-    let (granted, conflicted, failed, verdict) = counted(error.votes().cloned());
+    assert_error(&error, ErrorKind::NoQuorum, &["0 of 3 nodes", "2 needed"]);
+    let (granted, conflicted, failed, verdict) = vote_counts(error.votes().cloned());
     assert_eq!((granted, conflicted, verdict), (0, 0, Verdict::NoQuorum));
     assert!(failed >= 2, "{error}");
     assert!(error.is_retryable());
@@ -192,17 +192,17 @@ async fn test_quorum_3_of_5() {
     assert!(quorum_of(5, 2).await.unwrap().is_some());
 }
 
-/// `TestQuorum`: with six nodes, three are no majority.
+/// `TestQuorum`: three of six nodes are not a majority.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_quorum_3_of_6_no_quorum() {
     let error = quorum_of(6, 3).await.unwrap_err();
-    assert_says(&error, ErrorKind::NoQuorum, &["of 6 nodes", "4 needed"]);
-    assert_eq!(counted(error.votes().cloned()).3, Verdict::NoQuorum);
+    assert_error(&error, ErrorKind::NoQuorum, &["of 6 nodes", "4 needed"]);
+    assert_eq!(vote_counts(error.votes().cloned()).3, Verdict::NoQuorum);
 }
 
 /// Three clients race for each key in turn, and exactly one gets it.
 async fn race(nodes: usize, keys: usize) {
-    let quorum = Quorum::entered(nodes).await;
+    let quorum = Quorum::enrolled(nodes).await;
     let factories = [quorum.ready().await, quorum.ready().await, quorum.ready().await];
     for nth in 0..keys {
         let tries = factories.each_ref().map(|locks| {
@@ -244,7 +244,7 @@ async fn test_password_connection() {
         node.cli(&["CONFIG", "SET", "requirepass", &format!("secret-{nth}")]).unwrap();
     }
     let nodes = quorum.0.iter().enumerate().map(|(nth, node)| at(node.port()).password(format!("secret-{nth}")));
-    let locks = of(redlock(nodes));
+    let locks = quorum_locks(redlock(nodes));
     locks.check().await.unwrap();
     assert!(locks.mutex("m").try_acquire().await.unwrap().is_some());
 }
@@ -253,7 +253,7 @@ async fn test_password_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn test_non_default_redis_databases() {
     let quorum = Quorum::start(3);
-    let locks = of(redlock(quorum.ports().into_iter().map(|port| at(port).database(1))));
+    let locks = quorum_locks(redlock(quorum.ports().into_iter().map(|port| at(port).database(1))));
     let guard = locks.mutex("m").acquire().await.unwrap();
     assert_eq!(quorum.holding("m"), 0);
     for node in &quorum.0 {
@@ -273,7 +273,7 @@ async fn test_non_default_redis_databases() {
 async fn test_non_default_redis_key_format() {
     let quorum = Quorum::start(3);
     let format = |port| at(port).key_format("{0}-redislock").unwrap();
-    let locks = of(redlock(quorum.ports().into_iter().map(format)));
+    let locks = quorum_locks(redlock(quorum.ports().into_iter().map(format)));
     let guard = locks.mutex("m").acquire().await.unwrap();
     quorum.held_on("m-redislock", 3).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
@@ -295,14 +295,15 @@ async fn over_tls(arguments: &[&str]) {
         let node = at(server.node.port()).ca(ca).username(LOCKER).password(LOCKER_PASSWORD);
         node.key_format("lock:{}").unwrap()
     };
-    let (first, second) = (of(redlock(servers.iter().map(node))), of(redlock(servers.iter().map(node))));
+    let (first, second) =
+        (quorum_locks(redlock(servers.iter().map(node))), quorum_locks(redlock(servers.iter().map(node))));
     first.check().await.unwrap();
-    let guard = first.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = first.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     let next = waiter(&second.mutex("m"));
     eventually("it is renewed", LONG, || guard.renewals() >= 1).await;
     assert!(!next.is_finished());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(granted("it is handed on over TLS", SHORTLY, next).await);
+    drop(granted("it is handed on over TLS", SHORT_TIMEOUT, next).await);
 }
 
 /// `TestSslConnection`.
@@ -320,7 +321,7 @@ async fn test_ssl_with_protocol_connection() {
 /// `TestCancelBlockingLock`.
 #[test]
 fn test_cancel_blocking_lock() {
-    let quorum = entered(3);
+    let quorum = enrolled(3);
     let (holder, other) = (blocking(quorum.locks()), blocking(quorum.locks()));
     let guard = holder.mutex("m").acquire().unwrap();
     let cancel = CancelToken::new();
@@ -332,7 +333,7 @@ fn test_cancel_blocking_lock() {
     });
     let error = other.mutex("m").with_cancel(&cancel).acquire_timeout(LONG).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Cancelled, "{error}");
-    assert!(start.elapsed() < SHORTLY, "{:?}", start.elapsed());
+    assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
     cancelling.join().unwrap();
     assert_eq!(guard.release().unwrap(), Release::Released);
     assert!(other.mutex("m").try_acquire().unwrap().is_some(), "nothing of the cancelled wait is in the way");
@@ -341,44 +342,44 @@ fn test_cancel_blocking_lock() {
 /// `TestCancelBlockingLock` in async form: the wait is dropped.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_cancel_blocking_lock_async() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let (holder, other) = (quorum.locks(), quorum.locks());
     let guard = holder.mutex("m").acquire().await.unwrap();
     let waited = tokio::time::timeout(ms(300), other.mutex("m").acquire()).await;
     assert!(waited.is_err(), "others have it");
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(within("it is free", SHORTLY, holder.mutex("m").acquire()).await.unwrap());
-    quorum.nothing_left(SHORTLY).await;
+    drop(within("it is free", SHORT_TIMEOUT, holder.mutex("m").acquire()).await.unwrap());
+    quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
 /// `TestFactoryHasAtLeastOneEndPoint`.
 #[test]
 fn test_factory_has_at_least_one_end_point() {
     let error = RedlockBackend::new(Redlock::new([])).unwrap_err();
-    assert_says(&error, ErrorKind::Misconfigured, &["without nodes", "redlock://"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["without nodes", "redlock://"]);
     assert_eq!(error.backend(), Some("redlock"));
 }
 
-/// `TestExistingMultiplexers`: clients that the caller has already.
+/// `TestExistingMultiplexers`: caller-supplied clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_existing_multiplexers() {
     let quorum = Quorum::start(3);
     let client = |port| RedisNode::client(redis::Client::open(format!("redis://127.0.0.1:{port}/")).unwrap());
-    let locks = of(redlock(quorum.ports().into_iter().map(client)));
-    let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let locks = quorum_locks(redlock(quorum.ports().into_iter().map(client)));
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
     let next = waiter(&quorum.locks().mutex("m"));
-    tokio::time::sleep(KEPT).await;
+    tokio::time::sleep(SAFE_LEASE).await;
     guard.ensure_held().unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(granted("a lock by other means is the same", SHORTLY, next).await);
+    drop(granted("a lock by other means is the same", SHORT_TIMEOUT, next).await);
 }
 
 /// `TimeLock`, which only prints in the original. The figures come from a debug build.
 #[tokio::test(flavor = "multi_thread")]
 async fn time_lock() {
     const ROUNDS: u32 = 50;
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let start = Instant::now();
     for _ in 0..ROUNDS {
@@ -386,15 +387,15 @@ async fn time_lock() {
         assert_eq!(guard.release().await.unwrap(), Release::Released);
     }
     println!("{:?} for acquiring and giving back", start.elapsed() / ROUNDS);
-    quorum.nothing_left(SHORTLY).await;
+    quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
-/// Locks of RedLock.net and ours exclude each other where the key format is the same.
+/// RedLock.net's locks and ours exclude each other if they use the same key format.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lock_of_redlock_net_excludes_and_is_excluded() {
     let quorum = Quorum(start(3, |_| Node::start(&[]).unwrap()));
     let format = |port| at(port).key_format("redlock:{0}").unwrap();
-    let locks = of(redlock(quorum.ports().into_iter().map(format)));
+    let locks = quorum_locks(redlock(quorum.ports().into_iter().map(format)));
     let id = "3f2504e0-4f89-11d3-9a0c-0305e82c3301";
     for node in &quorum.0[..2] {
         node.cli(&["SET", "redlock:m", id, "NX", "PX", "2000"]).unwrap();

@@ -13,7 +13,7 @@ use pilotman_testkit::servers::redis::{Node, Reply};
 use crate::common::{LONG, at, eventually, ms};
 
 /// The limit for an immediate operation on a busy machine. Waiting for a hung node takes longer.
-pub(crate) const SOON: Duration = Duration::from_secs(1);
+pub(crate) const FAST_LIMIT: Duration = Duration::from_secs(1);
 
 /// Nodes that a test may break.
 pub(crate) struct Quorum(pub(crate) Vec<Node>);
@@ -21,10 +21,10 @@ pub(crate) struct Quorum(pub(crate) Vec<Node>);
 /// Proxies between one client and the nodes.
 pub(crate) struct Proxies(pub(crate) Vec<Proxy>);
 
-pub(crate) fn start(count: usize, how: impl Fn(usize) -> Node + Send + Sync) -> Vec<Node> {
-    let how = &how;
+pub(crate) fn start(count: usize, start_node: impl Fn(usize) -> Node + Send + Sync) -> Vec<Node> {
+    let start_node = &start_node;
     thread::scope(|scope| {
-        let starts: Vec<_> = (0..count).map(|at| scope.spawn(move || how(at))).collect();
+        let starts: Vec<_> = (0..count).map(|at| scope.spawn(move || start_node(at))).collect();
         starts.into_iter().map(|start| start.join().unwrap()).collect()
     })
 }
@@ -34,7 +34,7 @@ pub(crate) fn redlock(nodes: impl IntoIterator<Item = RedisNode>) -> Redlock {
     Redlock::new(nodes).name("test")
 }
 
-pub(crate) fn of(redlock: Redlock) -> Locks {
+pub(crate) fn quorum_locks(redlock: Redlock) -> Locks {
     Locks::new(RedlockBackend::new(redlock).unwrap())
 }
 
@@ -54,23 +54,23 @@ impl Quorum {
         Self(start(count, |_| Node::start(&[]).unwrap()))
     }
 
-    /// Starts nodes and joins them into a set while all are up, which avoids a quarantine.
-    pub(crate) async fn entered(count: usize) -> Self {
-        Self::start(count).enter().await
+    /// Starts nodes and enrolls them in a set while all are up, which avoids a quarantine.
+    pub(crate) async fn enrolled(count: usize) -> Self {
+        Self::start(count).enroll().await
     }
 
-    /// Starts joined nodes whose clocks can be stepped.
+    /// Starts enrolled nodes whose clocks can be stepped.
     pub(crate) async fn with_clocks(count: usize) -> Self {
-        Self(start(count, |_| Node::start_with_clock(&[]).unwrap())).enter().await
+        Self(start(count, |_| Node::start_with_clock(&[]).unwrap())).enroll().await
     }
 
-    pub(crate) async fn enter(self) -> Self {
-        self.enter_as(self.redlock()).await;
+    pub(crate) async fn enroll(self) -> Self {
+        self.enroll_with(self.redlock()).await;
         self
     }
 
-    /// Joins the nodes into a set with these options.
-    pub(crate) async fn enter_as(&self, redlock: Redlock) {
+    /// Enrolls the nodes in a set with these options.
+    pub(crate) async fn enroll_with(&self, redlock: Redlock) {
         let start = Instant::now();
         loop {
             let backend = RedlockBackend::new(redlock.clone()).unwrap();
@@ -97,7 +97,7 @@ impl Quorum {
 
     /// Returns a new client, which acts like another process.
     pub(crate) fn locks(&self) -> Locks {
-        of(self.redlock())
+        quorum_locks(self.redlock())
     }
 
     /// Returns a new client with all nodes connected.
@@ -119,8 +119,9 @@ impl Quorum {
     /// Describes the holder and the waiters of a mutex on each node.
     pub(crate) fn queue_of(&self, name: &str) -> String {
         let show = |node: &Node| {
-            let ask =
-                |command: &[&str]| node.cli(command).map_or_else(|error| error.to_string(), |told| told.to_string());
+            let ask = |command: &[&str]| {
+                node.cli(command).map_or_else(|error| error.to_string(), |output| output.to_string())
+            };
             let queue = format!("pilotman:quorum:queue:mutex:{{{name}}}");
             let waiters = format!("pilotman:quorum:waiters:mutex:{{{name}}}");
             let (lock, left) = (ask(&["GET", name]), ask(&["PTTL", name]));
@@ -158,7 +159,7 @@ impl Proxies {
     }
 
     pub(crate) fn locks(&self) -> Locks {
-        of(self.redlock())
+        quorum_locks(self.redlock())
     }
 
     pub(crate) async fn ready(&self) -> Locks {
@@ -193,7 +194,7 @@ pub(crate) async fn queued(node: &Node, name: &str, count: i64) {
 }
 
 /// Returns the numbers of granted, conflicted and failed votes, and the verdict.
-pub(crate) fn counted(votes: Option<Votes>) -> (usize, usize, usize, Verdict) {
+pub(crate) fn vote_counts(votes: Option<Votes>) -> (usize, usize, usize, Verdict) {
     let votes = votes.expect("a quorum has votes");
     (votes.granted(), votes.conflicted(), votes.failed(), votes.verdict())
 }

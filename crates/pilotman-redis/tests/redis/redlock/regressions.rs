@@ -8,15 +8,15 @@ use pilotman_core::{ErrorKind, HoldState};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::servers::redis::{Cluster, Node, Reply};
 
-use crate::common::{KEPT, LONG, assert_says, at, eventually, ms, run_isolated, within};
-use crate::redlock::quorum::{Quorum, of, redlock, start};
+use crate::common::{LONG, SAFE_LEASE, assert_error, at, eventually, ms, run_isolated, within};
+use crate::redlock::quorum::{Quorum, quorum_locks, redlock, start};
 
 /// A clock that was always slow must not count as stepped or as the median, whichever nodes a client reaches.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_clock_causes_no_quarantine() {
     let nodes = Quorum(start(3, |_| Node::start_with_clock(&[]).unwrap()));
     nodes.0[0].step_clock(-2).unwrap();
-    let quorum = nodes.enter().await;
+    let quorum = nodes.enroll().await;
     let known = quorum.ready().await;
     for _ in 0..3 {
         let proxies = quorum.proxies();
@@ -37,7 +37,7 @@ async fn load_with_a_node_down_loses_no_hold() {
         return;
     }
     const LEASE: Duration = Duration::from_millis(3000);
-    let mut quorum = Quorum::entered(3).await;
+    let mut quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     quorum.0[2].kill().unwrap();
     let held = locks.mutex("held").lease(LEASE).acquire().await.unwrap();
@@ -68,10 +68,10 @@ async fn load_with_a_node_down_loses_no_hold() {
     assert!(held.renewals() > 3, "{}", held.renewals());
 }
 
-/// One program without the quarantine must not end it for the others.
+/// A client with quarantine disabled must not lift it for other clients.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_without_quarantine_ends_it_for_nobody_else() {
-    let mut quorum = Quorum::entered(3).await;
+async fn disabling_quarantine_does_not_affect_other_clients() {
+    let mut quorum = Quorum::enrolled(3).await;
     for node in &mut quorum.0[..2] {
         node.restart().unwrap();
     }
@@ -81,19 +81,19 @@ async fn a_client_without_quarantine_ends_it_for_nobody_else() {
         let _ = locks.check().await;
         locks.mutex("m").try_acquire().await.unwrap_err()
     };
-    assert_says(&refused().await, ErrorKind::NoQuorum, &["quarantined"]);
-    let careless = of(quorum.redlock().quarantine(false));
+    assert_error(&refused().await, ErrorKind::NoQuorum, &["quarantined"]);
+    let careless = quorum_locks(quorum.redlock().quarantine(false));
     let guard = careless.mutex("m").try_acquire().await.unwrap().expect("it goes by no quarantine");
     guard.release().await.unwrap();
-    assert_says(&refused().await, ErrorKind::NoQuorum, &["quarantined"]);
+    assert_error(&refused().await, ErrorKind::NoQuorum, &["quarantined"]);
 }
 
 /// An emptied node rejoins and is filled, even without new acquires.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flushed_node_is_filled_up_by_renewals() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
-    let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
     eventually("it is renewed", LONG, || guard.renewals() >= 1).await;
     quorum.0[1].cli(&["FLUSHALL"]).unwrap();
@@ -112,9 +112,9 @@ async fn a_cluster_and_one_of_two_servers_are_a_quorum() {
         let cluster = RedisNode::cluster(hosts.split(',')).unwrap();
         redlock(std::iter::once(cluster).chain(quorum.ports().into_iter().map(at)))
     };
-    quorum.enter_as(nodes(&quorum)).await;
+    quorum.enroll_with(nodes(&quorum)).await;
     quorum.0[1].kill().unwrap();
-    let locks = of(nodes(&quorum));
+    let locks = quorum_locks(nodes(&quorum));
     let guard = within("it is free", LONG, locks.mutex("m").acquire()).await.unwrap();
     assert_eq!(guard.votes().unwrap().granted(), 2);
 }
@@ -122,7 +122,7 @@ async fn a_cluster_and_one_of_two_servers_are_a_quorum() {
 /// A corrupt membership record counts as a loss of data, and the node recovers.
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_membership_record_is_rewritten() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     quorum.0[0].cli(&["SET", "pilotman:quorum", "garbage"]).unwrap();
     let note = || quorum.0[0].cli(&["GET", "pilotman:quorum"]).unwrap();
@@ -137,7 +137,7 @@ async fn corrupt_membership_record_is_rewritten() {
 /// An oversized counter fails only its own node.
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_counter_does_not_spread() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let key = "pilotman:quorum:token:mutex:{m}";
     assert_eq!(quorum.0[0].cli(&["SET", key, "9007199254740990"]).unwrap(), Reply::Text("OK".to_owned()));
@@ -154,7 +154,7 @@ async fn oversized_counter_does_not_spread() {
 /// New holds that a node lacks are renewed together. Each must keep its own lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn follow_up_keeps_the_lease_of_each_hold() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let leases = [20_000, 60_000].repeat(5);
     let name = |nth: usize| format!("m{nth}");

@@ -1,4 +1,4 @@
-//! One hung node delays no acquire, release, renewal or hand-off.
+//! Tests that one hung node doesn't delay acquires, releases, renewals or hand-offs.
 
 use std::time::{Duration, Instant};
 
@@ -7,8 +7,8 @@ use pilotman_core::{Guard, Locks, Release};
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{KEPT, LONG, SHORTLY, eventually, granted, waiter};
-use crate::redlock::quorum::{Quorum, SOON, queued, redlock};
+use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, granted, waiter};
+use crate::redlock::quorum::{FAST_LIMIT, Quorum, queued, redlock};
 
 /// Returns the best of several runs. A hung node would delay all of them, and a busy machine only some.
 async fn best<F: Future<Output = Duration>>(times: usize, mut work: impl FnMut() -> F) -> Duration {
@@ -20,9 +20,9 @@ async fn best<F: Future<Output = Duration>>(times: usize, mut work: impl FnMut()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_hung_node_costs_no_acquire_and_no_release() {
+async fn hung_node_does_not_delay_acquire_or_release() {
     for count in [3, 5] {
-        let mut quorum = Quorum::entered(count).await;
+        let mut quorum = Quorum::enrolled(count).await;
         let locks = quorum.ready().await;
         let held = hold(&locks, LONG, 3).await;
         // These acquires don't wait for all nodes.
@@ -39,15 +39,15 @@ async fn one_hung_node_costs_no_acquire_and_no_release() {
             assert_eq!(guard.release().await.unwrap(), Release::Released);
             releases.push(start.elapsed());
         }
-        mostly_within("an acquire", SOON, &acquires);
-        mostly_within("a release", SOON, &releases);
+        mostly_within("an acquire", FAST_LIMIT, &acquires);
+        mostly_within("a release", FAST_LIMIT, &releases);
         let mut releases = Vec::new();
         for guard in held {
             let start = Instant::now();
             assert_eq!(guard.release().await.unwrap(), Release::Released);
             releases.push(start.elapsed());
         }
-        mostly_within("a release of what the node had", SOON, &releases);
+        mostly_within("a release of what the node had", FAST_LIMIT, &releases);
         quorum.0[1].thaw().unwrap();
         quorum.nothing_left(LONG / 2).await;
     }
@@ -55,7 +55,7 @@ async fn one_hung_node_costs_no_acquire_and_no_release() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_hung_node_costs_a_new_client_nothing() {
-    let mut quorum = Quorum::entered(3).await;
+    let mut quorum = Quorum::enrolled(3).await;
     quorum.0[2].freeze().unwrap();
     let took = best(3, || async {
         let start = Instant::now();
@@ -64,13 +64,13 @@ async fn one_hung_node_costs_a_new_client_nothing() {
         start.elapsed()
     })
     .await;
-    assert!(took < SOON, "{took:?}");
+    assert!(took < FAST_LIMIT, "{took:?}");
 }
 
-/// All nodes but a quorum hang.
+/// Two of five nodes hang, leaving a bare quorum.
 #[tokio::test(flavor = "multi_thread")]
-async fn hung_nodes_cost_no_hand_off() {
-    let mut quorum = Quorum::entered(5).await;
+async fn hung_nodes_do_not_delay_hand_off() {
+    let mut quorum = Quorum::enrolled(5).await;
     let (first, second) = (quorum.ready().await, quorum.ready().await);
     for nth in [0, 3] {
         quorum.0[nth].freeze().unwrap();
@@ -84,18 +84,18 @@ async fn hung_nodes_cost_no_hand_off() {
         }
         let start = Instant::now();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
-        let next = granted("it is handed on", SHORTLY, next).await;
+        let next = granted("it is handed on", SHORT_TIMEOUT, next).await;
         times.push(start.elapsed());
         assert_eq!(next.release().await.unwrap(), Release::Released);
     }
-    mostly_within("a hand-off", SOON, &times);
+    mostly_within("a hand-off", FAST_LIMIT, &times);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_hung_node_costs_no_renewal() {
-    let mut quorum = Quorum::entered(3).await;
+async fn renewals_survive_a_hung_node() {
+    let mut quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
-    let guards = hold(&locks, KEPT, 50).await;
+    let guards = hold(&locks, SAFE_LEASE, 50).await;
     eventually("all are renewed", LONG, || guards.iter().all(|guard| guard.renewals() >= 1)).await;
     quorum.0[0].freeze().unwrap();
     // A renewal may already be in flight.
@@ -109,11 +109,11 @@ async fn one_hung_node_costs_no_renewal() {
 
 /// The acquire doesn't wait for all nodes, but late grants count.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_node_that_hangs_right_after_the_acquire_costs_no_hold() {
+async fn hold_survives_node_hanging_right_after_acquire() {
     let lost = join_all((0..3).map(|nth| async move {
-        let mut quorum = Quorum::entered(3).await;
+        let mut quorum = Quorum::enrolled(3).await;
         let locks = quorum.ready().await;
-        let guards = hold(&locks, KEPT, 10).await;
+        let guards = hold(&locks, SAFE_LEASE, 10).await;
         for at in 0..10 {
             quorum.held_on(&format!("m{at}"), 3).await;
         }
@@ -142,13 +142,13 @@ async fn hold(locks: &Locks, lease: Duration, count: usize) -> Vec<Guard> {
 /// The node replies, but late.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_node_delays_nothing_and_its_late_grant_is_released() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let slow = Proxy::before(quorum.0[2].port()).unwrap();
     let ports = quorum.ports();
     let nodes = [ports[0], ports[1], slow.port()];
-    let locks = crate::redlock::quorum::of(redlock(nodes.map(crate::common::at)));
+    let locks = crate::redlock::quorum::quorum_locks(redlock(nodes.map(crate::common::at)));
     locks.check().await.unwrap();
-    slow.delay(SOON, SOON);
+    slow.delay(FAST_LIMIT, FAST_LIMIT);
     let took = best(3, || async {
         let start = Instant::now();
         let guard = locks.mutex("m").acquire().await.unwrap();
@@ -156,10 +156,10 @@ async fn slow_node_delays_nothing_and_its_late_grant_is_released() {
         start.elapsed()
     })
     .await;
-    assert!(took < SOON, "{took:?}");
+    assert!(took < FAST_LIMIT, "{took:?}");
     slow.delay(Duration::ZERO, Duration::ZERO);
     // The delayed acquire arrives before the delayed release.
-    tokio::time::sleep(SOON * 2).await;
+    tokio::time::sleep(FAST_LIMIT * 2).await;
     quorum.nothing_left(LONG / 2).await;
     slow.requests(Flow::Pass);
 }
@@ -167,14 +167,14 @@ async fn slow_node_delays_nothing_and_its_late_grant_is_released() {
 /// The connections to a majority stay open but fall silent. New connections work.
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_that_fall_silent_are_replaced() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
-    let held = locks.mutex("held").lease(KEPT).acquire().await.unwrap();
+    let held = locks.mutex("held").lease(SAFE_LEASE).acquire().await.unwrap();
     proxies.0[..2].iter().for_each(Proxy::stick);
     let start = Instant::now();
     while locks.mutex("free").try_acquire().await.is_err() {
-        assert!(start.elapsed() < SHORTLY, "{:?}", start.elapsed());
+        assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
     }
     println!("works again after {:?}", start.elapsed());
     let before = held.renewals();

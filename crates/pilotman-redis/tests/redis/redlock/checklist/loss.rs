@@ -1,4 +1,4 @@
-//! `lost()` completes before another client can acquire.
+//! Tests that `lost()` completes before another client can acquire.
 
 use std::time::{Duration, Instant};
 
@@ -7,32 +7,32 @@ use pilotman_redis::Redlock;
 use pilotman_testkit::proxy::Flow;
 use pilotman_testkit::servers::redis::Replicated;
 
-use crate::common::{LONG, among, at, eventually, ms, waiter, within};
+use crate::common::{LONG, at, eventually, ms, replica_set, waiter, within};
 use crate::redlock::faults::{LEASE, LONGEST, Rival};
 use crate::redlock::history::History;
-use crate::redlock::quorum::{Quorum, detach, of};
+use crate::redlock::quorum::{Quorum, detach, quorum_locks};
 
 /// The holder is cut off from all nodes, as if it were stopped, while others wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_off_holder_learns_of_its_loss_before_the_next_grant() {
     const LEASE: Duration = Duration::from_secs(3);
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
     let (hung, others) = (proxies.ready().await, quorum.ready().await);
     let history = History::default();
     let guard = hung.mutex("m").lease(LEASE).acquire().await.unwrap();
-    let believer = history.acquired("the hung client", &guard);
+    let tracker = history.acquired("the hung client", &guard);
     let next = waiter(&others.mutex("m"));
     eventually("it is renewed", LONG, || guard.renewals() > 0).await;
     for proxy in &proxies.0 {
         proxy.requests(Flow::Hold);
     }
-    let believing = tokio::spawn(async move { believer.for_a(LONG).await });
+    let tracking = tokio::spawn(async move { tracker.hold_for(LONG).await });
     let reason = within("its own clock reports the loss", LONG, guard.lost()).await;
     assert_eq!(reason, LossReason::Expired);
     let next = within("the next one", LONG, next).await.unwrap().unwrap();
-    history.acquired("the next one", &next).believes();
-    assert!(!believing.await.unwrap());
+    history.acquired("the next one", &next).considers_held();
+    assert!(!tracking.await.unwrap());
     history.check();
 }
 
@@ -41,20 +41,20 @@ async fn cut_off_holder_learns_of_its_loss_before_the_next_grant() {
 #[ignore = "long: several leases have to pass"]
 async fn hold_stays_lost_after_hung_nodes_resume() {
     const LEASE: Duration = Duration::from_secs(2);
-    let mut quorum = Quorum::entered(3).await;
+    let mut quorum = Quorum::enrolled(3).await;
     let (locks, others) = (quorum.ready().await, quorum.ready().await);
     let history = History::default();
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
-    let believer = history.acquired("the holder", &guard);
+    let tracker = history.acquired("the holder", &guard);
     let next = waiter(&others.mutex("m").lease(LEASE));
     tokio::time::sleep(ms(300)).await;
     quorum.0.iter_mut().for_each(|node| node.freeze().unwrap());
     let start = Instant::now();
-    assert!(!believer.for_a(LEASE * 3).await, "it is over by its own clock");
+    assert!(!tracker.hold_for(LEASE * 3).await, "it is over by its own clock");
     assert!(start.elapsed() <= LEASE * 2, "{:?}", start.elapsed());
     quorum.0.iter_mut().for_each(|node| node.thaw().unwrap());
     let next = within("the next one", LONG, next).await.unwrap().unwrap();
-    history.acquired("the next one", &next).believes();
+    history.acquired("the next one", &next).considers_held();
     let start = Instant::now();
     while start.elapsed() < ms(1000) {
         assert_eq!(guard.state(), HoldState::Lost);
@@ -72,14 +72,14 @@ async fn hold_on_all_nodes_survives_one_emptied_node() {
     let (locks, rival) = (quorum.ready().await, quorum.ready().await);
     let history = History::default();
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
-    let believer = history.acquired("the holder", &guard);
+    let tracker = history.acquired("the holder", &guard);
     quorum.held_on("m", 3).await;
     eventually("renewed, so that all three count", LONG, || guard.renewals() >= 1).await;
     let rivals = [
         Rival::start("a rival", &history, move || rival.clone()),
         Rival::start("a new rival", &history, {
             let redlock = quorum.redlock();
-            move || of(redlock.clone())
+            move || quorum_locks(redlock.clone())
         }),
     ];
     quorum.0[0].restart().unwrap();
@@ -92,13 +92,13 @@ async fn hold_on_all_nodes_survives_one_emptied_node() {
         })
     };
     renewed_twice().await;
-    assert!(believer.believes());
+    assert!(tracker.considers_held());
     quorum.0[1].cli(&["FLUSHALL"]).unwrap();
     renewed_twice().await;
-    assert!(believer.believes());
+    assert!(tracker.considers_held());
     quorum.0[2].step_clock(120).unwrap();
     renewed_twice().await;
-    assert!(believer.believes());
+    assert!(tracker.considers_held());
     for rival in rivals {
         rival.stop().await;
     }
@@ -112,27 +112,27 @@ async fn hold_on_all_nodes_survives_one_emptied_node() {
 async fn emptied_majority_is_reported_before_the_next_grant() {
     let mut quorum = Quorum::start(3);
     let redlock = quorum.redlock().longest_lease(LONGEST);
-    quorum.enter_as(redlock.clone()).await;
-    let (locks, known) = (of(redlock.clone()), of(redlock.clone()));
+    quorum.enroll_with(redlock.clone()).await;
+    let (locks, known) = (quorum_locks(redlock.clone()), quorum_locks(redlock.clone()));
     known.check().await.unwrap();
     let history = History::default();
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
-    let believer = history.acquired("the holder", &guard);
+    let tracker = history.acquired("the holder", &guard);
     quorum.held_on("m", 3).await;
-    let believing = tokio::spawn(async move { believer.for_a(LONG).await });
+    let tracking = tokio::spawn(async move { tracker.hold_for(LONG).await });
     for nth in [0, 1] {
         quorum.0[nth].restart().unwrap();
     }
     let rivals = [
         Rival::start("an existing client", &history, move || known.clone()),
-        Rival::start("a new one", &history, move || of(redlock.clone())),
+        Rival::start("a new one", &history, move || quorum_locks(redlock.clone())),
     ];
     within("the loss is reported", LEASE * 3, guard.lost()).await;
     eventually("somebody has it in the end", LONG, || history.len() > 1).await;
     for rival in rivals {
         rival.stop().await;
     }
-    assert!(!believing.await.unwrap());
+    assert!(!tracking.await.unwrap());
     history.check();
 }
 
@@ -145,12 +145,12 @@ async fn promotion_of_an_empty_replica_lets_no_rival_in() {
     let proxies = quorum.proxies();
     let set_ports = [set.primary.port(), set.replicas[0].port()];
     let redlock = |ports: Vec<u16>| {
-        Redlock::new(ports.into_iter().map(at).chain([among(&set_ports)])).name("test").longest_lease(LONGEST)
+        Redlock::new(ports.into_iter().map(at).chain([replica_set(&set_ports)])).name("test").longest_lease(LONGEST)
     };
-    quorum.enter_as(redlock(quorum.ports())).await;
-    let known = of(redlock(quorum.ports()));
+    quorum.enroll_with(redlock(quorum.ports())).await;
+    let known = quorum_locks(redlock(quorum.ports()));
     known.check().await.unwrap();
-    let locks = of(redlock(proxies.0.iter().map(pilotman_testkit::proxy::Proxy::port).collect()));
+    let locks = quorum_locks(redlock(proxies.0.iter().map(pilotman_testkit::proxy::Proxy::port).collect()));
     locks.check().await.unwrap();
     // From here on, the replica receives nothing.
     set.wait_synced().unwrap();
@@ -158,20 +158,20 @@ async fn promotion_of_an_empty_replica_lets_no_rival_in() {
     proxies.cut(1);
     let history = History::default();
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
-    let believer = history.acquired("the holder", &guard);
-    let believing = tokio::spawn(async move { believer.for_a(LONG).await });
+    let tracker = history.acquired("the holder", &guard);
+    let tracking = tokio::spawn(async move { tracker.hold_for(LONG).await });
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
     let new = redlock(quorum.ports());
     let rivals = [
         Rival::start("an existing client", &history, move || known.clone()),
-        Rival::start("a new one", &history, move || of(new.clone())),
+        Rival::start("a new one", &history, move || quorum_locks(new.clone())),
     ];
     within("the loss is reported", LEASE * 3, guard.lost()).await;
     eventually("somebody has it in the end", LONG, || history.len() > 1).await;
     for rival in rivals {
         rival.stop().await;
     }
-    assert!(!believing.await.unwrap());
+    assert!(!tracking.await.unwrap());
     history.check();
 }

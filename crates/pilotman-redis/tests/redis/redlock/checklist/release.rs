@@ -1,11 +1,11 @@
-//! Releases that are repeated, late, or follow a loss.
+//! Tests releases that are repeated, late, or follow a loss.
 
 use std::time::{Duration, Instant};
 
 use pilotman_core::{HoldState, LossReason, Release};
 use pilotman_testkit::proxy::Flow;
 
-use crate::common::{LONG, SHORTLY, ms, within};
+use crate::common::{LONG, SHORT_TIMEOUT, ms, within};
 use crate::redlock::quorum::{Quorum, scripts_run};
 
 const LEASE: Duration = Duration::from_secs(2);
@@ -13,7 +13,7 @@ const LEASE: Duration = Duration::from_secs(2);
 /// A lost reply makes the client release twice. The next holder keeps the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn double_release_is_harmless() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
     let (ours, others) = (proxies.ready().await, quorum.ready().await);
     for _ in 0..2 {
@@ -32,13 +32,13 @@ async fn double_release_is_harmless() {
         next.ensure_held().unwrap();
         quorum.held_on("m", 3).await;
         assert_eq!(next.release().await.unwrap(), Release::Released);
-        quorum.nothing_left(SHORTLY).await;
+        quorum.nothing_left(SHORT_TIMEOUT).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn release_of_an_expired_lock_reports_it_without_retries() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
     let (ours, others) = (proxies.ready().await, quorum.ready().await);
     let guard = ours.mutex("m").lease(LEASE).acquire().await.unwrap();
@@ -54,7 +54,7 @@ async fn release_of_an_expired_lock_reports_it_without_retries() {
     let before: Vec<_> = quorum.0.iter().map(scripts_run).collect();
     let start = Instant::now();
     assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Expired));
-    assert!(start.elapsed() < SHORTLY, "{:?}", start.elapsed());
+    assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
     tokio::time::sleep(ms(1000)).await;
     for (node, before) in quorum.0.iter().zip(before) {
         let run = scripts_run(node) - before;
@@ -67,7 +67,7 @@ async fn release_of_an_expired_lock_reports_it_without_retries() {
 /// The keys are gone, and only the release notices.
 #[tokio::test(flavor = "multi_thread")]
 async fn release_of_a_deleted_lock_reports_the_loss() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").acquire().await.unwrap();
     quorum.held_on("m", 3).await;
@@ -76,20 +76,20 @@ async fn release_of_a_deleted_lock_reports_the_loss() {
     }
     let start = Instant::now();
     assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
-    assert!(start.elapsed() < SHORTLY, "{:?}", start.elapsed());
-    quorum.nothing_left(SHORTLY).await;
+    assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
+    quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
 /// The lock is still held with two votes of three.
 #[tokio::test(flavor = "multi_thread")]
 async fn release_with_one_vote_gone_is_a_release() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     for nth in 0..3 {
         let guard = locks.mutex("m").acquire().await.unwrap();
         quorum.held_on("m", 3).await;
         quorum.0[nth].cli(&["DEL", "m"]).unwrap();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
-        quorum.nothing_left(SHORTLY).await;
+        quorum.nothing_left(SHORT_TIMEOUT).await;
     }
 }

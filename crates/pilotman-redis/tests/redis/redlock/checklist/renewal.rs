@@ -1,4 +1,4 @@
-//! Leases are renewed as long as their guard lives, and nothing else is.
+//! Tests that a lease is renewed while its guard lives, and never after a release or a loss.
 
 use std::time::{Duration, Instant};
 
@@ -7,31 +7,32 @@ use pilotman_redis::{RedisBackend, Redlock};
 use pilotman_testkit::servers::redis::{Node, Replicated, Reply};
 
 use crate::common::{
-    KEPT, LONG, SHORTLY, at, believes, eventually, get, granted, insistent_waiter, ms, run_isolated, waiter, within,
+    LONG, SAFE_LEASE, SHORT_TIMEOUT, at, considers_held, eventually, get, granted, ms, retrying_waiter, run_isolated,
+    waiter, within,
 };
 use crate::redlock::history::History;
-use crate::redlock::quorum::{Quorum, detach, of, queued, scripts_run};
+use crate::redlock::quorum::{Quorum, detach, queued, quorum_locks, scripts_run};
 
 /// RedLock.net #97: a lock acquired at the second attempt was never extended.
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_then_renew() {
     /// Another program's value on two nodes, so that nobody has a quorum.
     const TOKEN: &str = "0123456789abcdef0123456789abcdef";
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let taken = |name: &str, nodes: &[Node]| {
         nodes.iter().for_each(|node| drop(node.cli(&["SET", name, TOKEN]).unwrap()));
     };
     let freed = |name: &str, nodes: &[Node]| nodes.iter().for_each(|node| drop(node.cli(&["DEL", name]).unwrap()));
     taken("m", &quorum.0[..2]);
-    let wait = waiter(&locks.mutex("m").lease(KEPT));
+    let wait = waiter(&locks.mutex("m").lease(SAFE_LEASE));
     // The waiter only queues after its first round has failed.
     queued(&quorum.0[0], "m", 1).await;
     freed("m", &quorum.0[..2]);
     let waited = granted("it is free after a while", LONG, wait).await;
     // The same with single attempts.
     taken("tried", &quorum.0[1..]);
-    let tried = locks.mutex("tried").lease(KEPT);
+    let tried = locks.mutex("tried").lease(SAFE_LEASE);
     assert!(tried.try_acquire().await.unwrap().is_none());
     freed("tried", &quorum.0[1..]);
     let start = Instant::now();
@@ -52,15 +53,15 @@ async fn retry_then_renew() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass twice"]
 async fn extension_never_resurrects_after_another_holder() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
     let (hung, others) = (proxies.ready().await, quorum.ready().await);
-    let guard = hung.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = hung.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
     for proxy in &proxies.0 {
         proxy.requests(pilotman_testkit::proxy::Flow::Hold);
     }
-    let next = within("the lease ends", LONG, others.mutex("m").lease(KEPT).acquire()).await.unwrap();
+    let next = within("the lease ends", LONG, others.mutex("m").lease(SAFE_LEASE).acquire()).await.unwrap();
     assert_eq!(guard.state(), HoldState::Lost);
     assert!(next.token() > guard.token());
     assert_eq!(next.release().await.unwrap(), Release::Released);
@@ -70,7 +71,7 @@ async fn extension_never_resurrects_after_another_holder() {
         proxy.pass().unwrap();
     }
     let start = Instant::now();
-    while start.elapsed() < KEPT {
+    while start.elapsed() < SAFE_LEASE {
         assert_eq!(quorum.holding("m"), 0, "it was recreated");
         assert_eq!(guard.state(), HoldState::Lost);
         tokio::time::sleep(ms(20)).await;
@@ -81,9 +82,9 @@ async fn extension_never_resurrects_after_another_holder() {
 /// A renewal doesn't recreate deleted keys, even if no other client held the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn extension_recreates_nothing() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
-    let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
     for node in &quorum.0[..2] {
         assert_eq!(node.cli(&["DEL", "m"]).unwrap(), Reply::Integer(1));
@@ -91,18 +92,18 @@ async fn extension_recreates_nothing() {
     assert_eq!(within("the next renewal tells", LONG, guard.lost()).await, LossReason::Gone);
     // The client releases on the third node, and the others stay free.
     eventually("nothing is left", LONG, || quorum.holding("m") == 0).await;
-    tokio::time::sleep(KEPT / 2).await;
+    tokio::time::sleep(SAFE_LEASE / 2).await;
     assert_eq!(quorum.holding("m"), 0);
     assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
 }
 
-/// One node of three that has lost a hold is filled up again.
+/// The hold is restored on a node that has lost it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: several renewals for each node"]
 async fn lost_vote_is_restored() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
-    let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     for node in &quorum.0 {
         quorum.held_on("m", 3).await;
         // A filled node only counts after a renewal together with a quorum.
@@ -119,11 +120,11 @@ async fn lost_vote_is_restored() {
 /// The node loses the hold right after the acquire, which didn't wait for the third node.
 #[tokio::test(flavor = "multi_thread")]
 async fn vote_lost_before_the_first_renewal_is_restored() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let mut guards = Vec::new();
     for nth in 0..12 {
-        let guard = locks.mutex(format!("m{nth}")).lease(KEPT).acquire().await.unwrap();
+        let guard = locks.mutex(format!("m{nth}")).lease(SAFE_LEASE).acquire().await.unwrap();
         quorum.held_on(guard.name(), 3).await;
         assert_eq!(quorum.0[nth % 3].cli(&["DEL", guard.name()]).unwrap(), Reply::Integer(1));
         guards.push(guard);
@@ -137,21 +138,21 @@ async fn vote_lost_before_the_first_renewal_is_restored() {
         quorum.held_on(guard.name(), 3).await;
         assert_eq!(guard.release().await.unwrap(), Release::Released);
     }
-    quorum.nothing_left(SHORTLY).await;
+    quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
-fn refuse_memory(node: &Node, bytes: &str) {
+fn set_maxmemory(node: &Node, bytes: &str) {
     node.cli(&["CONFIG", "SET", "maxmemory", bytes]).unwrap();
 }
 
 /// rslock: an extension that failed for a moment released the lock everywhere.
 #[tokio::test(flavor = "multi_thread")]
 async fn transient_oom_in_renew_does_not_release() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let (locks, other) = (quorum.ready().await, quorum.ready().await);
-    let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
-    quorum.0[..2].iter().for_each(|node| refuse_memory(node, "1"));
+    quorum.0[..2].iter().for_each(|node| set_maxmemory(node, "1"));
     let before = guard.renewals();
     eventually("two renewals", LONG, || {
         guard.ensure_held().unwrap();
@@ -159,7 +160,7 @@ async fn transient_oom_in_renew_does_not_release() {
         guard.renewals() >= before + 2
     })
     .await;
-    quorum.0[..2].iter().for_each(|node| refuse_memory(node, "0"));
+    quorum.0[..2].iter().for_each(|node| set_maxmemory(node, "0"));
     assert!(other.mutex("m").try_acquire().await.unwrap().is_none());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
@@ -167,9 +168,9 @@ async fn transient_oom_in_renew_does_not_release() {
 /// Two of three nodes briefly refuse writes, like a demoted primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn transient_readonly_in_renew_does_not_release() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
-    let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
     let _silent: Vec<_> = quorum.0[..2].iter().map(detach).collect();
     eventually("a renewal is refused", LONG, || guard.state() == HoldState::AtRisk).await;
@@ -185,23 +186,23 @@ async fn transient_readonly_in_renew_does_not_release() {
 /// The lease is shorter than any internal constant.
 #[tokio::test(flavor = "multi_thread")]
 async fn shortest_lease_is_kept_and_handed_off() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let (ours, others) = (quorum.ready().await, quorum.ready().await);
     let lock = |locks: &pilotman_core::Locks| locks.mutex("tiny").lease(RedisBackend::SHORTEST_LEASE);
     let history = History::default();
     // On a busy machine, such a lease may really expire. The loss must then come first, and the test tries again.
     let (mut ended, start) = (0, Instant::now());
     loop {
-        let guard = granted("ours", LONG, insistent_waiter(&lock(&ours))).await;
-        let believer = history.acquired("ours", &guard);
-        let next = insistent_waiter(&lock(&others));
-        while believer.believes() && guard.renewals() < 5 {
+        let guard = granted("ours", LONG, retrying_waiter(&lock(&ours))).await;
+        let tracker = history.acquired("ours", &guard);
+        let next = retrying_waiter(&lock(&others));
+        while tracker.considers_held() && guard.renewals() < 5 {
             tokio::time::sleep(ms(1)).await;
         }
         let renewals = guard.renewals();
         let released = guard.release().await;
         let next = granted("the waiter gets it", LONG, next).await;
-        history.acquired("the waiter", &next).believes();
+        history.acquired("the waiter", &next).considers_held();
         drop(next);
         if renewals >= 5 && matches!(released, Ok(Release::Released)) {
             break;
@@ -211,13 +212,13 @@ async fn shortest_lease_is_kept_and_handed_off() {
     }
     history.check();
     println!("leases of 100 ms that ended before one was renewed five times: {ended}");
-    quorum.nothing_left(SHORTLY).await;
+    quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
 /// A few scripts renew many holds.
 #[tokio::test(flavor = "multi_thread")]
 async fn holds_are_renewed_in_batches() {
-    renewed_in_batches(200, KEPT).await;
+    renewed_in_batches(200, SAFE_LEASE).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -229,7 +230,7 @@ async fn ten_thousand_holds_are_renewed_in_batches() {
 }
 
 async fn renewed_in_batches(holds: usize, lease: Duration) {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let mut guards = Vec::with_capacity(holds);
     let start = Instant::now();
@@ -268,14 +269,14 @@ async fn renewed_in_batches(holds: usize, lease: Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dropped_guard_stops_renewal() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
-    let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     eventually("it is renewed", LONG, || guard.renewals() >= 1).await;
     drop(guard);
-    quorum.nothing_left(SHORTLY).await;
+    quorum.nothing_left(SHORT_TIMEOUT).await;
     let before: Vec<_> = quorum.0.iter().map(scripts_run).collect();
-    tokio::time::sleep(KEPT / 2).await;
+    tokio::time::sleep(SAFE_LEASE / 2).await;
     let after: Vec<_> = quorum.0.iter().map(scripts_run).collect();
     assert_eq!(before, after, "nothing is renewed any more");
 }
@@ -283,16 +284,16 @@ async fn dropped_guard_stops_renewal() {
 /// The process resumes after its lease has ended. It must not believe that it still holds the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewal_that_comes_late_extends_nothing() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
-    let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
     for node in &quorum.0 {
         node.cli(&["SET", "m", "somebody else", "PX", "60000"]).unwrap();
     }
     assert_eq!(within("the next renewal tells", LONG, guard.lost()).await, LossReason::Gone);
-    assert!(!believes(&guard.held()));
-    tokio::time::sleep(KEPT / 2).await;
+    assert!(!considers_held(&guard.held()));
+    tokio::time::sleep(SAFE_LEASE / 2).await;
     for node in &quorum.0 {
         assert_eq!(get(node, "m").as_deref(), Some("somebody else"));
         let left = node.cli(&["PTTL", "m"]).unwrap().integer().unwrap();
@@ -305,20 +306,20 @@ async fn a_renewal_that_comes_late_extends_nothing() {
 async fn promoted_replica_rejoins() {
     let mut set = Replicated::start(1, &[]).unwrap();
     let quorum = Quorum::start(2);
-    let among = crate::common::among(&[set.primary.port(), set.replicas[0].port()]);
-    let nodes = || quorum.ports().into_iter().map(at).chain([among.clone()]);
-    let locks = of(Redlock::new(nodes()).name("test"));
+    let replica_set = crate::common::replica_set(&[set.primary.port(), set.replicas[0].port()]);
+    let nodes = || quorum.ports().into_iter().map(at).chain([replica_set.clone()]);
+    let locks = quorum_locks(Redlock::new(nodes()).name("test"));
     locks.check().await.unwrap();
-    let guard = locks.mutex("m").lease(KEPT).acquire().await.unwrap();
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 2).await;
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
-    // The new primary may have the lock by replication, or it is filled up.
+    // The new primary gets the lock by replication or by a fill.
     eventually("the new primary has it", LONG, || get(&set.primary, "m").is_some()).await;
     guard.ensure_held().unwrap();
     let before = guard.renewals();
     eventually("it is renewed", LONG, || guard.renewals() > before + 1).await;
-    let other = of(Redlock::new(nodes()).name("test"));
+    let other = quorum_locks(Redlock::new(nodes()).name("test"));
     let next = waiter(&other.mutex("m"));
     queued(&quorum.0[0], "m", 1).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);

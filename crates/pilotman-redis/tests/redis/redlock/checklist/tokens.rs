@@ -1,4 +1,4 @@
-//! Fencing tokens strictly increase, whichever nodes grant them and whatever data those lose.
+//! Tests that fencing tokens strictly increase, whichever nodes grant them and whatever data is lost.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use pilotman_core::Locks;
 use pilotman_redis::Redlock;
 use pilotman_testkit::servers::redis::{Replicated, Reply};
 
-use crate::common::{LONG, among, at, ms, within};
-use crate::redlock::quorum::{Quorum, detach, of};
+use crate::common::{LONG, at, ms, replica_set, within};
+use crate::redlock::quorum::{Quorum, detach, quorum_locks};
 
 /// Short, because a node that lost its data is quarantined for this long.
 const LONGEST: Duration = Duration::from_millis(600);
@@ -39,19 +39,19 @@ async fn take(locks: &Locks, last: &mut [u64; 3]) {
 async fn tokens_increase_across_restarts_without_persistence() {
     let mut quorum = Quorum::start(3);
     let redlock = quorum.redlock().longest_lease(LONGEST);
-    quorum.enter_as(redlock.clone()).await;
-    let locks = of(redlock.clone());
+    quorum.enroll_with(redlock.clone()).await;
+    let locks = quorum_locks(redlock.clone());
     let mut last = [0; 3];
     for nth in 0..3 {
         take(&locks, &mut last).await;
         quorum.0[nth].restart().unwrap();
         take(&locks, &mut last).await;
-        take(&of(redlock.clone()), &mut last).await;
+        take(&quorum_locks(redlock.clone()), &mut last).await;
     }
     // Restart all nodes, so that no counter survives.
     quorum.0.iter_mut().for_each(|node| node.restart().unwrap());
     take(&locks, &mut last).await;
-    take(&of(redlock), &mut last).await;
+    take(&quorum_locks(redlock), &mut last).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -59,9 +59,9 @@ async fn tokens_increase_across_a_failover_that_loses_the_last_ones() {
     let mut set = Replicated::start(1, &[]).unwrap();
     let quorum = Quorum::start(2);
     let ports = [set.primary.port(), set.replicas[0].port()];
-    let nodes = || quorum.ports().into_iter().map(at).chain([among(&ports)]);
+    let nodes = || quorum.ports().into_iter().map(at).chain([replica_set(&ports)]);
     let redlock = || Redlock::new(nodes()).name("test").longest_lease(LONGEST);
-    let locks = of(redlock());
+    let locks = quorum_locks(redlock());
     locks.check().await.unwrap();
     let mut last = [0; 3];
     take(&locks, &mut last).await;
@@ -70,13 +70,13 @@ async fn tokens_increase_across_a_failover_that_loses_the_last_ones() {
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
     take(&locks, &mut last).await;
-    take(&of(redlock()), &mut last).await;
+    take(&quorum_locks(redlock()), &mut last).await;
 }
 
 /// Each round uses another majority, and two clients alternate.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_across_quorum_rotation() {
-    let quorum = Quorum::entered(5).await;
+    let quorum = Quorum::enrolled(5).await;
     let proxies = [quorum.proxies(), quorum.proxies()];
     let clients = [proxies[0].ready().await, proxies[1].ready().await];
     let mut last = [0; 3];
@@ -97,7 +97,7 @@ async fn tokens_increase_across_quorum_rotation() {
 /// One node's counter is far ahead. Clients that can't reach that node still get larger tokens.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_largest_token_of_one_node_is_not_undercut() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
     let (all, without) = (quorum.ready().await, proxies.ready().await);
     let mut last = [0; 3];
@@ -125,7 +125,7 @@ async fn the_largest_token_of_one_node_is_not_undercut() {
 /// Each local hand-off gets a new token.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_within_a_process() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let (ours, other) = (quorum.ready().await, quorum.ready().await);
     let tokens = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
     let mut tasks = Vec::new();

@@ -1,20 +1,20 @@
-//! Waiters get the lock in order, even if nodes or clients die.
+//! Tests that waiters get the lock in order, even if nodes or clients die.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use pilotman_core::Release;
 
-use crate::common::{LONG, SHORTLY, granted, ms, waiter, within};
+use crate::common::{LONG, SHORT_TIMEOUT, granted, ms, waiter, within};
 use crate::redlock::history::History;
 use crate::redlock::quorum::{Quorum, queued};
 
 /// The time between two waiters. It exceeds the error of a clock reading on a busy machine.
-const APART: Duration = Duration::from_millis(100);
+const ARRIVAL_GAP: Duration = Duration::from_millis(100);
 
 /// Six clients get the lock in their order of arrival.
 async fn order_is_kept(count: usize, missing: usize, hung: bool) {
-    let mut quorum = Quorum::entered(count).await;
+    let mut quorum = Quorum::enrolled(count).await;
     let holder = quorum.ready().await;
     let mut others = Vec::new();
     for _ in 0..6 {
@@ -44,7 +44,7 @@ async fn order_is_kept(count: usize, missing: usize, hung: bool) {
             assert_eq!(guard.release().await.unwrap(), Release::Released);
         }));
         queued(&quorum.0[missing], "q", nth as i64 + 1).await;
-        tokio::time::sleep(APART).await;
+        tokio::time::sleep(ARRIVAL_GAP).await;
     }
     let token = guard.token().unwrap();
     let start = Instant::now();
@@ -89,7 +89,7 @@ async fn fifo_order_over_5_nodes_with_two_missing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn even_n_ties_resolve() {
     for count in [2, 3, 4] {
-        let quorum = Quorum::entered(count).await;
+        let quorum = Quorum::enrolled(count).await;
         let history = History::default();
         let mut clients = Vec::new();
         for nth in 0..4 {
@@ -97,8 +97,8 @@ async fn even_n_ties_resolve() {
             clients.push(tokio::spawn(async move {
                 for _ in 0..10 {
                     let guard = locks.mutex("m").acquire().await.unwrap();
-                    let believer = history.acquired(&format!("client {nth}"), &guard);
-                    assert!(believer.for_a(ms(2)).await);
+                    let tracker = history.acquired(&format!("client {nth}"), &guard);
+                    assert!(tracker.hold_for(ms(2)).await);
                     assert_eq!(guard.release().await.unwrap(), Release::Released);
                 }
             }));
@@ -110,23 +110,23 @@ async fn even_n_ties_resolve() {
         println!("{count} nodes: 40 rounds of four clients in {:?}", start.elapsed());
         history.check();
         assert_eq!(history.len(), 40);
-        quorum.nothing_left(SHORTLY).await;
+        quorum.nothing_left(SHORT_TIMEOUT).await;
     }
 }
 
 /// Another program holds one of two nodes. Nobody has a majority, and the attempt reports contention.
 #[tokio::test(flavor = "multi_thread")]
 async fn tie_with_another_program_is_contention() {
-    let quorum = Quorum::entered(2).await;
+    let quorum = Quorum::enrolled(2).await;
     let locks = quorum.ready().await;
     quorum.0[0].cli(&["SET", "m", "somebody else", "PX", "60000"]).unwrap();
-    let tried = within("an answer", SHORTLY, locks.mutex("m").try_acquire()).await;
+    let tried = within("an answer", SHORT_TIMEOUT, locks.mutex("m").try_acquire()).await;
     assert!(tried.unwrap().is_none());
     let start = Instant::now();
     let error = locks.mutex("m").acquire_timeout(ms(500)).await.unwrap_err();
     assert_eq!(error.kind(), pilotman_core::ErrorKind::TimedOut, "{error}");
-    assert!(start.elapsed() < SHORTLY, "{:?}", start.elapsed());
-    within("what was granted is released", SHORTLY, async {
+    assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
+    within("what was granted is released", SHORT_TIMEOUT, async {
         while quorum.0[1].cli(&["EXISTS", "m"]).unwrap().integer() != Some(0) {
             tokio::time::sleep(ms(5)).await;
         }
@@ -139,7 +139,7 @@ async fn tie_with_another_program_is_contention() {
 #[ignore = "long: 300 000 keys"]
 async fn waiter_wakes_after_holder_crash_with_100_000_volatile_keys() {
     const LEASE: Duration = Duration::from_secs(2);
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let noise = "for i = 1, 100000 do redis.call('SET', 'noise:' .. i, i, 'PX', 3600000 + i) end";
     for node in &quorum.0 {
         node.cli(&["EVAL", noise, "0"]).unwrap();
@@ -163,7 +163,7 @@ async fn waiter_wakes_after_holder_crash_with_100_000_volatile_keys() {
 /// A dead waiter at the head of the queue keeps nobody out.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_waiter_is_passed_over_at_once() {
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
     let (holder, dying, next) = (quorum.ready().await, proxies.ready().await, quorum.ready().await);
     let guard = holder.mutex("m").acquire().await.unwrap();
@@ -171,7 +171,7 @@ async fn a_dead_waiter_is_passed_over_at_once() {
     for node in &quorum.0 {
         queued(node, "m", 1).await;
     }
-    tokio::time::sleep(APART).await;
+    tokio::time::sleep(ARRIVAL_GAP).await;
     let next = waiter(&next.mutex("m"));
     for node in &quorum.0 {
         queued(node, "m", 2).await;
@@ -184,7 +184,7 @@ async fn a_dead_waiter_is_passed_over_at_once() {
     let start = Instant::now();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     drop(granted("the next one that lives gets it", LONG, next).await);
-    assert!(start.elapsed() < SHORTLY, "{:?}", start.elapsed());
+    assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
     dead.abort();
 }
 
@@ -193,7 +193,7 @@ async fn a_dead_waiter_is_passed_over_at_once() {
 #[ignore = "long: a lease has to pass"]
 async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_expired_grant() {
     const LEASE: Duration = Duration::from_secs(3);
-    let quorum = Quorum::entered(3).await;
+    let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
     let (holder, hanging, next) = (quorum.ready().await, proxies.ready().await, quorum.ready().await);
     let history = History::default();
@@ -202,7 +202,7 @@ async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_expired_grant() 
     for node in &quorum.0 {
         queued(node, "m", 1).await;
     }
-    tokio::time::sleep(APART).await;
+    tokio::time::sleep(ARRIVAL_GAP).await;
     let next = waiter(&next.mutex("m").lease(LEASE * 3));
     for node in &quorum.0 {
         queued(node, "m", 2).await;
@@ -213,14 +213,14 @@ async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_expired_grant() 
     }
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     let next = granted("the first lease ends", LONG, next).await;
-    let believer = history.acquired("the next one", &next);
+    let tracker = history.acquired("the next one", &next);
     for proxy in &proxies.0 {
         proxy.pass().unwrap();
     }
-    assert!(believer.for_a(ms(1500)).await, "what came late took it away");
+    assert!(tracker.hold_for(ms(1500)).await, "what came late took it away");
     assert!(!hung.is_finished(), "what came late was believed");
     assert_eq!(next.release().await.unwrap(), Release::Released);
     let hung = granted("the hung waiter has its turn", LONG, hung).await;
-    history.acquired("the hung one", &hung).believes();
+    history.acquired("the hung one", &hung).considers_held();
     history.check();
 }
