@@ -172,7 +172,6 @@ mod tests {
 
     use pilotman_testkit_mssql::{Fault, StandIn};
 
-    use crate::statements::any_permit;
     use crate::testing::locks;
 
     const TIMEOUT: Duration = Duration::from_secs(30);
@@ -199,7 +198,7 @@ mod tests {
         let lock = waiter.semaphore("s", 1);
         let wait = tokio::spawn(async move { lock.acquire().await });
         assert!(server.wait_until(TIMEOUT, |server| server.locks().iter().any(|row| !row.granted)));
-        server.fault(&any_permit(true), Fault::StallAfter(0));
+        server.fault("APPLOCK_TEST", Fault::StallAfter(0));
         guard.release().await.unwrap();
         tokio::time::timeout(TIMEOUT, wait).await.unwrap().unwrap().unwrap().release().await.unwrap();
         assert_eq!(server.pending_faults(), 0);

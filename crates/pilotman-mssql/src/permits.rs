@@ -106,8 +106,8 @@ async fn wait_at_gate(
         let outcome = match permits {
             1 => session.request_lock(&waited, Mode::Exclusive.name(), Millis::FOREVER, Some(stop)).await?,
             _ => {
-                let request_lock = session.request_lock(&waited, Mode::Exclusive.name(), PERMIT_TIMEOUT, None);
-                let answer = within(&clock, wait_limit, Box::pin(request_lock)).await;
+                let request = session.request_lock(&waited, Mode::Exclusive.name(), PERMIT_TIMEOUT, None);
+                let answer = within(&clock, wait_limit, Box::pin(request)).await;
                 session.check_step(answer)?
             }
         };

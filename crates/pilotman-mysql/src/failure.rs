@@ -98,8 +98,8 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
     let misconfigured = |what: &str| Error::misconfigured(format!("{host} {what}"));
     let ClientError::Server(server_error) = &error else {
         return match &error {
-            error if has_no_tls(error) => misconfigured("doesn't support TLS, which tls=require needs")
-                .with_advice("configure TLS on the server, or allow connections without it (tls=prefer)"),
+            error if has_no_tls(error) => misconfigured("doesn't support TLS, which ssl-mode=required needs")
+                .with_advice("configure TLS on the server, or allow connections without it (ssl-mode=preferred)"),
             ClientError::Driver(
                 DriverError::UnknownAuthPlugin { .. }
                 | DriverError::CleartextPluginDisabled
@@ -124,7 +124,9 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
         UNKNOWN_DATABASE => Error::misconfigured(text("has no such database"))
             .with_advice("use an existing database; only fencing tokens need one"),
         1129 | 1130 => Error::misconfigured(text("refuses the address of this client")),
-        NEEDS_TLS => Error::misconfigured(text("requires TLS")).with_advice("set tls=prefer or tls=require"),
+        NEEDS_TLS => {
+            Error::misconfigured(text("requires TLS")).with_advice("set ssl-mode=preferred or ssl-mode=required")
+        }
         1040 | 1203 | 1226 => Error::unavailable(text("accepts no more connections"))
             .with_advice("raise max_connections on the server, or lower max-sessions"),
         1053 => Error::unavailable(text("is shutting down")),

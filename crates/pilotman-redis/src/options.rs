@@ -276,7 +276,7 @@ impl RedisNode {
         self
     }
 
-    /// Sets the time limit for connecting, and for a waiter's retries while the server doesn't answer. Default: 5 s.
+    /// Sets the time limit for connecting. Default: 5 s.
     pub fn connect_timeout(mut self, limit: Duration) -> Self {
         self.connect_timeout = limit;
         self

@@ -92,12 +92,12 @@ fn closed_status_descriptor_is_refused() {
 fn child_does_not_hold_the_status_descriptor_open() {
     let scratch = Scratch::new();
     let script =
-        format!("exec {} run --status-fd 3 x -- sh -c 'echo bad >&3' 3>status", env!("CARGO_BIN_EXE_pilotman"));
+        format!("exec {} run --status-fd 3 x -- sh -c 'echo stray >&3' 3>status", env!("CARGO_BIN_EXE_pilotman"));
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", &script]).env("PILOTMAN_BACKEND", scratch.url()).current_dir(scratch.path(""));
     shell.stderr(Stdio::null()).status().unwrap();
     let events = scratch.read("status");
-    assert!(!events.contains("bad") && events.contains("exit"), "{events}");
+    assert!(!events.contains("stray") && events.contains("exit"), "{events}");
 }
 
 #[test]

@@ -381,7 +381,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Ends only the given holds, which come from [`Self::inspect`]. Later holders keep the lock. The default
-    /// implementation ends nothing if it finds any other holder.
+    /// implementation ends nothing if it finds any other holder. It checks and breaks in two steps, so it misses a holder
+    /// that arrives between them.
     fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let now = self.inspect(target).await?.holders;

@@ -92,7 +92,7 @@ impl Quorum {
             });
         }
         // A backend belongs to the first engine that starts it.
-        let _ = self.environment.node_set_id(environment);
+        let _ = self.environment.set(environment);
     }
 
     /// Returns the name of this process on all nodes.

@@ -48,7 +48,7 @@ async fn tokens_increase_over_a_failover_that_loses_the_last_ones() {
     let mut last = 0;
     take(&locks, &mut last).await;
     // From here on, the replica receives nothing.
-    set.replicas[0].cli(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
+    let _silent = crate::redlock::quorum::detach(&set.replicas[0]);
     take(&locks, &mut last).await;
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
