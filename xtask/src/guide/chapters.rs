@@ -68,6 +68,10 @@ fn target(source: &Path, link: &str, page_names: &BTreeMap<PathBuf, String>) -> 
     if link.starts_with('#') || link.contains("://") {
         return Some(page_for_docs_rs_link(link, page_names).unwrap_or(link).to_owned());
     }
+    // mdBook copies the pictures in `docs`.
+    if link.ends_with(".svg") && !link.contains('/') {
+        return Some(link.to_owned());
+    }
     let (file, anchor) =
         link.split_once('#').map_or((link, String::new()), |(file, anchor)| (file, format!("#{anchor}")));
     let page_name = page_names.get(&from_root(&source.with_file_name("").join(file)))?;
@@ -156,6 +160,7 @@ mod tests {
             "See `c` [1] or [d](https://d.org)."
         );
         assert_eq!(relinked("a.md", "[x](https://docs.rs/x), [b](https://docs.rs/pilotman-b)"), "[x](x.md), [b](b.md)");
+        assert_eq!(relinked("a.md", "![x](x.svg)"), "![x](x.svg)");
         assert_eq!(relinked("a.md", "[b](https://docs.rs/x/latest/x/b)"), "[b](b.md)");
         assert_eq!(relinked("a.md", "`[x](y)`\n```\n[x](y)\n```\n"), "`[x](y)`\n```\n[x](y)\n```\n");
     }

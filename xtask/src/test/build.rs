@@ -64,6 +64,10 @@ pub(super) fn build(packages: &[String], done: &Sender<Program>, interrupt: &Int
                     let _ = done.send(program);
                 }
             }
+            // Cargo links no binary for a package that has only unit tests.
+            for program in ready.held_back {
+                let _ = done.send(program);
+            }
         }
     });
     let status = interrupt.wait(&mut child, None)?;
