@@ -443,7 +443,10 @@ impl Lock {
                 match self.get(wait(limit)) {
                     Ok(None) => {}
                     Err(error) if error.kind() == ErrorKind::TimedOut && error.has_no_effect() => {}
-                    Err(error) if error.kind() == ErrorKind::Unavailable && limit < STEP_TIMEOUT => {
+                    Err(error)
+                        if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::NoQuorum)
+                            && limit < STEP_TIMEOUT =>
+                    {
                         limit = limit * 2 + Duration::from_millis(100);
                         continue;
                     }

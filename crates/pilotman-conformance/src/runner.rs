@@ -179,11 +179,13 @@ fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Vari
             // The receiver has gone if this took too long.
             let _ = sender.send(skipped);
         })?;
-        match done.recv_timeout(CASE_TIMEOUT) {
+        // Heavy cases need up to 20 s of processor time, which a busy machine spreads over minutes.
+        let timeout = if is_heavy { 3 * CASE_TIMEOUT } else { CASE_TIMEOUT };
+        match done.recv_timeout(timeout) {
             Ok(None) => Ok(Completion::Completed),
             Ok(Some(reason)) => Ok(Completion::ignored_with(reason)),
             Err(std::sync::mpsc::RecvTimeoutError::Timeout) => {
-                Err(Failed::from(format!("the case hangs: not done within {CASE_TIMEOUT:?}")))
+                Err(Failed::from(format!("the case hangs: not done within {timeout:?}")))
             }
             Err(std::sync::mpsc::RecvTimeoutError::Disconnected) => match case.join() {
                 Ok(()) => Err(Failed::from("the case ended without a result")),

@@ -53,7 +53,11 @@ fn is_renewed_while_held(ctx: &Ctx, x: Exclusive) {
         x.lock(&other, &name).assert_contended();
         std::thread::sleep(ctx.lease() / 20);
     }
-    hold.release();
+    match hold.try_release() {
+        Ok(release) => assert!(matches!(release, pilotman_core::Release::Released), "{release:?}"),
+        // A short lease leaves a busy server little time to reply. The release continues in the background.
+        Err(error) => assert!(error.is_retryable(), "{error}"),
+    }
     x.lock(&other, &name).take().release();
 }
 

@@ -178,7 +178,10 @@ async fn server_limits_retransmissions_to_a_vanished_client() {
     client(server.port()).await.batch_execute(sql).await.unwrap();
     let locks = locks(at(server.port()));
     locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
-    let expected = if cfg!(target_os = "linux") { "25000" } else { "0" };
+    // A server that was built without the socket option shows 0.
+    let reference = client(server.port()).await;
+    reference.batch_execute("set tcp_user_timeout=25000").await.unwrap();
+    let expected: String = reference.query_one("show tcp_user_timeout", &[]).await.unwrap().get(0);
     assert_eq!(server.sql("select setting from seen").unwrap().trim(), expected);
 }
 

@@ -133,6 +133,8 @@ async fn missing_synchronous_standby_is_a_warning() {
     let server = Cluster::start(&[]).unwrap();
     let _standby = server.standby(&[]).unwrap();
     let (port, admin) = (server.port(), client(server.port()).await);
+    // On PostgreSQL 12, a standby counts as synchronous only after it has flushed something.
+    admin.batch_execute("create table written()").await.unwrap();
     for (names, is_missing) in [("absent", true), ("*", false), ("ANY 2 (*)", true), ("", false)] {
         admin.batch_execute(&format!("alter system set synchronous_standby_names='{names}'")).await.unwrap();
         admin.batch_execute("select pg_reload_conf()").await.unwrap();
