@@ -5,7 +5,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::database::{Cell, Column, Database, OraError, Outcome, Value};
+use crate::database::{Cell, Column, OraError, Outcome, Value};
 use crate::dbms_lock::{Ended, Lock, LockTable, MAXWAIT, Sid};
 use crate::plsql::{self, Call, Expression, Place, Sql, Statement};
 
@@ -17,28 +17,24 @@ const UNIX_EPOCH_JULIAN_DAY: u64 = 2_440_588;
 pub enum Privilege {
     /// EXECUTE on DBMS_LOCK.
     DbmsLock,
-    /// CREATE SEQUENCE.
-    CreateSequence,
     /// ALTER SYSTEM.
     AlterSystem,
 }
 
 /// The database behind the stand-in.
 #[derive(Debug, Default)]
-pub struct Builtin {
+pub(crate) struct Builtin {
     /// The lock table.
-    pub locks: LockTable,
+    pub(crate) locks: LockTable,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     denied: BTreeSet<Privilege>,
-    role: Option<String>,
     /// The last value and the increment of each sequence, by name.
     sequences: BTreeMap<String, (i64, i64)>,
     modules: BTreeMap<Sid, String>,
-    statements: Vec<String>,
     unknown: Vec<String>,
 }
 
@@ -52,18 +48,15 @@ struct Run<'a> {
     variables: BTreeMap<String, Value>,
 }
 
-impl Database for Builtin {
-    fn open(&self) -> Sid {
-        self.locks.open()
-    }
-
-    fn serial(&self, sid: Sid) -> u32 {
+impl Builtin {
+    /// Returns the serial number of a session.
+    pub(crate) fn serial(sid: Sid) -> u32 {
         1000 + sid
     }
 
-    fn execute(&self, sid: Sid, sql: &str, binds: &[Value]) -> Result<Outcome, OraError> {
-        self.state().statements.push(sql.into());
-        self.check(sid)?;
+    /// Executes a statement. The binds are in the order of their first occurrence.
+    pub(crate) fn execute(&self, sid: Sid, sql: &str, binds: &[Value]) -> Result<Outcome, OraError> {
+        self.locks.check(sid)?;
         let mut run = Run {
             database: self,
             sid,
@@ -79,55 +72,23 @@ impl Database for Builtin {
         result
     }
 
-    fn check(&self, sid: Sid) -> Result<(), OraError> {
-        self.locks.check(sid).map_err(OraError::from)
-    }
-
-    fn end_transaction(&self, sid: Sid) {
-        self.locks.end_transaction(sid);
-    }
-
-    fn interrupt(&self, sid: Sid) {
-        self.locks.interrupt(sid);
-    }
-
-    fn resume(&self, sid: Sid) {
-        self.locks.resume(sid);
-    }
-
-    fn kill(&self, sid: Sid) -> bool {
-        self.locks.kill(sid)
-    }
-
-    fn close(&self, sid: Sid) {
+    pub(crate) fn close(&self, sid: Sid) {
         self.state().modules.remove(&sid);
         self.locks.close(sid);
     }
-}
 
-impl Builtin {
     /// Denies the user a privilege.
-    pub fn deny(&self, privilege: Privilege) {
+    pub(crate) fn deny(&self, privilege: Privilege) {
         self.state().denied.insert(privilege);
     }
 
-    /// Sets `SYS_CONTEXT('USERENV', 'DATABASE_ROLE')`. Default: `PRIMARY`.
-    pub fn set_role(&self, role: &str) {
-        self.state().role = Some(role.into());
-    }
-
-    /// All statements that were executed, or tried, in their order.
-    pub fn statements(&self) -> Vec<String> {
-        self.state().statements.clone()
-    }
-
     /// Returns the logged statements that the stand-in doesn't know.
-    pub fn unknown_statements(&self) -> Vec<String> {
+    pub(crate) fn unknown_statements(&self) -> Vec<String> {
         self.state().unknown.clone()
     }
 
     /// The module that a session has set.
-    pub fn module(&self, sid: Sid) -> Option<String> {
+    pub(crate) fn module(&self, sid: Sid) -> Option<String> {
         self.state().modules.get(&sid).cloned()
     }
 
@@ -318,7 +279,7 @@ impl Run<'_> {
         match parameter.to_uppercase().as_str() {
             "SID" => Ok(Value::Text(self.sid.to_string())),
             "INSTANCE" => Ok(Value::Text("1".into())),
-            "DATABASE_ROLE" => Ok(Value::Text(self.database.state().role.clone().unwrap_or("PRIMARY".into()))),
+            "DATABASE_ROLE" => Ok(Value::Text("PRIMARY".into())),
             _ => Err(OraError::new(2003, "invalid USERENV parameter")),
         }
     }
@@ -333,7 +294,7 @@ impl Run<'_> {
         };
         if sid == self.sid {
             Err(OraError::new(27, "cannot kill current session"))
-        } else if serial == self.database.serial(sid) && self.database.kill(sid) {
+        } else if serial == Builtin::serial(sid) && self.database.locks.kill(sid) {
             Ok(Outcome::Done)
         } else {
             Err(OraError::new(30, "User session ID does not exist."))
@@ -342,9 +303,6 @@ impl Run<'_> {
 
     fn create_sequence(&self, name: &str, first: &str) -> Result<Outcome, OraError> {
         let first: i64 = first.parse().map_err(|_| OraError::new(1722, "invalid number"))?;
-        if self.database.is_denied(Privilege::CreateSequence) {
-            return Err(OraError::new(1031, "insufficient privileges"));
-        }
         match self.database.state().sequences.entry(name.trim_matches('"').into()) {
             Entry::Occupied(_) => Err(OraError::new(955, "name is already used by an existing object")),
             Entry::Vacant(entry) => {

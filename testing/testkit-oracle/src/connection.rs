@@ -7,6 +7,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 
+use crate::builtin::Builtin;
 use crate::database::{OraError, Outcome};
 use crate::dbms_lock::Sid;
 use crate::faults::{Fault, Reply};
@@ -68,7 +69,7 @@ fn read_packets(shared: &Shared, number: u64, mut stream: TcpStream, sid: &OnceL
         if let (Some(sid), packet::MARKER, [_, _, MARKER_INTERRUPT | MARKER_BREAK]) =
             (sid.get(), packet.kind, packet.body.as_slice())
         {
-            shared.database.interrupt(*sid);
+            shared.database.locks.interrupt(*sid);
         }
         if to.send(packet).is_err() {
             break;
@@ -180,15 +181,17 @@ impl Connection {
             Call::Execute(execute) => (Reply::Execute, self.execute(sid, execute)),
             Call::Fetch => (Reply::Execute, Err(OraError::new(1002, "fetch out of sequence"))),
             Call::Commit | Call::Rollback => {
-                let result = shared.database.check(sid);
-                shared.database.end_transaction(sid);
+                let result = shared.database.locks.check(sid).map_err(OraError::from);
+                shared.database.locks.end_transaction(sid);
                 (Reply::Transaction, result.map(|()| message::status()))
             }
             Call::Logoff => {
                 shared.end_session(sid);
                 (Reply::Logoff, Ok(message::status()))
             }
-            Call::Ping => (Reply::Ping, shared.database.check(sid).map(|()| message::status())),
+            Call::Ping => {
+                (Reply::Ping, shared.database.locks.check(sid).map_err(OraError::from).map(|()| message::status()))
+            }
             Call::Protocol | Call::DataTypes | Call::Login { .. } => return Err(Disconnected),
         };
         match result {
@@ -239,17 +242,11 @@ impl Connection {
         if password != self.shared.settings.password.as_bytes() {
             return None;
         }
-        let sid = self.shared.database.open();
-        let serial = self.shared.database.serial(sid);
+        let sid = self.shared.database.locks.open();
+        let serial = Builtin::serial(sid);
         let label = |key: &str| self.login.get(key).cloned().unwrap_or_default();
-        let session = Session {
-            sid,
-            serial,
-            user: label("user"),
-            program: label("AUTH_PROGRAM_NM"),
-            machine: label("AUTH_MACHINE"),
-            labels: HashMap::new(),
-        };
+        let session =
+            Session { sid, serial, user: label("user"), program: label("AUTH_PROGRAM_NM"), labels: HashMap::new() };
         self.shared.begin_session(self.number, session);
         self.sid.set(sid).ok()?;
         Some(message::login(&[
@@ -344,7 +341,7 @@ impl Connection {
     /// Returns the reply to a reset marker.
     fn reset(&self) -> Vec<u8> {
         if let Some(sid) = self.sid.get() {
-            self.shared.database.resume(*sid);
+            self.shared.database.locks.resume(*sid);
         }
         marker(MARKER_RESET)
     }

@@ -1,8 +1,6 @@
-//! The interface between the protocol and the sessions that execute statements.
+//! The values, results and errors of statements.
 
 use std::fmt;
-
-use crate::dbms_lock::Sid;
 
 /// A value of a bind or a column. TRUE and FALSE are the numbers 1 and 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,40 +71,4 @@ impl fmt::Display for OraError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ORA-{:05}: {}", self.code, self.text)
     }
-}
-
-/// Sessions that execute statements, each on one thread.
-pub trait Database: Send + Sync + 'static {
-    /// Opens a session.
-    fn open(&self) -> Sid;
-
-    /// Returns the serial number, which distinguishes sessions with the same `sid`.
-    fn serial(&self, sid: Sid) -> u32;
-
-    /// Executes a statement with its binds, in the order in which they first appear in it.
-    ///
-    /// # Errors
-    /// Returns the database error. After ORA-00028 (killed) the connection ends.
-    fn execute(&self, sid: Sid, sql: &str, binds: &[Value]) -> Result<Outcome, OraError>;
-
-    /// Checks that the session is alive. Used by calls that execute no statement.
-    ///
-    /// # Errors
-    /// Fails if the session was interrupted, killed or closed.
-    fn check(&self, sid: Sid) -> Result<(), OraError>;
-
-    /// Ends the session's transaction, for COMMIT or ROLLBACK.
-    fn end_transaction(&self, sid: Sid);
-
-    /// Ends the running call, and any that begins before [`Database::resume`], with ORA-01013.
-    fn interrupt(&self, sid: Sid);
-
-    /// Clears an interrupt once the client has seen it.
-    fn resume(&self, sid: Sid);
-
-    /// Kills the session. Its calls then fail with ORA-00028.
-    fn kill(&self, sid: Sid) -> bool;
-
-    /// Ends the session.
-    fn close(&self, sid: Sid);
 }

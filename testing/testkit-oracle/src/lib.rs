@@ -13,6 +13,6 @@ mod plsql;
 mod server;
 mod ttc;
 
-pub use builtin::{Builtin, Privilege};
+pub use builtin::Privilege;
 pub use faults::{Fault, Reply};
 pub use server::{Session, Settings, StandIn};

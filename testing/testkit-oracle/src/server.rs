@@ -9,7 +9,6 @@ use std::{io, mem};
 
 use crate::builtin::{Builtin, Privilege};
 use crate::connection;
-use crate::database::Database;
 use crate::dbms_lock::{Entry, Sid};
 use crate::faults::{Fault, Gate, Reply};
 use crate::password::Verifier;
@@ -59,8 +58,6 @@ pub struct Session {
     pub user: String,
     /// The program that has logged in.
     pub program: String,
-    /// The machine that it runs on.
-    pub machine: String,
     /// The labels that the client has set: `client_identifier`, `module`, `action`, `client_info`, `db_op`.
     pub labels: HashMap<&'static str, String>,
 }
@@ -68,7 +65,6 @@ pub struct Session {
 /// A server that listens on a loopback port until it's dropped.
 pub struct StandIn {
     shared: Arc<Shared>,
-    builtin: Arc<Builtin>,
     address: SocketAddr,
     listener: Option<JoinHandle<()>>,
 }
@@ -76,7 +72,7 @@ pub struct StandIn {
 /// The state that all connections share.
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
-    pub(crate) database: Arc<dyn Database>,
+    pub(crate) database: Builtin,
     pub(crate) gate: Gate,
     verifier: Verifier,
     decoy: Verifier,
@@ -114,18 +110,17 @@ impl StandIn {
     pub fn start_with(settings: Settings) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr()?;
-        let builtin = Arc::new(Builtin::default());
         let shared = Arc::new(Shared {
             verifier: Verifier::new(&settings.password),
             decoy: Verifier::decoy(),
             settings,
-            database: Arc::clone(&builtin) as Arc<dyn Database>,
+            database: Builtin::default(),
             gate: Gate::default(),
             state: Mutex::default(),
         });
         let listening = Arc::clone(&shared);
         let listener = thread::Builder::new().spawn(move || listening.listen(&listener))?;
-        Ok(Self { shared, builtin, address, listener: Some(listener) })
+        Ok(Self { shared, address, listener: Some(listener) })
     }
 
     /// Returns the listening address.
@@ -150,7 +145,7 @@ impl StandIn {
     /// The locks that are held and waited for.
     #[must_use]
     pub fn locks(&self) -> Vec<Entry> {
-        self.builtin.locks.locks()
+        self.shared.database.locks.locks()
     }
 
     /// The sessions that are logged in.
@@ -159,7 +154,7 @@ impl StandIn {
         let mut sessions: Vec<Session> =
             self.shared.state().sessions.values().map(|(_, session)| session.clone()).collect();
         for session in &mut sessions {
-            if let Some(module) = self.builtin.module(session.sid) {
+            if let Some(module) = self.shared.database.module(session.sid) {
                 session.labels.insert("module", module);
             }
         }
@@ -169,7 +164,7 @@ impl StandIn {
     /// Kills a session as `ALTER SYSTEM KILL SESSION` does: its locks are free at once, and its current or next call
     /// fails with ORA-00028. `false` if there is no such session.
     pub fn kill(&self, sid: Sid) -> bool {
-        self.shared.database.kill(sid)
+        self.shared.database.locks.kill(sid)
     }
 
     /// Closes a session's connection; the session ends. `false` if there is no such session.
@@ -204,24 +199,13 @@ impl StandIn {
 
     /// Denies the user a privilege.
     pub fn deny(&self, privilege: Privilege) {
-        self.builtin.deny(privilege);
-    }
-
-    /// Sets the role that the database reports. Default: `PRIMARY`.
-    pub fn set_role(&self, role: &str) {
-        self.builtin.set_role(role);
-    }
-
-    /// All statements that were executed, or tried, in their order.
-    #[must_use]
-    pub fn statements(&self) -> Vec<String> {
-        self.builtin.statements()
+        self.shared.database.deny(privilege);
     }
 
     /// Returns the logged statements that the stand-in doesn't know. They were answered with an error.
     #[must_use]
     pub fn unknown_statements(&self) -> Vec<String> {
-        self.builtin.unknown_statements()
+        self.shared.database.unknown_statements()
     }
 
     /// Returns the protocol errors so far. Each closed its connection.

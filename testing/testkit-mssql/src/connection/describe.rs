@@ -10,9 +10,8 @@ pub(super) fn text(body: &Body) -> String {
         Body::Batch(text) => text.clone(),
         Body::Call(call) => describe(call),
         Body::Transaction(TransactionRequest::Begin) => "TM_BEGIN_XACT".to_owned(),
-        Body::Transaction(TransactionRequest::Commit { .. }) => "TM_COMMIT_XACT".to_owned(),
-        Body::Transaction(TransactionRequest::Rollback { .. }) => "TM_ROLLBACK_XACT".to_owned(),
-        Body::Transaction(TransactionRequest::Save) => "TM_SAVE_XACT".to_owned(),
+        Body::Transaction(TransactionRequest::Commit) => "TM_COMMIT_XACT".to_owned(),
+        Body::Transaction(TransactionRequest::Rollback) => "TM_ROLLBACK_XACT".to_owned(),
     }
 }
 

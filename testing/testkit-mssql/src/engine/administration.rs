@@ -1,6 +1,4 @@
-//! Executes `SET` options, `USE` and `KILL`.
-
-use std::sync::atomic::Ordering;
+//! Executes `SET` options and `KILL`.
 
 use super::run::Run;
 use crate::wire::tokens::SqlError;
@@ -17,16 +15,6 @@ impl Run<'_> {
             }
             "XACT_ABORT" => self.state.xact_abort = on,
             "NOCOUNT" => self.state.no_count = on,
-            "DEADLOCK_PRIORITY" => {
-                let named = match values[0].as_str() {
-                    "LOW" => Some(-5),
-                    "NORMAL" => Some(0),
-                    "HIGH" => Some(5),
-                    _ => number.and_then(|number| i32::try_from(number).ok()),
-                };
-                let priority = named.ok_or_else(|| SqlError::new(102, "Incorrect syntax near 'DEADLOCK_PRIORITY'."))?;
-                self.session.deadlock_priority.store(priority, Ordering::SeqCst);
-            }
             "IMPLICIT_TRANSACTIONS" if on => {
                 self.server.log_unknown("SET IMPLICIT_TRANSACTIONS ON".to_owned());
                 return Err(SqlError::new(102, "The stand-in has no implicit transactions."));
@@ -37,25 +25,9 @@ impl Run<'_> {
         Ok(())
     }
 
-    pub(super) fn use_database(&mut self, database: &str) -> Result<(), SqlError> {
-        let known = self.server.settings().databases;
-        let Some(found) = known.into_iter().find(|known| known.eq_ignore_ascii_case(database)) else {
-            let message =
-                format!("Database '{database}' does not exist. Make sure that the name is entered correctly.");
-            return Err(SqlError::new(911, message));
-        };
-        self.reply.database(&found, &self.state.database);
-        self.session.change(|activity| activity.database.clone_from(&found));
-        self.state.database = found;
-        Ok(())
-    }
-
     pub(super) fn kill(&mut self, target: i64) -> Result<(), SqlError> {
-        let kill = "KILL".to_owned();
         if !self.server.settings().permissions.kill {
-            return Err(
-                SqlError::new(6102, format!("User does not have permission to use the {kill} statement.")).class(14)
-            );
+            return Err(SqlError::new(6102, "User does not have permission to use the KILL statement.").class(14));
         }
         if self.state.transactions > 0 {
             return Err(SqlError::new(6115, "KILL command cannot be used inside user transactions."));

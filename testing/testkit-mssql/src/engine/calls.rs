@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::error::{Stop, no_procedure};
 use super::run::{Run, cast};
 use super::state::Prepared;
-use crate::sql::ast::{Argument, Expression};
+use crate::sql::ast::Argument;
 use crate::sql::declarations;
 use crate::wire::request::{Call, Parameter};
 use crate::wire::tokens::SqlError;
@@ -91,11 +91,6 @@ impl Run<'_> {
             }
             self.send_message(&error);
         }
-        for (ordinal, _, value) in &outcome.returned {
-            if let Some(Argument { value: Expression::Variable(name), .. }) = arguments.get(*ordinal) {
-                self.assign(name, value)?;
-            }
-        }
         if let Some(result) = result {
             self.assign(result, &Value::Int(outcome.status.into()))?;
         }
@@ -124,16 +119,11 @@ impl Run<'_> {
             }
             "sp_releaseapplock" => self.release_applock(parameters),
             "sp_executesql" => self.execute_sql(parameters),
-            "sp_prepare" => self.prepare(parameters, false),
-            "sp_prepexec" => self.prepare(parameters, true),
+            "sp_prepexec" => self.prepare_and_execute(parameters),
             "sp_execute" => self.execute_prepared(parameters),
             "sp_unprepare" => {
                 let handle = parameters.first().map_or(0, |parameter| parameter.value.whole());
                 self.state.prepared.remove(&handle);
-                Ok(Outcome::status(0))
-            }
-            "sp_reset_connection" => {
-                self.reset();
                 Ok(Outcome::status(0))
             }
             _ => {
@@ -163,16 +153,12 @@ impl Run<'_> {
         self.parameterised(&statement, &declared, parameters, 2)
     }
 
-    fn prepare(&mut self, parameters: &[Parameter], execute: bool) -> Result<Outcome, Stop> {
+    fn prepare_and_execute(&mut self, parameters: &[Parameter]) -> Result<Outcome, Stop> {
         let text =
             |position: usize| parameters.get(position).map(|parameter| parameter.value.text()).unwrap_or_default();
         let prepared = Prepared { declarations: text(1), text: text(2) };
         let handle = i64::try_from(self.server.number()).unwrap_or(i64::MAX);
-        let mut outcome = if execute {
-            self.parameterised(&prepared.text, &prepared.declarations, parameters, 3)?
-        } else {
-            Outcome::status(0)
-        };
+        let mut outcome = self.parameterised(&prepared.text, &prepared.declarations, parameters, 3)?;
         self.state.prepared.insert(handle, prepared);
         outcome.returned.insert(0, (0, Type::Int, Value::Int(handle)));
         Ok(outcome)

@@ -46,7 +46,6 @@ impl Run<'_> {
                 let found = self.server.sequences().get(&self.state.database, name).map(|sequence| sequence.kind);
                 found.or(Some(Type::BigInt))
             }
-            Expression::Count => Some(Type::Int),
         }
     }
 
@@ -72,11 +71,9 @@ fn wider(left: Option<Type>, right: Option<Type>) -> Option<Type> {
         Type::SmallInt => 2,
         Type::Int => 3,
         Type::BigInt => 4,
-        Type::Float => 5,
-        Type::Binary => 6,
-        Type::Guid => 7,
-        Type::DateTime => 8,
-        Type::Text(_) => 9,
+        Type::Binary => 5,
+        Type::DateTime => 6,
+        Type::Text(_) => 7,
     };
     match (left, right) {
         (Some(Type::Text(_)), Some(Type::Text(_))) => Some(Type::Text(Some(4000))),

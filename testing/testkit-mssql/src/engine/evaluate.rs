@@ -50,7 +50,6 @@ impl Run<'_> {
             }),
             Expression::Negative(inner) => Ok(match self.evaluate(inner, row)? {
                 Value::Null => Value::Null,
-                Value::Float(number) => Value::Float(-number),
                 value => Value::Int(-value.whole()),
             }),
             Expression::Operation(operator, left, right) => self.operation(*operator, left, right, row),
@@ -58,7 +57,6 @@ impl Run<'_> {
             Expression::Case { when, otherwise } => self.case(when, otherwise.as_deref(), row),
             Expression::NextValue(name) => Ok(Value::Int(self.next_value(name)?)),
             Expression::Exists(select) => Ok(Value::Bit(!self.rows(select)?.1.is_empty())),
-            Expression::Count => Err(SqlError::new(10752, "COUNT is served as the only value of a SELECT.").into()),
         }
     }
 
@@ -127,12 +125,7 @@ fn compare(left: &Value, right: &Value) -> Option<Ordering> {
         (Value::Text(left), Value::Text(right)) => {
             Some(left.trim_end().to_lowercase().cmp(&right.trim_end().to_lowercase()))
         }
-        (Value::Float(left), Value::Float(right)) => left.partial_cmp(right),
         (Value::Binary(left), Value::Binary(right)) => Some(left.cmp(right)),
-        (Value::DateTime(day, tick), Value::DateTime(other_day, other_tick)) => {
-            Some((day, tick).cmp(&(other_day, other_tick)))
-        }
-        (Value::Guid(left), Value::Guid(right)) => Some(left.cmp(right)),
         (left, right) => Some(left.whole().cmp(&right.whole())),
     }
 }
@@ -140,14 +133,6 @@ fn compare(left: &Value, right: &Value) -> Option<Ordering> {
 fn arithmetic(operator: Operator, left: &Value, right: &Value) -> Result<Value, SqlError> {
     if let (Operator::Add, Value::Text(left), Value::Text(right)) = (operator, left, right) {
         return Ok(Value::Text(format!("{left}{right}")));
-    }
-    for value in [left, right] {
-        if let Value::Text(text) = value
-            && text.trim().parse::<i64>().is_err()
-        {
-            let message = format!("Conversion failed when converting the nvarchar value '{text}' to data type int.");
-            return Err(SqlError::new(245, message));
-        }
     }
     let (left, right) = (left.whole(), right.whole());
     let result = match operator {

@@ -9,7 +9,6 @@ impl Run<'_> {
         match (name, values) {
             ("DB_NAME", []) => Some(Value::Text(self.state.database.clone())),
             ("DB_ID", []) => Some(self.database_id(&self.state.database)),
-            ("DB_ID", [name]) => Some(self.database_id(&name.text())),
             ("OBJECT_ID", [name, ..]) => Some(self.object_id(&name.text())),
             ("SERVERPROPERTY", [name]) => Some(match name.text().to_lowercase().as_str() {
                 "engineedition" => Value::Int(settings.engine_edition),
@@ -52,13 +51,7 @@ impl Run<'_> {
     fn object_id(&self, name: &str) -> Value {
         let name = name.replace(['[', ']'], "");
         let sequence = self.server.sequences().get(&self.state.database, &name).map(|sequence| sequence.object);
-        let own = name.rsplit('.').next().unwrap_or_default().to_lowercase();
-        match (sequence, own.as_str()) {
-            (Some(object), _) => Value::Int(object),
-            (None, "sp_getapplock") => Value::Int(-1_001),
-            (None, "sp_releaseapplock") => Value::Int(-1_002),
-            _ => Value::Null,
-        }
+        sequence.map_or(Value::Null, Value::Int)
     }
 
     /// Returns 1 or 0, or NULL for an unknown permission.

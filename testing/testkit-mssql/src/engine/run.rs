@@ -159,10 +159,9 @@ impl<'a> Run<'a> {
                 let time = delay(&time).ok_or_else(|| bad_delay(&time))?;
                 self.server.sleep(self.session, time)?;
             }
-            Statement::Use(database) => self.use_database(database)?,
             Statement::CreateSequence(new) => self.create_sequence(new)?,
             Statement::AlterSequence { name, increment, restart } => self.alter_sequence(name, *increment, *restart)?,
-            Statement::DropSequence { name, if_exists } => self.drop_sequence(name, *if_exists)?,
+            Statement::DropSequence(name) => self.drop_sequence(name)?,
         }
         self.done(None);
         Ok(())

@@ -4,15 +4,11 @@ use super::error::Stop;
 use super::evaluate::{Row, is_true};
 use super::run::Run;
 use super::views::{Column, View};
-use crate::sql::ast::{Expression, Select};
-use crate::wire::tokens::SqlError;
+use crate::sql::ast::Select;
 use crate::wire::types::{Type, Value};
 
 /// Names and types of the columns.
 type Headers = Vec<(String, Type)>;
-
-/// A row limit that no realistic join of these views reaches.
-const MAX_ROWS: usize = 1_000_000;
 
 impl Run<'_> {
     /// Executes a top-level `SELECT` and sends its rows to the client.
@@ -28,7 +24,7 @@ impl Run<'_> {
 
     /// Runs a query and returns its columns and rows.
     pub(super) fn rows(&mut self, select: &Select) -> Result<(Headers, Vec<Vec<Value>>), Stop> {
-        let views = self.views(select)?;
+        let views = select.from.iter().map(|source| self.view(&source.view)).collect::<Result<Vec<_>, _>>()?;
         let shapes: Vec<(&str, &[Column])> = select
             .from
             .iter()
@@ -36,10 +32,6 @@ impl Run<'_> {
             .map(|(source, view)| (source.alias.as_str(), view.columns.as_slice()))
             .collect();
         let joined = self.joined(select, &views)?;
-        if let [(Expression::Count, name)] = select.items.as_slice() {
-            let count = i64::try_from(joined.len()).unwrap_or(i64::MAX);
-            return Ok((vec![(name.clone(), Type::Int)], vec![vec![Value::Int(count)]]));
-        }
         let mut rows = Vec::new();
         for row in &joined {
             rows.push(select.items.iter().map(|(value, _)| self.evaluate(value, row)).collect::<Result<Vec<_>, _>>()?);
@@ -57,14 +49,6 @@ impl Run<'_> {
             headers.push((name.clone(), kind.unwrap_or(Type::Int)));
         }
         headers
-    }
-
-    fn views(&mut self, select: &Select) -> Result<Vec<View>, Stop> {
-        let mut views = Vec::new();
-        for source in &select.from {
-            views.push(self.view(&source.view)?);
-        }
-        Ok(views)
     }
 
     /// The rows of all sources, joined and filtered.
@@ -86,14 +70,11 @@ impl Run<'_> {
                         extended.push(row);
                     }
                 }
-                if source.outer && !found {
+                if source.on.is_some() && !found {
                     let mut row = row.clone();
                     let nulls = vec![Value::Null; view.columns.len()];
                     row.parts.push((source.alias.as_str(), view.columns.as_slice(), nulls));
                     extended.push(row);
-                }
-                if extended.len() > MAX_ROWS {
-                    return Err(SqlError::new(701, "There is insufficient system memory to run this query.").into());
                 }
             }
             rows = extended;

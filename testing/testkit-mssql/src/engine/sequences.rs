@@ -11,7 +11,6 @@ use crate::wire::types::Type;
 #[derive(Debug, Clone)]
 pub(crate) struct Sequence {
     pub(crate) object: i64,
-    pub(crate) name: String,
     pub(crate) kind: Type,
     pub(crate) start: i64,
     pub(crate) increment: i64,
@@ -70,10 +69,10 @@ impl Sequences {
         self.by_name.remove(&sequence_key(database, name)).is_some()
     }
 
-    pub(crate) fn of(&self, database: &str) -> Vec<(String, Sequence)> {
+    pub(crate) fn of(&self, database: &str) -> Vec<Sequence> {
         let database = database.to_lowercase();
         let own = self.by_name.iter().filter(|((other, ..), _)| *other == database);
-        own.map(|((_, schema, _), sequence)| (schema.clone(), sequence.clone())).collect()
+        own.map(|(_, sequence)| sequence.clone()).collect()
     }
 }
 
@@ -90,9 +89,8 @@ impl Run<'_> {
             return Err(read_only(&database));
         }
         let object = i64::try_from(self.server.number()).unwrap_or(i64::MAX) + 1_000_000;
-        let own = name.rsplit('.').next().unwrap_or(name).to_owned();
         let NewSequence { kind, start, increment, lowest, cycles, .. } = *new;
-        let sequence = Sequence { object, name: own, kind, start, increment, lowest, cycles, last: None };
+        let sequence = Sequence { object, kind, start, increment, lowest, cycles, last: None };
         if self.server.sequences().create(&database, name, sequence) {
             return Ok(());
         }
@@ -122,12 +120,12 @@ impl Run<'_> {
         Ok(())
     }
 
-    pub(super) fn drop_sequence(&mut self, name: &str, if_exists: bool) -> Result<(), SqlError> {
+    pub(super) fn drop_sequence(&mut self, name: &str) -> Result<(), SqlError> {
         let database = self.state.database.clone();
         if self.server.settings().read_only {
             return Err(read_only(&database));
         }
-        if self.server.sequences().remove(&database, name) || if_exists {
+        if self.server.sequences().remove(&database, name) {
             return Ok(());
         }
         let message = format!(

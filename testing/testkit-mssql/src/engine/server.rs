@@ -179,13 +179,9 @@ impl Server {
 
     /// Resolves deadlocks, as SQL Server's lock monitor does periodically.
     pub(crate) fn resolve_deadlocks(&self) {
-        let priorities: BTreeMap<i32, i32> = locked(&self.sessions)
-            .iter()
-            .map(|(id, session)| (*id, session.deadlock_priority.load(Ordering::SeqCst)))
-            .collect();
         let mut table = self.locks();
         if table.has_waiters() {
-            table.resolve_deadlocks(|id| priorities.get(&id).copied().unwrap_or(0));
+            table.resolve_deadlocks();
             self.wake(&mut table);
         }
     }

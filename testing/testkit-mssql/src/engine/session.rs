@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -46,7 +46,6 @@ pub(crate) struct Session {
     pub(crate) program: String,
     pub(crate) client: SocketAddr,
     pub(crate) encrypted: bool,
-    pub(crate) deadlock_priority: AtomicI32,
     /// Signals an event that ends a wait. Used with the mutex of the lock table.
     pub(crate) woken: Condvar,
     stream: TcpStream,
@@ -85,7 +84,6 @@ impl Session {
             program: identity.program,
             client,
             encrypted: identity.encrypted,
-            deadlock_priority: AtomicI32::new(0),
             woken: Condvar::new(),
             stream,
             activity: Mutex::new(activity),

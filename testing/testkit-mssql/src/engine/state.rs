@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use crate::locks::Owner;
 
-/// A statement that `sp_prepare` or `sp_prepexec` keeps.
+/// A statement that `sp_prepexec` keeps.
 #[derive(Debug, Clone)]
 pub(crate) struct Prepared {
     pub(crate) declarations: String,

@@ -58,25 +58,8 @@ impl Run<'_> {
     pub(super) fn transaction_request(&mut self, request: &TransactionRequest) -> Result<(), SqlError> {
         match request {
             TransactionRequest::Begin => self.begin(),
-            TransactionRequest::Commit { begin_again } => {
-                self.commit()?;
-                if *begin_again {
-                    self.begin();
-                }
-            }
-            TransactionRequest::Rollback { savepoint, begin_again } => {
-                if !savepoint.is_empty() {
-                    let message =
-                        format!("Cannot roll back {savepoint}. No transaction or savepoint of that name was found.");
-                    return Err(SqlError::new(6401, message));
-                }
-                self.rollback()?;
-                if *begin_again {
-                    self.begin();
-                }
-            }
-            // A savepoint doesn't affect locks. Rolling back to one is not supported.
-            TransactionRequest::Save => {}
+            TransactionRequest::Commit => self.commit()?,
+            TransactionRequest::Rollback => self.rollback()?,
         }
         Ok(())
     }

@@ -41,7 +41,6 @@ impl Run<'_> {
         match own.as_str() {
             "dm_tran_locks" => Ok(self.tran_locks()?),
             "dm_exec_sessions" => Ok(self.exec_sessions()),
-            "dm_exec_requests" => Ok(self.exec_requests()),
             "sequences" => Ok(self.sequences_view()),
             _ => {
                 self.server.log_unknown(format!("FROM {name}"));
@@ -118,17 +117,8 @@ impl Run<'_> {
         View { columns, rows: self.visible_sessions().iter().map(|session| row(session)).collect() }
     }
 
-    fn exec_requests(&self) -> View {
-        let columns = vec![column("session_id", Type::SmallInt), column("blocking_session_id", Type::SmallInt)];
-        let blocked = self.server.locks().blocked();
-        let blocker = |id: i32| blocked.get(&id).and_then(|blockers| blockers.first().copied()).unwrap_or(0);
-        let running = self.visible_sessions().into_iter().filter(|session| session.activity().running);
-        View { columns, rows: running.map(|session| vec![number(session.id), number(blocker(session.id))]).collect() }
-    }
-
     fn sequences_view(&self) -> View {
         let columns = vec![
-            column("name", TEXT),
             column("object_id", Type::Int),
             column("increment", Type::BigInt),
             column("minimum_value", Type::BigInt),
@@ -136,9 +126,8 @@ impl Run<'_> {
             column("current_value", Type::BigInt),
         ];
         let own = self.server.sequences().of(&self.state.database);
-        let rows = own.into_iter().map(|(_, sequence)| {
+        let rows = own.into_iter().map(|sequence| {
             vec![
-                text(sequence.name),
                 number(sequence.object),
                 number(sequence.increment),
                 number(sequence.lowest),

@@ -149,9 +149,8 @@ impl Table {
         std::mem::take(&mut self.woken)
     }
 
-    /// Resolves all deadlocks and returns the victims. In each cycle, the victim is the session with the lowest
-    /// priority. In a tie, it is the most recent waiter.
-    pub fn resolve_deadlocks(&mut self, priority: impl Fn(i32) -> i32) -> Vec<i32> {
+    /// Resolves all deadlocks and returns the victims. In each cycle, the victim is the most recent waiter.
+    pub fn resolve_deadlocks(&mut self) -> Vec<i32> {
         let mut victims = Vec::new();
         while let Some(cycle) = deadlock::cycle(&self.graph()) {
             let waiters = self.queues.iter().flat_map(|(key, queue)| {
@@ -159,7 +158,7 @@ impl Table {
             });
             let victim = waiters
                 .filter(|(session, ..)| cycle.contains(session))
-                .min_by_key(|&(session, ticket, _)| (priority(session), std::cmp::Reverse(ticket)))
+                .max_by_key(|&(_, ticket, _)| ticket)
                 .map(|(session, ticket, key)| (session, ticket, key.clone()));
             let Some((session, ticket, key)) = victim else { break };
             if let Some(queue) = self.queues.get_mut(&key) {
@@ -176,11 +175,6 @@ impl Table {
     /// Whether anybody waits.
     pub fn has_waiters(&self) -> bool {
         self.queues.values().any(|queue| !queue.waiters.is_empty())
-    }
-
-    /// Maps each waiting session to the sessions that block it.
-    pub fn blocked(&self) -> BTreeMap<i32, Vec<i32>> {
-        self.graph()
     }
 
     /// Every hold and every wait, by resource, holders first, waiters in their order.

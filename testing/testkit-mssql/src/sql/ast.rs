@@ -28,7 +28,6 @@ pub(crate) enum Statement {
     Rollback,
     Kill(i64),
     Wait(Expression),
-    Use(String),
     CreateSequence(NewSequence),
     /// Changes the increment or restarts the sequence.
     AlterSequence {
@@ -36,10 +35,7 @@ pub(crate) enum Statement {
         increment: Option<i64>,
         restart: Option<i64>,
     },
-    DropSequence {
-        name: String,
-        if_exists: bool,
-    },
+    DropSequence(String),
 }
 
 /// The options of `CREATE SEQUENCE`.
@@ -69,14 +65,12 @@ pub(crate) struct Select {
     pub(crate) condition: Option<Expression>,
 }
 
-/// A view to read from, with how it is joined to those before it.
+/// A view to read from, with the condition of its left join.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
     pub(crate) view: String,
     pub(crate) alias: String,
     pub(crate) on: Option<Expression>,
-    /// Whether this is a left outer join.
-    pub(crate) outer: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -97,8 +91,6 @@ pub(crate) enum Expression {
     },
     NextValue(String),
     Exists(Box<Select>),
-    /// `COUNT(*)`.
-    Count,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

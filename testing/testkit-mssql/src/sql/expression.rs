@@ -93,9 +93,6 @@ impl Parser {
         if self.skip("-") {
             return Ok(Expression::Negative(Box::new(self.unary(depth + 1)?)));
         }
-        if self.skip("+") {
-            return self.unary(depth + 1);
-        }
         self.primary(depth + 1)
     }
 
@@ -114,10 +111,6 @@ impl Parser {
             Some(&Token::Number(number)) => {
                 self.next();
                 Ok(Expression::Value(Value::Int(number)))
-            }
-            Some(&Token::Float(number)) => {
-                self.next();
-                Ok(Expression::Value(Value::Float(number)))
             }
             Some(Token::Binary(bytes)) => {
                 let value = Value::Binary(bytes.clone());
@@ -161,13 +154,6 @@ impl Parser {
                 let kind = self.kind()?;
                 self.need(")")?;
                 return Ok(Expression::Cast(Box::new(value), kind));
-            }
-            if self.is_word(0, "COUNT") && self.is_sign(2, "*") {
-                for _ in 0..3 {
-                    self.next();
-                }
-                self.need(")")?;
-                return Ok(Expression::Count);
             }
         }
         if reserved(self.peek()) {

@@ -1,6 +1,6 @@
 //! Splits SQL text into tokens.
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Token {
     /// A word as it is written.
     Word(String),
@@ -10,14 +10,11 @@ pub(super) enum Token {
     Variable(String),
     Text(String),
     Number(i64),
-    Float(f64),
     Binary(Vec<u8>),
     Sign(&'static str),
 }
 
-const SIGNS: [&str; 22] = [
-    "<>", "<=", ">=", "!=", "+=", "-=", "(", ")", ",", ";", ".", "=", "<", ">", "+", "-", "*", "/", "%", ":", "~", "&",
-];
+const SIGNS: [&str; 17] = ["<>", "<=", ">=", "!=", "(", ")", ",", ";", ".", "=", "<", ">", "+", "-", "*", "/", "%"];
 
 /// Returns the tokens of `text`, or the part that is invalid.
 pub(super) fn tokens(text: &str) -> Result<Vec<Token>, String> {
@@ -47,10 +44,9 @@ pub(super) fn tokens(text: &str) -> Result<Vec<Token>, String> {
             tokens.push(Token::Binary(hex(&characters[at + 2..end])));
             at = end;
         } else if character.is_ascii_digit() {
-            let end = (at..characters.len())
-                .find(|&end| !matches!(characters[end], '0'..='9' | '.'))
-                .unwrap_or(characters.len());
-            tokens.push(number(&characters[at..end].iter().collect::<String>())?);
+            let end = (at..characters.len()).find(|&end| !characters[end].is_ascii_digit()).unwrap_or(characters.len());
+            let digits: String = characters[at..end].iter().collect();
+            tokens.push(Token::Number(digits.parse().map_err(|_| digits)?));
             at = end;
         } else if character == '@' || character == '_' || character == '#' || character.is_alphabetic() {
             let part = |character: char| character.is_alphanumeric() || matches!(character, '@' | '_' | '#' | '$');
@@ -100,11 +96,6 @@ fn quoted(characters: &[char], start: usize, end: char) -> Result<(String, usize
         }
     }
     Err(text)
-}
-
-fn number(text: &str) -> Result<Token, String> {
-    let whole = text.parse().map(Token::Number);
-    whole.or_else(|_| text.parse().map(Token::Float)).map_err(|_| text.to_owned())
 }
 
 fn hex(digits: &[char]) -> Vec<u8> {

@@ -159,9 +159,6 @@ impl Parser {
             sized = true;
             if !self.word("MAX") {
                 length = u16::try_from(self.number()?).ok();
-                if self.skip(",") {
-                    self.number()?;
-                }
             }
             self.need(")")?;
         }
@@ -171,18 +168,10 @@ impl Parser {
             "smallint" => Type::SmallInt,
             "int" | "integer" => Type::Int,
             "bigint" => Type::BigInt,
-            "float" | "real" | "decimal" | "numeric" => Type::Float,
             "char" | "varchar" | "nchar" | "nvarchar" => Type::Text(if sized { length } else { Some(30) }),
-            "sysname" => Type::Text(Some(128)),
             "binary" | "varbinary" => Type::Binary,
             "date" | "datetime" | "datetime2" => Type::DateTime,
-            "uniqueidentifier" => Type::Guid,
-            _ => {
-                return Err(SqlError::new(
-                    2715,
-                    format!("Column, parameter, or variable #1: Cannot find data type {name}."),
-                ));
-            }
+            _ => return Err(syntax(&name)),
         })
     }
 
@@ -193,7 +182,6 @@ impl Parser {
             Some(Token::Word(word) | Token::Name(word) | Token::Variable(word) | Token::Text(word)) => syntax(word),
             Some(Token::Sign(sign)) => syntax(sign),
             Some(Token::Number(number)) => syntax(&number.to_string()),
-            Some(Token::Float(number)) => syntax(&number.to_string()),
             Some(Token::Binary(_)) => syntax("a binary constant"),
         }
     }

@@ -45,11 +45,11 @@ impl Parser {
             return self.call();
         }
         if self.word("COMMIT") {
-            self.transaction_name()?;
+            self.transaction_keyword();
             return Ok(Statement::Commit);
         }
         if self.word("ROLLBACK") {
-            self.transaction_name()?;
+            self.transaction_keyword();
             return Ok(Statement::Rollback);
         }
         if self.word("KILL") {
@@ -57,9 +57,6 @@ impl Parser {
         }
         if self.words(&["WAITFOR", "DELAY"]) {
             return Ok(Statement::Wait(self.expression()?));
-        }
-        if self.word("USE") {
-            return Ok(Statement::Use(self.name()?));
         }
         if self.words(&["CREATE", "SEQUENCE"]) {
             return self.create_sequence();
@@ -71,15 +68,13 @@ impl Parser {
             return Ok(Statement::AlterSequence { name, increment, restart });
         }
         if self.words(&["DROP", "SEQUENCE"]) {
-            let if_exists = self.words(&["IF", "EXISTS"]);
-            return Ok(Statement::DropSequence { name: self.path()?.join("."), if_exists });
+            return Ok(Statement::DropSequence(self.path()?.join(".")));
         }
         Err(self.unexpected())
     }
 
     fn begin(&mut self, depth: usize) -> Parsed<Statement> {
-        if self.word("TRAN") || self.word("TRANSACTION") {
-            self.skip_transaction_name();
+        if self.transaction_keyword() {
             return Ok(Statement::Begin);
         }
         Ok(Statement::Block(self.until_end(depth)?))
@@ -186,26 +181,8 @@ impl Parser {
         }
     }
 
-    fn transaction_name(&mut self) -> Parsed<()> {
-        if self.word("WORK") {
-            return Ok(());
-        }
-        if self.word("TRAN") || self.word("TRANSACTION") {
-            self.skip_transaction_name();
-        }
-        Ok(())
-    }
-
-    /// Skips the name of a transaction.
-    fn skip_transaction_name(&mut self) {
-        let named = match self.peek() {
-            Some(Token::Variable(_) | Token::Name(_)) => true,
-            Some(Token::Word(_)) => !reserved(self.peek()),
-            _ => false,
-        };
-        if named {
-            self.next();
-        }
+    fn transaction_keyword(&mut self) -> bool {
+        self.word("TRAN") || self.word("TRANSACTION")
     }
 
     fn create_sequence(&mut self) -> Parsed<Statement> {
@@ -223,17 +200,9 @@ impl Parser {
                 lowest = Some(self.number()?);
             } else if self.word("MAXVALUE") {
                 self.number()?;
-            } else if self.word("CACHE") {
-                if matches!(self.peek(), Some(Token::Number(_))) {
-                    self.number()?;
-                }
             } else if self.word("CYCLE") {
                 cycles = true;
-            } else if self.word("NO") {
-                if !(self.word("CACHE") || self.word("CYCLE") || self.word("MINVALUE") || self.word("MAXVALUE")) {
-                    return Err(self.unexpected());
-                }
-            } else {
+            } else if !self.words(&["NO", "CYCLE"]) {
                 break;
             }
         }
@@ -248,11 +217,10 @@ impl Parser {
 }
 
 /// The accepted `SET` options. Those that don't affect locks are ignored.
-const KNOWN_OPTIONS: [&str; 19] = [
+const KNOWN_OPTIONS: [&str; 18] = [
     "NOCOUNT",
     "XACT_ABORT",
     "LOCK_TIMEOUT",
-    "DEADLOCK_PRIORITY",
     "IMPLICIT_TRANSACTIONS",
     "TRANSACTION",
     "TEXTSIZE",

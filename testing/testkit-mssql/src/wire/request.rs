@@ -40,9 +40,8 @@ pub(crate) struct Parameter {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TransactionRequest {
     Begin,
-    Commit { begin_again: bool },
-    Rollback { savepoint: String, begin_again: bool },
-    Save,
+    Commit,
+    Rollback,
 }
 
 pub(crate) fn batch(body: &[u8]) -> io::Result<Request> {
@@ -77,23 +76,10 @@ pub(crate) fn transaction(body: &[u8]) -> io::Result<Request> {
     let mut bytes = Bytes::new(body);
     let transaction = headers(&mut bytes, body)?;
     let request = match bytes.u16()? {
-        5 => {
-            let _isolation = bytes.u8()?;
-            let _name = bytes.short_string()?;
-            TransactionRequest::Begin
-        }
-        7 => {
-            let _name = bytes.short_string()?;
-            TransactionRequest::Commit { begin_again: bytes.u8()? & 1 != 0 }
-        }
-        8 => {
-            let savepoint = bytes.short_string()?;
-            TransactionRequest::Rollback { savepoint, begin_again: bytes.u8()? & 1 != 0 }
-        }
-        9 => {
-            let _name = bytes.short_string()?;
-            TransactionRequest::Save
-        }
+        5 => TransactionRequest::Begin,
+        // Savepoints and chained transactions are not supported.
+        7 if bytes.u16()? == 0 => TransactionRequest::Commit,
+        8 if bytes.u16()? == 0 => TransactionRequest::Rollback,
         other => return Err(malformed(&format!("transaction request {other} isn't served"))),
     };
     Ok(Request { transaction, body: Body::Transaction(request) })
@@ -122,7 +108,6 @@ fn headers(bytes: &mut Bytes<'_>, body: &[u8]) -> io::Result<u64> {
 fn procedure_name(number: u16) -> io::Result<&'static str> {
     Ok(match number {
         10 => "sp_executesql",
-        11 => "sp_prepare",
         12 => "sp_execute",
         13 => "sp_prepexec",
         15 => "sp_unprepare",

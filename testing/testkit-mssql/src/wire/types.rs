@@ -17,27 +17,23 @@ pub(crate) enum Type {
     SmallInt,
     Int,
     BigInt,
-    Float,
     /// Text with a maximum length in characters. `None` means `max`.
     Text(Option<u16>),
     Binary,
     DateTime,
-    Guid,
 }
 
 /// A value.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Value {
     Null,
     Bit(bool),
     /// An integer. The column's type determines its width on the wire.
     Int(i64),
-    Float(f64),
     Text(String),
     Binary(Vec<u8>),
     /// Days since 1900-01-01 and 1/300 seconds since midnight.
     DateTime(i32, u32),
-    Guid([u8; 16]),
 }
 
 /// Writes the type as `COLMETADATA` and `RETURNVALUE` encode it.
@@ -48,9 +44,7 @@ pub(crate) fn put_type(out: &mut Vec<u8>, kind: Type) {
         Type::SmallInt => out.extend([0x26, 2]),
         Type::Int => out.extend([0x26, 4]),
         Type::BigInt => out.extend([0x26, 8]),
-        Type::Float => out.extend([0x6d, 8]),
         Type::DateTime => out.extend([0x6f, 8]),
-        Type::Guid => out.extend([0x24, 16]),
         Type::Binary => {
             out.push(0xa5);
             out.extend(8000_u16.to_le_bytes());
@@ -106,25 +100,12 @@ pub(crate) fn put_value(out: &mut Vec<u8>, kind: Type, value: &Value) {
             out.push(8);
             out.extend(value.whole().to_le_bytes());
         }
-        (Type::Float, value) => {
-            out.push(8);
-            let number = match value {
-                Value::Float(number) => *number,
-                #[expect(clippy::cast_precision_loss, reason = "a float is what was asked for")]
-                other => other.whole() as f64,
-            };
-            out.extend(number.to_le_bytes());
-        }
         (Type::DateTime, Value::DateTime(days, ticks)) => {
             out.push(8);
             out.extend(days.to_le_bytes());
             out.extend(ticks.to_le_bytes());
         }
-        (Type::Guid, Value::Guid(guid)) => {
-            out.push(16);
-            out.extend(guid);
-        }
-        (Type::DateTime | Type::Guid, _) => out.push(0),
+        (Type::DateTime, _) => out.push(0),
     }
 }
 
@@ -134,8 +115,6 @@ impl Value {
         match self {
             Self::Bit(bit) => (*bit).into(),
             Self::Int(number) => *number,
-            #[expect(clippy::cast_possible_truncation, reason = "as CAST does")]
-            Self::Float(number) => *number as i64,
             Self::Text(text) => text.trim().parse().unwrap_or(0),
             _ => 0,
         }
@@ -146,11 +125,9 @@ impl Value {
             Self::Null => String::new(),
             Self::Bit(bit) => u8::from(*bit).to_string(),
             Self::Int(number) => number.to_string(),
-            Self::Float(number) => number.to_string(),
             Self::Text(text) => text.clone(),
             Self::Binary(bytes) => String::from_utf8_lossy(bytes).into_owned(),
             Self::DateTime(days, ticks) => format!("{days}+{ticks}"),
-            Self::Guid(guid) => guid.iter().map(|byte| format!("{byte:02x}")).collect(),
         }
     }
 
@@ -160,12 +137,10 @@ impl Value {
             Self::Bit(_) => Type::Bit,
             Self::Int(number) if i32::try_from(*number).is_err() => Type::BigInt,
             Self::Null | Self::Int(_) => Type::Int,
-            Self::Float(_) => Type::Float,
             Self::Text(text) if text.encode_utf16().count() > 4000 => Type::Text(None),
             Self::Text(_) => Type::Text(Some(4000)),
             Self::Binary(_) => Type::Binary,
             Self::DateTime(..) => Type::DateTime,
-            Self::Guid(_) => Type::Guid,
         }
     }
 }
@@ -181,10 +156,6 @@ pub(crate) fn parameter(bytes: &mut Bytes<'_>) -> io::Result<Value> {
         0x7f => whole(bytes.take(8)?)?,
         0x26 => whole(length_prefixed(bytes)?)?,
         0x68 => length_prefixed(bytes)?.first().map_or(Value::Null, |byte| Value::Bit(*byte != 0)),
-        0x3e => float(bytes.take(8)?)?,
-        0x3b => float(bytes.take(4)?)?,
-        0x6d => float(length_prefixed(bytes)?)?,
-        0x24 => length_prefixed(bytes)?.try_into().map_or(Value::Null, Value::Guid),
         0xe7 | 0xef => {
             let max_length = bytes.u16()?;
             bytes.take(COLLATION.len())?;
@@ -219,15 +190,6 @@ fn whole(bytes: &[u8]) -> io::Result<Value> {
         [a, b] => Value::Int(i16::from_le_bytes([a, b]).into()),
         [a, b, c, d] => Value::Int(i32::from_le_bytes([a, b, c, d]).into()),
         [a, b, c, d, e, f, g, h] => Value::Int(i64::from_le_bytes([a, b, c, d, e, f, g, h])),
-        _ => return Err(malformed("the width of a number")),
-    })
-}
-
-fn float(bytes: &[u8]) -> io::Result<Value> {
-    Ok(match *bytes {
-        [] => Value::Null,
-        [a, b, c, d] => Value::Float(f32::from_le_bytes([a, b, c, d]).into()),
-        [a, b, c, d, e, f, g, h] => Value::Float(f64::from_le_bytes([a, b, c, d, e, f, g, h])),
         _ => return Err(malformed("the width of a number")),
     })
 }

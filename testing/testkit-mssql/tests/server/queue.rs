@@ -146,25 +146,15 @@ fn a_cycle_of_two_has_one_victim_and_the_other_goes_on() {
     table.ask(session(1), &key("a"), Exclusive, false);
     table.ask(session(2), &key("b"), Exclusive, false);
     let first = wait(&mut table, 1, "b", Exclusive);
-    assert!(table.resolve_deadlocks(|_| 0).is_empty());
+    assert!(table.resolve_deadlocks().is_empty());
     let second = wait(&mut table, 2, "a", Exclusive);
-    assert_eq!(table.resolve_deadlocks(|_| 0), [2]);
+    assert_eq!(table.resolve_deadlocks(), [2]);
     assert_eq!(table.status(second), Waiting::Victim);
     assert_eq!(table.status(first), Waiting::Still);
     // The victim keeps its locks until the caller releases them.
     assert_eq!(table.mode(session(2), &key("b")), Some(Exclusive));
     table.release(session(2), &key("b")).unwrap();
     assert_eq!(table.status(first), Waiting::Granted);
-}
-
-#[test]
-fn the_lower_priority_is_the_victim() {
-    let mut table = Table::default();
-    table.ask(session(1), &key("a"), Exclusive, false);
-    table.ask(session(2), &key("b"), Exclusive, false);
-    wait(&mut table, 1, "b", Exclusive);
-    wait(&mut table, 2, "a", Exclusive);
-    assert_eq!(table.resolve_deadlocks(|id| if id == 1 { -5 } else { 0 }), [1]);
 }
 
 #[test]
@@ -175,16 +165,16 @@ fn long_cycles_and_upgrades_deadlock_but_chains_do_not() {
         chain.ask(session(id), &key(&id.to_string()), Exclusive, false);
         wait(&mut chain, id, &(id - 1).to_string(), Exclusive);
     }
-    assert!(chain.resolve_deadlocks(|_| 0).is_empty());
+    assert!(chain.resolve_deadlocks().is_empty());
     wait(&mut chain, 0, "199", Exclusive);
-    assert_eq!(chain.resolve_deadlocks(|_| 0), [0]);
+    assert_eq!(chain.resolve_deadlocks(), [0]);
 
     let mut upgrades = Table::default();
     upgrades.ask(session(1), &key("x"), Shared, false);
     upgrades.ask(session(2), &key("x"), Shared, false);
     wait(&mut upgrades, 1, "x", Exclusive);
     wait(&mut upgrades, 2, "x", Exclusive);
-    assert_eq!(upgrades.resolve_deadlocks(|_| 0), [2]);
+    assert_eq!(upgrades.resolve_deadlocks(), [2]);
 
     // A cycle can also pass through an incompatible waiter rather than a holder.
     let mut behind = Table::default();
@@ -192,7 +182,7 @@ fn long_cycles_and_upgrades_deadlock_but_chains_do_not() {
     behind.ask(session(3), &key("y"), Exclusive, false);
     wait(&mut behind, 2, "x", Exclusive);
     wait(&mut behind, 3, "x", Shared);
-    assert!(behind.resolve_deadlocks(|_| 0).is_empty());
+    assert!(behind.resolve_deadlocks().is_empty());
     wait(&mut behind, 1, "y", Exclusive);
-    assert_eq!(behind.resolve_deadlocks(|_| 0).len(), 1);
+    assert_eq!(behind.resolve_deadlocks().len(), 1);
 }

@@ -101,8 +101,8 @@ fn run(seed: u64) {
                 );
             }
         }
-        table.resolve_deadlocks(|_| 0);
-        assert!(table.resolve_deadlocks(|_| 0).is_empty(), "seed {seed}");
+        table.resolve_deadlocks();
+        assert!(table.resolve_deadlocks().is_empty(), "seed {seed}");
         for session in &mut sessions {
             if let Some((key, mode, ticket)) = session.waits.take() {
                 match table.status(ticket) {

@@ -82,11 +82,16 @@ async fn views_show_holders_and_waiters() {
     assert!(description.starts_with(&format!("0:[{}]:(", &name[..32])), "{description}");
     assert_eq!(rows[0].get::<&str, _>(4), Some("tests"));
     assert_eq!(rows[0].get::<&str, _>(6), Some("pilotman"));
-    let blocked = "SELECT CAST(blocking_session_id AS int) FROM sys.dm_exec_requests WHERE blocking_session_id <> 0";
-    assert_eq!(int(&mut one, blocked).await, own);
     server.permissions(Permissions { view_server_state: false, ..Permissions::default() });
     assert_eq!(error_number(batch(&mut one, query).await), 300);
-    assert_eq!(int(&mut one, "SELECT COUNT(*) FROM sys.dm_exec_sessions").await, 1);
+    assert_eq!(
+        int(
+            &mut one,
+            "IF EXISTS (SELECT 1 FROM sys.dm_exec_sessions WHERE session_id <> @@SPID) SELECT 1 ELSE SELECT 0"
+        )
+        .await,
+        0
+    );
     task.abort();
 }
 
