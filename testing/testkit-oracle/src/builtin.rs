@@ -126,6 +126,8 @@ impl Run<'_> {
                 found.1 = step.parse().map_err(|_| OraError::new(1722, "invalid number"))?;
                 Ok(Outcome::Done)
             }
+            // ALL_SEQUENCES is empty, as for a sequence behind a synonym.
+            ["SELECT", "MAX(INCREMENT_BY", ..] => self.select(&[("COLUMN1".into(), Expression::Null)]),
             ["SELECT", "TO_CHAR(SYS_EXTRACT_UTC(SYSTIMESTAMP),", "'J", "SSSSS", "FF6')", ..] => {
                 let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 let (days, seconds) = (time.as_secs() / 86_400 + UNIX_EPOCH_JULIAN_DAY, time.as_secs() % 86_400);

@@ -158,3 +158,14 @@ async fn invalid_replies_leave_no_lock() {
     }
     assert_no_locks(&server).await;
 }
+
+#[tokio::test]
+async fn undocumented_status_is_no_grant() {
+    let server = server();
+    let (one, other) = (locks(&server), locks(&server));
+    let _guard = one.mutex("m").acquire().await.unwrap();
+    // The value of RETURNSTATUS, followed by DONEPROC.
+    server.fault("sp_getapplock", Fault::Garbage(9, [&[7, 0, 0, 0, 0xFE][..], &[0; 12]].concat()));
+    assert!(!matches!(other.mutex("m").try_acquire().await, Ok(Some(_))));
+    assert_eq!(server.pending_faults(), 0);
+}

@@ -93,3 +93,16 @@ pub(crate) fn assert_error(error: &Error, kind: ErrorKind, parts: &[&str]) {
         assert!(text.contains(part), "{text:?} has no {part:?}");
     }
 }
+
+/// Runs a batch as an administrator.
+pub(crate) async fn execute(server: &StandIn, sql: &str) {
+    connection(server).await.simple_query(sql).await.unwrap().into_results().await.unwrap();
+}
+
+/// Acquires and releases a mutex, and returns its fencing token.
+pub(crate) async fn token(locks: &Locks) -> Result<u64, Error> {
+    let guard = locks.mutex("m").fenced()?.acquire().await?;
+    let token = guard.token();
+    guard.release().await?;
+    Ok(token)
+}

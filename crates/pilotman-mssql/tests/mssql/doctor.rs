@@ -3,7 +3,9 @@
 use pilotman_core::backend::{Finding, Severity};
 use pilotman_testkit_mssql::{Permissions, StandIn};
 
-use crate::common::{assert_no_locks, connection, heartbeat, locks, locks_with, options, server};
+use crate::common::{
+    assert_error, assert_no_locks, connection, execute, heartbeat, locks, locks_with, options, server, token,
+};
 
 const ALL: Permissions =
     Permissions { execute: true, kill: true, view_server_state: true, create_sequence: true, use_sequence: true };
@@ -111,4 +113,19 @@ async fn doctor_notes_azure_and_availability_groups() {
         let finding = finding_about(&many, about);
         assert!(finding.severity == severity && finding.what.contains(part), "{part:?} in {finding:?}");
     }
+}
+
+#[tokio::test]
+async fn small_sequence_is_a_warning_and_works_up_to_its_maximum() {
+    let server = server();
+    let locks = locks(&server);
+    execute(&server, "CREATE SEQUENCE pilotman_fencing_token MINVALUE 1 MAXVALUE 2").await;
+    let findings = locks.diagnose().await.unwrap();
+    let finding = finding_about(&findings, "tokens");
+    assert!(finding.severity == Severity::Warning && finding.what.contains("maximum"), "{finding:?}");
+    assert_eq!((token(&locks).await.unwrap(), token(&locks).await.unwrap()), (1, 2));
+    assert_error(&token(&locks).await.unwrap_err(), pilotman_core::ErrorKind::Misconfigured, &["exhausted"]);
+    execute(&server, "DROP SEQUENCE pilotman_fencing_token").await;
+    assert!(token(&locks).await.unwrap() > 2);
+    assert_no_locks(&server).await;
 }

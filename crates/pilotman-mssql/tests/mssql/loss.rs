@@ -131,3 +131,16 @@ async fn server_errors_have_a_kind() {
     }
     assert_no_locks(&server).await;
 }
+
+/// An open transaction would keep row versions and delay log truncation.
+#[tokio::test]
+async fn holders_and_waiters_keep_no_transaction_open() {
+    let server = server();
+    let (one, other) = (locks(&server), locks(&server));
+    let guard = one.mutex("m").fenced().unwrap().acquire().await.unwrap();
+    let wait = tokio::spawn(async move { crate::common::token(&other).await });
+    until("the second client waits", || server.locks().iter().any(|row| !row.granted)).await;
+    assert!(server.sessions().iter().all(|session| session.transactions == 0));
+    guard.release().await.unwrap();
+    wait.await.unwrap().unwrap();
+}

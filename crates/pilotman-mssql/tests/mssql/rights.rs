@@ -4,7 +4,10 @@
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_testkit_mssql::{Fault, Permissions, SqlError, StandIn};
 
-use crate::common::{assert_error, assert_no_locks, connection, holder, locks, server, until, with_timeout};
+use crate::common::{
+    assert_error, assert_no_locks, connection, execute, holder, locks, locks_with, options, server, token, until,
+    with_timeout,
+};
 
 #[tokio::test]
 async fn force_release_ends_the_holders_session() {
@@ -194,7 +197,7 @@ async fn login_is_read_for_each_session() {
     let server = server();
     let password = std::sync::Arc::new(std::sync::Mutex::new("wrong"));
     let asked = password.clone();
-    let locks = crate::common::locks_with(crate::common::options(&server).login_from(move || {
+    let locks = locks_with(options(&server).login_from(move || {
         let password = *asked.lock().unwrap();
         Box::pin(async move { Ok(("pilotman".to_owned(), password.to_owned())) })
     }));
@@ -222,5 +225,80 @@ async fn force_release_spares_holder_that_was_not_shown() {
     let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
     assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap().len(), 1);
     with_timeout("the loss is reported", second.lost()).await;
+    assert_no_locks(&server).await;
+}
+
+#[tokio::test]
+async fn force_release_ends_and_returns_exactly_the_shown_holders() {
+    let server = server();
+    let (one, other, admin) = (locks(&server), locks(&server), locks(&server));
+    let first = one.rw_lock("r").read().await.unwrap();
+    let _same_session = one.mutex("n").acquire().await.unwrap();
+    let shown = admin.inspect("r", Primitive::Read).await.unwrap().holders;
+    let second = other.rw_lock("r").read().await.unwrap();
+    assert_eq!(admin.force_release_of("r", Primitive::Read, &shown).await.unwrap(), shown);
+    with_timeout("the loss is reported", first.lost()).await;
+    assert_eq!(server.locks().len(), 1);
+    second.ensure_held().unwrap();
+}
+
+#[tokio::test]
+async fn force_release_spares_other_primitives_of_the_name() {
+    let server = server();
+    let (one, admin) = (locks(&server), locks(&server));
+    let _guards = (one.rw_lock("m").read().await.unwrap(), one.semaphore("m", 2).acquire().await.unwrap());
+    assert_eq!(admin.force_release("m", Primitive::Mutex).await.unwrap(), []);
+    assert_eq!(server.locks().len(), 2);
+}
+
+#[tokio::test]
+async fn name_of_32_characters_is_not_confused_with_a_longer_one() {
+    let server = server();
+    let (one, admin, name) = (locks(&server), locks(&server), "x".repeat(33));
+    let _guard = one.mutex(&name).acquire().await.unwrap();
+    assert_eq!(admin.inspect(&name[..32], Primitive::Mutex).await.unwrap().holders, []);
+    assert_eq!(admin.force_release(&name[..32], Primitive::Mutex).await.unwrap(), []);
+}
+
+#[tokio::test]
+async fn force_release_works_from_the_holders_only_session() {
+    let server = server();
+    let mut sessions = pilotman_mssql::SessionOptions::default();
+    sessions.max_sessions = 1;
+    let (locks, name) = (locks_with(options(&server).sessions(sessions)), "x".repeat(40));
+    let guard = locks.mutex(&name).acquire().await.unwrap();
+    assert_eq!(locks.force_release(&name, Primitive::Mutex).await.unwrap().len(), 1);
+    with_timeout("the loss is reported", guard.lost()).await;
+    assert_no_locks(&server).await;
+}
+
+#[tokio::test]
+async fn readers_and_permits_are_shown_as_such() {
+    for (dotnet_rw, view_server_state) in [(false, false), (true, true), (true, false)] {
+        let server = server();
+        server.permissions(Permissions { view_server_state, ..Permissions::default() });
+        let locks = locks_with(options(&server).dotnet_rw(dotnet_rw));
+        let _guards = (locks.rw_lock("m").read().await.unwrap(), locks.semaphore("m", 2).acquire().await.unwrap());
+        let holders = locks.inspect("m", Primitive::Read).await.unwrap().holders;
+        let mut kinds: Vec<_> = holders.iter().map(|holder| holder.primitive).collect();
+        kinds.sort_unstable();
+        assert_eq!(kinds, [Some("permit"), Some("read")]);
+    }
+}
+
+/// The login has only the documented `UPDATE` permission, and no client remembers a token.
+#[tokio::test]
+async fn tokens_of_new_clients_increase_after_a_restore() {
+    let server = server();
+    let first = token(&locks(&server)).await.unwrap();
+    let last = token(&locks(&server)).await.unwrap();
+    execute(&server, &format!("ALTER SEQUENCE pilotman_fencing_token RESTART WITH {first} INCREMENT BY 10")).await;
+    server.permissions(Permissions { create_sequence: false, ..Permissions::default() });
+    // Let the server's clock tick.
+    tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    let next = token(&locks(&server)).await.unwrap();
+    assert!(next > last, "{next} after {last}");
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros();
+    assert!(u128::from(next) <= now + 10, "{next} is ahead of the clock");
     assert_no_locks(&server).await;
 }

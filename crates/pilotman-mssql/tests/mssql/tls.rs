@@ -71,3 +71,51 @@ async fn ado_connection_string_connects() {
     let server = server();
     assert_can_lock(MsSql::ado(server.ado()).unwrap()).await;
 }
+
+#[tokio::test]
+async fn ado_accepts_harmless_keywords_and_refuses_other_protocols() {
+    let server = server();
+    let harmless = ";MultipleActiveResultSets=True;Transparent Network IP Resolution=False";
+    assert_can_lock(MsSql::ado(server.ado().replace("tcp:", "TCP:") + harmless).unwrap()).await;
+    assert_error(&MsSql::ado("Server=lpc:h").unwrap_err(), ErrorKind::Misconfigured, &["only TCP"]);
+}
+
+#[tokio::test]
+async fn ado_certificate_is_read_for_each_session() {
+    let server = server();
+    let text = format!("{};ServerCertificate={}", server.ado(), server.ca_file().display());
+    let mssql = MsSql::ado(text).unwrap();
+    assert_can_lock(mssql.clone()).await;
+    std::fs::remove_file(server.ca_file()).unwrap();
+    let error = locks_with(mssql).check().await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["readable file"]);
+    assert!(!error.to_string().contains("in common"), "{error}");
+}
+
+#[tokio::test]
+async fn redirect_may_name_an_instance() {
+    let (gateway, server) = (server(), server());
+    gateway.route(Some((r"127.0.0.1\DB7".to_owned(), server.address().port())));
+    let locks = locks_with(options(&gateway));
+    let _guard = locks.mutex("m").acquire().await.unwrap();
+    assert_eq!((gateway.locks().len(), server.locks().len()), (0, 1));
+}
+
+/// As MS-TDS specifies, the server states its encryption setting and then closes the connection.
+#[tokio::test]
+async fn encryption_mismatch_is_a_misconfiguration() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    for (mode, setting, reason) in
+        [(TlsMode::Disable, 3, "requires encryption"), (TlsMode::LoginOnly, 2, "does not encrypt")]
+    {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mssql = MsSql::host(listener.local_addr().unwrap().to_string()).unwrap().login("u", "p").tls(mode);
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            assert!(stream.read(&mut [0; 512]).await.unwrap() > 0);
+            stream.write_all(&[4, 1, 0, 15, 0, 0, 1, 0, 1, 0, 6, 0, 1, 0xFF, setting]).await.unwrap();
+        });
+        assert_error(&locks_with(mssql).check().await.unwrap_err(), ErrorKind::Misconfigured, &[reason]);
+    }
+}

@@ -10,6 +10,8 @@ use serde_json::{Value as Json, json};
 /// Connects to a [`Database`](super::Database) on this port.
 #[derive(Debug, Clone)]
 pub(crate) struct FakeDriver {
+    /// The driver that it claims to be.
+    pub(crate) name: &'static str,
     pub(crate) port: u16,
     pub(crate) user: String,
     pub(crate) password: String,
@@ -17,7 +19,7 @@ pub(crate) struct FakeDriver {
 
 impl FakeDriver {
     pub(crate) fn new(port: u16) -> Self {
-        Self { port, user: "APP".into(), password: "app".into() }
+        Self { name: "fake", port, user: "APP".into(), password: "app".into() }
     }
 }
 
@@ -28,7 +30,7 @@ struct Session {
 
 impl Driver for FakeDriver {
     fn name(&self) -> &'static str {
-        "fake"
+        self.name
     }
 
     fn connect(&self, limit: Duration) -> Result<Box<dyn Connection>, Failure> {

@@ -12,6 +12,10 @@ pub(crate) struct Rights {
     pub(crate) failover: &'static str,
     pub(crate) character_set: &'static str,
     pub(crate) server: &'static str,
+    /// `INCREMENT_BY`, `MAX_VALUE`, `CYCLE_FLAG` and `ORDER_FLAG` of all sequences, as `ALL_SEQUENCES` shows them.
+    pub(crate) sequence: &'static str,
+    /// Whether a table has the name of the token sequence.
+    pub(crate) is_sequence_name_taken: bool,
     /// The limits on connect time, idle time, sessions, and the work of a session: CPU, reads and the composite limit.
     pub(crate) limits: [&'static str; 6],
 }
@@ -28,6 +32,8 @@ impl Default for Rights {
             failover: "NONE",
             character_set: "AL32UTF8",
             server: "DEDICATED",
+            sequence: "1 9999999999999999999999999999 N Y",
+            is_sequence_name_taken: false,
             limits: ["UNLIMITED"; 6],
         }
     }

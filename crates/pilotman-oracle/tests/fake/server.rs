@@ -209,6 +209,14 @@ impl Database {
         self.thawed.notify_all();
     }
 
+    /// Replaces a session by one without locks, on the same connection, like a transparent failover.
+    pub(crate) fn fail_over(&self, session: u64) {
+        self.state().sessions.get_mut(&session).expect("a session").serial += 1;
+        for entry in self.locks.seen() {
+            self.locks.release(session, self.locks.allocate(&entry.name));
+        }
+    }
+
     /// Closes the connection of a session, as when the database ends.
     pub(crate) fn cut(&self, session: u64) {
         if let Some(session) = self.state().sessions.get(&session) {
@@ -435,11 +443,9 @@ impl Database {
             return Ok(vec![json!(["19.0.0.0.0"])]);
         }
         if text.contains("FROM session_privs") {
-            return Ok(if state.rights.create_sequence { vec![json!(["CREATE SEQUENCE"])] } else { Vec::new() });
-        }
-        if text.contains("FROM user_sequences") {
-            let exists = name.is_some_and(|name| state.sequences.contains_key(&format!("\"{name}\"")));
-            return Ok(if exists { vec![json!(["Y"])] } else { Vec::new() });
+            let rights =
+                [("CREATE SEQUENCE", state.rights.create_sequence), ("ALTER SYSTEM", state.rights.alter_system)];
+            return Ok(rights.iter().filter(|(_, is_granted)| *is_granted).map(|(name, _)| json!([name])).collect());
         }
         Err(OraError(900, format!("ORA-00900: the tests' database has no answer to {text}")))
     }

@@ -58,3 +58,17 @@ pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
 pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("never: {what}"))
 }
+
+/// Returns locks whose driver claims to be `thin` or `odpi`.
+pub(crate) fn locks_as(database: &Database, name: &'static str) -> Locks {
+    let driver = FakeDriver { name, ..FakeDriver::new(database.port) };
+    Locks::new(OracleBackend::with_driver(options(), Arc::new(driver)).unwrap())
+}
+
+/// Acquires and releases a mutex, and returns its fencing token.
+pub(crate) async fn token(locks: &Locks) -> pilotman_core::Result<u64> {
+    let guard = locks.mutex("m").fenced()?.acquire().await?;
+    let token = guard.token();
+    guard.release().await?;
+    Ok(token)
+}

@@ -1,10 +1,10 @@
 //! Tests the `doctor` findings.
 
 use pilotman_core::backend::{Backend, Finding, Severity};
-use pilotman_core::{Locks, Primitive};
+use pilotman_core::{ErrorKind, Locks, Primitive};
 use pilotman_testkit::findings::assert_all_made;
 
-use crate::common::{backend_with, locks, locks_with, options, with_timeout};
+use crate::common::{backend_with, locks, locks_as, locks_with, options, token, with_timeout};
 use crate::fake::{Database, Rights};
 
 async fn findings(change: impl FnOnce(&mut Rights)) -> Vec<Finding> {
@@ -43,9 +43,11 @@ async fn problems_are_reported() {
     assert!(find_finding(&tokens, "tokens").what.contains("no tokens"), "{tokens:?}");
 
     let limits = findings(|rights| rights.limits = ["60", "1", "10", "6000", "UNLIMITED", "UNLIMITED"]).await;
-    for about in ["connect time", "idle time", "sessions", "work"] {
+    for about in ["connect time", "sessions", "work"] {
         assert_eq!(find_finding(&limits, about).severity, Severity::Warning, "{about}");
     }
+    // Idle sessions hold nothing and are replaced.
+    assert_eq!(find_finding(&limits, "idle time").severity, Severity::Fine);
 
     let names = findings(|rights| rights.character_set = "WE8MSWIN1252").await;
     assert_eq!(find_finding(&names, "names").severity, Severity::Warning);
@@ -89,18 +91,17 @@ fn capabilities_say_that_it_is_unverified() {
 
 /// Each actionable finding, what triggers it, and what clears it. Tested on the fake database, which has the views that
 /// Oracle documents.
-const FINDINGS: [(&str, &str, &str); 14] = [
+const FINDINGS: [(&str, &str, &str); 13] = [
     ("connect time", "CONNECT_TIME 60 in the profile", "UNLIMITED"),
     ("driver", "the thin driver", "Oracle's client library"),
     ("failover", "FAILOVER_TYPE SELECT; no permission for V$SESSION", "NONE"),
     ("grant", "no EXECUTE on SYS.DBMS_LOCK", "the grant that is advised"),
-    ("idle time", "IDLE_TIME 1 in the profile", "UNLIMITED"),
     ("names", "the character set WE8MSWIN1252", "AL32UTF8"),
     ("profile", "no permission for USER_RESOURCE_LIMITS", "the usual permissions"),
-    ("rights", "no SELECT on the views", "the grants that are advised"),
-    ("server", "a shared server; a pooled one", "a dedicated one"),
+    ("rights", "no SELECT on the views; no ALTER SYSTEM", "the grants that are advised"),
+    ("server", "a shared server; a pooled one; no permission for V$SESSION", "a dedicated one"),
     ("sessions", "SESSIONS_PER_USER 10", "UNLIMITED"),
-    ("tokens", "no permission to create the sequence; one without ORDER", "the grant that is advised; ORDER"),
+    ("tokens", "no permission to create the sequence; unsuitable settings", "the advised statement"),
     ("verified", "always a note", "never"),
     ("version", "no permission for its view", "the usual permissions"),
     ("work", "CPU_PER_SESSION 6000", "UNLIMITED"),
@@ -124,4 +125,68 @@ async fn force_release_spares_holder_that_was_not_shown() {
     let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
     assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap().len(), 1);
     with_timeout("the loss is reported", second.lost()).await;
+}
+
+#[tokio::test]
+async fn force_release_ends_and_returns_exactly_the_shown_holders() {
+    let database = Database::start();
+    let (one, other, admin) = (locks(&database), locks(&database), locks(&database));
+    let first = one.rw_lock("r").read().await.unwrap();
+    let shown = admin.inspect("r", Primitive::Read).await.unwrap().holders;
+    let _second = other.rw_lock("r").read().await.unwrap();
+    let broken = admin.force_release_of("r", Primitive::Read, &shown).await.unwrap();
+    assert!(broken.len() == 1 && broken[0].is_among(&shown), "{broken:?}");
+    with_timeout("the loss is reported", first.lost()).await;
+    assert_eq!(database.locks.seen().len(), 1);
+}
+
+/// The command hides holders of other primitives, but this reader does block the mutex.
+#[tokio::test]
+async fn reader_in_the_dotnet_layout_is_a_holder_of_the_mutex() {
+    let database = Database::start();
+    let locks = locks_with(&database, options().dotnet_rw(true));
+    let _guard = locks.rw_lock("m").read().await.unwrap();
+    assert_eq!(locks.inspect("m", Primitive::Mutex).await.unwrap().holders[0].primitive, None);
+    assert_eq!(locks.inspect("m", Primitive::Read).await.unwrap().holders[0].primitive, Some("read"));
+}
+
+#[tokio::test]
+async fn doctor_and_tokens_check_the_sequence() {
+    let database = Database::start();
+    token(&locks(&database)).await.unwrap();
+    for (settings, severity, words, is_usable) in [
+        ("1 9999999999999999999 Y Y", Severity::Warning, "can't be used", false),
+        ("-1 9999999999999999999 N Y", Severity::Warning, "can't be used", false),
+        ("1 9999 N Y", Severity::Warning, "maximum", true),
+        ("1700000000000000 9999999999999999999 N Y", Severity::Warning, "increment", true),
+        ("1 9999999999999999999 N N", Severity::Warning, "RAC", true),
+        ("1 9999999999999999999 N Y", Severity::Fine, "ORDER", true),
+    ] {
+        database.rights(|rights| rights.sequence = settings);
+        let locks = locks(&database);
+        let error = token(&locks).await.err().map(|error| error.kind());
+        assert_eq!(error, (!is_usable).then_some(ErrorKind::Misconfigured), "{settings}");
+        let findings = locks.diagnose().await.unwrap();
+        let finding = find_finding(&findings, "tokens");
+        assert!(finding.severity == severity && finding.what.contains(words), "{settings}: {finding:?}");
+    }
+}
+
+#[tokio::test]
+async fn user_may_create_the_sequence_only_in_its_own_schema() {
+    let database = Database::start();
+    for (sequence, words) in [("APP.T", "is created"), ("OTHER.T", "no tokens")] {
+        let findings = locks_with(&database, options().token_sequence(sequence).unwrap()).diagnose().await.unwrap();
+        assert!(find_finding(&findings, "tokens").what.contains(words), "{findings:?}");
+    }
+}
+
+#[tokio::test]
+async fn missing_optional_permissions_are_noted() {
+    let database = Database::start();
+    database.rights(|rights| rights.views = false);
+    let unchecked = locks_as(&database, "thin").diagnose().await.unwrap();
+    assert_eq!(find_finding(&unchecked, "server").severity, Severity::Note);
+    let kill = findings(|rights| rights.alter_system = false).await;
+    assert!(find_finding(&kill, "rights").advice.as_deref().unwrap().contains("rdsadmin"), "{kill:?}");
 }

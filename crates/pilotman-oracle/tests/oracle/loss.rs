@@ -97,3 +97,25 @@ async fn upgrade_reports_lost_session() {
     drop(reader);
     with_timeout("the lock is free", locks.rw_lock("x").write()).await.unwrap().release().await.unwrap();
 }
+
+#[tokio::test]
+async fn transparent_failover_is_a_loss() {
+    let database = Database::start();
+    let locks = crate::common::locks_as(&database, "odpi");
+    let guard = locks.mutex("m").acquire().await.unwrap();
+    let checks = || database.log().iter().filter(|run| run.text.contains("SESSIONID")).count();
+    until("the session passes a check", || checks() >= 3).await;
+    guard.ensure_held().unwrap();
+    database.fail_over(holder(&database, "m"));
+    with_timeout("the loss is reported", guard.lost()).await;
+}
+
+#[tokio::test]
+async fn release_of_a_vanished_lock_loses_the_other_holds() {
+    let database = Database::start();
+    let locks = locks(&database);
+    let (first, second) = (locks.mutex("m").acquire().await.unwrap(), locks.mutex("n").acquire().await.unwrap());
+    database.fail_over(holder(&database, "m"));
+    assert!(matches!(first.release().await.unwrap(), pilotman_core::Release::AlreadyLost(_)));
+    with_timeout("the loss is reported", second.lost()).await;
+}

@@ -226,3 +226,45 @@ async fn panic_of_the_driver_closes_the_connection() {
     }
     with_timeout("the backend closes", locks.close()).await;
 }
+
+#[tokio::test]
+async fn descriptor_may_span_lines() {
+    let stand_in = StandIn::start().unwrap();
+    let address = format!("(ADDRESS=(PROTOCOL=TCP)(HOST=127.0.0.1)(PORT={}))", stand_in.address().port());
+    let oracle =
+        Oracle::new(format!("(DESCRIPTION=\r\n\t{address}\n(CONNECT_DATA=(SERVICE_NAME=STANDIN)))\n")).unwrap();
+    let oracle = oracle.user("pilotman").password("a-password").connect_timeout(TEST_TIMEOUT);
+    Locks::new(OracleBackend::new(oracle).unwrap()).check().await.unwrap();
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn wallet_password_file_is_read_for_each_session() {
+    let stand_in = StandIn::start().unwrap();
+    let file = format!("{}/wallet-password-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    std::fs::write(&file, "old").unwrap();
+    let oracle = Oracle::from_url(&format!("{}?wallet-password-file={file}", stand_in.url())).unwrap();
+    let locks = Locks::new(OracleBackend::new(oracle).unwrap());
+    std::fs::remove_file(&file).unwrap();
+    let error = locks.check().await.unwrap_err();
+    assert!(error.to_string().contains("wallet-password"), "{error}");
+}
+
+#[tokio::test]
+async fn refused_tls_handshake_is_a_misconfiguration() {
+    // The TLS alerts `handshake_failure` and `internal_error`.
+    for (alert, kind) in [(40, ErrorKind::Misconfigured), (80, ErrorKind::Unavailable)] {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address =
+            format!("(ADDRESS=(PROTOCOL=TCPS)(HOST=127.0.0.1)(PORT={}))", listener.local_addr().unwrap().port());
+        std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept()?;
+            stream.write_all(&[21, 3, 3, 0, 2, 2, alert])?;
+            std::io::copy(&mut stream, &mut std::io::sink())
+        });
+        let oracle = Oracle::new(format!("(DESCRIPTION=(RETRY_DELAY=0){address}(CONNECT_DATA=(SERVICE_NAME=S)))"));
+        let oracle = oracle.unwrap().user("u").password("p").connect_timeout(TEST_TIMEOUT);
+        let error = Locks::new(OracleBackend::new(oracle).unwrap()).check().await.unwrap_err();
+        assert_eq!(error.kind(), kind, "{error}");
+    }
+}

@@ -2,7 +2,7 @@
 
 use pilotman_core::{ErrorKind, FenceGate};
 
-use crate::common::{holder, locks, locks_with, options, with_timeout};
+use crate::common::{holder, locks, locks_with, options, token, with_timeout};
 use crate::fake::Database;
 
 #[tokio::test]
@@ -80,4 +80,23 @@ async fn late_write_after_the_end_of_a_session_is_refused() {
     let new = with_timeout("the lock is free", other.mutex("m").fenced().unwrap().acquire()).await.unwrap();
     gate.admit(&new.fence()).unwrap();
     assert_eq!(gate.admit(&old.fence()).unwrap_err().kind(), ErrorKind::Stale);
+}
+
+#[tokio::test]
+async fn small_sequence_is_not_raised_beyond_its_maximum() {
+    let database = Database::start();
+    token(&locks(&database)).await.unwrap();
+    database.rights(|rights| rights.sequence = "1 9999 N Y");
+    let locks = locks(&database);
+    database.set_sequences_back(50);
+    assert_eq!(token(&locks).await.unwrap(), 51);
+    database.set_sequences_back(5);
+    assert!((52..=9999).contains(&token(&locks).await.unwrap()));
+}
+
+#[tokio::test]
+async fn sequence_name_of_another_object_is_a_misconfiguration() {
+    let database = Database::start();
+    database.rights(|rights| rights.is_sequence_name_taken = true);
+    assert_eq!(token(&locks(&database)).await.unwrap_err().kind(), ErrorKind::Misconfigured);
 }

@@ -118,6 +118,13 @@ impl Run<'_> {
                 Ok(outcome)
             }
             "sp_releaseapplock" => self.release_applock(parameters),
+            "sp_sequence_get_range" => {
+                let [sequence, size, Parameter { out: true, .. }] = parameters else {
+                    return Err(missing(name, "@range_first_value").into());
+                };
+                self.draw(&sequence.value.text().replace(['[', ']'], ""), size.value.whole())?;
+                Ok(Outcome::status(0))
+            }
             "sp_executesql" => self.execute_sql(parameters),
             "sp_prepexec" => self.prepare_and_execute(parameters),
             "sp_execute" => self.execute_prepared(parameters),

@@ -55,7 +55,7 @@ impl Run<'_> {
             Expression::Operation(operator, left, right) => self.operation(*operator, left, right, row),
             Expression::Cast(inner, kind) => Ok(cast(&self.evaluate(inner, row)?, *kind)),
             Expression::Case { when, otherwise } => self.case(when, otherwise.as_deref(), row),
-            Expression::NextValue(name) => Ok(Value::Int(self.next_value(name)?)),
+            Expression::NextValue(name) => Ok(Value::Int(self.draw(name, 1)?)),
             Expression::Exists(select) => Ok(Value::Bit(!self.rows(select)?.1.is_empty())),
         }
     }

@@ -15,20 +15,18 @@ pub(crate) struct Sequence {
     pub(crate) start: i64,
     pub(crate) increment: i64,
     pub(crate) lowest: i64,
+    pub(crate) highest: i64,
     pub(crate) cycles: bool,
     /// The last value issued.
     pub(crate) last: Option<i64>,
 }
 
 impl Sequence {
-    /// Returns the next number, or `None` if the sequence is exhausted.
-    pub(crate) fn next(&mut self) -> Option<i64> {
-        let next = match self.last {
-            None => self.start,
-            Some(last) => last.checked_add(self.increment)?,
-        };
-        self.last = Some(next);
-        Some(next)
+    /// Draws `count` numbers and returns the last one, or `None` if too few are left.
+    fn draw(&mut self, count: i64) -> Option<i64> {
+        let first = self.last.map_or(Some(self.start), |last| last.checked_add(self.increment))?;
+        let last = first.checked_add(self.increment.checked_mul(count - 1)?).filter(|last| *last <= self.highest)?;
+        Some(*self.last.insert(last))
     }
 }
 
@@ -89,8 +87,8 @@ impl Run<'_> {
             return Err(read_only(&database));
         }
         let object = i64::try_from(self.server.number()).unwrap_or(i64::MAX) + 1_000_000;
-        let NewSequence { kind, start, increment, lowest, cycles, .. } = *new;
-        let sequence = Sequence { object, kind, start, increment, lowest, cycles, last: None };
+        let NewSequence { kind, start, increment, lowest, highest, cycles, .. } = *new;
+        let sequence = Sequence { object, kind, start, increment, lowest, highest, cycles, last: None };
         if self.server.sequences().create(&database, name, sequence) {
             return Ok(());
         }
@@ -134,8 +132,8 @@ impl Run<'_> {
         Err(SqlError::new(3701, message).class(11))
     }
 
-    /// The next number of a sequence.
-    pub(super) fn next_value(&mut self, name: &str) -> Result<i64, SqlError> {
+    /// Draws `count` numbers from a sequence, and returns the last one.
+    pub(super) fn draw(&mut self, name: &str, count: i64) -> Result<i64, SqlError> {
         let settings = self.server.settings();
         let database = self.state.database.clone();
         let mut sequences = self.server.sequences();
@@ -148,7 +146,7 @@ impl Run<'_> {
         if settings.read_only {
             return Err(read_only(&database));
         }
-        sequence.next().ok_or_else(|| {
+        sequence.draw(count).ok_or_else(|| {
             let message = format!("The sequence object '{name}' has reached its minimum or maximum value.");
             SqlError::new(11728, message)
         })

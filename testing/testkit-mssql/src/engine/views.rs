@@ -94,7 +94,8 @@ impl Run<'_> {
         vec![
             text("APPLICATION"),
             self.database_id(&row.key.database),
-            text(description(&row.key)),
+            // The real server may pad this column with spaces.
+            text(format!("{}    ", description(&row.key))),
             text(row.mode.short_name()),
             text(status),
             number(row.owner.session),
@@ -122,6 +123,7 @@ impl Run<'_> {
             column("object_id", Type::Int),
             column("increment", Type::BigInt),
             column("minimum_value", Type::BigInt),
+            column("maximum_value", Type::BigInt),
             column("is_cycling", Type::Bit),
             column("current_value", Type::BigInt),
         ];
@@ -131,6 +133,7 @@ impl Run<'_> {
                 number(sequence.object),
                 number(sequence.increment),
                 number(sequence.lowest),
+                number(sequence.highest),
                 Value::Bit(sequence.cycles),
                 number(sequence.last.unwrap_or(sequence.start)),
             ]

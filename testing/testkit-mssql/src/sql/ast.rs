@@ -46,6 +46,7 @@ pub(crate) struct NewSequence {
     pub(crate) start: i64,
     pub(crate) increment: i64,
     pub(crate) lowest: i64,
+    pub(crate) highest: i64,
     pub(crate) cycles: bool,
 }
 

@@ -147,7 +147,7 @@ impl Parser {
                 self.need(")")?;
                 return Ok(Expression::Exists(Box::new(select)));
             }
-            if self.word("CAST") {
+            if self.word("CAST") || self.word("TRY_CAST") {
                 self.need("(")?;
                 let value = self.or(depth)?;
                 self.need_word("AS")?;

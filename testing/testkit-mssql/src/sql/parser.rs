@@ -167,7 +167,7 @@ impl Parser {
             "tinyint" => Type::TinyInt,
             "smallint" => Type::SmallInt,
             "int" | "integer" => Type::Int,
-            "bigint" => Type::BigInt,
+            "bigint" | "sql_variant" => Type::BigInt,
             "char" | "varchar" | "nchar" | "nvarchar" => Type::Text(if sized { length } else { Some(30) }),
             "binary" | "varbinary" => Type::Binary,
             "date" | "datetime" | "datetime2" => Type::DateTime,

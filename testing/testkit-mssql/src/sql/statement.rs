@@ -188,7 +188,7 @@ impl Parser {
     fn create_sequence(&mut self) -> Parsed<Statement> {
         let name = self.path()?.join(".");
         let (mut kind, mut start, mut increment) = (Type::BigInt, None, 1);
-        let (mut lowest, mut cycles) = (None, false);
+        let (mut lowest, mut highest, mut cycles) = (None, i64::MAX, false);
         loop {
             if self.word("AS") {
                 kind = self.kind()?;
@@ -199,7 +199,7 @@ impl Parser {
             } else if self.word("MINVALUE") {
                 lowest = Some(self.number()?);
             } else if self.word("MAXVALUE") {
-                self.number()?;
+                highest = self.number()?;
             } else if self.word("CYCLE") {
                 cycles = true;
             } else if !self.words(&["NO", "CYCLE"]) {
@@ -212,7 +212,7 @@ impl Parser {
             _ => i64::MIN,
         });
         let start = start.unwrap_or(lowest);
-        Ok(Statement::CreateSequence(NewSequence { name, kind, start, increment, lowest, cycles }))
+        Ok(Statement::CreateSequence(NewSequence { name, kind, start, increment, lowest, highest, cycles }))
     }
 }
 

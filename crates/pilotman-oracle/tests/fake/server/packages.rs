@@ -92,6 +92,7 @@ impl Packages for SessionPackages<'_> {
                 };
                 let value = match (namespace.as_str(), what.as_str()) {
                     ("USERENV", "SID") => self.sid.to_string(),
+                    ("USERENV", "SESSIONID") => self.database.state().sessions[&self.sid].serial.to_string(),
                     ("USERENV", "INSTANCE") => "1".to_owned(),
                     ("USERENV", "DATABASE_ROLE") => self.database.state().rights.role.to_owned(),
                     _ => return Err(OraError(2003, "ORA-02003: invalid USERENV parameter".into())),
@@ -113,6 +114,10 @@ impl Packages for SessionPackages<'_> {
                 let next = next.ok_or(OraError(2289, "ORA-02289: sequence does not exist".into()))?;
                 next.0 += next.1;
                 Ok(Val::Number(next.0))
+            }
+            ["SELECT", "MAX(increment_by", .., name] => {
+                let exists = state.sequences.keys().any(|known| known.ends_with(&name.replace('\'', "\"")));
+                Ok(if exists { Val::Text(state.rights.sequence.into()) } else { Val::Null })
             }
             ["SELECT", "TO_CHAR(SYS_EXTRACT_UTC(SYSTIMESTAMP),", ..] => {
                 let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -143,7 +148,7 @@ impl Packages for SessionPackages<'_> {
                 if !state.rights.create_sequence {
                     return Err(OraError(1031, "ORA-01031: insufficient privileges".into()));
                 }
-                if state.sequences.contains_key(*sequence) {
+                if state.sequences.contains_key(*sequence) || state.rights.is_sequence_name_taken {
                     return Err(OraError(955, "ORA-00955: name is already used by an existing object".into()));
                 }
                 let first: i64 = first.parse().map_err(|_| OraError(1722, "ORA-01722: invalid number".into()))?;
