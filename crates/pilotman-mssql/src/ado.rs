@@ -42,8 +42,8 @@ const KNOWN: &[(&str, Key)] = &[
     ("timeout", Key::ConnectTimeout),
     ("integratedsecurity", Key::Unsupported("an operating system login")),
     ("trustedconnection", Key::Unsupported("an operating system login")),
-    ("multipleactiveresultsets", Key::Unsupported("multiple active result sets")),
-    ("mars", Key::Unsupported("multiple active result sets")),
+    ("multipleactiveresultsets", Key::Ignored),
+    ("mars", Key::Ignored),
     ("userinstance", Key::Unsupported("a user instance")),
     ("contextconnection", Key::Unsupported("a context connection")),
     ("applicationintent", Key::Intent),
@@ -74,6 +74,10 @@ const KNOWN: &[(&str, Key)] = &[
     ("connectretrycount", Key::Ignored),
     ("connectretryinterval", Key::Ignored),
     ("multisubnetfailover", Key::Ignored),
+    ("transparentnetworkipresolution", Key::Ignored),
+    ("connectionreset", Key::Ignored),
+    ("attestationprotocol", Key::Ignored),
+    ("enclaveattestationurl", Key::Ignored),
     ("commandtimeout", Key::Ignored),
 ];
 
@@ -153,9 +157,12 @@ pub(crate) fn read(text: &str) -> Result<MsSql> {
                     .with_advice("remove Authentication, and set a token (MsSql::entra_token_from)"));
             }
             Key::Certificate => {
-                let certificate = std::fs::read(value.trim())
-                    .map_err(|error| invalid("ServerCertificate", "a readable file").with_source(error))?;
-                mssql = mssql.ca(certificate);
+                let read = move || {
+                    std::fs::read(value.trim())
+                        .map_err(|error| invalid("ServerCertificate", "a readable file").with_source(error))
+                };
+                read()?;
+                mssql = mssql.ca_from(read);
             }
             Key::Unsupported(what) if parse_bool("a keyword", &value)? => {
                 return Err(Error::misconfigured(format!(
@@ -205,7 +212,12 @@ fn parse_keyword(word: &str, after_password: bool) -> Result<Key> {
 /// Reads `tcp:host\instance,port`.
 fn server(text: &str) -> Result<Host> {
     let text = text.trim();
-    let text = text.strip_prefix("tcp:").unwrap_or(text);
+    let (protocol, rest) = text.split_once(':').unwrap_or_default();
+    let text = match protocol.to_ascii_lowercase().as_str() {
+        "tcp" => rest,
+        "np" | "lpc" | "admin" => return Err(invalid("Server", "a host name, because only TCP is supported")),
+        _ => text,
+    };
     let (name, port) = match text.split_once(',') {
         Some((name, port)) => (name.trim(), Some(port.trim().parse().unwrap_or(0))),
         None => (text, None),

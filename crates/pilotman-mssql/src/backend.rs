@@ -40,6 +40,15 @@ impl MsSqlBackend {
         self.sessions.open_sessions()
     }
 
+    async fn end_holders(&self, target: &Target, only: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
+        let resources = self.resources(target)?;
+        self.sessions
+            .visit(move |session| {
+                Box::pin(async move { inspect::end_holders(session, &resources, only.as_deref()).await })
+            })
+            .await
+    }
+
     fn resources(&self, target: &Target) -> Result<inspect::Resources> {
         inspect::resources(target, &self.connector.mssql.naming)
     }
@@ -65,9 +74,7 @@ impl Backend for MsSqlBackend {
         capabilities.writer_preference = true;
         capabilities.fifo = true;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope = "As durable as the database: restarts and crashes of the server. After a failover as far \
-                                      as the new primary has what the old one wrote (synchronous commit); not after a \
-                                      restore of a backup.";
+        capabilities.fencing_scope = "Restarts, crashes, failovers and restores, unless the server's clock goes back.";
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;
@@ -77,7 +84,7 @@ impl Backend for MsSqlBackend {
         capabilities.force_release = true;
         capabilities.physical_names = true;
         capabilities.unverified = Some(
-            "Unverified against a real server: tried against a stand-in, which speaks the protocol and keeps the locks as \
+            "Unverified against a real server: tested on a stand-in that implements the protocol and the locks as \
              Microsoft documents them.",
         );
         capabilities
@@ -118,12 +125,11 @@ impl Backend for MsSqlBackend {
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move {
-            let resources = self.resources(target)?;
-            self.sessions
-                .visit(move |session| Box::pin(async move { inspect::end_holders(session, &resources).await }))
-                .await
-        })
+        Box::pin(self.end_holders(target, None))
+    }
+
+    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(self.end_holders(target, Some(holders.to_vec())))
     }
 
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {

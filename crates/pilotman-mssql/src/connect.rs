@@ -1,5 +1,6 @@
 //! Opens sessions, following redirects and rejecting read-only databases.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -29,8 +30,6 @@ const MIN_KEEPALIVE: Duration = Duration::from_secs(1);
 pub(crate) struct Connector {
     pub(crate) mssql: MsSql,
     pub(crate) environment: EnvironmentCell,
-    /// Whether the fencing token sequence exists and is valid.
-    pub(crate) has_sequence: AtomicBool,
     pub(crate) tokens: Tokens,
     /// Whether a session was opened before.
     had_session: AtomicBool,
@@ -48,13 +47,7 @@ pub(crate) struct Identity {
 
 impl Connector {
     pub(crate) fn new(mssql: MsSql) -> Self {
-        Self {
-            mssql,
-            environment: EnvironmentCell::default(),
-            has_sequence: false.into(),
-            tokens: Tokens::default(),
-            had_session: false.into(),
-        }
+        Self { mssql, environment: EnvironmentCell::default(), tokens: Tokens::default(), had_session: false.into() }
     }
 
     async fn config(&self, route: Option<&(String, u16)>) -> Result<Config> {
@@ -65,6 +58,8 @@ impl Connector {
             None => (mssql.host.name.as_str(), mssql.host.known_port()),
         };
         config.host(host);
+        // Otherwise the driver asks the browser service at one address after another, without a connect timeout.
+        config.multi_subnet_failover(true);
         match port {
             Some(port) => config.port(port),
             None => config.instance_name(mssql.host.instance.as_deref().unwrap_or_default()),
@@ -101,7 +96,7 @@ impl Connector {
     async fn stream(&self, config: &Config, route: Option<&(String, u16)>) -> std::io::Result<TcpStream> {
         let host = &self.mssql.host;
         let (name, port) = match (route, host.known_port()) {
-            (Some((name, port)), _) => (name.as_str(), *port),
+            (Some((name, port)), _) => (without_instance(name), *port),
             (None, Some(port)) => (host.name.as_str(), port),
             (None, None) => {
                 return TcpStream::connect_named(config)
@@ -109,11 +104,7 @@ impl Connector {
                     .map_err(|error| std::io::Error::other(error.to_string()));
             }
         };
-        let attempts: Vec<_> = lookup_host((name, port)).await?.map(|at| Box::pin(TcpStream::connect(at))).collect();
-        if attempts.is_empty() {
-            return Err(std::io::Error::new(std::io::ErrorKind::NotFound, "the host has no address"));
-        }
-        select_ok(attempts).await.map(|(stream, _)| stream)
+        connect_first(lookup_host((name, port)).await?.collect()).await
     }
 
     /// Logs in, and follows redirects of the server.
@@ -125,6 +116,7 @@ impl Connector {
                 .with_advice("check the host and port, and that the server is running")
                 .no_effect(true)
         };
+        let tls = Arc::new(crate::tls::config(&self.mssql)?);
         let mut route = None;
         for _ in 0..=MAX_REDIRECTS {
             let config = self.config(route.as_ref()).await?;
@@ -133,10 +125,10 @@ impl Connector {
             let beat = self.mssql.sessions.heartbeat;
             keep_alive(&stream, beat).map_err(unreachable)?;
             let (socket, clock) = (Socket::new(stream), self.environment.get()?.clock.clone());
-            let name = route.as_ref().map_or(&self.mssql.host.name, |(host, _)| host);
+            let name = route.as_ref().map_or(self.mssql.host.name.as_str(), |(host, _)| without_instance(host));
             let is_federated = matches!(self.mssql.login, Login::Token(_));
             let logged_in = async {
-                let transport = greet(socket.clone(), &self.mssql, name, is_federated).await?;
+                let transport = greet(socket.clone(), &self.mssql, tls.clone(), name, is_federated).await?;
                 wire::log_in(config, transport, &socket, clock, beat).await
             };
             match logged_in.await {
@@ -168,6 +160,20 @@ impl Connector {
     }
 }
 
+/// Azure may redirect to `host\instance`. Only the login message takes the instance.
+fn without_instance(server: &str) -> &str {
+    server.split_once('\\').map_or(server, |(host, _)| host)
+}
+
+/// Tries all addresses in parallel, and returns the first connection.
+async fn connect_first(addresses: Vec<SocketAddr>) -> std::io::Result<TcpStream> {
+    if addresses.is_empty() {
+        return Err(std::io::Error::new(std::io::ErrorKind::NotFound, "the host has no address"));
+    }
+    let attempts: Vec<_> = addresses.into_iter().map(TcpStream::connect).map(Box::pin).collect();
+    select_ok(attempts).await.map(|(stream, _)| stream)
+}
+
 /// Lets the operating system check the connection during a wait, when no statement can be sent.
 fn keep_alive(stream: &TcpStream, beat: Duration) -> std::io::Result<()> {
     let keepalive = socket2::TcpKeepalive::new()
@@ -189,4 +195,22 @@ fn identity(row: &Row) -> Option<(Identity, &str)> {
         version: row.get(4)?.text().unwrap_or_default().to_owned(),
     };
     Some((identity, row.get(2)?.text().unwrap_or_default()))
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn silent_address_does_not_block_the_next() {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let (silent, working) = (socket.listen(1).unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let addresses = [silent.local_addr().unwrap(), working.local_addr().unwrap()];
+        // Once the backlog is full, further connection attempts get no response.
+        let fill = || std::net::TcpStream::connect_timeout(&addresses[0], Duration::from_millis(200)).ok();
+        let _backlog: Vec<_> = std::iter::from_fn(fill).take(50).collect();
+        let stream = tokio::time::timeout(Duration::from_secs(30), connect_first(addresses.into())).await;
+        assert_eq!(stream.unwrap().unwrap().peer_addr().unwrap(), addresses[1]);
+    }
 }

@@ -9,8 +9,8 @@ use crate::statements::{SEQUENCE_RIGHTS, SETTINGS};
 use crate::tokens;
 use crate::{failure, inspect};
 
-/// The engine editions of Azure SQL.
-const AZURE: [i64; 3] = [5, 8, 9];
+/// The engine editions of Azure SQL Database, Managed Instance, and SQL database in Fabric.
+const AZURE: [i64; 3] = [5, 8, 12];
 
 /// Returns the findings about a server.
 pub(crate) async fn diagnose(session: &mut MsSqlSession, (wanted, waiting): (usize, usize)) -> Result<Vec<Finding>> {
@@ -37,8 +37,10 @@ pub(crate) async fn diagnose(session: &mut MsSqlSession, (wanted, waiting): (usi
         },
         match text(5) {
             "READ_WRITE" => Finding::fine("primary", "the database accepts writes"),
-            _ => Finding::problem("primary", "the database is read-only: its locks may exclude nobody")
-                .advice("connect to the primary"),
+            _ => {
+                Finding::problem("primary", "the database is read-only: its locks don't exclude the primary's clients")
+                    .advice("connect to the primary")
+            }
         },
         failover(number(4) == Some(1) || AZURE.contains(&identity.edition)),
         Finding::fine("reconnecting", "if a session ends, its locks are reported as lost"),
@@ -57,12 +59,13 @@ pub(crate) async fn diagnose(session: &mut MsSqlSession, (wanted, waiting): (usi
     findings.push(match number(6) {
         Some(max_connections) if max_connections < wanted as i64 => Finding::warning(
             "connections",
-            format!("the server accepts {max_connections} connections, and this client may open {wanted}"),
+            format!("the server supports {max_connections} connections, but this client may open {wanted}"),
         )
         .advice("lower max-sessions"),
-        Some(max_connections) => {
-            Finding::fine("connections", format!("the server accepts {max_connections} connections"))
-        }
+        Some(max_connections) => Finding::fine(
+            "connections",
+            format!("the server supports {max_connections} connections, unless configured lower"),
+        ),
         None => Finding::note("connections", "the server doesn't report its limit"),
     });
     let may_end = is_allowed(2) || is_allowed(3);
@@ -72,7 +75,9 @@ pub(crate) async fn diagnose(session: &mut MsSqlSession, (wanted, waiting): (usi
         }
         (true, false) => {
             Finding::note("rights", format!("{login} may see who holds a lock, but not end the holder's session"))
-                .advice("to break locks of others, grant ALTER ANY CONNECTION (Azure SQL: KILL DATABASE CONNECTION)")
+                .advice(
+                    "to break other clients' locks, grant ALTER ANY CONNECTION (Azure SQL: KILL DATABASE CONNECTION)",
+                )
         }
         _ => Finding::note("rights", format!("{login} may not see who holds a lock"))
             .advice(format!("to see holders, grant {}", inspect::VIEW_PERMISSIONS)),
@@ -88,7 +93,7 @@ fn failover(has_replicas: bool) -> Finding {
             "failover",
             "locks are not replicated: a failover ends all of them, and each is reported as lost",
         ),
-        false => Finding::note("failover", "locks end with this server; a replacement doesn't know them"),
+        false => Finding::note("failover", "locks exist only in this server's memory, and end when it stops"),
     }
 }
 
@@ -101,25 +106,33 @@ async fn tokens(session: &mut MsSqlSession) -> Finding {
     match tokens::settings(session, &sequence).await {
         Ok(Some(settings)) if !settings.is_increasing() => {
             Finding::warning("tokens", format!("the sequence {sequence} can't be used for fencing tokens"))
-                .advice("use a sequence that increases from 0 or more without a cycle")
+                .advice("use an ascending sequence with MINVALUE 1 and NO CYCLE")
         }
         Ok(Some(settings)) if settings.last.is_some_and(|last| last + 1 < next_least) => Finding::warning(
             "tokens",
-            format!("the sequence {sequence} went back; the next fencing token raises it above all known ones"),
+            format!("the sequence {sequence} went back; the next fencing token will advance it"),
         ),
+        Ok(Some(settings)) if !settings.fits_clock && is_allowed(1) => Finding::warning(
+            "tokens",
+            format!("the maximum of {sequence} is too low for clock-based tokens, so a restore can repeat tokens"),
+        )
+        .advice("drop it, or replace it with a bigint sequence without MAXVALUE"),
         Ok(Some(_)) if is_allowed(1) => {
-            Finding::fine("tokens", format!("the sequence {sequence} of the fencing tokens exists and may be used"))
+            Finding::fine("tokens", format!("the login can use the fencing token sequence {sequence}"))
         }
         Ok(Some(_)) => Finding::warning(
             "tokens",
             format!("the login may not use the sequence {sequence}, so there are no fencing tokens"),
         )
-        .advice(format!("GRANT UPDATE ON {sequence}")),
+        .advice(format!("GRANT UPDATE ON {sequence} TO the login's user")),
         Ok(None) if is_allowed(0) => {
             Finding::note("tokens", format!("the first fencing token creates the sequence {sequence}"))
         }
-        _ => Finding::note("tokens", format!("no sequence {sequence} is visible, so there are no fencing tokens"))
-            .advice("let an administrator create it, and grant UPDATE on it"),
+        Err(error) => Finding::note("tokens", format!("can't check the sequence {sequence}: {error}")),
+        Ok(None) => {
+            Finding::note("tokens", format!("no sequence {sequence} is visible, so there are no fencing tokens"))
+                .advice("ask an administrator to create it, and grant UPDATE on it")
+        }
     }
 }
 
@@ -133,7 +146,7 @@ mod tests {
     async fn sequence_with_a_cycle_is_a_warning() {
         let server = StandIn::start().unwrap();
         let sequence = crate::MsSql::host("127.0.0.1").unwrap().quoted_sequence();
-        let sql = crate::statements::make(&sequence, 1).replace("NO CYCLE", "CYCLE");
+        let sql = crate::statements::create_sequence(&sequence, 1).replace("NO CYCLE", "CYCLE");
         let mut client = connection(&server).await;
         client.execute(sql, &[]).await.unwrap();
         let findings = locks(&server).diagnose().await.unwrap();

@@ -110,6 +110,8 @@ pub(crate) fn statement_error(failure: Failure) -> Error {
             .with_advice("grant the permissions that the backend's documentation lists"),
         Some(3906) => Error::misconfigured(text("the database is read-only"))
             .with_advice("connect to the primary, or use another database"),
+        Some(11728 | 11732) => Error::misconfigured(text("the fencing token sequence is exhausted"))
+            .with_advice("drop it, or replace it with a bigint sequence without MAXVALUE"),
         // Cancelled by a TDS attention signal, or by a lock timeout that somebody set.
         Some(0 | 1222 | 3617) => Error::unavailable(text("the statement was cancelled")),
         _ => Error::unavailable(text("the server rejected the statement")),
@@ -198,8 +200,8 @@ fn broken_connection_error(host: &str, failure: Failure) -> Error {
             "has a certificate that is not trusted",
         )
         .with_advice(
-            "set its certificate authority or the certificate itself (ca), and connect to the name in it; or encrypt \
-             without checking it (tls=require)",
+            "set ca-file to the certificate or its authority, and connect by the name in the certificate; or skip the \
+             check with tls=require",
         ),
         DriverError::Tls(_) => misconfigured("and this client have no encryption method in common"),
         DriverError::Protocol(why) if why.contains("ncrypt") => {

@@ -2,10 +2,10 @@
 //!
 //! The driver could do this itself, but [`Transport`] needs the decrypted stream to merge the two messages that answer
 //! a cancellation. So TLS is set up here, and the driver sees an unencrypted connection.
-//!
 
 use std::sync::Arc;
 
+use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tiberius::error::Error as DriverError;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -13,7 +13,6 @@ use tokio_rustls::TlsConnector;
 
 use crate::options::{MsSql, TlsMode};
 use crate::socket::Socket;
-use crate::tls;
 use crate::transport::{Encrypted, HEADER, LAST, Stream, TlsSocket, Transport, length, packet};
 
 const PRELOGIN: u8 = 0x12;
@@ -42,6 +41,7 @@ fn protocol_error(what: &'static str) -> DriverError {
 pub(crate) async fn greet(
     socket: Socket,
     mssql: &MsSql,
+    tls: Arc<ClientConfig>,
     host: &str,
     is_federated: bool,
 ) -> Result<Transport, DriverError> {
@@ -53,8 +53,9 @@ pub(crate) async fn greet(
     // The server checks the instance name only if the port came from the browser service.
     let instance = mssql.host.instance.as_deref().filter(|_| mssql.host.known_port().is_none());
     let prelogin = prelogin(wanted, instance, is_federated);
+    let name = mssql.tls_name.as_deref().unwrap_or(host);
     if mssql.tls == TlsMode::Strict {
-        let mut stream = Stream::Encrypted(encrypt(TlsSocket::new(socket.clone(), false), mssql, host).await?);
+        let mut stream = Stream::Encrypted(encrypt(TlsSocket::new(socket.clone(), false), tls, name).await?);
         let (answer, _) = exchange_prelogin(&mut stream, &prelogin).await?;
         return Ok(Transport::new(stream, socket, answer, false));
     }
@@ -63,25 +64,27 @@ pub(crate) async fn greet(
     let (is_encrypted, is_login_only) = match (wanted, server_encryption) {
         (NOT_SUPPORTED, NOT_SUPPORTED) => (false, false),
         (OFF, OFF) => (true, true),
-        (REQUIRED, OFF | NOT_SUPPORTED) => return Err(protocol_error("the server does not encrypt connections")),
+        (REQUIRED, OFF) | (_, NOT_SUPPORTED) => return Err(protocol_error("the server does not encrypt connections")),
         _ => (true, false),
     };
     let stream = match is_encrypted {
-        true => Stream::Encrypted(encrypt(TlsSocket::new(socket.clone(), true), mssql, host).await?),
+        true => match encrypt(TlsSocket::new(socket.clone(), true), tls, name).await {
+            // A server that requires encryption disconnects a client that didn't offer it.
+            Err(_) if wanted == NOT_SUPPORTED => return Err(protocol_error("the server requires encryption")),
+            encrypted => Stream::Encrypted(encrypted?),
+        },
         false => plain,
     };
     Ok(Transport::new(stream, socket, answer, is_login_only))
 }
 
-/// Encrypts the connection to this host.
-async fn encrypt(stream: TlsSocket, mssql: &MsSql, host: &str) -> Result<Encrypted, DriverError> {
-    let config = tls::config(mssql).map_err(|error| DriverError::Tls(error.to_string()))?;
-    let name = mssql.tls_name.as_deref().unwrap_or(host);
+/// Encrypts the connection. `name` is the host name to expect in the certificate.
+async fn encrypt(stream: TlsSocket, tls: Arc<ClientConfig>, name: &str) -> Result<Encrypted, DriverError> {
     // A name that no certificate can contain fails the certificate check.
     let name = ServerName::try_from(name.to_owned())
         .or_else(|_| ServerName::try_from("invalid.invalid"))
         .map_err(|error| DriverError::Tls(error.to_string()))?;
-    let connected = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
+    let connected = TlsConnector::from(tls).connect(name, stream).await;
     let mut encrypted =
         connected.map_err(|error| match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
             Some(rustls::Error::InvalidCertificate(why)) => {
@@ -104,9 +107,9 @@ async fn exchange_prelogin(
     let mut header = [0; HEADER];
     stream.read_exact(&mut header).await?;
     let length = length(&header).filter(|_| header[0] == REPLY && header[1] & LAST != 0);
-    let mut body = vec![0; length.ok_or_else(|| protocol_error("this is not a response of SQL Server"))? - HEADER];
+    let mut body = vec![0; length.ok_or_else(|| protocol_error("the response is not from SQL Server"))? - HEADER];
     stream.read_exact(&mut body).await?;
-    let offset = encryption(&body).ok_or_else(|| protocol_error("this is not a response of SQL Server"))?;
+    let offset = encryption(&body).ok_or_else(|| protocol_error("the response is not from SQL Server"))?;
     let server_encryption = std::mem::replace(&mut body[offset], NOT_SUPPORTED);
     Ok((packet(REPLY, &body), server_encryption))
 }

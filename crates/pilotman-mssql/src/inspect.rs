@@ -9,54 +9,70 @@ use crate::driver::{Row, Value};
 use crate::failure::{self, Failure, shown};
 use crate::names::{self, Naming, Resource, VISIBLE_UNITS};
 use crate::session::MsSqlSession;
-use crate::statements::{LOCKS, TEST, kill};
+use crate::statements::{LOCKS, TEST, count_permits, kill};
 use crate::tokens;
 
 /// The error for an unknown session id.
 const NO_SUCH_SESSION: u32 = 6106;
 const KILL_ADVICE: &str =
-    "to end sessions of others, grant the login ALTER ANY CONNECTION (Azure SQL: KILL DATABASE CONNECTION)";
+    "to end other clients' sessions, grant the login ALTER ANY CONNECTION (Azure SQL: KILL DATABASE CONNECTION)";
 /// The permission to see who holds a lock.
-pub(crate) const VIEW_PERMISSIONS: &str =
-    "VIEW SERVER STATE (SQL Server 2022 and later: VIEW SERVER PERFORMANCE STATE; Azure SQL: VIEW DATABASE STATE)";
+pub(crate) const VIEW_PERMISSIONS: &str = "VIEW SERVER STATE (SQL Server 2022 and later: VIEW SERVER PERFORMANCE STATE; Azure SQL: \
+     VIEW DATABASE STATE, or the role ##MS_ServerStateReader## in small databases and elastic pools)";
 /// Descriptions of this backend's locks begin with their principal, `public`. The same resource with another principal
 /// is a different lock.
 const PUBLIC: &str = "0:";
 
-/// The resources that a name maps to, each with its primitive. A semaphore is represented by its gate and the common
-/// prefix of its permits.
+/// The kinds of lock that can share a name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Mutex,
+    ReadWrite,
+    Semaphore,
+}
+
+impl Kind {
+    fn of(primitive: Primitive) -> Self {
+        match primitive {
+            Primitive::Mutex => Self::Mutex,
+            Primitive::Permit(_) => Self::Semaphore,
+            _ => Self::ReadWrite,
+        }
+    }
+
+    /// Returns the primitive of a hold with this `request_mode`.
+    fn primitive(self, mode: &str) -> &'static str {
+        match (self, mode) {
+            (Self::Mutex, _) => "mutex",
+            (Self::Semaphore, _) => "permit",
+            (Self::ReadWrite, "S") => "read",
+            (Self::ReadWrite, "U") => "upgradeable read",
+            (Self::ReadWrite, _) => "write",
+        }
+    }
+}
+
+/// The resources that a name maps to.
 #[derive(Debug, Clone)]
 pub(crate) struct Resources {
-    kinds: Vec<(&'static str, String, bool)>,
-    gate: String,
-    physical: String,
+    target: (Kind, Resource),
+    /// Locks of other kinds with the same name. They are shown, but never broken.
+    others: Vec<(Kind, Resource)>,
 }
 
 /// Returns all resources of a target's name.
 pub(crate) fn resources(target: &Target, naming: &Naming) -> Result<Resources> {
-    let of = |primitive| naming.resource(&Target { name: target.name.clone(), primitive });
-    if target.name.is_physical() {
-        let Resource { name, gate } = naming.resource(target)?;
-        let kind = match target.primitive {
-            Primitive::Mutex => "mutex",
-            Primitive::Permit(_) => "permit",
-            _ => "rw",
-        };
-        let kinds = vec![(kind, name.to_string(), gate.is_some())];
-        return Ok(Resources {
-            kinds,
-            gate: gate.as_deref().unwrap_or_default().to_owned(),
-            physical: name.to_string(),
-        });
+    let (own, mut others) = (naming.resource(target)?, Vec::new());
+    if !target.name.is_physical() {
+        for primitive in [Primitive::Mutex, Primitive::Read, Primitive::Permit(std::num::NonZeroU32::MIN)] {
+            // An exact name may be too long for a mutex, in which case no such mutex exists.
+            let Ok(resource) = naming.resource(&Target { name: target.name.clone(), primitive }) else { continue };
+            if resource != own && others.iter().all(|(_, other)| *other != resource) {
+                others.push((Kind::of(primitive), resource));
+            }
+        }
     }
-    let mut kinds = vec![("mutex", of(Primitive::Mutex)?.name.to_string(), false)];
-    if !naming.dotnet_rw {
-        kinds.push(("rw", of(Primitive::Read)?.name.to_string(), false));
-    }
-    let semaphore = of(Primitive::Permit(std::num::NonZeroU32::MIN))?;
-    kinds.push(("permit", semaphore.name.to_string(), true));
-    let gate = semaphore.gate.as_deref().unwrap_or_default().to_owned();
-    Ok(Resources { kinds, gate, physical: naming.resource(target)?.name.to_string() })
+    Ok(Resources { target: (Kind::of(target.primitive), own), others })
 }
 
 /// Returns the part of a resource that the server's views show.
@@ -83,13 +99,14 @@ struct LockRow {
     description: String,
     resource: String,
     owner: String,
+    login_time: String,
 }
 
 /// Returns `None` if the row is invalid or belongs to another principal.
 fn parse_row(row: &Row) -> Option<LockRow> {
     let text = |at: usize| row.get(at).and_then(Value::text).map(str::trim).filter(|text| !text.is_empty());
     let session = i32::try_from(row.first()?.number()?).ok()?;
-    let description = row.get(3)?.text()?;
+    let description = text(3)?;
     if !description.starts_with(PUBLIC) {
         return None;
     }
@@ -109,6 +126,7 @@ fn parse_row(row: &Row) -> Option<LockRow> {
         description: description.to_owned(),
         resource: resource_in_description(description).to_owned(),
         owner,
+        login_time: text(7).unwrap_or_default().to_owned(),
     })
 }
 
@@ -122,46 +140,26 @@ impl LockRow {
         (self.session, self.description.clone())
     }
 
-    fn holder(&self, kind: Option<&'static str>) -> Holder {
+    fn holder(&self, kind: Option<Kind>) -> Holder {
         let mut holder = Holder::default();
         holder.owner.clone_from(&self.owner);
-        holder.primitive = match (kind, self.mode.as_str()) {
-            (Some("rw"), "S") => Some("read"),
-            (Some("rw"), "U") => Some("upgradeable read"),
-            (Some("rw"), _) => Some("write"),
-            (kind, _) => kind,
-        };
+        holder.primitive = kind.map(|kind| kind.primitive(&self.mode));
         holder
+    }
+
+    /// Returns the parameters of [`kill`].
+    fn kill_parameters(&self) -> [Value; 2] {
+        [self.hash().into(), self.login_time.as_str().into()]
     }
 }
 
-/// Removes rows of other locks whose names share a prefix, if possible: the views truncate long resources. Returns
-/// whether some rows may belong to another lock.
-async fn remove_other_locks(
-    session: &mut MsSqlSession,
-    rows: &mut Vec<(Option<&'static str>, LockRow)>,
-    resources: &Resources,
-) -> Result<bool, Failure> {
-    let mut is_ambiguous = false;
-    for (kind, resource, is_semaphore) in &resources.kinds {
-        if *is_semaphore || resource.encode_utf16().count() <= VISIBLE_UNITS {
-            continue;
-        }
-        let matches_kind = |row: &(Option<&'static str>, LockRow)| row.0 == Some(*kind);
-        let shown: BTreeSet<_> =
-            rows.iter().filter(|row| matches_kind(row)).map(|(_, found)| &found.description).collect();
-        if shown.is_empty() {
-            continue;
-        }
-        // If the resource is free, the rows belong to other locks.
-        let is_free =
-            session.value(TEST, &[resource.as_str().into()]).await?.as_ref().and_then(Value::number) == Some(1);
-        match is_free {
-            true => rows.retain(|row| !matches_kind(row)),
-            false => is_ambiguous |= shown.len() > 1,
-        }
+/// Returns whether the server would grant a resource in this mode to another session.
+async fn is_grantable(session: &mut MsSqlSession, resource: &str, mode: &str) -> Result<bool> {
+    // `APPLOCK_TEST` ignores the session's own holds.
+    if session.held.contains(resource) {
+        return Ok(false);
     }
-    Ok(is_ambiguous)
+    Ok(session.number(TEST, &[resource.into(), mode.into()]).await? == 1)
 }
 
 /// Returns whether the login may see who holds a lock. Reading the view is the only reliable check.
@@ -173,77 +171,73 @@ async fn all(session: &mut MsSqlSession) -> Result<Vec<LockRow>, Failure> {
     let mut all: Vec<LockRow> = session.rows(LOCKS, &[]).await?.iter().filter_map(parse_row).collect();
     // A session that converts its lock may have two rows, but is one holder.
     let held: BTreeSet<_> = all.iter().filter(|found| found.granted && !found.converts).map(LockRow::key).collect();
-    let is_duplicate: Vec<bool> = all.iter().map(|found| found.converts && held.contains(&found.key())).collect();
-    let mut is_duplicate = is_duplicate.into_iter();
-    all.retain(|_| is_duplicate.next() != Some(true));
+    all.retain(|found| !(found.converts && held.contains(&found.key())));
     Ok(all)
 }
 
-/// Returns the rows of these resources.
-fn rows_of(all: Vec<LockRow>, resources: &Resources) -> Vec<(Option<&'static str>, LockRow)> {
-    let kind_of = |found: &LockRow| {
-        resources.kinds.iter().find_map(|(kind, resource, is_semaphore)| {
-            let is_match = match is_semaphore {
-                // The view may have truncated the permit's number.
-                true => {
-                    let start = visible(resource);
-                    found.resource.strip_prefix(&start).is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_digit()))
-                }
-                false => found.resource == visible(resource),
-            };
-            is_match.then_some(*kind)
-        })
+/// Returns the rows of a resource, and whether some may belong to another lock, because the view truncates resources.
+async fn rows_of<'a>(
+    session: &mut MsSqlSession,
+    all: &'a [LockRow],
+    resource: &Resource,
+) -> Result<(Vec<&'a LockRow>, bool)> {
+    let (start, is_semaphore) = (visible(&resource.name), resource.gate.is_some());
+    // The view may have truncated the permit's number.
+    let is_suffix = |rest: &str| rest.bytes().all(|byte| is_semaphore && byte.is_ascii_digit());
+    let rows: Vec<_> = all.iter().filter(|row| row.resource.strip_prefix(&start).is_some_and(is_suffix)).collect();
+    if rows.is_empty() || is_semaphore || resource.name.encode_utf16().count() < VISIBLE_UNITS {
+        return Ok((rows, false));
+    }
+    // If the resource is free, the rows belong to other locks.
+    if is_grantable(session, &resource.name, "Exclusive").await? {
+        return Ok((Vec::new(), false));
+    }
+    let is_ambiguous = rows.iter().any(|row| row.description != rows[0].description);
+    Ok((rows, is_ambiguous))
+}
+
+/// Finds holds without the permission to view locks. All readers of a lock count as one holder.
+async fn anonymous_holders(session: &mut MsSqlSession, kind: Kind, resource: &str) -> Result<Vec<Holder>> {
+    let count = match kind {
+        Kind::Semaphore => session.number(&count_permits(), &[resource.into()]).await?,
+        _ => (!is_grantable(session, resource, "Exclusive").await?).into(),
     };
-    let gate = visible(&resources.gate);
-    all.into_iter()
-        .filter_map(|found| match kind_of(&found) {
-            Some(kind) => Some((Some(kind), found)),
-            None if found.resource == gate => Some((None, found)),
-            None => None,
-        })
-        .collect()
+    let is_shared = kind == Kind::ReadWrite && count > 0 && is_grantable(session, resource, "Shared").await?;
+    let mut holder = Holder::default();
+    holder.owner = format!("unknown (to see the holder, grant {VIEW_PERMISSIONS})");
+    holder.primitive = Some(kind.primitive(if is_shared { "S" } else { "X" }));
+    Ok(vec![holder; u16::try_from(count).unwrap_or(u16::MAX).into()])
 }
 
 /// Returns the holders of a name.
 pub(crate) async fn inspect(session: &mut MsSqlSession, target: &Target, resources: &Resources) -> Result<Inspection> {
     let mut inspection = Inspection::default();
     inspection.name = Some(target.name.as_str().to_owned());
-    inspection.physical.clone_from(&resources.physical);
+    inspection.physical = resources.target.1.name.to_string();
+    let resources = std::iter::once(&resources.target).chain(&resources.others);
     match all(session).await {
         Ok(all) => {
-            let (mut waiters, mut gate_waiters) = (0, 0);
-            let mut rows = rows_of(all, resources);
-            let is_ambiguous =
-                remove_other_locks(session, &mut rows, resources).await.map_err(failure::statement_error)?;
-            for (kind, mut found) in rows {
-                if is_ambiguous {
-                    found.owner += " (of this lock, or of another one that begins with the same 32 characters)";
-                }
-                match kind {
+            let mut waiters = 0;
+            for (kind, resource) in resources {
+                let (rows, is_ambiguous) = rows_of(session, &all, resource).await?;
+                waiters += match resource.gate.as_deref().map(visible) {
                     // Sessions that hold or await the gate are waiting for a permit.
-                    None => gate_waiters += 1,
-                    Some("permit") if !found.granted => {}
-                    Some(_) if !found.granted => waiters += 1,
-                    kind => inspection.holders.push(found.holder(kind)),
-                }
-            }
-            inspection.waiters = Some(waiters + gate_waiters);
-        }
-        Err(failure) if failure.is_denied() => {
-            for (kind, resource, is_semaphore) in &resources.kinds {
-                // The number of permits is unknown.
-                let answer = match is_semaphore {
-                    true => None,
-                    false => {
-                        session.value(TEST, &[resource.as_str().into()]).await.map_err(failure::statement_error)?
-                    }
+                    Some(gate) => all.iter().filter(|row| row.resource == gate).count(),
+                    None => rows.iter().filter(|row| !row.granted).count(),
                 };
-                if answer.as_ref().and_then(Value::number) == Some(0) {
-                    let mut holder = Holder::default();
-                    holder.owner = format!("unknown (to see the holder, grant {VIEW_PERMISSIONS})");
-                    holder.primitive = Some(if *kind == "rw" { "write" } else { *kind });
+                for row in rows.iter().filter(|row| row.granted) {
+                    let mut holder = row.holder(Some(*kind));
+                    if is_ambiguous {
+                        holder.owner += " (may hold another lock that begins with the same 32 characters)";
+                    }
                     inspection.holders.push(holder);
                 }
+            }
+            inspection.waiters = Some(waiters);
+        }
+        Err(failure) if failure.is_denied() => {
+            for (kind, resource) in resources {
+                inspection.holders.extend(anonymous_holders(session, *kind, &resource.name).await?);
             }
         }
         Err(failure) => return Err(failure::statement_error(failure)),
@@ -276,51 +270,50 @@ pub(crate) async fn list(session: &mut MsSqlSession, rule: NameRule) -> Result<V
     Ok(locks.into_iter().map(of).collect())
 }
 
-/// Ends the sessions that hold one of these resources. Returns the holders, with the number of other locks that they
-/// lost.
-pub(crate) async fn end_holders(session: &mut MsSqlSession, resources: &Resources) -> Result<Vec<Holder>> {
+/// Ends the sessions that hold the target, and returns their holds. With `only`, it spares all other holders, and
+/// returns the holds as they were shown. Otherwise each owner mentions the other locks that its session lost.
+pub(crate) async fn end_holders(
+    session: &mut MsSqlSession,
+    resources: &Resources,
+    only: Option<&[Holder]>,
+) -> Result<Vec<Holder>> {
     let all = all(session).await.map_err(|failure| {
         failure::statement_error(failure).with_advice(format!("to see who holds a lock, grant {VIEW_PERMISSIONS}"))
     })?;
-    let mut rows = rows_of(all.clone(), resources);
-    if remove_other_locks(session, &mut rows, resources).await.map_err(failure::statement_error)? {
+    let (kind, resource) = &resources.target;
+    let (rows, is_ambiguous) = rows_of(session, &all, resource).await?;
+    if is_ambiguous {
         return Err(Error::misconfigured(
-            "several locks begin with the same 32 characters, and the server shows no more, so the holder of this one is unknown",
+            "can't identify the holder: several locks begin with the same 32 characters, and the server shows only those",
         )
         .with_advice("use names=strict for shorter resources, or end the right session with KILL")
         .no_effect(true));
     }
-    let mut asked: Vec<i32> = Vec::new();
-    let mut ended: Vec<String> = Vec::new();
-    let mut failed = None;
-    let mut holders = Vec::new();
-    for (kind, found) in rows {
-        if !found.granted || kind.is_none() || found.session == session.identity().id {
+    let (mut ended, mut holders, mut failed) = (BTreeSet::new(), Vec::new(), None);
+    for row in rows.into_iter().filter(|row| row.granted) {
+        let mut holder = row.holder(Some(*kind));
+        if only.is_some_and(|only| !holder.is_among(only)) {
             continue;
         }
-        let others = all.iter().filter(|other| other.granted && other.session == found.session).count() - 1;
-        let mut holder = found.holder(kind);
-        if others > 0 {
-            holder.owner = format!("{}, with {others} other locks that ended too", holder.owner);
+        if !ended.contains(&row.session) {
+            match end_session(session, row).await {
+                Ok(true) => ended.insert(row.session),
+                Ok(false) => continue,
+                Err(failure) => {
+                    if failed.insert((row.session, failure)).1.ends_session() {
+                        break;
+                    }
+                    continue;
+                }
+            };
+        }
+        let others = all.iter().filter(|other| other.granted && other.session == row.session).count() - 1;
+        if only.is_none() && others > 0 {
+            holder.owner += &format!(", with {others} other locks that ended too");
         }
         holders.push(holder);
-        if asked.contains(&found.session) {
-            continue;
-        }
-        asked.push(found.session);
-        match session.rows(&kill(found.session), &[found.hash().into()]).await {
-            Ok(_) => ended.push(format!("session {}", found.session)),
-            // The session has already ended.
-            Err(failure) if failure.number() == Some(NO_SUCH_SESSION) => {}
-            Err(failure) => {
-                let ends_session = failure.ends_session();
-                failed = Some((found.session, failure));
-                if ends_session {
-                    break;
-                }
-            }
-        }
     }
+    let ended: Vec<_> = ended.iter().map(|session| format!("session {session}")).collect();
     match failed {
         None => Ok(holders),
         Some((_, failure)) if ended.is_empty() => Err(failure::statement_error(failure).with_advice(KILL_ADVICE)),
@@ -331,6 +324,19 @@ pub(crate) async fn end_holders(session: &mut MsSqlSession, resources: &Resource
         ))
         .with_advice(KILL_ADVICE)
         .no_effect(false)),
+    }
+}
+
+/// Ends the session of a row. Returns `false` if that session no longer holds the lock.
+async fn end_session(session: &mut MsSqlSession, row: &LockRow) -> Result<bool, Failure> {
+    // A session can't kill itself, but the pool closes a lost one.
+    if row.session == session.identity().id {
+        session.mark_lost();
+        return Ok(true);
+    }
+    match session.rows(&kill(row.session), &row.kill_parameters()).await {
+        Err(failure) if failure.number() == Some(NO_SUCH_SESSION) => Ok(false),
+        rows => rows.map(|rows| !rows.is_empty()),
     }
 }
 
@@ -349,21 +355,23 @@ mod tests {
         let mut other = connection(&server).await;
         let number = server.sessions()[0].id;
         let mut admin = connection(&server).await;
-        let hash = |locks: Vec<Row>| super::parse_row(&locks[0]).unwrap().hash().to_owned();
+        let parameters = |locks: Vec<Row>| super::parse_row(&locks[0]).unwrap().kill_parameters();
         get(&mut other, "n").await;
-        let hash_n = hash(wire::rows(&mut admin, LOCKS, &[]).await.unwrap());
+        let hold_n = parameters(wire::rows(&mut admin, LOCKS, &[]).await.unwrap());
         get(&mut admin, "m").await;
         let free = [("@Resource", "n".into()), ("@LockOwner", "Session".into())];
         wire::call(&mut other, crate::statements::RELEASE, &free).await.unwrap();
-        let hash_m = hash(wire::rows(&mut admin, LOCKS, &[]).await.unwrap());
-        assert_ne!(hash_n, hash_m);
-        wire::rows(&mut admin, &kill(number), &[hash_n.as_str().into()]).await.unwrap();
+        let hold_m = parameters(wire::rows(&mut admin, LOCKS, &[]).await.unwrap());
+        assert_ne!(hold_n[0], hold_m[0]);
+        wire::rows(&mut admin, &kill(number), &hold_n).await.unwrap();
         assert!(server.sessions().iter().any(|session| session.id == number), "a session without the lock was ended");
         get(&mut other, "o").await;
-        wire::rows(&mut admin, &kill(number), &[hash_n.as_str().into()]).await.unwrap();
+        wire::rows(&mut admin, &kill(number), &hold_n).await.unwrap();
         assert!(server.sessions().iter().any(|session| session.id == number), "a session with another lock was ended");
         get(&mut other, "n").await;
-        wire::rows(&mut admin, &kill(number), &[hash_n.as_str().into()]).await.unwrap();
+        let other_login = [hold_n[0].clone(), hold_m[1].clone()];
+        assert!(wire::rows(&mut admin, &kill(number), &other_login).await.unwrap().is_empty());
+        assert_eq!(wire::rows(&mut admin, &kill(number), &hold_n).await.unwrap().len(), 1);
         drop(admin);
         assert!(server.wait_until(std::time::Duration::from_secs(30), |server| server.locks().is_empty()));
         assert!(wire::rows(&mut other, "SELECT 1", &[]).await.is_err());

@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pilotman_core::backend::{OPERATION_LIMIT, within};
@@ -32,6 +31,8 @@ pub(crate) struct MsSqlSession {
     pub(crate) held: HashSet<String>,
     /// How many times the upgradeable read was upgraded. Each upgrade needs its own release.
     pub(crate) upgrades: usize,
+    /// The lowest valid fencing token by the server's clock, once this session has checked the sequence.
+    pub(crate) first_token: Option<u64>,
     /// Whether the session's holds or its protocol state are unknown.
     pub(crate) is_lost: bool,
 }
@@ -57,7 +58,7 @@ impl Millis {
 
 impl MsSqlSession {
     pub(crate) fn new(connector: Arc<Connector>, client: Tiberius, identity: Identity) -> Self {
-        Self { connector, client, identity, held: HashSet::new(), upgrades: 0, is_lost: false }
+        Self { connector, client, identity, held: HashSet::new(), upgrades: 0, first_token: None, is_lost: false }
     }
 
     pub(crate) fn mssql(&self) -> &MsSql {
@@ -66,15 +67,6 @@ impl MsSqlSession {
 
     pub(crate) fn identity(&self) -> &Identity {
         &self.identity
-    }
-
-    /// Returns whether the fencing token sequence still has to be checked.
-    pub(crate) fn needs_sequence(&self) -> bool {
-        !self.connector.has_sequence.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn mark_sequence_checked(&self) {
-        self.connector.has_sequence.store(true, Ordering::Release);
     }
 
     /// Returns the tracker that validates sequence values as fencing tokens.
@@ -109,6 +101,13 @@ impl MsSqlSession {
     pub(crate) async fn rows(&mut self, sql: &str, parameters: &[Value]) -> Result<Vec<Row>, Failure> {
         let answer = self.client.rows(sql, parameters).await;
         self.mark_lost_if_fatal(answer)
+    }
+
+    /// Runs a statement that must return a non-negative number.
+    pub(crate) async fn number(&mut self, sql: &str, parameters: &[Value]) -> Result<u64> {
+        let value = self.value(sql, parameters).await.map_err(failure::statement_error)?;
+        let number = value.and_then(|value| u64::try_from(value.number()?).ok());
+        number.ok_or_else(|| Error::unavailable("the server didn't return the requested number").no_effect(true))
     }
 
     /// Runs a statement, and returns its only value.

@@ -16,8 +16,8 @@ pub(crate) const IDENTITY: &str = "SET NOCOUNT ON; SELECT CAST(@@SPID AS int), D
 /// Returns the mode in which this session holds a resource.
 pub(crate) const MODE: &str = "SELECT APPLOCK_MODE('public', @P1, 'Session')";
 
-/// Returns whether a resource is free.
-pub(crate) const TEST: &str = "SELECT APPLOCK_TEST('public', @P1, 'Exclusive', 'Session')";
+/// Returns whether the server would grant a resource in a mode.
+pub(crate) const TEST: &str = "SELECT APPLOCK_TEST('public', @P1, @P2, 'Session')";
 
 /// Returns whether the connection is in a transaction, and the modes in which it holds a resource. Outside of a
 /// transaction, the mode of `Transaction` can't be queried.
@@ -32,6 +32,24 @@ pub(crate) const TOO_MANY_HOLDERS: i64 = -2;
 /// The search for holders beyond the caller's own permits ends after this many free permits in a row.
 const LOOKAHEAD: u32 = 32;
 
+const SET_PERMIT_NAME: &str = "SET @n = @P1 + CAST(@i AS nvarchar(20));";
+const OWN_MODE: &str = "APPLOCK_MODE('public', @n, 'Session')";
+
+/// Neither function needs a permission. `APPLOCK_TEST` ignores the session's own holds.
+fn is_permit_held() -> String {
+    format!("{OWN_MODE} <> 'NoLock' OR APPLOCK_TEST('public', @n, 'Shared', 'Session') = 0")
+}
+
+/// Counts the held permits with a resource prefix.
+pub(crate) fn count_permits() -> String {
+    format!(
+        "DECLARE @i bigint = 0, @n nvarchar(255), @held bigint = 0, @last bigint = -1; \
+         WHILE @i <= @last + {LOOKAHEAD} BEGIN {SET_PERMIT_NAME} IF {} BEGIN SET @held = @held + 1; SET @last = @i; \
+         END; SET @i = @i + 1; END; SELECT @held",
+        is_permit_held()
+    )
+}
+
 /// Acquires the lowest free permit, and releases it again if that makes too many holders. Returns its number.
 ///
 /// Parameters: the permits' resource prefix, the number of permits, the permit that a wait has just acquired (or
@@ -43,10 +61,7 @@ pub(crate) fn any_permit(has_gate: bool) -> String {
         )
     };
     let release = |resource: &str| format!("EXEC {RELEASE} @Resource = {resource}, @LockOwner = 'Session';");
-    let name = "SET @n = @P1 + CAST(@i AS nvarchar(20));";
-    let own_mode = "APPLOCK_MODE('public', @n, 'Session')";
-    // Neither function needs a permission. `APPLOCK_TEST` ignores the session's own holds.
-    let is_held = format!("{own_mode} <> 'NoLock' OR APPLOCK_TEST('public', @n, 'Shared', 'Session') = 0");
+    let (name, own_mode, is_held) = (SET_PERMIT_NAME, OWN_MODE, is_permit_held());
     // Count after the acquire, so that concurrent callers see each other. Without holders beyond the caller's own
     // permits, there can't be too many.
     let mut body = format!(
@@ -82,7 +97,8 @@ pub(crate) const LOCKS: &str = "SELECT CAST(l.request_session_id AS int), l.requ
 
 /// Returns the settings of a sequence.
 pub(crate) const SEQUENCE: &str = "SELECT CAST(increment AS bigint), CAST(minimum_value AS bigint), CAST(is_cycling AS int), \
-     CAST(current_value AS bigint) FROM sys.sequences WHERE object_id = OBJECT_ID(@P1)";
+     CAST(current_value AS bigint), TRY_CAST(maximum_value AS bigint) FROM sys.sequences \
+     WHERE object_id = OBJECT_ID(@P1)";
 
 /// Returns the server's settings, and the permissions of the login.
 pub(crate) const SETTINGS: &str = "SELECT CAST(HAS_PERMS_BY_NAME('sys.sp_getapplock', 'OBJECT', 'EXECUTE') AS int), \
@@ -96,17 +112,23 @@ pub(crate) const SETTINGS: &str = "SELECT CAST(HAS_PERMS_BY_NAME('sys.sp_getappl
 pub(crate) const SEQUENCE_RIGHTS: &str = "SELECT CAST(HAS_PERMS_BY_NAME(ISNULL(@P1, SCHEMA_NAME()), 'SCHEMA', 'CREATE SEQUENCE') AS \
      int), CAST(HAS_PERMS_BY_NAME(@P2, 'OBJECT', 'UPDATE') AS int)";
 
-/// Raises a sequence, given by its quoted name, by `step`. Others wait meanwhile.
-pub(crate) fn raise(sequence: &str, step: i64) -> String {
+/// Skips numbers of a sequence, so that the next one exceeds a target. This needs only `UPDATE`, and never repeats a
+/// number. Sessions take turns, because two that skipped the same range would run ahead of the clock.
+///
+/// Parameters: the resource to take turns on, the quoted name, the target, and the increment.
+pub(crate) fn raise(sequence: &str) -> String {
     format!(
-        "BEGIN TRAN; ALTER SEQUENCE {sequence} INCREMENT BY {step}; DECLARE @n bigint; SET @n = NEXT VALUE FOR {sequence}; ALTER \
-         SEQUENCE {sequence} INCREMENT BY 1; COMMIT"
+        "DECLARE @r int, @n bigint, @first sql_variant; \
+         EXEC @r = {GET} @Resource = @P1, @LockMode = 'Exclusive', @LockOwner = 'Session', @LockTimeout = 250; \
+         IF @r >= 0 BEGIN SET @n = NEXT VALUE FOR {sequence}; SET @n = (@P3 - @n) / @P4; \
+         IF @n > 0 EXEC sys.sp_sequence_get_range @sequence_name = @P2, @range_size = @n, \
+         @range_first_value = @first OUTPUT; EXEC {RELEASE} @Resource = @P1, @LockOwner = 'Session'; END"
     )
 }
 
 /// Returns the next number of a sequence, given by its quoted name.
 pub(crate) fn next(sequence: &str) -> String {
-    format!("SELECT NEXT VALUE FOR {sequence}")
+    format!("SELECT CAST(NEXT VALUE FOR {sequence} AS bigint)")
 }
 
 /// Releases `count` application locks. Returns a string with one character for each: 1 if it was held, 0 if it wasn't,
@@ -124,17 +146,19 @@ pub(crate) fn release_all(count: usize) -> String {
 }
 
 /// Creates a sequence, given by its quoted name.
-pub(crate) fn make(sequence: &str, first: i64) -> String {
+pub(crate) fn create_sequence(sequence: &str, first: i64) -> String {
     format!("CREATE SEQUENCE {sequence} AS bigint START WITH {first} INCREMENT BY 1 MINVALUE 1 NO CYCLE")
 }
 
-/// Ends another session if it still has the lock whose description ends with the parameter. Otherwise the session id
-/// may belong to a new session. `KILL` accepts no parameters.
+/// Ends another session, and returns a row if it did. The server reuses session ids, so the session must still hold the
+/// lock and have the same login time.
+///
+/// Parameters: the end of the lock's description, and the login time. `KILL` itself accepts no parameters.
 pub(crate) fn kill(session: i32) -> String {
     format!(
-        "IF EXISTS (SELECT 1 FROM sys.dm_tran_locks WHERE resource_type = 'APPLICATION' AND resource_database_id = DB_ID() \
-         AND request_session_id = {session} AND request_status <> 'WAIT' AND RIGHT(resource_description, LEN(@P1)) = @P1) KILL \
-         {session}"
+        "IF EXISTS ({LOCKS} AND l.request_session_id = {session} AND l.request_status <> 'WAIT' \
+         AND RIGHT(RTRIM(l.resource_description), LEN(@P1)) = @P1 \
+         AND ISNULL(CONVERT(nvarchar(30), s.login_time, 126), N'') = @P2) BEGIN KILL {session}; SELECT 1; END"
     )
 }
 

@@ -1,4 +1,4 @@
-//! Fencing tokens from a sequence.
+//! Fencing tokens from a sequence that follows the server's clock.
 
 use pilotman_core::{Error, ErrorKind, Result};
 
@@ -9,15 +9,20 @@ use crate::statements::{self, SEQUENCE, TIME};
 
 /// How many times a dropped or reset sequence is repaired for one token.
 const MAX_REPAIRS: usize = 3;
+/// The lock that a session holds while it raises a sequence.
+const RAISE_LOCK: &str = "pilotman:raise-token-sequence";
+/// The lowest maximum that leaves room for clock-based tokens.
+const CLOCK_RANGE: i64 = (1 << 53) - 1;
 
 /// Returns a new token for a lock that this session holds.
 pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
-    if session.needs_sequence() {
-        ensure(session).await?;
-    }
     let sequence = session.mssql().quoted_sequence();
+    let mut increment = None;
     for _ in 0..=MAX_REPAIRS {
-        let floor = session.tokens().floor(0);
+        if session.first_token.is_none() {
+            increment = Some(check_sequence(session, &sequence).await?);
+        }
+        let floor = session.tokens().floor(session.first_token.unwrap_or(0));
         match session.value(&statements::next(&sequence), &[]).await {
             Ok(value) => {
                 let number = value.as_ref().and_then(Value::number).and_then(|number| u64::try_from(number).ok());
@@ -28,53 +33,58 @@ pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
                 if let Some(token) = session.tokens().accept(number, floor) {
                     return Ok(token);
                 }
-                let step = time(session).await?.max(floor.least()).saturating_sub(number).max(1);
-                let raised = statements::raise(&sequence, i64::try_from(step).unwrap_or(1));
-                session.rows(&raised, &[]).await.map_err(|failure| {
-                    failure::statement_error(failure).with_advice(format!(
-                        "the sequence {sequence} went back, as after a restore: restart it above {}, or grant ALTER on it",
-                        floor.least()
-                    ))
-                })?;
+                match increment {
+                    Some(increment) => raise(session, &sequence, floor.least(), increment).await?,
+                    // The sequence went back during this session, so its settings may have changed too.
+                    None => session.first_token = None,
+                }
             }
-            Err(failure) if failure.is_missing() => {
-                session.tokens().record_gap();
-                tracing::warn!(
-                    lock.backend = "mssql",
-                    sequence,
-                    "the sequence of the fencing tokens is gone; creating it again above its earlier numbers"
-                );
-                make(session, &sequence, floor.least()).await?;
-            }
+            Err(failure) if failure.is_missing() => session.first_token = None,
             Err(failure) => return Err(failure::statement_error(failure)),
         }
     }
-    Err(Error::unavailable(format!("the sequence {sequence} of the fencing tokens keeps being dropped or reset")))
+    Err(Error::unavailable(format!("the fencing token sequence {sequence} is busy, or keeps being reset")))
 }
 
-/// Checks once that the sequence exists and its numbers increase. Creates it if it is missing.
-async fn ensure(session: &mut MsSqlSession) -> Result<()> {
-    let sequence = session.mssql().quoted_sequence();
-    let mut settings = settings(session, &sequence).await?;
+/// Creates the sequence if it is missing, checks it, and sets the session's first token. Returns the increment.
+async fn check_sequence(session: &mut MsSqlSession, sequence: &str) -> Result<i64> {
+    let now = session.number(TIME, &[]).await?.saturating_mul(1000);
+    let least = session.tokens().floor(0).least();
+    let mut settings = settings(session, sequence).await?;
     if settings.is_none() {
-        make(session, &sequence, 1).await?;
-        settings = self::settings(session, &sequence).await?;
-    }
-    match settings {
-        Some(settings) if settings.is_increasing() => {
-            session.mark_sequence_checked();
-            Ok(())
+        if least > 1 {
+            session.tokens().record_gap();
+            tracing::warn!(lock.backend = "mssql", sequence, "the fencing token sequence was dropped; recreating it");
         }
-        _ => Err(Error::misconfigured(format!("the sequence {sequence} can't be used for fencing tokens"))
-            .with_advice("use a sequence that increases from 0 or more without a cycle, and that the login may see")
-            .no_effect(true)),
+        create(session, sequence, now.max(least)).await?;
+        settings = self::settings(session, sequence).await?;
     }
+    let settings = settings.filter(Settings::is_increasing).ok_or_else(|| {
+        Error::misconfigured(format!("the sequence {sequence} can't be used for fencing tokens"))
+            .with_advice("use an ascending sequence with MINVALUE 1 and NO CYCLE, and grant UPDATE on it")
+            .no_effect(true)
+    })?;
+    session.first_token = Some(if settings.fits_clock { now } else { 0 });
+    Ok(settings.increment)
+}
+
+/// Raises the sequence so that its next number is at least `least`. Does nothing if other sessions keep it busy.
+async fn raise(session: &mut MsSqlSession, sequence: &str, least: u64, increment: i64) -> Result<()> {
+    let target = Value::Big(i64::try_from(least - 1).unwrap_or(i64::MAX));
+    let parameters = [RAISE_LOCK.into(), sequence.into(), target, Value::Big(increment)];
+    if let Err(failure) = session.rows(&statements::raise(sequence), &parameters).await {
+        session.undo(RAISE_LOCK).await;
+        return Err(failure::statement_error(failure));
+    }
+    Ok(())
 }
 
 pub(crate) struct Settings {
     increment: i64,
     least: i64,
     cycles: bool,
+    /// Whether the maximum leaves room for clock-based tokens.
+    pub(crate) fits_clock: bool,
     /// The last number that the sequence returned.
     pub(crate) last: Option<u64>,
 }
@@ -95,29 +105,20 @@ pub(crate) async fn settings(session: &mut MsSqlSession, sequence: &str) -> Resu
         increment: number(0).unwrap_or(0),
         least: number(1).unwrap_or(-1),
         cycles: number(2) != Some(0),
+        // The maximum is NULL if it exceeds a bigint.
+        fits_clock: number(4).is_none_or(|maximum| maximum >= CLOCK_RANGE),
         last: number(3).and_then(|last| u64::try_from(last).ok()),
     }))
 }
 
-/// Returns the server's time in microseconds since 1970. A sequence that starts there exceeds all values of an earlier
-/// sequence, unless that sequence issued more than one value per microsecond.
-async fn time(session: &mut MsSqlSession) -> Result<u64> {
-    let time = session.value(TIME, &[]).await.map_err(failure::statement_error)?;
-    let millis = time.as_ref().and_then(Value::number).and_then(|millis| u64::try_from(millis).ok());
-    let millis = millis.ok_or_else(|| Error::unavailable("the server returned no time").no_effect(true))?;
-    Ok(millis.saturating_mul(1000))
-}
-
-/// Creates the sequence. It starts with the server's time or `least`, whichever is greater. If several clients do this
-/// at once, all but one fail.
-async fn make(session: &mut MsSqlSession, sequence: &str, least: u64) -> Result<()> {
-    let first = i64::try_from(time(session).await?.max(least)).unwrap_or(i64::MAX);
-    let sql = statements::make(sequence, first);
+/// Creates the sequence. Succeeds if another client has just created it.
+async fn create(session: &mut MsSqlSession, sequence: &str, first: u64) -> Result<()> {
+    let sql = statements::create_sequence(sequence, i64::try_from(first).unwrap_or(i64::MAX));
     match session.rows(&sql, &[]).await {
         Ok(_) => Ok(()),
         Err(failure) if failure.exists() => Ok(()),
         Err(failure) => Err(failure::statement_error(failure).with_advice(format!(
-            "fencing tokens need a sequence: let an administrator create it ({sql}), and grant UPDATE on it"
+            "fencing tokens need a sequence: ask an administrator to create it ({sql}), and grant UPDATE on it"
         ))),
     }
 }

@@ -67,7 +67,7 @@ fn read(address: &mut Address) -> Result<MsSql> {
     let host = hosts.first().map(String::as_str).unwrap_or_default();
     if host.contains(',') {
         return Err(Error::misconfigured("an mssql:// URL can have only one host")
-            .with_advice("name the listener of an availability group, which leads to its primary"));
+            .with_advice("for an availability group, use its listener"));
     }
     if host.is_empty() {
         return Err(Error::misconfigured("this mssql:// URL names no host")

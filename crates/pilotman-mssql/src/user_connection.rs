@@ -142,7 +142,7 @@ where
     let units = resource.encode_utf16().count();
     if !(1..=255).contains(&units) {
         return Err(Error::invalid_name(format!(
-            "a resource of SQL Server has 1 to 255 characters (UTF-16), not {units}"
+            "a SQL Server resource name must have 1 to 255 characters (UTF-16), not {units}"
         ))
         .with_advice("map the name with resource_name"));
     }

@@ -65,7 +65,10 @@ where
             status = Some(returned.cast_signed());
         }
     }
-    status.ok_or_else(|| tiberius::error::Error::Protocol("a procedure returned no status".into()))
+    // The lock procedures return 0 or 1 for success, and a negative number for failure.
+    status
+        .filter(|status| *status <= 1)
+        .ok_or_else(|| tiberius::error::Error::Protocol("a procedure returned no valid status".into()))
 }
 
 /// Runs a statement, and returns its rows.

@@ -56,6 +56,13 @@ impl OracleBackend {
         self.sessions.open_sessions()
     }
 
+    async fn end_holders(&self, target: &Target, only: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
+        let name = self.request(target, false)?.name;
+        self.sessions
+            .visit(move |session| Box::pin(async move { inspect::end_holders(session, &name, only.as_deref()).await }))
+            .await
+    }
+
     fn request(&self, target: &Target, token: bool) -> Result<OracleRequest> {
         let unsupported = || {
             self.unsupported(target.primitive).unwrap_or_else(|| Error::unsupported("this primitive is not supported"))
@@ -171,12 +178,11 @@ impl Backend for OracleBackend {
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move {
-            let name = self.request(target, false)?.name;
-            self.sessions
-                .visit(move |session| Box::pin(async move { inspect::end_holders(session, &name).await }))
-                .await
-        })
+        Box::pin(self.end_holders(target, None))
+    }
+
+    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(self.end_holders(target, Some(holders.to_vec())))
     }
 
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {

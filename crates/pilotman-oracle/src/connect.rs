@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use pilotman_core::{Error, ErrorKind, Result};
@@ -31,6 +32,8 @@ pub(crate) struct Connector {
     pub(crate) environment: EnvironmentCell,
     /// Detects when the token sequence goes backwards.
     pub(crate) tokens: Tokens,
+    /// Whether the token sequence has passed its check.
+    pub(crate) is_sequence_checked: AtomicBool,
     session_logins: Logins,
     control_logins: Logins,
 }
@@ -44,6 +47,7 @@ impl Connector {
             driver,
             environment: EnvironmentCell::default(),
             tokens: Tokens::default(),
+            is_sequence_checked: false.into(),
             session_logins,
             control_logins,
         }
@@ -99,7 +103,7 @@ impl Connector {
         let role = text(&answer, 2);
         if role.as_deref().is_some_and(|role| role != "PRIMARY") {
             return Err(Error::misconfigured(format!(
-                "this database is a standby ({}), whose locks are independent of those of the primary",
+                "this database is a standby ({}), so its locks don't exclude the primary's clients",
                 role.unwrap_or_default().chars().take(30).flat_map(char::escape_debug).collect::<String>()
             ))
             .with_advice("connect to the primary through a service that runs only there")

@@ -5,7 +5,10 @@ use pilotman_core::backend::Finding;
 
 use crate::session::OracleSession;
 use crate::statements::{self, number, text};
-use crate::{failure, inspect};
+use crate::{failure, inspect, tokens};
+
+/// A token takes about this many microseconds. An interrupted repair leaves a much larger increment.
+const MAX_INCREMENT: i128 = 100;
 
 /// Checks the database's configuration and returns the findings.
 pub(crate) async fn diagnose(session: &mut OracleSession, max_sessions: usize) -> Result<Vec<Finding>> {
@@ -15,9 +18,12 @@ pub(crate) async fn diagnose(session: &mut OracleSession, max_sessions: usize) -
     findings.extend(check_server(session).await);
     findings.extend(limits(session, max_sessions).await);
     findings.push(character_set(session).await);
-    let sequence = tokens(session).await;
+    let privileges = session.query(statements::privileges()).await.unwrap_or_default();
+    let has = |privilege: &str| privileges.iter().any(|row| text(row, 0).as_deref() == Some(privilege));
+    let can_create = has("CREATE ANY SEQUENCE") || has("CREATE SEQUENCE") && owns_sequence(session);
+    let sequence = check_sequence(session, can_create).await;
     findings.push(session.tokens().finding(sequence));
-    findings.push(check_views(session).await);
+    findings.push(check_rights(session, has("ALTER SYSTEM")).await);
     findings.push(Finding::note(
         "verified",
         "this backend was never run on a real Oracle Database, only on stand-ins that behave as documented",
@@ -43,7 +49,7 @@ async fn version(session: &mut OracleSession) -> Finding {
 async fn check_grant(session: &mut OracleSession) -> Result<Finding> {
     match inspect::check(session).await {
         Ok(()) => Ok(Finding::fine("grant", "the user can use SYS.DBMS_LOCK")),
-        Err(error) if is_session_usable(session) => {
+        Err(error) if !session.is_lost => {
             let advice = error.advice().unwrap_or_default().to_owned();
             Ok(Finding::problem("grant", "the user can't use SYS.DBMS_LOCK").advice(advice))
         }
@@ -51,26 +57,19 @@ async fn check_grant(session: &mut OracleSession) -> Result<Finding> {
     }
 }
 
-fn is_session_usable(session: &OracleSession) -> bool {
-    pilotman_session::Session::is_usable(session)
-}
-
 /// Checks for transparent failover, which silently replaces the session, and for shared or pooled servers.
 async fn check_server(session: &mut OracleSession) -> Vec<Finding> {
-    let row = match session.query(statements::failover()).await {
-        Ok(rows) => rows.into_iter().next().unwrap_or_default(),
-        Err(_) if session.driver() == "thin" => {
-            return vec![Finding::fine("failover", "the thin driver has no transparent failover")];
-        }
-        Err(_) => {
-            return vec![
-                Finding::note("failover", "can't check for transparent failover (TAF): this user can't read V$SESSION")
-                    .advice(
-                        "check that the service has none: a session that fails over loses its locks without an error",
-                    ),
-            ];
-        }
+    let Ok(rows) = session.query(statements::failover()).await else {
+        let advice = format!("GRANT SELECT ON SYS.V_$SESSION TO {} {}", session.user(), failure::RDS_GRANT);
+        let failover = match session.driver() {
+            "thin" => Finding::fine("failover", "the thin driver has no transparent failover"),
+            _ => Finding::note("failover", "can't check for transparent failover (TAF) without access to V$SESSION")
+                .advice(advice.clone()),
+        };
+        let server = Finding::note("server", "can't check for pooled or shared servers without access to V$SESSION");
+        return vec![failover, server.advice(advice)];
     };
+    let row = rows.into_iter().next().unwrap_or_default();
     let failover = match text(&row, 0).as_deref().unwrap_or("NONE") {
         "NONE" => Finding::fine("failover", "no transparent failover, so the end of a session is reported as a loss"),
         kind => Finding::problem(
@@ -106,20 +105,15 @@ async fn limits(session: &mut OracleSession, max_sessions: usize) -> Vec<Finding
     let connected = match limit("CONNECT_TIME") {
         Some(minutes) => Finding::warning(
             "connect time",
-            format!("the profile ends each session, and so its holds, {minutes} minutes after its start"),
+            format!("the profile ends each session after {minutes} minutes, and its locks are lost"),
         )
         .advice("give the user a profile with CONNECT_TIME UNLIMITED"),
         None => Finding::fine("connect time", "the profile doesn't limit the duration of sessions"),
     };
     let idle = match limit("IDLE_TIME") {
-        Some(minutes) if minutes < 2 => Finding::warning(
-            "idle time",
-            format!("the profile ends idle sessions after {minutes} minutes; only those with holds are never idle"),
-        )
-        .advice("give the user a profile with a longer IDLE_TIME"),
         Some(minutes) => Finding::fine(
             "idle time",
-            format!("the profile ends sessions that are idle for {minutes} minutes; those with holds never are"),
+            format!("the profile ends sessions after {minutes} idle minutes; sessions with holds are never idle"),
         ),
         None => Finding::fine("idle time", "the profile doesn't end idle sessions"),
     };
@@ -141,7 +135,7 @@ async fn limits(session: &mut OracleSession, max_sessions: usize) -> Vec<Finding
         true => Finding::fine("work", "the profile doesn't limit the work of sessions"),
         false => Finding::warning(
             "work",
-            format!("the profile limits the {} of each session, and ends it with its holds", limited.join(" or ")),
+            format!("the profile limits the {} per session; at the limit, its locks are lost", limited.join(" or ")),
         )
         .advice("give the user a profile in which these limits are UNLIMITED"),
     };
@@ -163,43 +157,50 @@ async fn character_set(session: &mut OracleSession) -> Finding {
     }
 }
 
-async fn tokens(session: &mut OracleSession) -> Finding {
+/// Returns whether the token sequence is in the user's own schema.
+fn owns_sequence(session: &OracleSession) -> bool {
+    let owner = session.oracle().token_sequence.split_once('.').map(|(owner, _)| owner);
+    // Only a quoted user name keeps its case.
+    owner.is_none_or(|owner| owner == session.user() || owner.trim_matches('"') == session.user().to_uppercase())
+}
+
+async fn check_sequence(session: &mut OracleSession, can_create: bool) -> Finding {
     let sequence = session.oracle().token_sequence.clone();
-    let rows = session.query(statements::sequence(&sequence)).await.unwrap_or_default();
-    let rights = session.query(statements::sequence_rights()).await.unwrap_or_default();
-    // Using another user's sequence requires further permissions.
-    let can_create = rights.iter().any(|row| {
-        let is_any = text(row, 0).is_some_and(|right| right.contains("ANY"));
-        is_any || !sequence.contains('.')
-    });
-    match rows.first().and_then(|row| text(row, 0)).as_deref() {
-        None if can_create => {
-            Finding::note("tokens", format!("the sequence {sequence} is created with the first fencing token"))
+    let note = |what: &str| Finding::note("tokens", format!("the sequence {sequence} {what}"));
+    let warning = |what: &str, fix: &str| {
+        Finding::warning("tokens", format!("the sequence {sequence} {what}"))
+            .advice(format!("ALTER SEQUENCE {sequence} {fix}"))
+    };
+    match tokens::settings(session).await {
+        Err(error) => note(&format!("can't be checked: {error}")),
+        Ok(None) if can_create => note("is created with the first fencing token"),
+        Ok(None) => note("is missing or not visible, so there are no tokens")
+            .advice("ask an administrator to create it and grant SELECT on it, or GRANT CREATE SEQUENCE"),
+        Ok(Some(settings)) if !settings.is_increasing => {
+            warning("descends or cycles, so it can't be used for fencing tokens", "INCREMENT BY 1 NOCYCLE")
         }
-        None => Finding::note(
-            "tokens",
-            format!("the sequence {sequence} is missing or not visible, so there are no tokens"),
-        )
-        .advice("let an administrator create it and grant SELECT on it, or GRANT CREATE SEQUENCE"),
-        Some("Y") => Finding::fine("tokens", "the sequence of the fencing tokens exists and has ORDER"),
-        Some(_) => Finding::warning(
-            "tokens",
-            format!("the numbers of the sequence {sequence} are not in order between the instances of a cluster (RAC)"),
-        )
-        .advice(format!("ALTER SEQUENCE {sequence} ORDER, unless there is only one instance")),
+        Ok(Some(settings)) if !settings.fits_clock => {
+            warning("has a maximum that is too low for clock-based tokens", "NOMAXVALUE")
+        }
+        Ok(Some(settings)) if settings.increment > MAX_INCREMENT => {
+            warning("has a large increment, so tokens can run ahead of the clock", "INCREMENT BY 1")
+        }
+        Ok(Some(settings)) if !settings.is_ordered => {
+            warning("is not ordered across the instances of a cluster (RAC)", "ORDER, unless there is one instance")
+        }
+        Ok(Some(_)) => Finding::fine("tokens", "the fencing token sequence is ascending and has ORDER"),
     }
 }
 
-async fn check_views(session: &mut OracleSession) -> Finding {
+async fn check_rights(session: &mut OracleSession, can_kill: bool) -> Finding {
     match session.query(statements::holders(Some("pilotman doctor"))).await {
-        Ok(_) => Finding::fine("rights", "the user can list the holders of locks"),
-        Err(error) if failure::is_missing(&error) || failure::is_forbidden(&error) => Finding::note(
-            "rights",
-            "the user can't list the holders of locks, so status, list and release --force fail",
-        )
-        .advice("to use them, GRANT SELECT ON SYS.DBMS_LOCK_ALLOCATED, SYS.GV_$LOCK and SYS.GV_$SESSION"),
-        Err(error) => {
-            Finding::note("rights", format!("can't check whether the user can list the holders of locks: {error}"))
+        Ok(_) if can_kill => Finding::fine("rights", "the user can list lock holders and end their sessions"),
+        Ok(_) => Finding::note("rights", "the user can't end sessions, so release --force fails")
+            .advice(inspect::kill_advice(session.user())),
+        Err(error) if failure::is_missing(&error) || failure::is_forbidden(&error) => {
+            Finding::note("rights", "the user can't list lock holders, so status, list and release --force fail")
+                .advice(inspect::view_advice(session.user()))
         }
+        Err(error) => Finding::note("rights", format!("can't check whether the user can list lock holders: {error}")),
     }
 }

@@ -6,6 +6,9 @@ use crate::driver::{After, Failure};
 use crate::options::Oracle;
 use crate::request::Mode;
 
+/// Amazon RDS has no `SYS` login that could run a `GRANT`.
+pub(crate) const RDS_GRANT: &str = "(Amazon RDS: use rdsadmin.rdsadmin_util.grant_sys_object)";
+
 /// A `DBMS_LOCK` return code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answer {
@@ -61,7 +64,7 @@ pub(crate) fn lacks_grant(failure: &Failure) -> bool {
 pub(crate) fn missing_grant(user: Option<&str>) -> Error {
     let user = user.unwrap_or("the user");
     Error::misconfigured(format!("the user {user} has no permission to use DBMS_LOCK"))
-        .with_advice(format!("let a database administrator run: GRANT EXECUTE ON SYS.DBMS_LOCK TO {user}"))
+        .with_advice(format!("ask an administrator to run: GRANT EXECUTE ON SYS.DBMS_LOCK TO {user} {RDS_GRANT}"))
 }
 
 /// Converts a statement failure to an error.
@@ -84,7 +87,11 @@ pub(crate) fn map_database_error(failure: Failure) -> Error {
             .with_advice("acquire locks in the same order everywhere"),
         (After::Usable, Some(942 | 1031)) => Error::misconfigured("the user lacks a permission")
             .with_source(failure)
-            .with_advice("grant the permissions that the documentation of this backend lists"),
+            .with_advice("grant the permissions that the backend's documentation lists"),
+        (After::Usable, Some(8004)) => Error::misconfigured("the fencing token sequence is exhausted")
+            .with_source(failure)
+            .with_advice("ALTER SEQUENCE … NOMAXVALUE"),
+        (After::Usable, Some(1918)) => Error::misconfigured("the schema doesn't exist").with_source(failure),
         (After::Usable, Some(16_000)) => Error::misconfigured("the database is read-only, like a standby")
             .with_source(failure)
             .with_advice("connect to the primary"),
@@ -98,22 +105,28 @@ pub(crate) fn map_database_error(failure: Failure) -> Error {
 pub(crate) fn map_connect_error(oracle: &Oracle, failure: Failure) -> Error {
     let user = oracle.user.as_deref().unwrap_or_default();
     let error = match failure.code {
-        Some(1017 | 28_000 | 28_001 | 1005) => Error::misconfigured(format!("the database rejects the user {user:?}"))
-            .with_advice("check the user name and password, and that the account is not locked"),
+        Some(1017 | 28_000 | 28_001 | 28_009 | 1005) => {
+            Error::misconfigured(format!("the database rejects the user {user:?}"))
+                .with_advice("check the user name and password, and that the account is not locked")
+        }
         Some(1045) => Error::misconfigured(format!("the user {user:?} has no permission to log in"))
-            .with_advice(format!("let a database administrator run: GRANT CREATE SESSION TO {user}")),
+            .with_advice(format!("ask an administrator to run: GRANT CREATE SESSION TO {user}")),
         Some(18 | 20 | 2391) => Error::unavailable("the database has no session left for this user")
             .with_advice("raise SESSIONS, PROCESSES or SESSIONS_PER_USER at the database, or lower max-sessions"),
         Some(12_599 | 12_650 | 12_660 | 28_040) => {
             Error::misconfigured("the driver and the database support no common encryption or login method")
                 .with_advice("check SQLNET.ENCRYPTION_SERVER and SQLNET.ALLOWED_LOGON_VERSION_SERVER at the database")
         }
-        Some(1033 | 1034 | 1089 | 1090 | 12_514 | 12_528) => Error::unavailable("the database is not open"),
+        Some(12_154 | 28_759 | 29_024) => Error::misconfigured("the client library can't use the alias or wallet")
+            .with_advice("check TNS_ADMIN, tnsnames.ora and the wallet's certificates"),
+        Some(12_514) => Error::unavailable("the listener doesn't know the service")
+            .with_advice("check the service name, and that the database is open"),
+        Some(1033 | 1034 | 1089 | 1090 | 12_528) => Error::unavailable("the database is not open"),
         _ if failure.is_permanent => Error::misconfigured("can't open a session")
             .with_advice(failure.advice.unwrap_or("check the connect string, user, password and wallet")),
         // The cause may be temporary, such as a host resource limit, a logon trigger or a switchover.
         Some(_) if failure.after == After::Usable => Error::unavailable("the database rejects the session")
-            .with_advice("check the error of the database, which may be temporary"),
+            .with_advice("see the database's error; the cause may be temporary"),
         _ => Error::unavailable("can't open a session")
             .with_advice("check that the host is reachable, and that the listener knows the service"),
     };
@@ -122,7 +135,7 @@ pub(crate) fn map_connect_error(oracle: &Oracle, failure: Failure) -> Error {
 
 /// Returns the error for a session that unexpectedly has the lock already.
 pub(crate) fn already_held(mode: Mode) -> Error {
-    Error::new(ErrorKind::Internal, format!("the session already has the lock ({mode:?}), though it should have none"))
+    Error::new(ErrorKind::Internal, format!("the session unexpectedly holds the lock already ({mode:?})"))
 }
 
 #[cfg(test)]
@@ -166,6 +179,8 @@ mod tests {
         for (code, kind, effect) in [
             (60, ErrorKind::Deadlock, true),
             (1031, ErrorKind::Misconfigured, true),
+            (8004, ErrorKind::Misconfigured, true),
+            (1918, ErrorKind::Misconfigured, true),
             (16_000, ErrorKind::Misconfigured, true),
             (28, ErrorKind::Unavailable, false),
             (2390, ErrorKind::Unavailable, false),
@@ -189,6 +204,9 @@ mod tests {
             (1017, ErrorKind::Misconfigured),
             (28_000, ErrorKind::Misconfigured),
             (1045, ErrorKind::Misconfigured),
+            (12_154, ErrorKind::Misconfigured),
+            (29_024, ErrorKind::Misconfigured),
+            (12_514, ErrorKind::Unavailable),
             (2391, ErrorKind::Unavailable),
             (1034, ErrorKind::Unavailable),
             (12_541, ErrorKind::Unavailable),

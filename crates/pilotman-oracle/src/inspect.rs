@@ -7,14 +7,15 @@ use pilotman_core::backend::{Holder, Inspection};
 use pilotman_core::{Error, Primitive, Result, Target};
 
 use crate::driver::{Failure, Value};
-use crate::failure::{self, Answer};
+use crate::failure::{self, Answer, RDS_GRANT};
 use crate::names::LockName;
 use crate::session::OracleSession;
 use crate::statements::{self, SessionId, count, number, text};
 
 /// Error codes: a session can't kill itself; the session doesn't exist; the session is marked to be killed.
 const OWN_SESSION: u32 = 27;
-const ALREADY_ENDED: [u32; 2] = [30, 31];
+const NO_SUCH_SESSION: u32 = 30;
+const MARKED_FOR_KILL: u32 = 31;
 
 /// A hold or a wait of one session.
 struct Row {
@@ -65,18 +66,27 @@ async fn read_rows(session: &mut OracleSession, name: Option<&LockName>) -> Resu
     Ok(rows.iter().map(|row| parse_row(row)).collect())
 }
 
+/// Returns the advice for a user who can't list holders.
+pub(crate) fn view_advice(user: &str) -> String {
+    let grants =
+        ["DBMS_LOCK_ALLOCATED", "GV_$LOCK", "GV_$SESSION"].map(|view| format!("GRANT SELECT ON SYS.{view} TO {user}"));
+    format!("ask an administrator to run: {} {RDS_GRANT}", grants.join("; "))
+}
+
+/// Returns the advice for a user who can't end sessions.
+pub(crate) fn kill_advice(user: &str) -> String {
+    format!(
+        "ask an administrator to run: GRANT ALTER SYSTEM TO {user} (Amazon RDS doesn't allow that: end the session \
+         with rdsadmin.rdsadmin_util.kill)"
+    )
+}
+
 fn map_view_error(session: &OracleSession, failure: Failure) -> Error {
     match failure::is_missing(&failure) || failure::is_forbidden(&failure) {
-        true => {
-            let user = session.oracle().user.clone().unwrap_or_else(|| "the user".to_owned());
-            Error::misconfigured("the user has no permission to list the holders of locks")
-                .with_source(failure)
-                .with_advice(format!(
-                    "let a database administrator run: GRANT SELECT ON SYS.DBMS_LOCK_ALLOCATED TO {user}; \
-                 GRANT SELECT ON SYS.GV_$LOCK TO {user}; GRANT SELECT ON SYS.GV_$SESSION TO {user}"
-                ))
-        }
-        false => failure::map_statement_error(session.oracle(), failure),
+        true => Error::misconfigured("the user has no permission to list lock holders")
+            .with_source(failure)
+            .with_advice(view_advice(session.user())),
+        false => session.error(failure),
     }
 }
 
@@ -85,6 +95,10 @@ pub(crate) async fn inspect(session: &mut OracleSession, name: &LockName, target
     let rows = read_rows(session, Some(name)).await?;
     let mut inspection = inspection_from_rows(name.as_str(), &rows);
     inspection.name = Some(target.name.as_str().to_owned());
+    if target.primitive == Primitive::Mutex {
+        // Readers of the same physical name block the mutex, so they must not look like holders of another lock.
+        inspection.holders.iter_mut().for_each(|holder| holder.primitive = None);
+    }
     Ok(inspection)
 }
 
@@ -106,30 +120,34 @@ pub(crate) async fn list(session: &mut OracleSession) -> Result<Vec<Inspection>>
     Ok(names.into_iter().map(|(name, rows)| inspection_from_rows(name, rows)).collect())
 }
 
-/// Ends the sessions that hold a lock, and returns them.
-pub(crate) async fn end_holders(session: &mut OracleSession, name: &LockName) -> Result<Vec<Holder>> {
+/// Ends the sessions that hold a lock, and returns them. With `only`, it spares all other holders, and returns the
+/// owners as they were shown. An owner includes the serial number, so it never matches a later session.
+pub(crate) async fn end_holders(
+    session: &mut OracleSession,
+    name: &LockName,
+    only: Option<&[Holder]>,
+) -> Result<Vec<Holder>> {
     let mut ended = Vec::new();
     for row in read_rows(session, Some(name)).await? {
         let (Some(_), Some(id)) = (row.holds, row.session) else { continue };
-        let is_own = session.id() == Some(id);
+        let mut holder = row.holder();
+        match only {
+            Some(only) if !holder.is_among(only) => continue,
+            Some(_) => {}
+            None => holder.owner += ", with all other locks of its session",
+        }
         match session.run(statements::kill(&id)).await {
-            Ok(_) => {}
-            Err(failure) if failure.code == Some(OWN_SESSION) || is_own => session.mark_lost(),
-            Err(failure) if failure.code.is_some_and(|code| ALREADY_ENDED.contains(&code)) => {}
+            Ok(_) | Err(Failure { code: Some(MARKED_FOR_KILL), .. }) => {}
+            Err(failure) if failure.code == Some(OWN_SESSION) || session.id() == Some(id) => session.mark_lost(),
+            Err(failure) if failure.code == Some(NO_SUCH_SESSION) => continue,
             Err(failure) => {
-                let user = session.oracle().user.clone().unwrap_or_else(|| "the user".to_owned());
-                let forbidden = failure::is_forbidden(&failure);
-                let error = failure::map_statement_error(session.oracle(), failure);
-                return Err(match forbidden {
-                    true => {
-                        error.with_advice(format!("let a database administrator run: GRANT ALTER SYSTEM TO {user}"))
-                    }
-                    false => error,
-                });
+                let error = match failure::is_forbidden(&failure) {
+                    true => session.error(failure).with_advice(kill_advice(session.user())),
+                    false => session.error(failure),
+                };
+                return Err(if ended.is_empty() { error } else { error.no_effect(false) });
             }
         }
-        let mut holder = row.holder();
-        holder.owner = format!("{}, with all other locks of its session", holder.owner);
         ended.push(holder);
     }
     Ok(ended)
@@ -138,7 +156,7 @@ pub(crate) async fn end_holders(session: &mut OracleSession, name: &LockName) ->
 /// Checks that locks can be acquired.
 pub(crate) async fn check(session: &mut OracleSession) -> Result<()> {
     let outs = session.run(statements::check()).await;
-    let outs = outs.map_err(|failure| failure::map_statement_error(session.oracle(), failure))?;
+    let outs = outs.map_err(|failure| session.error(failure))?;
     match failure::answer(number(&outs, 0))? {
         Answer::Owned | Answer::Done => Ok(()),
         _ => Err(Error::unavailable("DBMS_LOCK returned an unexpected result").no_effect(true)),
@@ -149,7 +167,7 @@ pub(crate) async fn check(session: &mut OracleSession) -> Result<()> {
 pub(crate) fn unsupported(primitive: Primitive) -> Option<&'static str> {
     match primitive {
         Primitive::Permit(_) => Some(
-            "a session can wait for only one lock of DBMS_LOCK at a time, so a waiter sleeps on one permit while \
+            "a session can wait for only one lock at a time, so a waiter sleeps on one permit while \
              another is free",
         ),
         _ => None,

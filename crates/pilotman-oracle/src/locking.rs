@@ -96,6 +96,8 @@ impl Session for OracleSession {
                 found.push(self.parse_result(Ok(outs.clone()), at)? == Answer::Done);
             }
         }
+        // If a lock vanished, the session was replaced or reset, and its other holds can't be trusted.
+        self.is_lost |= found.contains(&false);
         Ok(found)
     }
 
@@ -128,9 +130,7 @@ impl Session for OracleSession {
     }
 
     async fn ping(&mut self) -> Result<()> {
-        let limit = self.oracle().sessions.heartbeat;
-        let answer = self.connector.answer_within(limit, self.worker.ping(limit)).await;
-        self.check_state(answer).map_err(|failure| self.error(failure))?;
+        self.check_alive().await.map_err(|failure| self.error(failure))?;
         self.refresh().await
     }
 

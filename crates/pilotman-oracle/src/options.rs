@@ -66,7 +66,8 @@ impl Oracle {
     /// transparent failover (`FAILOVER_MODE`) or a pooled server (`SERVER=POOLED`, `:pooled`). Transparent failover
     /// would continue with another session, without its locks. The error doesn't quote the connect string.
     pub fn new(connect_string: impl Into<String>) -> Result<Self> {
-        let connect_string = connect_string.into();
+        // Descriptors that are copied from a tnsnames.ora span several lines.
+        let connect_string = connect_string.into().trim().replace(['\r', '\n', '\t'], " ");
         let bad =
             |why: &str| Error::misconfigured(format!("the connect string {why}")).with_advice(CONNECT_STRING_ADVICE);
         let characters = connect_string.chars().filter(|c| !c.is_whitespace());

@@ -33,6 +33,8 @@ pub(crate) struct OracleSession {
     pub(crate) connector: Arc<Connector>,
     pub(crate) worker: Worker,
     pub(crate) id: Option<SessionId>,
+    /// The `SESSIONID` at login, if the driver can replace the session without an error.
+    audit_id: Option<Vec<Value>>,
     /// Cached lock handles, by name.
     handles: HashMap<LockName, Handle>,
     /// The handles of held locks.
@@ -52,14 +54,37 @@ pub(crate) struct Handle {
 impl OracleSession {
     pub(crate) async fn open(connector: &Arc<Connector>) -> Result<Self> {
         let (worker, id) = connector.connect().await?;
-        Ok(Self {
+        let mut session = Self {
             connector: connector.clone(),
             worker,
             id,
+            audit_id: None,
             handles: HashMap::new(),
             held: HashMap::new(),
             is_lost: false,
-        })
+        };
+        // Only the client library has transparent failover. A service or an alias can enable it.
+        if session.driver() == "odpi" {
+            let id = session.run(statements::audit_id()).await;
+            session.audit_id = Some(id.map_err(|failure| failure::map_connect_error(&connector.oracle, failure))?);
+        }
+        Ok(session)
+    }
+
+    /// Checks that the database responds, and that the connection still has the same session.
+    pub(crate) async fn check_alive(&mut self) -> Result<(), Failure> {
+        let limit = self.oracle().sessions.heartbeat;
+        let answer = match self.audit_id.clone() {
+            None => self.connector.answer_within(limit, self.worker.ping(limit)).await,
+            Some(id) if self.run(statements::audit_id()).await? == id => Ok(()),
+            Some(_) => Err(Failure::over("a transparent failover replaced the session")),
+        };
+        self.check_state(answer)
+    }
+
+    /// Returns the user name, for advice.
+    pub(crate) fn user(&self) -> &str {
+        self.oracle().user.as_deref().unwrap_or("the user")
     }
 
     pub(crate) fn oracle(&self) -> &Oracle {
@@ -198,7 +223,7 @@ impl OracleSession {
         let handle = self.add_handle(&name, text(&outs, 0))?;
         if handle.text != old {
             self.is_lost = true;
-            return Err(Error::unavailable("the database forgot the name of a held lock").no_effect(false));
+            return Err(Error::unavailable("the name of a held lock expired in the database").no_effect(false));
         }
         self.held.insert(name, handle);
         Ok(())

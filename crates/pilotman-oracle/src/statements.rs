@@ -119,7 +119,7 @@ pub(crate) fn raise(sequence: &str, step: u64) -> Call {
 
 /// Creates a sequence that starts with this number. Its name must be quoted. In a cluster, numbers are in order only
 /// with `ORDER`.
-pub(crate) fn make_sequence(sequence: &str, first: u64) -> Call {
+pub(crate) fn create_sequence(sequence: &str, first: u64) -> Call {
     Call::new(format!("BEGIN EXECUTE IMMEDIATE '{}'; END;", sequence_ddl(sequence, first)))
 }
 
@@ -136,11 +136,13 @@ pub(crate) fn kill(session: &SessionId) -> Call {
     ))
 }
 
-/// Lists holders and waiters of this lock, or of all named locks.
+/// Lists holders and waiters of this lock, or of all named locks. In the root container, the views also show
+/// pluggable databases, which use the same ids for other locks.
 pub(crate) fn holders(name: Option<&str>) -> Call {
     const ALL: &str = "SELECT a.name, l.lmode, l.request, l.ctime, s.sid, s.serial#, s.inst_id, s.username, s.machine, \
                        s.program, s.module FROM sys.dbms_lock_allocated a JOIN gv$lock l ON l.id1 = a.lockid \
-                       JOIN gv$session s ON s.sid = l.sid AND s.inst_id = l.inst_id WHERE l.type = 'UL'";
+                       JOIN gv$session s ON s.sid = l.sid AND s.inst_id = l.inst_id WHERE l.type = 'UL' \
+                       AND s.con_id = SYS_CONTEXT('USERENV', 'CON_ID')";
     match name {
         None => Call::new(ALL),
         Some(name) => Call::new(format!("{ALL} AND a.name = :name")).text("name", name),
@@ -170,22 +172,33 @@ pub(crate) fn character_set() -> Call {
     Call::new("SELECT value FROM nls_database_parameters WHERE parameter = 'NLS_CHARACTERSET'")
 }
 
-/// Returns the permissions of this user to create sequences.
-pub(crate) fn sequence_rights() -> Call {
-    Call::new("SELECT privilege FROM session_privs WHERE privilege IN ('CREATE SEQUENCE', 'CREATE ANY SEQUENCE')")
+/// Returns the user's privileges to create sequences and end sessions.
+pub(crate) fn privileges() -> Call {
+    Call::new(
+        "SELECT privilege FROM session_privs WHERE privilege IN ('CREATE SEQUENCE', 'CREATE ANY SEQUENCE', \
+         'ALTER SYSTEM')",
+    )
 }
 
-/// Returns whether a visible sequence has `ORDER`. Returns no row if there is none.
+/// Returns the increment, maximum, cycle flag and order flag of a sequence, or NULL if it isn't visible. This is a
+/// block, because a panic of the thin driver can't be caught in a query.
 pub(crate) fn sequence(quoted: &str) -> Call {
     let plain = quoted.replace('"', "");
-    match plain.split_once('.') {
-        Some((owner, name)) => {
-            Call::new("SELECT order_flag FROM all_sequences WHERE sequence_owner = :owner AND sequence_name = :name")
-                .text("owner", owner)
-                .text("name", name)
-        }
-        None => Call::new("SELECT order_flag FROM user_sequences WHERE sequence_name = :name").text("name", plain),
-    }
+    let (owner, name) = match plain.split_once('.') {
+        Some((owner, name)) => (format!("''{owner}''"), name),
+        None => ("SYS_CONTEXT(''USERENV'', ''CURRENT_SCHEMA'')".to_owned(), plain.as_str()),
+    };
+    Call::new(format!(
+        "DECLARE settings VARCHAR2(100); BEGIN EXECUTE IMMEDIATE 'SELECT MAX(increment_by || '' '' || max_value || \
+         '' '' || cycle_flag || '' '' || order_flag) FROM all_sequences WHERE sequence_owner = {owner} AND \
+         sequence_name = ''{name}''' INTO settings; :settings := settings; END;"
+    ))
+    .out_text("settings")
+}
+
+/// Returns an id that changes when a failover replaces the session.
+pub(crate) fn audit_id() -> Call {
+    Call::new("BEGIN :id := SYS_CONTEXT('USERENV', 'SESSIONID'); END;").out_text("id")
 }
 
 /// The id of a session in the whole cluster.
@@ -248,6 +261,7 @@ mod tests {
         let (name, handle) = ("invoice:42", "10737418241073741824187");
         let calls = [
             ("open a session", begin("pilotman")),
+            ("detect a failover", audit_id()),
             ("check", check()),
             ("first attempt", first_request(name, Mode::Exclusive, 0)),
             ("first slice of a wait", first_request(name, Mode::Read, 1)),
@@ -258,7 +272,7 @@ mod tests {
             ("three releases", release([handle, "b", "c"].into_iter())),
             ("refresh a name", refresh(name)),
             ("token", token(SEQUENCE)),
-            ("create the sequence", make_sequence(SEQUENCE, 1_700_000_000_000_000)),
+            ("create the sequence", create_sequence(SEQUENCE, 1_700_000_000_000_000)),
             ("time of the database", time()),
             ("raise the sequence", raise(SEQUENCE, 1_700_000_000_000_000)),
             ("kill a session", kill(&SessionId { sid: 17, serial: 4711, instance: 1 })),
@@ -268,7 +282,7 @@ mod tests {
             ("doctor: profile", limits()),
             ("doctor: failover", failover()),
             ("doctor: character set", character_set()),
-            ("doctor: permission to create sequences", sequence_rights()),
+            ("doctor: privileges", privileges()),
             ("doctor: sequence", sequence(SEQUENCE)),
             ("doctor: sequence of another user", sequence("\"APP\".\"TOKEN\"")),
         ];

@@ -1,5 +1,7 @@
 //! Issues fencing tokens from a database sequence.
 
+use std::sync::atomic::Ordering;
+
 use pilotman_core::{Error, ErrorKind, Result};
 
 use crate::failure;
@@ -12,10 +14,57 @@ const ALREADY_EXISTS: Option<u32> = Some(955);
 const MAX_REPAIRS: usize = 3;
 /// The Julian day of 1970-01-01.
 const UNIX_EPOCH_DAY: u64 = 2_440_588;
+/// The lowest maximum that leaves room for clock-based tokens.
+const CLOCK_RANGE: i128 = (1 << 53) - 1;
+
+/// The settings of the token sequence.
+pub(crate) struct Settings {
+    pub(crate) increment: i128,
+    /// Whether the numbers can be fencing tokens.
+    pub(crate) is_increasing: bool,
+    /// Whether the maximum leaves room for clock-based tokens.
+    pub(crate) fits_clock: bool,
+    pub(crate) is_ordered: bool,
+}
+
+/// Returns the settings of the sequence, or `None` if it is missing, invisible or a synonym.
+pub(crate) async fn settings(session: &mut OracleSession) -> Result<Option<Settings>> {
+    let call = statements::sequence(&session.oracle().token_sequence);
+    let outs = session.run(call).await.map_err(|failure| session.error(failure))?;
+    let invalid = || Error::unavailable("the database returned invalid sequence settings").no_effect(true);
+    text(&outs, 0).map(|text| parse_settings(&text).ok_or_else(invalid)).transpose()
+}
+
+fn parse_settings(text: &str) -> Option<Settings> {
+    let [increment, maximum, cycle, order] = text.split(' ').collect::<Vec<_>>()[..] else { return None };
+    let (increment, maximum): (i128, i128) = (increment.parse().ok()?, maximum.parse().ok()?);
+    Some(Settings {
+        increment,
+        is_increasing: increment > 0 && cycle == "N",
+        fits_clock: maximum >= CLOCK_RANGE,
+        is_ordered: order == "Y",
+    })
+}
+
+/// Refuses a sequence that descends or cycles. Returns whether it has room for clock-based tokens.
+async fn check_sequence(session: &mut OracleSession, sequence: &str) -> Result<bool> {
+    let settings = settings(session).await?;
+    let is_usable = settings.as_ref().is_none_or(|settings| settings.is_increasing);
+    session.connector.is_sequence_checked.store(is_usable, Ordering::Release);
+    match is_usable {
+        true => Ok(settings.is_none_or(|settings| settings.fits_clock)),
+        false => Err(Error::misconfigured(format!("the sequence {sequence} can't be used for fencing tokens"))
+            .with_advice(format!("ALTER SEQUENCE {sequence} INCREMENT BY 1 NOCYCLE"))),
+    }
+}
 
 /// Returns the next token for a lock that this session holds.
 pub(crate) async fn next(session: &mut OracleSession) -> Result<u64> {
     let sequence = session.oracle().token_sequence.clone();
+    if !session.connector.is_sequence_checked.load(Ordering::Acquire) {
+        check_sequence(session, &sequence).await?;
+    }
+    let mut is_name_taken = false;
     for _ in 0..=MAX_REPAIRS {
         let floor = session.tokens().floor(0);
         match session.run(statements::token(&sequence)).await {
@@ -27,13 +76,20 @@ pub(crate) async fn next(session: &mut OracleSession) -> Result<u64> {
                 if let Some(token) = session.tokens().accept(number, floor) {
                     return Ok(token);
                 }
-                let step = time(session).await?.max(floor.least()).saturating_sub(number).max(1);
+                let now = if check_sequence(session, &sequence).await? { time(session).await? } else { 0 };
+                let step = now.max(floor.least()).saturating_sub(number).max(1);
                 session.run(statements::raise(&sequence, step)).await.map_err(|failure| {
-                    failure::map_statement_error(session.oracle(), failure).with_advice(format!(
-                        "let the owner raise the sequence {sequence} above {}: it was reset, such as by a restore",
+                    session.error(failure).with_advice(format!(
+                        "the sequence {sequence} went back: grant ALTER on it, or ask its owner to raise it above {}",
                         floor.least()
                     ))
                 })?;
+            }
+            Err(failure) if failure::is_missing(&failure) && is_name_taken => {
+                return Err(Error::misconfigured(format!(
+                    "{sequence} exists, but is not a sequence that the user can read"
+                ))
+                .with_advice("grant SELECT on it, or set token-sequence to another name"));
             }
             Err(failure) if failure::is_missing(&failure) => {
                 if floor.least() > 1 {
@@ -41,24 +97,24 @@ pub(crate) async fn next(session: &mut OracleSession) -> Result<u64> {
                     tracing::warn!(
                         lock.backend = "oracle",
                         sequence,
-                        "the sequence of the fencing tokens is missing; creating it again, above all earlier tokens"
+                        "the fencing token sequence was dropped; recreating it"
                     );
                 }
-                create_sequence(session, &sequence, floor.least()).await?;
+                is_name_taken = !create_sequence(session, &sequence, floor.least()).await?;
             }
-            Err(failure) => return Err(failure::map_statement_error(session.oracle(), failure)),
+            Err(failure) => return Err(session.error(failure)),
         }
     }
-    Err(Error::unavailable(format!("the sequence {sequence} of the fencing tokens keeps being dropped or reset")))
+    Err(Error::unavailable(format!("the fencing token sequence {sequence} keeps being dropped or reset")))
 }
 
 /// Returns the database time in microseconds since 1970. A recreated sequence starts at this value, above every token
 /// from the old one. Such tokens won't overflow for more than 200 000 years.
 async fn time(session: &mut OracleSession) -> Result<u64> {
     let outs = session.run(statements::time()).await;
-    let outs = outs.map_err(|failure| failure::map_statement_error(session.oracle(), failure))?;
+    let outs = outs.map_err(|failure| session.error(failure))?;
     let time = text(&outs, 0).as_deref().and_then(parse_time);
-    time.ok_or_else(|| Error::unavailable("the database doesn't return its time").no_effect(true))
+    time.ok_or_else(|| Error::unavailable("the database didn't return its time").no_effect(true))
 }
 
 /// Parses a Julian day, seconds and microseconds.
@@ -69,18 +125,18 @@ fn parse_time(text: &str) -> Option<u64> {
     seconds.checked_mul(1_000_000)?.checked_add(micros).filter(|time| *time <= i64::MAX as u64 / 2)
 }
 
-/// Creates the sequence. Succeeds if another session has created it.
-async fn create_sequence(session: &mut OracleSession, sequence: &str, least: u64) -> Result<()> {
+/// Creates the sequence. Returns `false` if an object with that name exists.
+async fn create_sequence(session: &mut OracleSession, sequence: &str, least: u64) -> Result<bool> {
     let first = time(session).await?.max(least);
-    match session.run(statements::make_sequence(sequence, first)).await {
+    match session.run(statements::create_sequence(sequence, first)).await {
         Err(failure) if failure.code != ALREADY_EXISTS => {
-            let user = session.oracle().user.clone().unwrap_or_else(|| "the user".to_owned());
-            Err(failure::map_statement_error(session.oracle(), failure).with_advice(format!(
-                "let a database administrator create the sequence for tokens ({}), and grant SELECT on it to {user}",
+            let user = session.user();
+            Err(session.error(failure).with_advice(format!(
+                "ask an administrator to create the token sequence ({}), and grant SELECT on it to {user}",
                 statements::sequence_ddl(sequence, first)
             )))
         }
-        _ => Ok(()),
+        result => Ok(result.is_ok()),
     }
 }
 

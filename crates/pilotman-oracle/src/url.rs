@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD, Secret};
 use pilotman_core::address::{Address, Query, UrlFormat};
 use pilotman_core::{Error, Result};
-use pilotman_session::{SESSION_OPTIONS, take_sessions};
+use pilotman_session::{SESSION_OPTIONS, Source, take_sessions};
 
 use crate::{Oracle, OracleBackend};
 
@@ -30,7 +30,7 @@ pilotman_core::url_options! {
     TLS = "tls", default "`false`";
     /// The directory of `ewallet.pem`, which has the certificate authorities and optionally a client certificate.
     WALLET = "wallet";
-    /// The wallet's password, or the variable or file that contains it. It is read once.
+    /// The wallet's password, or the variable or file that contains it. A file is read for each session.
     WALLET_PASSWORD = "wallet-password" | "wallet-password-env" | "wallet-password-file";
     /// `thin` is the driver in Rust. `odpi` uses Oracle's client library and needs the feature `oracle-odpi`.
     DRIVER = "driver", default "`thin`";
@@ -72,17 +72,13 @@ fn read(address: &mut Address) -> Result<Oracle> {
         oracle = oracle.user(user);
     }
     if let Some(password) = secret::find(query, PASSWORD, password)? {
-        oracle = oracle.password(password.read()?);
-        // The file may change before the next session opens.
-        if matches!(password, Secret::File(..)) {
-            oracle = oracle.password_from(move || password.read());
-        }
+        oracle.password = Some(source(password)?);
     }
     if let Some(directory) = query.take(WALLET) {
         oracle = oracle.wallet(directory);
     }
-    if let Some(password) = secret::take(query, WALLET_PASSWORD, None)? {
-        oracle = oracle.wallet_password(password);
+    if let Some(password) = secret::find(query, WALLET_PASSWORD, None)? {
+        oracle.wallet_password = Some(source(password)?);
     }
     if let Some(name) = query.take(APPLICATION_NAME) {
         oracle = oracle.application_name(name);
@@ -112,6 +108,15 @@ fn read(address: &mut Address) -> Result<Oracle> {
     }
     let sessions = take_sessions(query)?;
     Ok(oracle.sessions(sessions))
+}
+
+/// Reads a secret. A file is read again for each session, because it may change.
+fn source(secret: Secret) -> Result<Source<String>> {
+    let value = secret.read()?;
+    Ok(match secret {
+        Secret::File(..) => Source::asked(move || secret.read()),
+        _ => Source::given(value),
+    })
 }
 
 /// Returns the option `connect-string`, or an Easy Connect string for the hosts and the service.

@@ -46,7 +46,7 @@ impl Worker {
         if let Err(error) = spawned {
             return Err(Failure::over(format!("can't start a thread for a session: {error}")));
         }
-        answer.await.unwrap_or_else(|_| Err(Failure::over("the thread of the session has ended")))
+        answer.await.unwrap_or_else(|_| Err(Failure::over("the session's thread has ended")))
     }
 
     async fn submit<T: Send + 'static>(
@@ -61,7 +61,7 @@ impl Worker {
             let _ = reply.send(answer);
             continues
         });
-        let gone = || Failure::over("the thread of the session has ended");
+        let gone = || Failure::over("the session's thread has ended");
         self.jobs.send(job).map_err(|_| gone())?;
         answer.await.unwrap_or_else(|_| Err(gone()))
     }
@@ -140,12 +140,12 @@ fn finish(connection: Box<dyn Connection>, abort: bool) {
 /// Turns a driver panic into an error, so that the thread continues.
 fn catch_panic<T>(work: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
     catch_unwind(AssertUnwindSafe(work))
-        .unwrap_or_else(|_| Err(Failure::over("the driver doesn't understand the response of the database")))
+        .unwrap_or_else(|_| Err(Failure::over("the driver doesn't understand the database's response")))
 }
 
 /// Returns the error for a connect that timed out waiting for a login slot.
 pub(crate) fn login_backlog_error(limit: Duration) -> Error {
-    Error::unavailable(format!("earlier attempts to connect, or earlier calls, still have no response after {limit:?}"))
+    Error::unavailable(format!("too many earlier logins or calls are still hanging after {limit:?}"))
         .with_advice("check that the database responds")
         .no_effect(true)
 }

@@ -31,7 +31,7 @@ impl Odpi {
     /// Keeps the options unchanged, because the client library parses them.
     pub(crate) fn new(oracle: &Oracle) -> Result<Self> {
         if oracle.wallet.is_some() || oracle.wallet_password.is_some() {
-            return Err(Error::misconfigured("the options of the wallet don't apply to the client library")
+            return Err(Error::misconfigured("the wallet options don't apply to the client library")
                 .with_advice("set the wallet in sqlnet.ora or in the connect string (MY_WALLET_DIRECTORY)"));
         }
         Ok(Self {

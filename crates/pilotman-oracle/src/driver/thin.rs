@@ -23,6 +23,7 @@ const STATEMENT_CACHE_SIZE: usize = 40;
 pub(crate) struct Thin {
     config: oracledb::Config,
     password: Option<Source<String>>,
+    wallet_password: Option<Source<String>>,
     /// The number of addresses. The driver tries them in turn, each with the full connect timeout. A single host counts
     /// as two, because its name may resolve to several addresses.
     addresses: u32,
@@ -57,16 +58,18 @@ impl Thin {
         if let Some(wallet) = &oracle.wallet {
             config = config.set_wallet_location(wallet.as_str());
         }
-        if let Some(password) = &oracle.wallet_password {
-            config = config.set_wallet_password(&password.read()?);
-        }
         // `Oracle::new` checked the connect string, but an alias resolves to its descriptor only now.
         let descriptor = config.get_connect_descriptor().to_uppercase();
         if descriptor.contains("(SERVER=POOLED)") {
             return Err(crate::options::pooled_server());
         }
         let addresses = descriptor.matches("(ADDRESS=").count().clamp(2, 20) as u32;
-        Ok(Self { config, password: oracle.password.clone(), addresses })
+        Ok(Self {
+            config,
+            password: oracle.password.clone(),
+            wallet_password: oracle.wallet_password.clone(),
+            addresses,
+        })
     }
 }
 
@@ -77,8 +80,8 @@ fn login_panic(panic: &(dyn Any + Send)) -> Failure {
     let (message, advice) = match panic_text {
         Some(panic_text) if panic_text.contains("not yet implemented") => (
             "the database requires native network encryption or checksums, which the thin driver doesn't support",
-            "use TLS (tcps://) or Oracle's client library (driver=odpi), or set SQLNET.ENCRYPTION_SERVER and \
-             SQLNET.CRYPTO_CHECKSUM_SERVER to ACCEPTED at the database",
+            "check that the port is an Oracle listener; then use TLS (tcps://) or driver=odpi, or set \
+             SQLNET.ENCRYPTION_SERVER and SQLNET.CRYPTO_CHECKSUM_SERVER to ACCEPTED at the database",
         ),
         Some(panic_text) if panic_text.contains("on a `None` value") => (
             "the database stores the password of this user only in the format of 11g or older, which the thin driver \
@@ -86,7 +89,7 @@ fn login_panic(panic: &(dyn Any + Send)) -> Failure {
             "set the password again while SQLNET.ALLOWED_LOGON_VERSION_SERVER is 12 or more, so that PASSWORD_VERSIONS \
              in DBA_USERS contains 12C; or use Oracle's client library (driver=odpi)",
         ),
-        _ => return Failure::over("the driver doesn't understand the response of the database"),
+        _ => return Failure::over("the driver doesn't understand the database's response"),
     };
     Failure { advice: Some(advice), ..Failure::over(message).permanent() }
 }
@@ -109,6 +112,9 @@ impl Driver for Thin {
         let mut config = self.config.clone().set_transport_connect_timeout(Some(limit / self.addresses));
         if let Some(password) = &self.password {
             config = config.set_password(&password.read()?);
+        }
+        if let Some(password) = &self.wallet_password {
+            config = config.set_wallet_password(&password.read()?);
         }
         match catch_unwind(AssertUnwindSafe(|| oracledb::connect(config))) {
             Ok(connection) => Ok(Box::new(Session(connection.map_err(failure)?))),
@@ -159,7 +165,7 @@ pub(crate) fn run(connection: &oracledb::Connection, call: &Call) -> Result<Vec<
         // Catch the destructor's panic separately. The drop also releases the connection, so that its socket can be
         // closed.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(ManuallyDrop::into_inner(statement))));
-        return Err(Failure::over("the driver doesn't understand the response of the database"));
+        return Err(Failure::over("the driver doesn't understand the database's response"));
     };
     drop(ManuallyDrop::into_inner(statement));
     let mut result = result.map_err(failure)?;
@@ -209,6 +215,13 @@ impl Connection for Session {
     }
 }
 
+/// Returns whether either side refused the TLS handshake. The driver reports that as an I/O error, and exposes only the
+/// text of its cause.
+fn is_tls_refusal(text: &str) -> bool {
+    ["invalid peer certificate", "peer is incompatible", "received fatal alert"].iter().any(|part| text.contains(part))
+        && !text.contains("InternalError")
+}
+
 fn failure(error: oracledb::Error) -> Failure {
     let kind = error.kind();
     let permanent = match kind {
@@ -224,7 +237,7 @@ fn failure(error: oracledb::Error) -> Failure {
         | ErrorKind::NoCredentials
         | ErrorKind::ServerVersionNotSupported
         | ErrorKind::NotImplemented(_) => true,
-        _ => false,
+        _ => is_tls_refusal(&error.to_string()),
     };
     let failure = Failure::over(error.to_string());
     if permanent { failure.permanent() } else { failure }
