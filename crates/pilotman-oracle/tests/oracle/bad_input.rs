@@ -152,7 +152,7 @@ async fn silent_listener_is_an_error_in_time() {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         assert!(start.elapsed() < Duration::from_secs(6), "the {nth}. took {:?}", start.elapsed());
         if nth == 11 {
-            assert!(error.to_string().contains("earlier attempts"), "{error}");
+            assert!(error.to_string().contains("earlier logins"), "{error}");
         }
     }
     let start = Instant::now();

@@ -203,5 +203,5 @@ async fn session_can_be_ended_while_logins_hang() {
     assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
     until("the session is ended over another one", || database.holders("m").is_empty()).await;
     let error = with_timeout("the acquire fails", locks.mutex("m").acquire()).await.unwrap_err();
-    assert!(error.to_string().contains("earlier attempts"), "the error names the hanging logins: {error}");
+    assert!(error.to_string().contains("earlier logins"), "the error names the hanging logins: {error}");
 }

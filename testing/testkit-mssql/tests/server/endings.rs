@@ -135,7 +135,7 @@ async fn a_reply_is_lost_before_and_after_the_statement_was_carried_out() {
     let server = server();
     let mut watcher = connect(&server).await;
     batch(&mut watcher, "CREATE SEQUENCE steps AS int START WITH 1").await.unwrap();
-    let value = "SELECT CAST(current_value AS int) FROM sys.sequences WHERE name = 'steps'";
+    let value = "SELECT CAST(current_value AS int) FROM sys.sequences WHERE object_id = OBJECT_ID('steps')";
     let next = "SELECT NEXT VALUE FOR steps";
     assert_eq!(int(&mut watcher, next).await, 1);
     for (fault, expected) in [(Fault::CutBefore, 1), (Fault::CutAfter(0), 2), (Fault::CutAfter(9), 3)] {
