@@ -61,3 +61,21 @@ async fn grant_is_confirmed_after_a_long_wait() {
     assert_eq!(next.release().await.unwrap(), Release::Released);
     eventually("nothing is left", LONG, || keys(&set.primary).is_empty()).await;
 }
+
+#[tokio::test]
+#[ignore = "long: it starts a replica"]
+async fn confirmation_reconnects_with_the_rotated_password() {
+    let set = Replicated::start(1, &[]).unwrap();
+    let file = set.primary.directory().join("password");
+    let rotate = |password: &str| {
+        set.primary.cli(&["ACL", "SETUSER", "job", "on", "resetpass", &format!(">{password}"), "~*", "&*", "+@all"]).unwrap();
+        std::fs::write(&file, password).unwrap();
+    };
+    rotate("first");
+    let url = format!("{}?username=job&password-file={}", set.primary.url(), file.display());
+    let locks = locks(pilotman_redis::RedisNode::from_url(&url).unwrap().wait_replicas(1, ms(2000)));
+    let _first = locks.mutex("first").acquire().await.unwrap();
+    rotate("second");
+    assert_eq!(set.primary.cli(&["CLIENT", "KILL", "USER", "job", "TYPE", "normal"]).unwrap().integer(), Some(1));
+    assert!(locks.mutex("second").try_acquire().await.unwrap().is_some());
+}

@@ -1,4 +1,4 @@
-//! Tests refused connections, and cluster connections that stop working.
+//! Tests refused connections, and connections that are slow or stop working.
 
 use std::io::Write;
 use std::net::TcpListener;
@@ -10,11 +10,8 @@ use pilotman_testkit::certificates::Certificates;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::redis::{ADMIN_PASSWORD, Cluster, Node, Tls};
 
-use crate::common::{LONG, assert_error, at, eventually, get, locks, ms};
-
-fn cluster_at(port: u16) -> RedisNode {
-    RedisNode::cluster([format!("127.0.0.1:{port}")]).unwrap()
-}
+use crate::common::{LONG, assert_error, at, cluster_at, eventually, get, locks, ms};
+use crate::tls::tls_cluster;
 
 #[tokio::test]
 async fn error_quotes_a_server_at_maxclients() {
@@ -70,13 +67,7 @@ async fn silent_connection_to_a_cluster_node_is_replaced() {
 #[tokio::test]
 #[ignore = "long: a cluster has to form"]
 async fn cluster_reads_rotated_certificates() {
-    let bus = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let arguments =
-        format!("--cluster-enabled yes --tls-cluster yes --cluster-announce-ip 127.0.0.1 --cluster-port {bus}");
-    let Tls { node, certificates } = Tls::start(&arguments.split(' ').collect::<Vec<_>>()).unwrap();
-    node.cli(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).unwrap();
-    eventually("the cluster is up", LONG, || node.cli(&["CLUSTER", "INFO"]).unwrap().to_string().contains("state:ok"))
-        .await;
+    let Tls { node, certificates } = tls_cluster().await;
     let ca = Arc::new(Mutex::new(certificates.ca));
     let path = ca.clone();
     let read = move || Ok(std::fs::read(&*path.lock().unwrap()).unwrap());
@@ -128,4 +119,42 @@ async fn second_address_is_used_if_the_first_is_silent() {
         .output()
         .unwrap();
     assert!(String::from_utf8_lossy(&child.stdout).contains("ok. 1 passed"), "{child:?}");
+}
+
+#[tokio::test]
+#[ignore = "long: each round trip takes 0.4 s"]
+async fn slow_link_connects_and_is_not_mistaken_for_a_silent_one() {
+    let node = Node::start(&[]).unwrap();
+    let proxy = Proxy::before(node.port()).unwrap();
+    proxy.delay(ms(0), ms(400));
+    let locks = locks(at(proxy.port()));
+    locks.check().await.unwrap();
+    // The second request finds the first one unanswered, which starts a probe.
+    let second = async {
+        tokio::time::sleep(ms(300)).await;
+        locks.check().await
+    };
+    tokio::try_join!(locks.check(), second).unwrap();
+    locks.check().await.unwrap();
+    assert_eq!(proxy.connections(), 1);
+}
+
+#[tokio::test]
+#[ignore = "long: a request has to time out"]
+async fn silent_connection_is_killed_without_the_right_to_info() {
+    let node = Node::start(&[]).unwrap();
+    node.cli(&["ACL", "SETUSER", "job", "on", ">secret", "~*", "&*", "+@all", "-info"]).unwrap();
+    let proxy = Proxy::before(node.port()).unwrap();
+    let locks = locks(at(proxy.port()).username("job").password("secret"));
+    locks.check().await.unwrap();
+    proxy.stick();
+    drop(locks.mutex("m").retry_unreachable().acquire_timeout(LONG).await.unwrap());
+    assert_eq!(node.cli(&["CLIENT", "LIST"]).unwrap().to_string().matches("user=job").count(), 1);
+}
+
+#[tokio::test]
+#[ignore = "long: it starts a server"]
+async fn unlimited_connect_timeout_does_not_panic() {
+    let node = Node::start(&[]).unwrap();
+    locks(at(node.port()).connect_timeout(std::time::Duration::MAX)).check().await.unwrap();
 }

@@ -9,6 +9,7 @@ use pilotman_testkit::servers::redis::{
 };
 
 use crate::common::{LONG, assert_error, at, eventually, locks, ms, replica_set};
+use crate::redlock::quorum::{Quorum, quorum_locks};
 
 use Severity::{Fine, Note, Problem, Warning};
 
@@ -59,7 +60,7 @@ async fn eviction_is_a_problem_and_no_persistence_is_a_warning() {
     assert_eq!(eviction.node.as_deref(), Some(format!("127.0.0.1:{}", node.port()).as_str()));
     let persistence = finding_by_code(&findings, "persistence");
     assert_eq!(persistence.severity, Warning, "{persistence}");
-    assert!(persistence.what.contains("all locks") && persistence.advice.as_ref().unwrap().contains("wait_on_disk"));
+    assert!(persistence.what.contains("all locks") && persistence.advice.as_ref().unwrap().contains("wait-on-disk"));
     for (fine, severity) in [("version", Fine), ("rights", Fine), ("memory", Fine), ("replicas", Fine), ("clock", Fine)]
     {
         assert_eq!(finding_by_code(&findings, fine).severity, severity);
@@ -178,12 +179,12 @@ async fn missing_rights(release: ServerRelease) {
     let (what, _) = rights(&diagnosed(replicated).await).unwrap();
     assert!(what.ends_with("may not run WAIT"), "{what}");
     // A missing optional right is no problem.
-    let optional = ["-scan", "-client|setname", "-script|load"];
+    let optional = ["-scan", "-client|setname", "-script|load", "-client|kill"];
     if is_supported(&optional) {
         let findings = diagnosed(user_with(&optional)).await;
         let note = finding_by_code(&findings, "rights");
         assert_eq!(note.severity, Note);
-        for name in ["SCAN", "CLIENT SETNAME", "SCRIPT LOAD"] {
+        for name in ["SCAN", "CLIENT SETNAME", "SCRIPT LOAD", "CLIENT KILL"] {
             assert!(note.what.contains(name), "{note}");
         }
     }
@@ -345,9 +346,54 @@ async fn a_replica_whose_clock_is_ahead_is_a_problem() {
     assert_eq!(clock().await.severity, Warning);
 }
 
+#[tokio::test]
+#[ignore = "long: it starts a replica"]
+async fn wait_on_disk_needs_append_only_files_on_replicas() {
+    let set = Replicated::start(1, &[]).unwrap();
+    wait_for_replica(&set.primary).await;
+    let options = at(set.primary.port()).wait_on_disk(1, ms(1000));
+    assert!(problems(&diagnosed(options.clone()).await).contains(&"replica-disk"));
+    set.replicas[0].cli(&["CONFIG", "SET", "appendonly", "yes"]).unwrap();
+    assert!(!problems(&diagnosed(options).await).contains(&"replica-disk"));
+}
+
+#[tokio::test]
+#[ignore = "long: it starts a server"]
+async fn skipped_syncs_during_rewrites_are_a_warning() {
+    let node = Node::start(&["--appendonly", "yes", "--appendfsync", "always", "--no-appendfsync-on-rewrite", "yes"]).unwrap();
+    assert_eq!(finding_by_code(&diagnosed(at(node.port())).await, "persistence").severity, Warning);
+}
+
+#[tokio::test]
+#[ignore = "long: it starts a server"]
+async fn missing_replicas_are_a_problem_without_the_right_to_config() {
+    let node = Node::start(&["--min-replicas-to-write", "1"]).unwrap();
+    assert_eq!(problems(&diagnosed(user(&node, &["~*", "&*", "+@all", "-config"])).await), ["min-replicas"]);
+}
+
+#[tokio::test]
+#[ignore = "long: it starts a server"]
+async fn node_that_would_refuse_its_vote_is_reported() {
+    let quorum = Quorum::enrolled(1).await;
+    let membership = async |redlock| {
+        let findings = quorum_locks(redlock).diagnose().await.unwrap();
+        findings.iter().find(|finding| finding.about == "membership").map(|finding| finding.severity)
+    };
+    assert_eq!(membership(quorum.redlock()).await, None);
+    assert_eq!(membership(quorum.redlock().name("other")).await, Some(Problem));
+    assert_eq!(membership(quorum.redlock().longest_lease(LONG * 20)).await, Some(Problem));
+    // A record with another run id looks like a restart, which starts a quarantine.
+    let node = &quorum.0[0];
+    let record = node.cli(&["GET", "pilotman:quorum"]).unwrap().to_string();
+    node.cli(&["SET", "pilotman:quorum", &record.replace(&node.info("run_id").unwrap(), "0")]).unwrap();
+    quorum.ready().await;
+    assert_eq!(membership(quorum.redlock()).await, Some(Warning));
+    assert_eq!(membership(quorum.redlock().quarantine(false)).await, None);
+}
+
 /// Each finding, what triggers it, and what clears it. Some are tested here, the rest in unit tests with recorded
 /// replies.
-const FINDINGS: [(&str, &str, &str); 28] = [
+const FINDINGS: [(&str, &str, &str); 30] = [
     ("answer", "a replica of the list is killed", "it is started"),
     ("clock", "TIME of a server minutes away", "TIME of this machine"),
     ("clock-difference", "TIME of two nodes that differ", "TIME that agrees"),
@@ -359,11 +405,13 @@ const FINDINGS: [(&str, &str, &str); 28] = [
     ("eviction", "maxmemory with an eviction policy", "noeviction"),
     ("info", "a user with -info", "+@all"),
     ("keys", "ten keys without an expiry, and no prefix", "prefix=app:"),
+    ("membership", "another list of nodes; a longer longest-lease; a quarantine", "the recorded settings"),
     ("memory", "nine tenths of maxmemory are used", "less is"),
     ("min-replicas", "min-replicas-to-write 0 beside a replica", "1"),
     ("persistence", "no append-only file", "appendfsync always, or wait_on_disk with a file"),
     ("quorum", "a node of three is missing", "all answer"),
     ("replica-clock", "the clock of a replica is set forward", "it is set back"),
+    ("replica-disk", "wait-on-disk with a replica that has no append-only file", "appendonly yes"),
     ("replica-lag", "a replica that was not heard for five seconds", "it is heard"),
     ("replicas", "fewer than wait_replicas asks for", "as many and one more"),
     ("rights", "a user without ZADD, without the keys, without the channels", "ACL SETUSER as advised"),

@@ -77,6 +77,7 @@ async fn holds_are_renewed_seen_broken_and_lost() {
         assert_eq!(within("the holder sees the loss", LONG, guard.lost()).await, LossReason::Gone);
     }
     node.cli(&["SADD", "catalogue.readers", THEIRS]).unwrap();
+    node.cli(&["PEXPIRE", "catalogue.readers", "30000"]).unwrap();
     let found = locks.inspect("catalogue", Primitive::Read).await.unwrap();
     assert_eq!(found.holders[0].owner, "another program", "{found:?}");
     assert_eq!(locks.force_release("catalogue", Primitive::Read).await.unwrap().len(), 1);
@@ -90,6 +91,7 @@ async fn permits_are_shared_with_dotnet_clients() {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis();
     node.cli(&["ZADD", "smtp", &format!("{}.25", now + 60_000), THEIRS]).unwrap();
     node.cli(&["ZADD", "smtp", &format!("{}.25", now - 1), "ended"]).unwrap();
+    node.cli(&["PEXPIRE", "smtp", "180000"]).unwrap();
     let two = locks.semaphore("smtp", 2);
     let permit = two.try_acquire().await.unwrap().expect("one is free");
     assert!(two.try_acquire().await.unwrap().is_none());

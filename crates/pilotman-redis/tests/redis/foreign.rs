@@ -117,3 +117,31 @@ async fn lock_of_another_program_is_named_by_its_key() {
     assert_eq!(set, Reply::Nil, "ours is met");
     guard.release().await.unwrap();
 }
+
+/// In these layouts, a lock's name can be the key of a sorted set, or the start of the key of a set or a string.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts a server"]
+async fn data_under_the_keys_of_dotnet_layouts_is_not_touched() {
+    let quorum = Quorum::enrolled(1).await;
+    let node = &quorum.0[0];
+    node.cli(&["ZADD", "scores", "7", DATA]).unwrap();
+    node.cli(&["SADD", "blog.readers", DATA]).unwrap();
+    node.cli(&["SET", "book.writer", DATA]).unwrap();
+    let state = || {
+        ["scores", "blog.readers", "book.writer"].map(|key| ["DUMP", "PTTL"].map(|read| node.cli(&[read, key]).unwrap()))
+    };
+    let before = state();
+    let single = locks(at(node.port()).dotnet_rw(true).dotnet_semaphore(true));
+    let redlock = quorum_locks(quorum.redlock().dotnet_rw(true));
+    for (locks, name, primitive) in [
+        (&single, "scores", Primitive::Permit(std::num::NonZeroU32::MIN)),
+        (&single, "blog", Primitive::Read),
+        (&single, "book", Primitive::Write),
+        (&redlock, "blog", Primitive::Read),
+        (&redlock, "book", Primitive::Write),
+    ] {
+        let (tried, broken) = (locks.lock(name, primitive).try_acquire().await, locks.force_release(name, primitive).await);
+        assert_eq!(state(), before, "{name}");
+        assert_refused(&[tried.unwrap_err(), broken.unwrap_err()], name);
+    }
+}

@@ -26,6 +26,11 @@ pub(crate) fn at(port: u16) -> RedisNode {
     RedisNode::endpoint(format!("127.0.0.1:{port}")).unwrap()
 }
 
+/// Returns the options for the cluster with a node on this port.
+pub(crate) fn cluster_at(port: u16) -> RedisNode {
+    RedisNode::cluster([format!("127.0.0.1:{port}")]).unwrap()
+}
+
 /// Returns the options for a primary and its replicas.
 pub(crate) fn replica_set(ports: &[u16]) -> RedisNode {
     RedisNode::endpoints(ports.iter().map(|port| format!("127.0.0.1:{port}"))).unwrap()

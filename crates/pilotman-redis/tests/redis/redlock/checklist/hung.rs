@@ -1,14 +1,18 @@
 //! Tests that one hung node doesn't delay acquires, releases, renewals or hand-offs.
 
+use std::sync::Arc;
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use pilotman_core::{Guard, Locks, Release};
+use pilotman_core::clock::{Alarm, Clock, ManualClock, SystemClock, Time};
+use pilotman_core::{Guard, Locks, Primitive, Release};
+use pilotman_redis::{Redlock, RedlockBackend};
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, granted, waiter};
-use crate::redlock::quorum::{FAST_LIMIT, Quorum, queued, redlock};
+use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, at, eventually, granted, waiter, within};
+use crate::redlock::quorum::{FAST_LIMIT, Quorum, queued, quorum_locks, redlock};
 
 /// Returns the best of several runs. A hung node would delay all of them, and a busy machine only some.
 async fn best<F: Future<Output = Duration>>(times: usize, mut work: impl FnMut() -> F) -> Duration {
@@ -51,6 +55,59 @@ async fn hung_node_does_not_delay_acquire_or_release() {
         quorum.0[1].thaw().unwrap();
         quorum.nothing_left(LONG / 2).await;
     }
+}
+
+/// A clock that runs, but whose alarms never fire. Whatever waits for a timeout on it waits forever.
+#[derive(Debug, Default)]
+struct NoAlarms(ManualClock);
+
+impl Clock for NoAlarms {
+    fn now(&self) -> Time {
+        SystemClock::new().now()
+    }
+
+    fn arm(&self, _: Time, waker: Waker) -> Alarm {
+        self.0.arm(Time::NEVER, waker)
+    }
+
+    fn disarm(&self, alarm: Alarm) {
+        self.0.disarm(alarm);
+    }
+}
+
+/// Returns five nodes of which the first hangs, and options whose connect timeout outlasts the test.
+async fn five_with_one_hung() -> (Quorum, Redlock) {
+    let mut quorum = Quorum::enrolled(5).await;
+    quorum.0[0].freeze().unwrap();
+    let options = redlock(quorum.ports().into_iter().map(|port| at(port).connect_timeout(LONG * 100)));
+    (quorum, options)
+}
+
+/// These are the steps of `pilotman run`.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts five servers"]
+async fn new_client_never_waits_for_a_hung_node() {
+    let (_quorum, options) = five_with_one_hung().await;
+    for (name, waits) in [("a", true), ("b", false)] {
+        let backend = RedlockBackend::new(options.clone()).unwrap();
+        let locks = Locks::builder(backend).clock(Arc::new(NoAlarms::default())).build();
+        let guard = match waits {
+            true => within("the acquire", LONG, locks.mutex(name).acquire()).await.unwrap(),
+            false => within("the attempt", LONG, locks.mutex(name).try_acquire()).await.unwrap().unwrap(),
+        };
+        assert_eq!(within("the release", LONG, guard.release()).await.unwrap(), Release::Released);
+        within("the close", LONG, locks.close()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts five servers"]
+async fn inspection_and_force_release_do_not_wait_for_a_hung_node_to_time_out() {
+    let (_quorum, options) = five_with_one_hung().await;
+    let locks = quorum_locks(options);
+    let _guard = locks.mutex("m").acquire().await.unwrap();
+    assert_eq!(within("the status", LONG, locks.inspect("m", Primitive::Mutex)).await.unwrap().holders.len(), 1);
+    assert_eq!(within("the release", LONG, locks.force_release("m", Primitive::Mutex)).await.unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,7 +203,7 @@ async fn slow_node_delays_nothing_and_its_late_grant_is_released() {
     let slow = Proxy::before(quorum.0[2].port()).unwrap();
     let ports = quorum.ports();
     let nodes = [ports[0], ports[1], slow.port()];
-    let locks = crate::redlock::quorum::quorum_locks(redlock(nodes.map(crate::common::at)));
+    let locks = quorum_locks(redlock(nodes.map(at)));
     locks.check().await.unwrap();
     slow.delay(FAST_LIMIT, FAST_LIMIT);
     let took = best(3, || async {

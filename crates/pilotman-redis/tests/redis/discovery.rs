@@ -1,0 +1,137 @@
+//! Tests finding and following the primary through lists of servers, Sentinels and cluster seeds.
+
+use pilotman_core::backend::Severity;
+use pilotman_core::{ErrorKind, Release};
+use pilotman_redis::RedisNode;
+use pilotman_testkit::proxy::Proxy;
+use pilotman_testkit::servers::redis::{Cluster, Node, SERVICE, Sentinels};
+
+use crate::common::{LONG, assert_error, at, cluster_at, eventually, get, locks, ms, replica_set, within};
+
+fn ports(nodes: &[Node]) -> Vec<u16> {
+    nodes.iter().map(Node::port).collect()
+}
+
+fn sentinels_at(ports: &[u16], service: &str) -> RedisNode {
+    RedisNode::sentinel(ports.iter().map(|port| format!("127.0.0.1:{port}")), service).unwrap()
+}
+
+fn monitor(sentinel: &Node, service: &str, primary: &Node) {
+    sentinel.cli(&["SENTINEL", "MONITOR", service, "127.0.0.1", &primary.port().to_string(), "2"]).unwrap();
+}
+
+async fn assert_misconfigured(options: RedisNode, words: &str) {
+    let locks = locks(options);
+    assert_error(&locks.mutex("m").try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, &[words]);
+    assert_error(&locks.diagnose().await.unwrap_err(), ErrorKind::Misconfigured, &[words]);
+}
+
+#[tokio::test]
+#[ignore = "long: it starts Sentinels"]
+async fn mistake_that_all_servers_report_is_misconfigured() {
+    let mut set = Sentinels::start(&[]).unwrap();
+    let (sentinels, servers) = (ports(&set.sentinels), [set.primary().unwrap().port(), set.replica().unwrap().port()]);
+    assert_misconfigured(replica_set(&servers).username("nobody").password("secret"), "password").await;
+    assert_misconfigured(replica_set(&servers).database(99), "no database").await;
+    assert_misconfigured(replica_set(&sentinels), "is a Sentinel").await;
+    assert_misconfigured(sentinels_at(&servers, SERVICE), "not a Sentinel").await;
+    assert_misconfigured(sentinels_at(&sentinels, "typo"), "no service 'typo'").await;
+    let stranger = sentinels_at(&sentinels, SERVICE).sentinel_credentials(Some("nobody".into()), "secret");
+    assert_misconfigured(stranger, "sentinel-password").await;
+}
+
+#[tokio::test]
+#[ignore = "long: a cluster has to form"]
+async fn mistakes_with_a_cluster_are_found() {
+    let cluster = Cluster::start(&[]).unwrap();
+    let ports = ports(&cluster.nodes);
+    let findings = locks(at(ports[0])).diagnose().await.unwrap();
+    assert_eq!((findings[0].about, findings[0].severity), ("cluster", Severity::Problem));
+    assert_misconfigured(replica_set(&ports), "redis-cluster://").await;
+    assert_misconfigured(cluster_at(ports[0]).username("nobody").password("secret"), "password").await;
+}
+
+#[tokio::test]
+#[ignore = "long: a cluster has to form, and a connect to time out"]
+async fn new_client_connects_to_a_cluster_with_a_hung_node() {
+    let mut cluster = Cluster::start(&["--cluster-require-full-coverage", "no"]).unwrap();
+    let other = (cluster.owner(cluster.slot("m").unwrap()).unwrap() + 1) % cluster.nodes.len();
+    cluster.nodes[other].freeze().unwrap();
+    let seeds = cluster.nodes.iter().map(|node| format!("127.0.0.1:{}", node.port()));
+    let locks = locks(RedisNode::cluster(seeds).unwrap());
+    let guard = locks.mutex("m").try_acquire().await.unwrap().unwrap();
+    assert_eq!(guard.release().await.unwrap(), Release::Released);
+}
+
+#[tokio::test]
+#[ignore = "long: a cluster has to form"]
+async fn cluster_connections_are_named_and_a_reconnect_renews_holds() {
+    let cluster = Cluster::start(&[]).unwrap();
+    let (node, locks) = (&cluster.nodes[0], locks(cluster_at(cluster.nodes[0].port()).client_name("billing").unwrap()));
+    let guard = locks.mutex("m").lease(LONG * 20).acquire().await.unwrap();
+    node.cli(&["CLIENT", "KILL", "USER", "default"]).unwrap();
+    eventually("the hold is renewed early", LONG, || guard.renewals() > 0).await;
+    assert!(cluster.nodes[1].cli(&["CLIENT", "LIST"]).unwrap().to_string().contains("name=billing"));
+}
+
+#[tokio::test]
+#[ignore = "long: it starts Sentinels"]
+async fn stale_sentinel_that_names_a_hung_server_is_passed_over() {
+    let (set, good, mut hung) = (Sentinels::start(&[]).unwrap(), Node::start(&[]).unwrap(), Node::start(&[]).unwrap());
+    hung.freeze().unwrap();
+    monitor(&set.sentinels[0], "other", &good);
+    monitor(&set.sentinels[1], "other", &hung);
+    let slow = Proxy::before(set.sentinels[0].port()).unwrap();
+    slow.delay(ms(100), ms(0));
+    let locks = locks(sentinels_at(&[slow.port(), set.sentinels[1].port(), set.sentinels[2].port()], "other"));
+    let _guard = locks.mutex("m").try_acquire().await.unwrap().unwrap();
+    assert!(get(&good, "m").is_some());
+    let findings = locks.diagnose().await.unwrap();
+    assert!(findings.iter().any(|finding| finding.what.contains("no service 'other'")), "{findings:?}");
+}
+
+/// The Sentinel manual's user for clients may not subscribe.
+#[tokio::test]
+#[ignore = "long: it starts Sentinels"]
+async fn new_primary_is_followed_without_a_message_from_the_sentinel() {
+    let (set, old, new) = (Sentinels::start(&[]).unwrap(), Node::start(&[]).unwrap(), Node::start(&[]).unwrap());
+    let (sentinel, proxy) = (&set.sentinels[0], Proxy::before(set.sentinels[0].port()).unwrap());
+    sentinel.cli(&["ACL", "SETUSER", "job", "on", ">secret", "+sentinel|get-master-addr-by-name"]).unwrap();
+    monitor(sentinel, "other", &old);
+    let locks = locks(sentinels_at(&[proxy.port()], "other").sentinel_credentials(Some("job".into()), "secret"));
+    for (primary, is_silent) in [(&old, false), (&new, false), (&old, true)] {
+        if is_silent {
+            eventually("the client watches the Sentinel", LONG, || proxy.open_connections() == 1).await;
+            proxy.stick();
+        }
+        primary.cli(&["DEL", "pilotman:token"]).unwrap();
+        sentinel.cli(&["SENTINEL", "REMOVE", "other"]).unwrap();
+        monitor(sentinel, "other", primary);
+        within("the new primary grants locks", LONG, async {
+            while get(primary, "pilotman:token").is_none() {
+                drop(locks.mutex(pilotman_testkit::unique()).try_acquire().await);
+                tokio::time::sleep(ms(100)).await;
+            }
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "long: it waits for a failover"]
+async fn failover_renews_the_holds_of_an_idle_client() {
+    let mut set = Sentinels::start(&[]).unwrap();
+    let locks = locks(sentinels_at(&ports(&set.sentinels), SERVICE));
+    let guard = locks.mutex("m").lease(LONG * 20).acquire().await.unwrap();
+    eventually("the replica has the lock", LONG, || get(set.replica().unwrap(), "m").is_some()).await;
+    set.primary().unwrap().kill().unwrap();
+    eventually("the hold is renewed early", LONG * 2, || guard.renewals() > 0).await;
+}
+
+#[tokio::test]
+#[ignore = "long: it starts a server"]
+async fn primary_that_is_listed_under_two_addresses_is_one_primary() {
+    let node = Node::start(&[]).unwrap();
+    let alias = Proxy::before(node.port()).unwrap();
+    locks(replica_set(&[node.port(), alias.port()])).check().await.unwrap();
+}

@@ -1,0 +1,105 @@
+//! Tests which certificates are accepted, and the errors for the others.
+
+use std::io::Read;
+use std::net::TcpListener;
+use std::process::Command;
+
+use pilotman_core::{ErrorKind, Result};
+use pilotman_redis::RedisNode;
+use pilotman_testkit::servers::redis::{ADMIN_PASSWORD, Node, Tls};
+
+use crate::common::{LONG, assert_error, at, cluster_at, eventually, locks};
+
+/// Starts a cluster of one node, which announces itself as 127.0.0.1.
+pub(crate) async fn tls_cluster() -> Tls {
+    let bus = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let arguments =
+        format!("--cluster-enabled yes --tls-cluster yes --cluster-announce-ip 127.0.0.1 --cluster-port {bus}");
+    let tls = Tls::start(&arguments.split(' ').collect::<Vec<_>>()).unwrap();
+    tls.node.cli(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).unwrap();
+    let is_up = || tls.node.cli(&["CLUSTER", "INFO"]).unwrap().to_string().contains("state:ok");
+    eventually("the cluster is up", LONG, is_up).await;
+    tls
+}
+
+async fn lock_once(options: RedisNode) -> Result<()> {
+    let locks = locks(options.password(ADMIN_PASSWORD));
+    locks.mutex("m").try_acquire().await?.expect("the lock is free").release().await.map(drop)
+}
+
+/// Creates a certificate with `openssl`, makes the server use it, and returns it.
+fn serve(node: &Node, name: &str, command: &str) -> Vec<u8> {
+    let [certificate, key] = [name, "own.key"].map(|file| node.directory().join(file).to_str().unwrap().to_owned());
+    openssl(node, &format!("{command} -out {name}"));
+    node.cli(&["CONFIG", "SET", "tls-cert-file", &certificate, "tls-key-file", &key]).unwrap();
+    std::fs::read(certificate).unwrap()
+}
+
+fn openssl(node: &Node, command: &str) {
+    let output = Command::new("openssl").args(command.split(' ')).current_dir(node.directory()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+async fn assert_certificate_rules(Tls { node, certificates }: &Tls, options: RedisNode) {
+    let trusting = |pem: &[u8]| options.clone().ca(pem);
+    let issued = std::fs::read(&certificates.server).unwrap();
+    lock_once(trusting(&issued)).await.unwrap();
+
+    openssl(node, "ecparam -genkey -name prime256v1 -noout -out own.key");
+    let self_signed = serve(node, "self-signed", "req -x509 -key own.key -subj /CN=elsewhere");
+    lock_once(trusting(&self_signed)).await.unwrap();
+    assert_error(&lock_once(trusting(&issued)).await.unwrap_err(), ErrorKind::Misconfigured, &["ca-file"]);
+
+    openssl(node, "req -new -key own.key -subj /CN=localhost -out request");
+    let version_1 = serve(node, "version-1", "x509 -req -in request -signkey own.key");
+    lock_once(trusting(&version_1)).await.unwrap();
+    assert_error(&lock_once(trusting(&issued)).await.unwrap_err(), ErrorKind::Misconfigured, &["ca-file"]);
+
+    std::fs::write(node.directory().join("extensions"), "basicConstraints=CA:FALSE").unwrap();
+    serve(node, "common-name", "x509 -req -in request -CA self-signed -CAkey own.key -set_serial 1 -extfile extensions");
+    lock_once(trusting(&self_signed).server_name("localhost")).await.unwrap();
+    assert_error(&lock_once(trusting(&self_signed)).await.unwrap_err(), ErrorKind::Misconfigured, &["server-name"]);
+}
+
+#[tokio::test]
+#[ignore = "long: it starts a server"]
+async fn pinned_certificate_or_common_name_is_accepted() {
+    let tls = Tls::start(&[]).unwrap();
+    assert_certificate_rules(&tls, at(tls.node.port())).await;
+}
+
+#[tokio::test]
+#[ignore = "long: a cluster has to form"]
+async fn pinned_certificate_or_common_name_is_accepted_in_a_cluster() {
+    let tls = tls_cluster().await;
+    assert_certificate_rules(&tls, cluster_at(tls.node.port())).await;
+    // The certificate matches the seed's address, but not the one that the node announces.
+    let ca = std::fs::read(tls.node.directory().join("self-signed")).unwrap();
+    let by_name = RedisNode::cluster([format!("localhost:{}", tls.node.port())]).unwrap().ca(ca);
+    assert_error(&lock_once(by_name).await.unwrap_err(), ErrorKind::Misconfigured, &["127.0.0.1", "server-name"]);
+}
+
+#[tokio::test]
+#[ignore = "long: it starts a server"]
+async fn missing_or_untrusted_client_certificate_is_misconfigured() {
+    let Tls { node, certificates } = Tls::start(&["--tls-auth-clients", "yes"]).unwrap();
+    let read = |file: &std::path::Path| std::fs::read(node.directory().join(file)).unwrap();
+    openssl(&node, "req -x509 -newkey ed25519 -nodes -keyout own.key -subj /CN=job -out own.crt");
+    let anonymous = at(node.port()).ca(read(&certificates.ca));
+    let untrusted = anonymous.clone().client_certificate(read("own.crt".as_ref()), read("own.key".as_ref()));
+    // The server's alert races with the reset of the connection.
+    for options in [&anonymous, &untrusted].repeat(10) {
+        assert_error(&lock_once(options.clone()).await.unwrap_err(), ErrorKind::Misconfigured, &["cert-file"]);
+    }
+    lock_once(anonymous.client_certificate(read(&certificates.client), read(&certificates.client_key))).await.unwrap();
+}
+
+/// A load balancer behaves like this while its server restarts.
+#[tokio::test]
+async fn close_during_the_handshake_is_unavailable() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || listener.incoming().for_each(|client| drop(client.unwrap().read(&mut [0; 16_384]))));
+    let error = lock_once(at(port).tls(true)).await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, &["server runs"]);
+}
