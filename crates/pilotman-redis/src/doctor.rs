@@ -18,6 +18,7 @@ mod cluster;
 mod cross_node;
 mod identity;
 mod keys;
+mod membership;
 mod memory;
 mod persistence;
 mod replication;
@@ -30,6 +31,7 @@ mod version;
 use cross_node::{Facts, Server, cross_node};
 use identity::Identities;
 pub(crate) use identity::first_subscribed;
+pub(crate) use membership::Membership;
 
 /// How the locks use a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,7 +85,7 @@ pub(crate) async fn diagnose(node: &Arc<Node>) -> Result<Vec<Finding>> {
 }
 
 /// Checks the labelled nodes of a quorum, and compares them. Fails if no node can be reached.
-pub(crate) async fn diagnose_quorum(nodes: &[(String, Arc<Node>)]) -> Result<Vec<Finding>> {
+pub(crate) async fn diagnose_quorum(nodes: &[(String, Arc<Node>)], membership: &Membership<'_>) -> Result<Vec<Finding>> {
     let examined = join_all(nodes.iter().map(|(_, node)| examine(node, Role::QuorumMember))).await;
     if let Some(Err(error)) = examined.first()
         && examined.iter().all(|examined| examined.is_err())
@@ -96,6 +98,12 @@ pub(crate) async fn diagnose_quorum(nodes: &[(String, Arc<Node>)]) -> Result<Vec
     for ((name, node), examined) in nodes.iter().zip(examined) {
         match examined {
             Ok(mut examined) => {
+                if let Some(primary) = examined.primaries.first() {
+                    let checked = with_admin_timeout(node, membership.check(node, &primary.line)).await;
+                    examined.findings.extend(checked.unwrap_or_else(|error| {
+                        Some(Finding::note("membership", format!("can't read the membership record: {error}")))
+                    }));
+                }
                 if let (false, Some(primary), Some(server)) =
                     (node.spec.is_clustered(), examined.primaries.pop(), examined.facts.servers.first_mut())
                     && let Err(error) =
@@ -185,6 +193,7 @@ async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Findi
     let (server_info, clock, default_user) = (server_info?, clock?, default_user?);
     let mut findings = server_info.refused_checks(setup.part);
     findings.extend(version::check(setup, &server_info));
+    findings.extend(cluster::check_scheme(setup.spec, &server_info));
     findings.extend(rights?);
     findings.extend(memory::check(&server_info));
     findings.extend(keys::check(setup, &server_info));

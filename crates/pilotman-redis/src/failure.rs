@@ -22,7 +22,7 @@ const REFUSALS: [&str; 12] = [
 ];
 
 /// Server messages without an error code, and the code that we assign to each.
-const MESSAGE_CODES: [(&str, &str); 12] = [
+const MESSAGE_CODES: [(&str, &str); 13] = [
     // Redis 5 and some proxies lack the command that selects RESP3.
     ("unknown command 'HELLO'", "NOPROTO"),
     ("unknown command", "NOCOMMAND"),
@@ -31,6 +31,7 @@ const MESSAGE_CODES: [(&str, &str); 12] = [
     ("command called from Lua script", "NOCOMMAND"),
     ("can't run this command", "NOPERM"),
     ("can't access at least one of the keys", "NOPERM"),
+    ("can't publish to the specified channel", "NOPERM"),
     ("ACL failure in script", "NOPERM"),
     ("DB index is out of range", "NODATABASE"),
     ("SELECT is not allowed in cluster mode", "NODATABASE"),
@@ -38,6 +39,8 @@ const MESSAGE_CODES: [(&str, &str); 12] = [
     ("max number of clients", "MAXCLIENTS"),
     ("appendonly is disabled", "NOFILE"),
 ];
+
+pub(crate) const LOGIN_ADVICE: &str = "set the right ones; without a user name, the user is 'default'";
 
 /// Returns the code of a server error, even if a script error wraps it or the message has no code.
 pub(crate) fn code(error: &RedisError) -> Option<&str> {
@@ -72,14 +75,13 @@ pub(crate) fn failed(error: RedisError) -> Error {
     let (kind, message, advice) = match known {
         "WRONGPASS" | "NOAUTH" => (
             Misconfigured,
-            "the Redis refuses the user name or password",
-            "set the right ones; a password alone is that of the user 'default'",
+            "Redis rejected the user name or password",
+            LOGIN_ADVICE,
         ),
         "NOPERM" => (
             Misconfigured,
             "the Redis user lacks a permission that locks need",
-            "allow it the keys and channels that begin with the key format's prefix, and reading, writing, scripts and \
-             publishing; `pilotman doctor` names what is missing",
+            "grant it the keys and channels with the key format's prefix; `pilotman doctor` lists what is missing",
         ),
         "NOCOMMAND" => (
             Misconfigured,
@@ -88,7 +90,7 @@ pub(crate) fn failed(error: RedisError) -> Error {
         ),
         "NODATABASE" => (
             Misconfigured,
-            "the Redis has no database of this number",
+            "Redis has no database of this number",
             "use a smaller one, or raise `databases` in its configuration; a cluster has database 0 only",
         ),
         "NOCLUSTER" => {
@@ -109,38 +111,38 @@ pub(crate) fn failed(error: RedisError) -> Error {
         ),
         "OOM" => (
             Unavailable,
-            "the Redis has no memory left for writes",
+            "Redis has no memory left for writes",
             "raise maxmemory, or give locks a Redis of their own with the policy noeviction",
         ),
         "MISCONF" => {
-            (Unavailable, "the Redis refuses writes because it can't save its data", "check its log and its disk")
+            (Unavailable, "Redis refuses writes because it can't save its data", "check its log and its disk")
         }
-        "LOADING" => (Unavailable, "the Redis is still loading its data", "try again in a moment"),
+        "LOADING" => (Unavailable, "Redis is still loading its data", "try again in a moment"),
         "MASTERDOWN" | "NOREPLICAS" => {
-            (Unavailable, "the Redis has lost contact with its primary or replicas", "check the replication")
+            (Unavailable, "Redis has lost contact with its primary or replicas", "check the replication")
         }
         "CLUSTERDOWN" | "TRYAGAIN" => (
             Unavailable,
-            "the Redis Cluster can't serve this key at the moment",
+            "Redis Cluster can't serve this key at the moment",
             "check CLUSTER INFO if the error persists",
         ),
         "WRONGTYPE" => (
             Misconfigured,
             "the key of this lock holds something other than a lock of this kind",
-            "use another name or key format; Redisson, for one, keeps hashes where others keep strings",
+            "use another name or key format; Redisson, for example, stores its locks as hashes",
         ),
         "NOPROTO" => (Misconfigured, "this server does not speak RESP3", "use Redis 6 or newer, or Valkey"),
         "MAXCLIENTS" => (
             Unavailable,
-            "the Redis has reached its limit of connections",
+            "Redis has reached its limit of connections",
             "close unused connections, or raise maxclients",
         ),
         "DENIED" => (
             Misconfigured,
-            "the Redis is in protected mode and accepts only local clients",
+            "Redis is in protected mode and accepts only local clients",
             "set a password for the user 'default' on the server",
         ),
-        "BUSY" => (Unavailable, "the Redis is busy with a script that does not end", "see SCRIPT KILL"),
+        "BUSY" => (Unavailable, "Redis is busy with a long-running script", "wait, or stop the script with SCRIPT KILL"),
         _ => return unknown(error),
     };
     let refused = REFUSALS.contains(&known);
@@ -152,21 +154,21 @@ fn unknown(error: RedisError) -> Error {
     let (kind, message, advice) = match error.kind() {
         AuthenticationFailed => (
             ErrorKind::Misconfigured,
-            "the Redis refuses the user name or password",
-            "set the right ones; a password alone is that of the user 'default'",
+            "Redis rejected the user name or password",
+            LOGIN_ADVICE,
         ),
         RESP3NotSupported => {
             (ErrorKind::Misconfigured, "this server does not speak RESP3", "use Redis 6 or newer, or Valkey")
         }
         InvalidClientConfig => {
-            (ErrorKind::Misconfigured, "the connection can't be set up like this", "check the TLS settings")
+            (ErrorKind::Misconfigured, "the connection settings are invalid", "check the TLS settings")
         }
         Parse => (
             ErrorKind::Unavailable,
-            "the answer is not that of a Redis",
+            "the server doesn't speak the Redis protocol",
             "check host and port, and whether the port speaks TLS (then use rediss://)",
         ),
-        Server(_) => (ErrorKind::Unavailable, "the Redis refused a command", "check its log"),
+        Server(_) => (ErrorKind::Unavailable, "Redis refused a command", "check its log"),
         _ if is_broken(&error) => {
             (ErrorKind::Unavailable, "the connection to the Redis ended", "check that the server runs")
         }
@@ -175,34 +177,34 @@ fn unknown(error: RedisError) -> Error {
     with_source(Error::new(kind, message).with_advice(advice), error).no_effect(false)
 }
 
-const NAME_MISMATCH_ADVICE: &str = "the server's certificate has another name: connect to that one, or give it as server-name; a common name without \
-                          alternative names doesn't count";
+const NAME_MISMATCH_ADVICE: &str = "the server's certificate has another name: connect to that name, or set it as server-name";
+const CLIENT_CERTIFICATE_ADVICE: &str = "the server requires a client certificate that it trusts: set cert-file and key-file";
 
-/// Certificate errors, with the advice for each.
-const CERTIFICATES: [(&str, &str); 7] = [
-    (
-        "CaUsedAsEndEntity",
-        "the server's certificate is an authority itself: have an authority sign one for the server, and name that in ca-file",
-    ),
-    ("UnsupportedCertVersion", "the server's certificate is of X.509 version 1 or 2: issue one of version 3"),
+/// Certificate errors, with the advice for each. The first match wins.
+const CERTIFICATES: [(&str, &str); 11] = [
+    ("alert: Certificate", CLIENT_CERTIFICATE_ADVICE),
+    ("alert: UnknownCA", CLIENT_CERTIFICATE_ADVICE),
+    ("alert: DecryptError", CLIENT_CERTIFICATE_ADVICE),
+    ("alert: HandshakeFailure", "check the server's TLS ciphers, and whether it requires cert-file and key-file"),
+    ("CaUsedAsEndEntity", "the server uses a CA certificate as its own: pin that certificate in ca-file"),
+    ("UnsupportedCertVersion", "the server's certificate is X.509 version 1: pin it in ca-file, or issue a version 3 one"),
+    ("certificate expired", "renew the server's certificate, or correct this machine's clock"),
     ("NotValidForName", NAME_MISMATCH_ADVICE),
     // The same error, as worded when more features of the TLS library are enabled.
     ("not valid for name", NAME_MISMATCH_ADVICE),
-    ("UnknownIssuer", "name the authority that signed the server's certificate in ca-file"),
+    ("UnknownIssuer", "set ca-file to the authority that signed the server's certificate, or to that certificate"),
     ("BadSignature", "another authority signed the server's certificate: name that one in ca-file"),
-    ("CertificateRequired", "the server asks for a client certificate: give cert-file and key-file"),
 ];
 
 /// Converts the error of a failed connect. No request has been sent yet.
 pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error {
     let text = error.to_string();
     let broken = is_broken(&error) || error.is_io_error();
-    let handshake = ["handshake", "InvalidContentType", "corrupt message", "ertificate", "UnknownIssuer", "tls"]
-        .iter()
-        .any(|keyword| text.contains(keyword));
-    if tls && handshake && !error.is_connection_refusal() {
+    // A connection that merely closes during the handshake may work next time.
+    let is_rejected = ["fatal alert", "corrupt message", "ertificate", "peer is incompatible"].iter().any(|words| text.contains(words));
+    if tls && is_rejected {
         let known = CERTIFICATES.iter().find(|(words, _)| text.contains(words)).map(|(_, advice)| *advice);
-        let refused = Error::misconfigured(format!("no TLS connection to the Redis at {server}")).with_advice(
+        let refused = Error::misconfigured(format!("the TLS handshake with Redis at {server} failed")).with_advice(
             known.unwrap_or("check that the port speaks TLS, the authority that is trusted, and the server's name"),
         );
         return with_source(refused, error);
@@ -211,12 +213,13 @@ pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error
     if !broken || code || error.kind() == redis::ErrorKind::Parse {
         return failed(error).no_effect(true);
     }
+    let was_closed = error.is_connection_dropped() && !error.is_connection_refusal();
     let advice = match tls {
-        false if !error.is_connection_refusal() => {
+        false if was_closed => {
             "check that the server runs, and whether this port speaks TLS (then use rediss://)"
         }
-        true if !error.is_connection_refusal() => {
-            "check that the server runs, and whether it asks for a client certificate (cert-file and key-file)"
+        true if was_closed => {
+            "check that the server runs, that the port speaks TLS, and whether it requires cert-file and key-file"
         }
         _ => "check that the server runs and can be reached from here",
     };
@@ -230,6 +233,11 @@ pub(crate) fn not_a_lock(key: &str) -> Error {
         "use another name, or a prefix for all of them (prefix=app:); if it is the lock of a program that sets no expiry, \
          set foreign=no-expiry",
     )
+}
+
+pub(crate) fn unknown_service(service: &str) -> Error {
+    Error::misconfigured(format!("the Sentinel monitors no service '{service}'"))
+        .with_advice("check the name after the hosts; SENTINEL MASTERS lists the services")
 }
 
 /// Extends the error of a failed release to say when the lock expires.
@@ -251,6 +259,6 @@ fn echoes_arguments(error: &RedisError) -> bool {
 /// Returns the error for a reply that the scripts never produce.
 pub(crate) fn unexpected_reply(what: &str, answer: &redis::Value) -> Error {
     tracing::debug!(?answer, "unexpected reply to {what}");
-    Error::new(ErrorKind::Internal, format!("the Redis sent an unexpected reply to {what}"))
-        .with_advice("something between this process and the Redis may alter answers")
+    Error::new(ErrorKind::Internal, format!("Redis sent an unexpected reply to {what}"))
+        .with_advice("check for a proxy that alters replies")
 }

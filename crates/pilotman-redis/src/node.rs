@@ -12,7 +12,7 @@ use pilotman_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisError, RedisResult, Value};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::failure;
 use crate::incident::IncidentKind;
@@ -23,8 +23,10 @@ use crate::scripts::Script;
 mod cluster;
 mod confirm;
 mod connect;
+mod connector;
 mod health;
 mod loan;
+mod router;
 mod sentinel;
 mod silence;
 mod socket;
@@ -60,6 +62,8 @@ pub(crate) struct Node {
     /// Becomes `true` when the node is closed.
     closed: watch::Sender<bool>,
     sentinel_watched: AtomicBool,
+    /// Signals each health check to the task that watches the Sentinels.
+    health_checked: Arc<Notify>,
     /// The runtime that drives the connections. Callers may run on a different runtime, or on none.
     runtime: OnceLock<Handle>,
     /// The scripts to preload on each new connection.
@@ -103,6 +107,8 @@ pub(crate) struct Live {
 struct Session {
     run_id: String,
     id: i64,
+    /// The client's TCP address, as the server sees it.
+    address: Option<String>,
 }
 
 enum Conn {
@@ -164,6 +170,7 @@ impl Node {
             replacement: Mutex::default(),
             closed: watch::Sender::new(false),
             sentinel_watched: AtomicBool::new(false),
+            health_checked: Arc::default(),
             runtime: OnceLock::new(),
             scripts,
             notices: OnceLock::new(),
@@ -204,6 +211,13 @@ impl Node {
         self.environment.get().ok_or_else(|| {
             Error::new(pilotman_core::ErrorKind::Internal, "a backend was used before its engine had started it")
         })
+    }
+
+    /// Asks the engine to renew all holds now, because the server may have changed.
+    fn renew_all(&self) {
+        if let Some(environment) = self.environment.get() {
+            environment.events.reconnected();
+        }
     }
 
     pub(crate) fn now(&self) -> Time {
@@ -271,9 +285,7 @@ impl Node {
             if let Ok(live) = &result {
                 *lock(&node.live) = Some(live.clone());
                 node.notice(Notice::Connected);
-                if let Ok(environment) = node.environment() {
-                    environment.events.reconnected();
-                }
+                node.renew_all();
                 // If the node was closed meanwhile, nothing would ever close this connection.
                 if *node.closed.borrow() {
                     lock(&node.live).take();
@@ -420,8 +432,7 @@ impl Node {
         if lock(&live.channels).contains(&slot) {
             return Ok(());
         }
-        let mut connection = cluster.channels.clone();
-        let subscribed = connection.ssubscribe(format!("{channels}{}", self.process()));
+        let subscribed = cluster.channels.subscribe(format!("{channels}{}", self.process()));
         let Ok(subscribed) = tokio::time::timeout(CHECK_INTERVAL, subscribed).await else {
             tracing::debug!(slot, "no answer to a subscription");
             return Ok(());

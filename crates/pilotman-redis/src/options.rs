@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::FreeTurns;
 use pilotman_core::{Error, Result};
+use pilotman_session::{Certificates, Source};
 use redis::ConnectionAddr;
 
 use crate::incident::Incident;
@@ -65,21 +66,18 @@ pub struct RedisNode {
     pub(crate) dotnet_semaphore: bool,
 }
 
-/// A secret or certificate that is fixed, or read again for each connection.
+/// A password that is fixed, or read again for each connection.
 #[derive(Clone)]
-pub(crate) enum Source<T> {
-    Given(T),
-    Read(Arc<dyn Fn() -> Result<T> + Send + Sync>),
+pub(crate) enum Password {
+    Fixed(String),
+    Rotating(Source<String>),
 }
 
-pub(crate) type Password = Source<String>;
-
-impl<T: Clone> Source<T> {
-    pub(crate) fn read(&self) -> Result<T> {
+impl Password {
+    pub(crate) fn read(&self) -> Result<String> {
         match self {
-            Self::Given(value) => Ok(value.clone()),
-            // A file may be half written during a rotation.
-            Self::Read(read) => read().map_err(|error| error.retryable(true)),
+            Self::Fixed(password) => Ok(password.clone()),
+            Self::Rotating(source) => source.read(),
         }
     }
 }
@@ -87,8 +85,7 @@ impl<T: Clone> Source<T> {
 /// The TLS settings.
 #[derive(Clone, Default)]
 pub(crate) struct Tls {
-    pub(crate) ca: Option<Source<Vec<u8>>>,
-    pub(crate) certificate: Option<Source<(Vec<u8>, Vec<u8>)>>,
+    pub(crate) certificates: Certificates,
     pub(crate) server_name: Option<String>,
 }
 
@@ -190,14 +187,14 @@ impl RedisNode {
 
     /// Sets the password, or the access key of a managed cache. Default: none.
     pub fn password(mut self, password: impl Into<String>) -> Self {
-        self.password = Some(Password::Given(password.into()));
+        self.password = Some(Password::Fixed(password.into()));
         self
     }
 
     /// Sets a function that returns the password for each new connection, so that it can be rotated while locks are in
     /// use. The function must not block for long.
     pub fn password_from(mut self, read: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
-        self.password = Some(Password::Read(Arc::new(read)));
+        self.password = Some(Password::Rotating(Source::asked(read)));
         self
     }
 
@@ -205,7 +202,7 @@ impl RedisNode {
     pub fn sentinel_credentials(mut self, user: Option<String>, secret: impl Into<String>) -> Self {
         if let Topology::Sentinel { username, password, .. } = &mut self.topology {
             *username = user;
-            *password = Some(Password::Given(secret.into()));
+            *password = Some(Password::Fixed(secret.into()));
         }
         self
     }
@@ -218,7 +215,7 @@ impl RedisNode {
     ) -> Self {
         if let Topology::Sentinel { username, password, .. } = &mut self.topology {
             *username = user;
-            *password = Some(Password::Read(Arc::new(read)));
+            *password = Some(Password::Rotating(Source::asked(read)));
         }
         self
     }
@@ -235,21 +232,23 @@ impl RedisNode {
     }
 
     /// Sets the trusted certificate authorities, in PEM, replacing those of the system. Turns TLS on.
+    ///
+    /// A server whose own certificate is listed here is accepted, whatever its name, issuer and expiry.
     pub fn ca(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        self.tls_mut().ca = Some(Source::Given(pem.into()));
+        self.tls_mut().certificates.authorities = Some(Source::given(pem.into()));
         self
     }
 
     /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and must
     /// not block for long.
     pub fn ca_from(mut self, read: impl Fn() -> Result<Vec<u8>> + Send + Sync + 'static) -> Self {
-        self.tls_mut().ca = Some(Source::Read(Arc::new(read)));
+        self.tls_mut().certificates.authorities = Some(Source::asked(read));
         self
     }
 
     /// Sets the client's certificate and private key, in PEM. Turns TLS on.
     pub fn client_certificate(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
-        self.tls_mut().certificate = Some(Source::Given((certificate.into(), key.into())));
+        self.tls_mut().certificates.client = Some(Source::given((certificate.into(), key.into())));
         self
     }
 
@@ -259,7 +258,7 @@ impl RedisNode {
         mut self,
         read: impl Fn() -> Result<(Vec<u8>, Vec<u8>)> + Send + Sync + 'static,
     ) -> Self {
-        self.tls_mut().certificate = Some(Source::Read(Arc::new(read)));
+        self.tls_mut().certificates.client = Some(Source::asked(read));
         self
     }
 
@@ -270,7 +269,7 @@ impl RedisNode {
         self
     }
 
-    /// Sets the database number. Default: 0, the only database of a cluster.
+    /// Sets the database number. Default: 0, the only database of a cluster. An existing client keeps its own.
     pub fn database(mut self, number: u32) -> Self {
         self.database = Some(i64::from(number));
         self
@@ -296,7 +295,7 @@ impl RedisNode {
     pub fn client_name(mut self, name: impl Into<String>) -> Result<Self> {
         let name = name.into();
         if name.is_empty() || name.len() > LONGEST_NAME || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(Error::misconfigured("a client name has 1 to 64 printable ASCII characters and no spaces"));
+            return Err(Error::misconfigured("a client name must be 1 to 64 printable ASCII characters without spaces"));
         }
         self.client_name = Some(name);
         Ok(self)
@@ -376,9 +375,6 @@ impl RedisNode {
         }
         FreeTurns::with_share(self.leave_free)?;
         let clustered = self.is_clustered();
-        if clustered && self.tls.as_ref().is_some_and(|tls| tls.server_name.is_some()) {
-            return Err(Error::unsupported("one server name can't stand for all nodes of a Redis Cluster"));
-        }
         if clustered && self.database.is_some_and(|number| number != 0) {
             return Err(Error::misconfigured("a Redis Cluster has database 0 only"));
         }

@@ -51,8 +51,8 @@ pub const URL_FORMAT: UrlFormat = UrlFormat {
         (
             "contoso.redis.cache.windows.net:6380,password=…,ssl=True",
             "A connection string of StackExchange.Redis, with `password`, `user`, `ssl`, `sslHost`, `name`, \
-             `defaultDatabase`, `connectTimeout`, `syncTimeout`, `asyncTimeout` and `serviceName`. `abortConnect` \
-             and `keepAlive` have no effect.",
+             `defaultDatabase`, `connectTimeout`, `syncTimeout`, `asyncTimeout`, `serviceName`, `sentinelUser` and \
+             `sentinelPassword`. Options that only tune that library, such as `abortConnect`, have no effect.",
         ),
     ],
     options: &[LOGIN_OPTIONS, SENTINEL_OPTIONS, NODE_OPTIONS],
@@ -72,14 +72,14 @@ pilotman_core::url_options! {
     const NODE_OPTIONS;
     /// The number of the database, instead of the path.
     DB = "db", default "0";
-    /// The file with the trusted certificate authorities, in PEM or DER. A cluster reads the TLS files again when it
-    /// replaces its connections.
+    /// The file with the trusted certificate authorities, or with the server's own certificate, in PEM or DER. The TLS
+    /// files are read for each new connection.
     CA_FILE = "ca-file", default "the system's";
     /// The file with the client's certificate.
     CERT_FILE = "cert-file";
     /// The file with the key of that certificate.
     KEY_FILE = "key-file";
-    /// The name that the server's certificate must have. Not for clusters.
+    /// The name that the server's certificate must have. It applies to all servers and Sentinels.
     SERVER_NAME = "server-name", default "the host";
     /// How lock names become keys. RedLock.net uses `redlock:{}`.
     KEY_FORMAT = "key-format", default "`{}`";

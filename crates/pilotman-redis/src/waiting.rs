@@ -119,7 +119,7 @@ async fn ask(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt, place: &Queu
 
 /// Limits the time of an administrative request, including connecting.
 pub(crate) async fn with_admin_timeout<T>(node: &Arc<Node>, work: impl Future<Output = Result<T>>) -> Result<T> {
-    within(node, node.spec.connect_timeout + REQUEST_TIMEOUT, work).await
+    within(node, node.spec.connect_timeout.saturating_add(REQUEST_TIMEOUT), work).await
 }
 
 /// Bounds one exchange with the server.

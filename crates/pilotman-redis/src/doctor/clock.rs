@@ -45,7 +45,7 @@ fn micros(duration: Duration) -> i64 {
     i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
 }
 
-fn read(answered: &Value) -> Option<i64> {
+pub(super) fn read(answered: &Value) -> Option<i64> {
     let Value::Array(parts) = answered else { return None };
     let number = |at: usize| text(parts.get(at)?)?.parse::<i64>().ok();
     number(0)?.checked_mul(1_000_000)?.checked_add(number(1)?)

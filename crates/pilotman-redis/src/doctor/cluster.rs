@@ -6,8 +6,9 @@ use std::sync::Arc;
 use pilotman_core::backend::Finding;
 
 use super::count;
-use super::server_info::{answer, lines, text};
+use super::server_info::{ServerInfo, answer, lines, text};
 use crate::node::{Node, Primary};
+use crate::options::RedisNode;
 use crate::slots::SLOTS;
 use crate::waiting::with_admin_timeout;
 
@@ -39,6 +40,19 @@ pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Findin
         Finding::problem("cluster", "no primary of the cluster reported its state")
             .advice("check that the cluster's servers run"),
     ]
+}
+
+/// Reports a cluster node that is addressed as a single server.
+pub(super) fn check_scheme(spec: &RedisNode, server_info: &ServerInfo) -> Option<Finding> {
+    if spec.is_clustered() || server_info.info("cluster_enabled") != Some("1") {
+        return None;
+    }
+    // A hash tag in the prefix puts all keys into one slot.
+    let finding = match spec.key_format.own().contains('{') {
+        true => Finding::warning("cluster", "this server is a cluster node: locks work only while it has their slot"),
+        false => Finding::problem("cluster", "this server is a cluster node, so locks are refused (CROSSSLOT)"),
+    };
+    Some(finding.advice("use redis-cluster:// instead of redis://"))
 }
 
 fn report(info: &HashMap<String, String>, primaries: usize) -> Vec<Finding> {

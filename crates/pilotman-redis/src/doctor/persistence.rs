@@ -12,6 +12,7 @@ enum RestartLoss {
     /// Only a crash of the machine loses data, not a crash of the process.
     LastSecond,
     Unflushed,
+    DuringRewrite,
     SinceSnapshot,
     Everything,
     /// The save points are unknown.
@@ -27,8 +28,9 @@ pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Vec<Finding> 
 
 fn restart_loss(server_info: &ServerInfo, aof: bool) -> RestartLoss {
     match (aof, server_info.setting("appendfsync"), server_info.setting("save")) {
-        (true, Some("always"), _) => RestartLoss::Nothing,
         (true, Some("no"), _) => RestartLoss::Unflushed,
+        (true, ..) if server_info.setting("no-appendfsync-on-rewrite") == Some("yes") => RestartLoss::DuringRewrite,
+        (true, Some("always"), _) => RestartLoss::Nothing,
         (true, ..) => RestartLoss::LastSecond,
         (false, _, Some("")) => RestartLoss::Everything,
         (false, _, Some(_)) => RestartLoss::SinceSnapshot,
@@ -40,25 +42,27 @@ fn restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Finding {
     if setup.on_disk() {
         return match aof {
             true if server_info.setting("appendfsync") == Some("no") => {
-                Finding::problem("persistence", "wait_on_disk has nothing to wait for, as appendfsync is no")
+                Finding::problem("persistence", "wait-on-disk has nothing to wait for, as appendfsync is no")
                     .advice("set appendfsync everysec or always")
             }
-            true => Finding::fine("persistence", "each lock is on disk before it counts (wait_on_disk)"),
-            false => Finding::problem("persistence", "wait_on_disk needs an append-only file, and appendonly is off")
+            true => Finding::fine("persistence", "each lock is on disk before it counts (wait-on-disk)"),
+            false => Finding::problem("persistence", "wait-on-disk needs an append-only file, and appendonly is off")
                 .advice("set appendonly yes (CONFIG SET and redis.conf, or the parameters of a managed service)"),
         };
     }
-    let what = match restart_loss(server_info, aof) {
+    let loss = restart_loss(server_info, aof);
+    let what = match loss {
         RestartLoss::Nothing => {
             return Finding::fine("persistence", "a restart loses nothing: appendfsync is always");
         }
         RestartLoss::LastSecond => {
-            "a crash of its machine loses the locks of the last second or two (appendfsync everysec)"
+            "a crash of its machine loses the locks of the last second or two, unless appendfsync is always"
         }
         RestartLoss::Unflushed => {
             "a crash of its machine loses the locks that the system had not written yet, up to about half a minute \
              (appendfsync no)"
         }
+        RestartLoss::DuringRewrite => "a crash of its machine during a snapshot or a rewrite loses recent locks",
         RestartLoss::SinceSnapshot => {
             "a restart loses the locks since the last snapshot (there is no append-only file)"
         }
@@ -72,14 +76,15 @@ fn restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Finding {
         Role::QuorumMember => Finding::note("persistence", format!("{what}; the quorum still keeps them")),
         Role::Single => {
             let advice = match version::number(server_info) {
+                _ if loss == RestartLoss::DuringRewrite => "set no-appendfsync-on-rewrite no and appendfsync always",
                 _ if setup.spec.is_clustered() => {
                     "set appendonly yes and appendfsync always, or use a quorum of independent servers (redlock://)"
                 }
                 Some(version) if version >= version::ON_DISK => {
-                    "set appendonly yes and use wait_on_disk, or use a quorum of independent servers (redlock://)"
+                    "set appendonly yes and use wait-on-disk, or use a quorum of independent servers (redlock://)"
                 }
                 _ => {
-                    "set appendonly yes and appendfsync always (or wait_on_disk, from Redis 7.2 on), or use a quorum \
+                    "set appendonly yes and appendfsync always (or wait-on-disk, from Redis 7.2 on), or use a quorum \
                      of independent servers (redlock://)"
                 }
             };
@@ -145,7 +150,7 @@ mod tests {
                 let all = found(&plain, part, info, settings);
                 assert_eq!((all.len(), all[0].about, all[0].severity), (1, "persistence", severity), "{all:?}");
                 assert!(all[0].what.contains(words), "{all:?}");
-                let advised = all[0].advice.as_ref().is_some_and(|advice| advice.contains("wait_on_disk"));
+                let advised = all[0].advice.as_ref().is_some_and(|advice| advice.contains("wait-on-disk"));
                 assert_eq!(advised, part == Role::Single, "{all:?}");
             }
         }

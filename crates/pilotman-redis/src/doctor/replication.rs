@@ -56,7 +56,7 @@ fn replicas(server_info: &ServerInfo) -> Vec<Replica> {
     (0..).map_while(|nth| server_info.info(&format!("slave{nth}"))).filter_map(parse).collect()
 }
 
-/// Reports whether `wait_replicas` can be met, and what a failover loses.
+/// Reports whether `wait-replicas` can be met, and what a failover loses.
 fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
     let wanted = usize::try_from(setup.replicas()).unwrap_or(usize::MAX);
     let there = count(online, "replica");
@@ -69,7 +69,7 @@ fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
                 count_with_verb(online)
             ),
         )
-        .advice("start the missing replicas, or ask for fewer with wait_replicas");
+        .advice("start the missing replicas, or lower wait-replicas");
     }
     if wanted > 0 {
         return match online - wanted {
@@ -77,7 +77,7 @@ fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
                 "replicas",
                 format!("each lock waits for all {there}: if one fails, no lock can be acquired"),
             )
-            .advice("run one more replica than wait_replicas requires"),
+            .advice("another replica keeps locks available, but a failover to it can lose them"),
             others => Finding::note(
                 "replicas",
                 format!(
@@ -91,7 +91,7 @@ fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
     if online > 0 {
         let advice = match setup.spec.is_clustered() {
             true => "a cluster can't wait for replicas: compare fencing tokens, or use a quorum of independent servers",
-            false => "use wait_replicas, or a quorum of independent servers (redlock://)",
+            false => "use wait-replicas, or a quorum of independent servers (redlock://)",
         };
         let what = format!(
             "{} connected, and no lock waits for them: a failover can lose the last locks",
@@ -155,6 +155,10 @@ fn check_min_replicas(setup: Setup<'_>, server_info: &ServerInfo, online: usize)
                 "once cut off from its replicas, it grants no locks after {max_lag} s (min-replicas-to-write {set})"
             ),
         )),
+        (None, Some(0)) => Some(
+            Finding::problem("min-replicas", "no replica is in sync, so locks are refused (NOREPLICAS)")
+                .advice("start the missing replicas"),
+        ),
         (None, Some(_)) => Some(Finding::fine("min-replicas", "once cut off from its replicas, it grants no locks")),
         (Some(0), _) if setup.fails_over() && online > 0 => Some(
             Finding::note(

@@ -75,9 +75,11 @@ const LOCK: &[RequiredCommand] = &[
     lock(&["ZREM", KEY, "m"]),
     lock(&["ZSCORE", KEY, "m"]),
     only_for("health checks", &["PING"]),
+    // No client has this address.
+    only_for("closing a silent connection", &["CLIENT", "KILL", "ID", "2147483647", "ADDR", "none"]),
     only_for("the fast acquire on a quorum", &["MGET", KEY]),
     // The script would stay in the server's cache.
-    with_side_effect(only_for("loading scripts beforehand", &["SCRIPT", "LOAD", "return 1"])),
+    with_side_effect(only_for("preloading scripts", &["SCRIPT", "LOAD", "return 1"])),
 ];
 
 const OUTSIDE_CLUSTER: &[RequiredCommand] = &[
@@ -269,13 +271,13 @@ fn report(found: &[(RequiredCommand, Permission)], prefix: &str, user: &str) -> 
         let rules: Vec<String> = optional.iter().map(|need| need.rule()).collect();
         findings.push(
             Finding::note("rights", what)
-                .advice(format!("locks don't need it; else ACL SETUSER {user} {}", rules.join(" "))),
+                .advice(format!("locks don't need it; to allow it: ACL SETUSER {user} {}", rules.join(" "))),
         );
     }
     let unknown: Vec<RequiredCommand> =
         found.iter().filter(|(_, permission)| *permission == Permission::Unknown).map(|(need, _)| *need).collect();
     if !unknown.is_empty() {
-        let what = format!("whether {} is allowed can't be found out without changing something", names(&unknown));
+        let what = format!("can't check the permission for {} without side effects", names(&unknown));
         findings.push(Finding::note("rights", what));
     }
     if findings.is_empty() {
@@ -343,8 +345,8 @@ mod tests {
                 "problem: commands: the server has no ZADD, or has renamed it; don't rename them, or use a newer \
                  server",
                 "note: rights: SCAN can't be used: listing locks won't work; locks don't need it; \
-                 else ACL SETUSER job +scan",
-                "note: rights: whether GETSET is allowed can't be found out without changing something",
+                 to allow it: ACL SETUSER job +scan",
+                "note: rights: can't check the permission for GETSET without side effects",
             ]
         );
         let fine = report(&[found(&["GET"], Permission::Allowed)], "", "default");

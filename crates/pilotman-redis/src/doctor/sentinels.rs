@@ -10,7 +10,7 @@ use redis::RedisError;
 
 use super::count;
 use super::server_info::{answer, pairs};
-use crate::failure::{code, failed};
+use crate::failure::{code, failed, unknown_service};
 use crate::node::{Node, ServerConnection};
 use crate::options::Topology;
 use crate::waiting::with_admin_timeout;
@@ -53,6 +53,9 @@ async fn ask(line: &ServerConnection, service: &str) -> Result<SentinelView> {
     };
     let (check, primary) = (command("CKQUORUM"), command("MASTER"));
     let (check, primary) = tokio::join!(line.ask(&check), line.ask(&primary));
+    if primary.as_ref().is_err_and(|error| error.detail().is_some_and(|detail| detail.starts_with("No such"))) {
+        return Err(unknown_service(service));
+    }
     let mut view = SentinelView { quorum: quorum(check.map(drop))?, ..SentinelView::default() };
     let fields = answer(primary)?.as_ref().map(pairs).unwrap_or_default();
     let number = |name: &str| fields.get(name).and_then(|digits| digits.parse::<usize>().ok());
@@ -83,7 +86,7 @@ fn report(all: &[(String, Result<SentinelView, Error>)]) -> Vec<Finding> {
             Ok(view) => view,
             Err(error) => {
                 let what = format!("can't query this Sentinel: {error}");
-                findings.push(Finding::warning("sentinel", what).advice("start it, or correct its address").at(server));
+                findings.push(Finding::warning("sentinel", what).advice("check that it runs and monitors the service").at(server));
                 continue;
             }
         };

@@ -12,10 +12,11 @@ use crate::failure::{code, failed};
 use crate::node::ServerConnection;
 
 /// The settings to read. None of them is a secret.
-const SETTINGS: [&str; 7] = [
+const SETTINGS: [&str; 8] = [
     "save",
     "stop-writes-on-bgsave-error",
     "appendfsync",
+    "no-appendfsync-on-rewrite",
     "min-replicas-to-write",
     "min-replicas-max-lag",
     "bind",

@@ -1,5 +1,5 @@
 //! Compares each replica's clock with its primary's. Key expiry is replicated as an absolute time, so after a failover
-//! the new primary's clock decides when leases end.
+//! the new primary's clock decides when leases end. Also checks that enough replicas write to disk.
 
 use std::sync::Arc;
 
@@ -29,14 +29,25 @@ async fn check_replicas(node: &Arc<Node>, primary: &ServerConnection) -> Vec<Fin
     let Ok(Some(ours)) = with_admin_timeout(node, clock::measure(primary)).await else { return Vec::new() };
     let asked = replicas.into_iter().map(|(host, port)| async move {
         let server = format!("{host}:{port}");
-        let measured = async { clock::measure(&node.connect_to_server(host, port).await?).await };
+        let measured = async {
+            let replica = node.connect_to_server(host, port).await?;
+            let info = answer(replica.ask(redis::cmd("INFO").arg("persistence")).await)?;
+            let lacks_aof = info.as_ref().and_then(text).is_some_and(|info| info.contains("aof_enabled:0"));
+            Ok((clock::measure(&replica).await?, lacks_aof))
+        };
         match with_admin_timeout(node, measured).await {
-            Ok(Some(offset)) => against_primary(ours, offset).at(&server),
-            Ok(None) => unknown("can't be read by this user").at(&server),
-            Err(error) => unknown(&format!("can't be read: {error}")).at(&server),
+            Ok((Some(offset), lacks_aof)) => (against_primary(ours, offset).at(&server), lacks_aof),
+            Ok((None, lacks_aof)) => (unknown("can't be read by this user").at(&server), lacks_aof),
+            Err(error) => (unknown(&format!("can't be read: {error}")).at(&server), false),
         }
     });
-    join_all(asked).await
+    let (mut findings, lacks_aof): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
+    let needed = node.spec.confirm.filter(|confirm| confirm.on_disk).map_or(0, |confirm| confirm.replicas);
+    if lacks_aof.contains(&true) && lacks_aof.iter().filter(|lacks| !**lacks).count() < needed as usize {
+        let what = "too few replicas have an append-only file for wait-on-disk: no lock can be acquired";
+        findings.push(Finding::problem("replica-disk", what).advice("set appendonly yes on the replicas"));
+    }
+    findings
 }
 
 fn unknown(why: &str) -> Finding {

@@ -31,7 +31,7 @@ pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Option<Findin
     let needs = [
         (true, OLDEST, "locks"),
         (setup.spec.is_clustered(), CLUSTER, "sharded channels, which notify waiters in a cluster"),
-        (setup.on_disk(), ON_DISK, "WAITAOF, which wait_on_disk uses"),
+        (setup.on_disk(), ON_DISK, "WAITAOF, which wait-on-disk uses"),
     ];
     let missing: Vec<String> = needs
         .iter()

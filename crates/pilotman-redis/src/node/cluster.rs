@@ -1,34 +1,28 @@
 //! Opens cluster connections, and replaces them when they stop working.
 //!
-//! The driver reconnects by itself, but it never drops an unresponsive connection or reloads certificates. So an
-//! unanswered request triggers a probe of its slot. If only new connections reach that slot, they replace the old ones.
+//! The driver reconnects by itself, but it never drops an unresponsive connection. So an unanswered request
+//! triggers a probe of its slot. If only new connections reach that slot, they replace the old ones.
 
 use std::convert::Infallible;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use futures_util::stream::{self, Stream, StreamExt};
-use pilotman_core::{Error, Result};
-use redis::cluster::{ClusterClient, ClusterClientBuilder, ClusterConfig};
-use redis::cluster_async::ClusterConnection;
+use pilotman_core::Result;
 use redis::cluster_routing::{MultipleNodeRoutingInfo, Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
-use redis::{
-    BasicAuth, Cmd, ProtocolVersion, PushInfo, PushKind, RedisError, RedisResult, StreamingCredentialsProvider,
-    TlsMode, Value,
-};
+use redis::{Cmd, PushInfo, PushKind, RedisResult, Value};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-use super::connect::{certificates, connector, install_tls, tcp_settings};
+use super::connect::with_timeout;
 use super::health::text;
+use super::router::{Dialer, Router};
 use super::silence::{PROBE_TIMEOUT, Silence};
 use super::{CHECK_INTERVAL, Conn, Live, Node, lock};
 use crate::failure::{self, connect_error, failed};
-use crate::options::{Password, Topology};
 use crate::slots;
 
 /// The maximum number of commands in flight. This avoids a deadlock in the driver, which polls all commands in one
@@ -40,10 +34,10 @@ const PERMIT_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Two connections to each node.
 pub(super) struct Cluster {
-    pub(super) commands: ClusterConnection,
+    pub(super) commands: Router,
     /// The connection for subscriptions. It is separate because the server notifies subscribers when a slot moves, and
     /// the driver mistakes that for a reply. All later replies would then go to the wrong requests.
-    pub(super) channels: ClusterConnection,
+    pub(super) channels: Router,
     permits: Semaphore,
     /// Each node's address, with the `CLIENT INFO` of our command connection to it.
     clients: Mutex<Vec<(String, String)>>,
@@ -86,7 +80,7 @@ impl Cluster {
         let request = async {
             let permit = self.permits.acquire().await;
             let route = SingleNodeRoutingInfo::SpecificNode(Route::new(slot, SlotAddr::Master));
-            let mut answer = pin!(self.route(cmd, RoutingInfo::SingleNode(route)));
+            let mut answer = pin!(self.commands.route(cmd, RoutingInfo::SingleNode(route)));
             if let Ok(answer) = timeout(PERMIT_TIMEOUT, answer.as_mut()).await {
                 return answer;
             }
@@ -102,14 +96,10 @@ impl Cluster {
         }
     }
 
-    async fn route(&self, cmd: &Cmd, routing: RoutingInfo) -> RedisResult<Value> {
-        self.commands.clone().route_command(cmd.clone(), routing).await?.extract_error()
-    }
-
     /// Records each connection's `CLIENT INFO` in advance, so that it can be killed once it stops responding.
-    async fn identify(&self) {
+    async fn identify(&self, limit: Duration) {
         let all = RoutingInfo::MultiNode((MultipleNodeRoutingInfo::AllNodes, None));
-        match timeout(CHECK_INTERVAL, self.route(redis::cmd("CLIENT").arg("INFO"), all)).await {
+        match timeout(limit, self.commands.route(redis::cmd("CLIENT").arg("INFO"), all)).await {
             Ok(Ok(Value::Map(clients))) => {
                 *lock(&self.clients) = clients.into_iter().map(|(node, info)| (text(node), text(info))).collect();
             }
@@ -126,7 +116,7 @@ impl Cluster {
         // Match the address too: after a restart, the id may belong to another client.
         kill.arg("KILL").arg("ID").arg(id).arg("ADDR").arg(peer);
         let routing = RoutingInfo::SingleNode(SingleNodeRoutingInfo::ByAddress { host, port });
-        let answer = timeout(CHECK_INTERVAL, self.route(&kill, routing)).await;
+        let answer = timeout(CHECK_INTERVAL, self.commands.route(&kill, routing)).await;
         tracing::debug!(node, ?answer, "asked a node to close the previous connection");
     }
 }
@@ -155,7 +145,7 @@ impl Node {
         }
         let mut probe = redis::cmd("EXISTS");
         probe.arg(format!("{}token:{{{}}}", self.spec.key_format.own(), slots::tag(slot)));
-        let open = self.with_timeout(PROBE_TIMEOUT.saturating_add(self.spec.connect_timeout), async {
+        let open = with_timeout(&self.spec, PROBE_TIMEOUT.saturating_add(self.spec.connect_timeout), async {
             sleep(PROBE_TIMEOUT).await;
             let new = self.open_cluster().await?;
             new.send(slot, &probe).await.map_err(failed)?;
@@ -190,7 +180,7 @@ impl Node {
 
     async fn open_cluster(self: &Arc<Self>) -> Result<Arc<Live>> {
         let node = Arc::downgrade(self);
-        let for_channels = ClusterConfig::new().set_push_sender(move |push: PushInfo| {
+        let for_channels = move |push: PushInfo| {
             if let Some(node) = node.upgrade() {
                 match push.kind {
                     // The server sends `SUnsubscribe` when a channel's slot moves to another node.
@@ -199,16 +189,15 @@ impl Node {
                 }
             }
             Ok::<_, Infallible>(())
-        });
+        };
         // Without subscriptions, every push is a disconnection.
         let (disconnected, disconnections) = watch::channel(());
-        let for_commands = ClusterConfig::new().set_push_sender(move |_: PushInfo| disconnected.send(()));
-        let client = self.build_cluster_client()?;
-        let connect = |config| client.get_async_connection_with_config(config);
-        let (commands, channels) = match tokio::try_join!(connect(for_commands), connect(for_channels)) {
-            Ok(connections) => connections,
-            Err(error) => return Err(self.explain_cluster(error).await),
-        };
+        let for_commands = move |_: PushInfo| disconnected.send(());
+        let dialer = Dialer::new(self.spec.clone());
+        let (commands, channels) = tokio::try_join!(dialer.open(for_commands), dialer.open(for_channels)).map_err(|error| {
+            let cause = dialer.take_error().filter(|_| error.code().is_none());
+            cause.unwrap_or_else(|| connect_error(error, "the cluster", self.spec.tls.is_some()))
+        })?;
         let cluster = Cluster {
             commands,
             channels,
@@ -216,7 +205,15 @@ impl Node {
             clients: Mutex::default(),
             is_replaced: watch::Sender::new(false),
         };
-        cluster.identify().await;
+        if let Some(error) = dialer.take_error() {
+            // Some nodes may be down. But the driver also succeeds if none works under the address that it announces.
+            let (ping, any) = (redis::cmd("PING"), RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random));
+            match timeout(self.spec.connect_timeout / 4, cluster.commands.route(&ping, any)).await {
+                Ok(reply) if reply.as_ref().err().is_none_or(|refusal| refusal.code().is_some()) => {}
+                _ => return Err(error),
+            }
+        }
+        cluster.identify(CHECK_INTERVAL.min(self.spec.connect_timeout / 5)).await;
         let live = Arc::new(Live {
             conn: Conn::Cluster(cluster),
             lender: None,
@@ -228,76 +225,20 @@ impl Node {
             last_check: AtomicU64::new(self.now().as_nanos()),
             silence: Silence::default(),
         });
-        self.spawn(identify_after_reconnects(Arc::downgrade(&live), disconnections));
+        self.spawn(follow_reconnects(Arc::downgrade(self), Arc::downgrade(&live), disconnections));
         Ok(live)
     }
-
-    /// Converts a connect error, using the first node's reason for refusing if it gives one.
-    async fn explain_cluster(&self, mut error: RedisError) -> Error {
-        if let Topology::Cluster(nodes) = &self.spec.topology
-            && let Some(Ok(connector)) = nodes.first().map(|first| connector(first.clone(), &self.spec, None, None))
-        {
-            error = connector.recover_refusal(error).await;
-        }
-        connect_error(error, "the cluster", self.spec.tls.is_some())
-    }
-
-    fn build_cluster_client(&self) -> Result<ClusterClient> {
-        let spec = &self.spec;
-        let nodes = match &spec.topology {
-            Topology::ClusterClient(client) => return Ok((**client).clone()),
-            Topology::Cluster(nodes) => nodes,
-            _ => unreachable!("only called for clusters"),
-        };
-        let mut infos = Vec::new();
-        for node in nodes {
-            infos.push(connector(node.clone(), spec, None, None)?.info);
-        }
-        let mut builder = ClusterClientBuilder::new(infos)
-            .use_protocol(ProtocolVersion::RESP3)
-            .connection_timeout(spec.connect_timeout)
-            // The engine enforces the real timeouts. This one only keeps lost commands from piling up.
-            .response_timeout(spec.connect_timeout)
-            .retries(4)
-            .min_retry_wait(5)
-            .max_retry_wait(100)
-            .tcp_settings(tcp_settings());
-        if let Some(tls) = &spec.tls {
-            install_tls();
-            builder = builder.tls(TlsMode::Secure).certs(certificates(tls)?);
-        }
-        if let Some(password) = &spec.password {
-            // Report an unreadable password early.
-            password.read()?;
-            let username = spec.username.clone().unwrap_or_else(|| "default".to_owned());
-            builder = builder.set_credentials_provider(Credentials { username, password: password.clone() });
-        }
-        builder.build().map_err(|error| connect_error(error, "the cluster", spec.tls.is_some()))
-    }
 }
 
-async fn identify_after_reconnects(live: Weak<Live>, mut disconnections: watch::Receiver<()>) {
+/// Renews all holds and identifies the new connections, once the driver has had time to reconnect.
+async fn follow_reconnects(node: Weak<Node>, live: Weak<Live>, mut disconnections: watch::Receiver<()>) {
     while disconnections.changed().await.is_ok() {
         sleep(CHECK_INTERVAL).await;
-        if let Some(Live { conn: Conn::Cluster(cluster), .. }) = live.upgrade().as_deref() {
-            cluster.identify().await;
+        if let Some(node) = node.upgrade() {
+            node.renew_all();
         }
-    }
-}
-
-/// Supplies the current password for each new connection to a cluster node.
-struct Credentials {
-    username: String,
-    password: Password,
-}
-
-impl StreamingCredentialsProvider for Credentials {
-    fn subscribe(&self) -> Pin<Box<dyn Stream<Item = RedisResult<BasicAuth>> + Send + 'static>> {
-        let read = self.password.read().map(|password| BasicAuth::new(self.username.clone(), password));
-        let read = read.map_err(|error| {
-            RedisError::from((redis::ErrorKind::AuthenticationFailed, "no password", error.to_string()))
-        });
-        // A connection stays logged in, so it never needs new credentials.
-        Box::pin(stream::iter([read]).chain(stream::pending()))
+        if let Some(Live { conn: Conn::Cluster(cluster), .. }) = live.upgrade().as_deref() {
+            cluster.identify(CHECK_INTERVAL).await;
+        }
     }
 }

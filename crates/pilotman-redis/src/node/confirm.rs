@@ -4,12 +4,13 @@
 //! all writes so far), so we write there first. That also confirms all earlier writes of other connections, so one
 //! `WAIT` serves all pending callers.
 
+use futures_util::future::join;
 use pilotman_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
-use redis::{RedisResult, Value};
+use redis::{PushInfo, RedisResult, Value};
 use tokio::sync::{mpsc, oneshot};
 
-use super::connect::Connector;
+use super::connector::Connector;
 use super::{exchange, health};
 use crate::failure::{failed, is_broken};
 use crate::options::Confirm;
@@ -37,7 +38,7 @@ pub(super) struct ConfirmRequest {
 
 impl Confirmer {
     pub(super) async fn start(request: ConfirmRequest) -> Result<Self> {
-        let mut connection = Some(request.connector.open_without_pushes().await?);
+        let mut connection = Some(request.open().await?);
         let (sender, mut requests) = mpsc::unbounded_channel::<Reply>();
         tokio::spawn(async move {
             while let Some(first) = requests.recv().await {
@@ -66,7 +67,7 @@ impl Confirmer {
 
     pub(super) async fn confirm(&self) -> Result<()> {
         let (reply, result) = oneshot::channel();
-        let ended = || Error::unavailable("the connection that asks for replicas has ended").no_effect(false);
+        let ended = || Error::unavailable("the connection for write confirmations has closed").no_effect(false);
         self.ask.send(reply).map_err(|_| ended())?;
         result.await.unwrap_or_else(|_| Err(ended()))
     }
@@ -83,22 +84,22 @@ impl ConfirmRequest {
             return self.check_reply(&answer.map_err(failed)?);
         }
         // This connection is idle between confirmations, so the server or a firewall may have dropped it.
-        let open = self.with_timeout(self.reopen()).await??;
+        let open = self.with_timeout(self.open()).await??;
         let answer = self.with_timeout(self.ask(connection.insert(open))).await?;
         self.check_reply(&answer.map_err(failed)?)
     }
 
     /// Applies a timeout to an exchange. Callers have already given up when it fires.
     async fn with_timeout<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        let limit = self.wanted.within + REQUEST_TIMEOUT;
+        let limit = self.wanted.within.saturating_add(REQUEST_TIMEOUT);
         tokio::time::timeout(limit, work).await.map_err(|_| {
             Error::unavailable(format!("{} gave no answer within {limit:?}", self.connector.server)).no_effect(false)
         })
     }
 
-    /// Reconnects to the same server instance. Another instance may not have the writes.
-    async fn reopen(&self) -> Result<MultiplexedConnection> {
-        let connection = self.connector.open_without_pushes().await?;
+    /// Connects to the same server instance. Another instance may not have the writes.
+    async fn open(&self) -> Result<MultiplexedConnection> {
+        let (connection, _) = self.connector.open(|_: PushInfo| Ok::<_, ()>(())).await?;
         let identity = health::identify(&connection).await.map_err(failed)?;
         match identity {
             Some(identity) if !self.run_id.is_empty() && identity.run_id != self.run_id => {
@@ -121,21 +122,22 @@ impl ConfirmRequest {
         // Unlike `SET`, `PEXPIRE` works even if the server is out of memory.
         let mut touch = redis::cmd("PEXPIRE");
         touch.arg(&self.key).arg(KEY_TTL_MILLIS);
-        let (touched, answer) = tokio::join!(exchange(connection, &touch), exchange(connection, &wait));
+        // The write must be sent first. Unlike `tokio::join!`, this always polls in order.
+        let (touched, answer) = join(exchange(connection, &touch), exchange(connection, &wait)).await;
         if touched? != Value::Int(0) {
             return answer;
         }
         // The key was not there, so nothing was written.
         let mut set = redis::cmd("SET");
         set.arg(&self.key).arg("").arg("PX").arg(KEY_TTL_MILLIS);
-        let (set, answer) = tokio::join!(exchange(connection, &set), exchange(connection, &wait));
+        let (set, answer) = join(exchange(connection, &set), exchange(connection, &wait)).await;
         set?;
         answer
     }
 
     fn check_reply(&self, answer: &Value) -> Result<()> {
         let (on_disk, replicas) = match answer {
-            Value::Int(replicas) => (1, *replicas),
+            Value::Int(replicas) if !self.wanted.on_disk => (1, *replicas),
             Value::Array(parts) => match parts[..] {
                 [Value::Int(local), Value::Int(replicas)] => (local, replicas),
                 _ => (0, 0),

@@ -1,40 +1,30 @@
 //! Finds the primary and makes a connection to it.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use pilotman_core::{Error, Result};
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use pilotman_core::{Error, ErrorKind, Result};
 use redis::aio::MultiplexedConnection;
-use redis::io::AsyncDNSResolver;
-use redis::io::tcp::{TcpSettings, socket2};
-use redis::{
-    AsyncConnectionConfig, ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion,
-    PushInfo, PushKind, RedisConnectionInfo, RedisError, RedisFuture, RedisResult, TlsCertificates, Value,
-};
+use redis::{ConnectionAddr, PushInfo, PushKind, Value};
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
 
 use super::confirm::{ConfirmRequest, Confirmer};
-use super::health::{self, ServerIdentity};
+use super::connector::Connector;
+use super::health::{self, ServerIdentity, text};
 use super::loan::Lender;
 use super::silence::Silence;
-use super::socket::Socket;
 use super::{Conn, Live, Node, Session, exchange, lock, sentinel};
-use crate::failure::{self, connect_error, failed};
+use crate::failure::{connect_error, failed};
 use crate::incident::IncidentKind;
-use crate::options::{Password, RedisNode, Source, Tls, Topology};
+use crate::options::{RedisNode, Topology};
 
 /// How long to wait for the other servers after finding a primary, in case a second one claims that role.
 const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);
-/// The timeout for an unreachable peer. A frozen peer still acknowledges packets, so it stays connected.
-const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
-/// The timeout for reconnecting to find out why a server closes new connections.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum number of commands queued for writing.
-const BUFFER: usize = 4096;
 
 /// A new connection and the identity of its server.
 pub(super) struct NewConnection {
@@ -46,32 +36,10 @@ pub(super) struct NewConnection {
     pub(super) connector: Connector,
 }
 
-/// The settings for connecting to one server.
-pub(super) struct Connector {
-    pub(super) info: ConnectionInfo,
-    resolver: Option<Resolver>,
-    /// The server's name in messages.
-    pub(super) server: String,
-}
-
-impl Connector {
-    /// Opens a connection that receives no notifications.
-    pub(super) async fn open_without_pushes(&self) -> Result<MultiplexedConnection> {
-        Ok(open(self, |_: PushInfo| Ok(())).await?.0)
-    }
-
-    /// Returns the server's reason for closing a new connection, falling back to `error`. The driver pipelines its
-    /// login commands, and discards the reason if it is the only reply. So this reconnects with a single command.
-    pub(super) async fn recover_refusal(&self, error: RedisError) -> RedisError {
-        if !error.is_connection_dropped() || error.is_connection_refusal() {
-            return error;
-        }
-        let hello = RedisConnectionInfo::default().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
-        let again = connect_to(self.info.clone().set_redis_settings(hello), config(self.resolver.clone()));
-        match tokio::time::timeout(REFUSAL_TIMEOUT, again).await {
-            Ok(Err(refusal)) if matches!(failure::code(&refusal), Some("DENIED" | "MAXCLIENTS")) => refusal,
-            _ => error,
-        }
+impl NewConnection {
+    /// Returns the server's run id, which is empty if the user may not read it.
+    fn run_id(&self) -> &str {
+        self.identity.as_ref().map_or("", |identity| &identity.run_id)
     }
 }
 
@@ -84,7 +52,7 @@ impl Node {
                 _ => self.set_up(self.find().await?).await,
             }
         };
-        self.with_timeout(limit, work).await
+        with_timeout(&self.spec, limit, work).await
     }
 
     /// Finds the primary, and connects to it.
@@ -92,31 +60,8 @@ impl Node {
         match &self.spec.topology {
             Topology::Sentinel { .. } => sentinel::find(self).await,
             Topology::Endpoints(endpoints) => self.find_primary(endpoints.clone()).await,
-            Topology::Client(client) => {
-                let info = client.get_connection_info().clone();
-                let settings = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP3);
-                if is_tls(&info) {
-                    install_tls();
-                }
-                let server = info.addr().to_string();
-                let connector = Connector { info: info.set_redis_settings(settings), resolver: None, server };
-                self.check_role(self.reach_by(connector).await?)
-            }
+            Topology::Client(client) => self.check_role(self.reach_by(Connector::for_client(client)).await?),
             Topology::Cluster(_) | Topology::ClusterClient(_) => unreachable!("a cluster has many primaries"),
-        }
-    }
-
-    /// Limits the time for connecting.
-    pub(super) async fn with_timeout<T>(&self, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-        match tokio::time::timeout(limit, work).await {
-            Ok(result) => result,
-            Err(_) => Err(Error::unavailable(format!("no connection to the Redis within {limit:?}"))
-                .with_advice(match self.spec.tls {
-                    // A plain server may mistake the TLS handshake for an incomplete command, and stay silent.
-                    Some(_) => "check that the server runs and can be reached from here, and that its port speaks TLS",
-                    None => "check that the server runs and can be reached from here",
-                })
-                .no_effect(true)),
         }
     }
 
@@ -125,49 +70,42 @@ impl Node {
         if let [only] = &endpoints[..] {
             return self.check_role(self.reach(only.clone()).await?);
         }
-        let mut attempts = JoinSet::new();
-        for endpoint in endpoints {
-            let node = self.clone();
-            attempts.spawn(async move {
-                let server = endpoint.to_string();
-                (server, node.reach(endpoint).await)
-            });
-        }
+        let attempt = |endpoint: ConnectionAddr| async move { (endpoint.to_string(), self.reach(endpoint).await) };
+        let mut attempts: FuturesUnordered<_> = endpoints.into_iter().map(attempt).collect();
         let mut primary: Option<NewConnection> = None;
-        let mut others = Vec::new();
+        let mut failures = Vec::new();
         loop {
             let next = match &primary {
-                None => attempts.join_next().await,
-                Some(_) => tokio::time::timeout(SECOND_PRIMARY_TIMEOUT, attempts.join_next()).await.unwrap_or_default(),
+                None => attempts.next().await,
+                Some(_) => tokio::time::timeout(SECOND_PRIMARY_TIMEOUT, attempts.next()).await.unwrap_or_default(),
             };
-            match next {
-                None => break,
-                Some(Err(_)) => {}
-                Some(Ok((server, Err(error)))) => others.push(format!("{server}: {error}")),
-                Some(Ok((server, Ok(reached)))) => match (&primary, &reached.identity) {
-                    (_, Some(identity)) if !identity.primary => others.push(format!("{server}: a replica")),
-                    (None, _) => primary = Some(reached),
-                    (Some(first), _) => {
-                        return Err(Error::unavailable(format!(
-                            "both {} and {server} say that they are the primary",
-                            first.server
-                        ))
+            let Some((server, reached)) = next else { break };
+            let reached = reached.and_then(|reached| match &reached.identity {
+                Some(identity) if !identity.primary => Err(Error::unavailable("a replica")),
+                _ => self.check_role(reached),
+            });
+            match (reached, &primary) {
+                (Err(error), _) => failures.push((server, error)),
+                (Ok(reached), None) => primary = Some(reached),
+                (Ok(alias), Some(first)) if !alias.run_id().is_empty() && alias.run_id() == first.run_id() => {}
+                (Ok(other), _) if other.identity.as_ref().is_some_and(|identity| identity.mode == "cluster") => {
+                    return Err(Error::misconfigured(format!("{server} is part of a Redis Cluster"))
+                        .with_advice("use redis-cluster:// instead of redis://"));
+                }
+                (Ok(_), Some(first)) => {
+                    return Err(Error::unavailable(format!("both {} and {server} claim to be the primary", first.server))
                         .with_advice("both would grant locks; make one of them a replica of the other")
                         .no_effect(true));
-                    }
-                },
+                }
             }
         }
-        primary.ok_or_else(|| {
-            Error::unavailable(format!("none of these Redis servers is a primary: {}", others.join("; ")))
-                .with_advice("promote one of them, or start the primary")
-                .no_effect(true)
-        })
+        let advice = "promote one of them, or start the primary";
+        primary.ok_or_else(|| no_primary("none of these Redis servers is a primary", advice, &failures))
     }
 
     pub(super) fn check_role(&self, reached: NewConnection) -> Result<NewConnection> {
         match &reached.identity {
-            Some(identity) if identity.sentinel => {
+            Some(identity) if identity.mode == "sentinel" => {
                 Err(Error::misconfigured(format!("the server at {} is a Sentinel", reached.server)).with_advice(
                     "use redis-sentinel://host:port/service, with the name of the service that it watches",
                 ))
@@ -182,16 +120,7 @@ impl Node {
     }
 
     pub(super) async fn reach(self: &Arc<Self>, address: ConnectionAddr) -> Result<NewConnection> {
-        let spec = &self.spec;
-        let mut connector = connector(address, spec, spec.username.as_deref(), spec.password.as_ref())?;
-        if let Some(number) = spec.database {
-            let settings = connector.info.redis_settings().clone().set_db(number);
-            connector.info = connector.info.set_redis_settings(settings);
-        }
-        let reached = self.reach_by(connector).await;
-        // Credentials that are read for each connection may be in the middle of a rotation.
-        let rotates = matches!(spec.password, Some(Password::Read(_)));
-        reached.map_err(|error| if rotates { error.retryable(true) } else { error })
+        self.reach_by(Connector::for_server(address, &self.spec)?).await
     }
 
     async fn reach_by(self: &Arc<Self>, connector: Connector) -> Result<NewConnection> {
@@ -199,42 +128,33 @@ impl Node {
         let generation = self.generation.fetch_add(1, Ordering::Relaxed) + 1;
         let (node, pushing) = (Arc::downgrade(self), server.clone());
         let (connection, lender) =
-            open(&connector, move |push: PushInfo| deliver(&node, &pushing, generation, &push)).await?;
+            connector.open(move |push: PushInfo| deliver(&node, &pushing, generation, &push)).await?;
         let identity = health::identify(&connection)
             .await
-            .map_err(|error| connect_error(error, &server, is_tls(&connector.info)))?;
+            .map_err(|error| connect_error(error, &server, connector.is_tls()))?;
         Ok(NewConnection { connection, lender, server, identity, generation, connector })
     }
 
     /// Makes a connection to the primary ready for use.
     async fn set_up(self: &Arc<Self>, reached: NewConnection) -> Result<Arc<Live>> {
+        let run_id = reached.run_id().to_owned();
         let NewConnection { connection, lender, server, identity, generation, connector } = reached;
-        let name = self.spec.client_name.as_deref().unwrap_or("pilotman");
         let channel = format!("{}push:{}", self.spec.key_format.own(), self.process());
         let mut subscribing = connection.clone();
-        let mut set_name = redis::cmd("CLIENT");
-        set_name.arg("SETNAME").arg(name);
-        let load = async {
-            for script in &self.scripts {
-                let mut load = redis::cmd("SCRIPT");
-                load.arg("LOAD").arg(&script.body);
-                // If this fails, the script is loaded on first use.
-                if let Err(error) = exchange(&connection, &load).await {
-                    tracing::debug!(%error, script = script.name, "a script could not be loaded beforehand");
-                    break;
-                }
+        let loads = join_all(self.scripts.iter().map(|script| async {
+            // If this fails, the script is loaded on first use.
+            if let Err(error) = exchange(&connection, redis::cmd("SCRIPT").arg("LOAD").arg(&script.body)).await {
+                tracing::debug!(%error, script = script.name, "can't preload a script");
             }
-        };
-        let run_id = identity.as_ref().map(|identity| identity.run_id.clone()).unwrap_or_default();
-        let (named, subscribed, (), ()) = tokio::join!(
-            exchange(&connection, &set_name),
+        }));
+        let ((), subscribed, (), session, _) = tokio::join!(
+            set_name(&connection, &self.spec),
             subscribing.subscribe(&channel),
-            load,
-            self.kill_previous_connection(&connection, &run_id)
+            self.kill_previous_connection(&connection, &run_id),
+            identify_session(&connection, &run_id),
+            loads
         );
-        if let Err(error) = named {
-            tracing::debug!(%error, "this connection has no name");
-        }
+        *lock(&self.last) = session;
         subscribed.map_err(|error| failed(error).no_effect(true))?;
         let confirmer = match self.spec.confirm {
             Some(wanted) => {
@@ -244,7 +164,9 @@ impl Node {
             None => None,
         };
         self.compare_identity(&server, identity.as_ref());
+        let sent = self.now();
         self.mark(&connection).await;
+        let silence = Silence::new(self.now().since(sent));
         tracing::debug!(server, "connected");
         Ok(Arc::new(Live {
             conn: Conn::One(connection),
@@ -255,26 +177,31 @@ impl Node {
             channels: Mutex::default(),
             confirmer,
             last_check: AtomicU64::new(self.now().as_nanos()),
-            silence: Silence::default(),
+            silence,
         }))
     }
 
     /// Kills the previous connection on the server. Otherwise its pending requests could run after newer ones, such as
     /// an acquire after the release that undoes it.
     async fn kill_previous_connection(&self, connection: &MultiplexedConnection, run_id: &str) {
-        let (mut ask, mut kill) = (redis::cmd("CLIENT"), redis::cmd("CLIENT"));
-        let session = match exchange(connection, ask.arg("ID")).await {
-            // Client ids are unique only within one run of the server.
-            Ok(Value::Int(id)) if !run_id.is_empty() => Some(Session { run_id: run_id.to_owned(), id }),
-            _ => None,
-        };
-        let before = std::mem::replace(&mut *lock(&self.last), session);
-        let Some(before) = before.filter(|before| before.run_id == run_id) else { return };
-        match exchange(connection, kill.arg("KILL").arg("ID").arg(before.id)).await {
-            Ok(_) => {}
-            Err(error) => tracing::debug!(%error, "can't close the previous connection"),
+        let Some(before) = lock(&self.last).clone().filter(|before| before.run_id == run_id) else { return };
+        let mut kill = redis::cmd("CLIENT");
+        kill.arg("KILL").arg("ID").arg(before.id).arg(before.address.map(|address| ("ADDR", address)));
+        if let Err(error) = exchange(connection, &kill).await {
+            tracing::debug!(%error, "can't close the previous connection");
         }
     }
+}
+
+/// Returns what identifies a connection on its server. Client ids start over with each run of the server, so an id needs
+/// the run id or the client's address.
+async fn identify_session(connection: &MultiplexedConnection, run_id: &str) -> Option<Session> {
+    let query = |what: &'static str| async move { exchange(connection, redis::cmd("CLIENT").arg(what)).await };
+    let (Ok(Value::Int(id)), info) = tokio::join!(query("ID"), query("INFO")) else { return None };
+    let info = info.map(text).unwrap_or_default();
+    // All clients of a Unix socket have the same address, with port 0.
+    let address = info.split(' ').find_map(|field| field.strip_prefix("addr=")).filter(|address| !address.ends_with(":0"));
+    (address.is_some() || !run_id.is_empty()).then(|| Session { run_id: run_id.to_owned(), id, address: address.map(str::to_owned) })
 }
 
 /// Handles a push message from a single server.
@@ -298,130 +225,35 @@ fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) ->
     Ok(())
 }
 
-/// Opens a connection that passes its push messages to `push`.
-pub(super) async fn open<F>(connector: &Connector, push: F) -> Result<(MultiplexedConnection, Option<Lender>)>
-where
-    F: Fn(PushInfo) -> std::result::Result<(), Infallible> + Send + Sync + 'static,
-{
-    match connect_to(connector.info.clone(), config(connector.resolver.clone()).set_push_sender(push)).await {
-        Ok(opened) => Ok(opened),
-        Err(error) => {
-            Err(connect_error(connector.recover_refusal(error).await, &connector.server, is_tls(&connector.info)))
-        }
+/// Names a connection in `CLIENT LIST`, if the user may.
+pub(super) async fn set_name(connection: &MultiplexedConnection, spec: &RedisNode) {
+    let name = spec.client_name.as_deref().unwrap_or("pilotman");
+    if let Err(error) = exchange(connection, redis::cmd("CLIENT").arg("SETNAME").arg(name)).await {
+        tracing::debug!(%error, "can't name the connection");
     }
 }
 
-async fn connect_to(
-    info: ConnectionInfo,
-    config: AsyncConnectionConfig,
-) -> RedisResult<(MultiplexedConnection, Option<Lender>)> {
-    let Some(socket) = Socket::connect(&info).await? else {
-        return Ok((redis::Client::open(info)?.get_multiplexed_async_connection_with_config(&config).await?, None));
-    };
-    let (connection, future) = MultiplexedConnection::new_with_config(info.redis_settings(), socket, config).await?;
-    Ok((connection, Some(Lender::start(future))))
+/// Limits the time for connecting.
+pub(super) async fn with_timeout<T>(spec: &RedisNode, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
+        let limit = Duration::new(limit.as_secs(), limit.subsec_millis() * 1_000_000);
+        Err(Error::unavailable(format!("can't connect to Redis within {limit:?}"))
+            .with_advice(match spec.tls {
+                // A plain server may mistake the TLS handshake for an incomplete command, and stay silent.
+                Some(_) => "check that the server runs and can be reached from here, and that its port speaks TLS",
+                None => "check that the server runs and can be reached from here",
+            })
+            .no_effect(true))
+    })
 }
 
-fn is_tls(info: &ConnectionInfo) -> bool {
-    matches!(info.addr(), ConnectionAddr::TcpTls { .. })
-}
-
-/// Returns the driver's connection settings. This crate enforces the timeouts itself.
-fn config(resolver: Option<Resolver>) -> AsyncConnectionConfig {
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(None)
-        .set_response_timeout(None)
-        .set_pipeline_buffer_size(BUFFER);
-    match resolver {
-        Some(resolver) => config.set_dns_resolver(resolver),
-        None => config,
-    }
-}
-
-/// Resolves the real host when the driver was given the certificate's name instead.
-#[derive(Clone)]
-pub(super) struct Resolver {
-    host: String,
-}
-
-impl AsyncDNSResolver for Resolver {
-    fn resolve<'a, 'b: 'a>(
-        &'a self,
-        _: &'b str,
-        port: u16,
-    ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
-        Box::pin(async move {
-            let found: Vec<_> = tokio::net::lookup_host((self.host.as_str(), port)).await?.collect();
-            Ok(Box::new(found.into_iter()) as Box<dyn Iterator<Item = SocketAddr> + Send>)
-        })
-    }
-}
-
-/// Returns the connector for one address of this node.
-pub(super) fn connector(
-    address: ConnectionAddr,
-    spec: &RedisNode,
-    username: Option<&str>,
-    password: Option<&Password>,
-) -> Result<Connector> {
-    let server = address.to_string();
-    let mut resolver = None;
-    let address = match (address, &spec.tls) {
-        (ConnectionAddr::Tcp(host, port), Some(tls)) => {
-            install_tls();
-            let host = match tls.server_name.clone() {
-                Some(name) => {
-                    resolver = Some(Resolver { host });
-                    name
-                }
-                None => host,
-            };
-            ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None }
-        }
-        (address, _) => address,
-    };
-    let mut settings = RedisConnectionInfo::default().set_protocol(ProtocolVersion::RESP3);
-    if let Some(username) = username {
-        settings = settings.set_username(username);
-    }
-    if let Some(password) = password {
-        settings = settings.set_password(password.read()?);
-    }
-    let certificate_error = |error: RedisError| {
-        Error::misconfigured("these certificates or keys can't be used")
-            .with_advice("give them in PEM")
-            .with_source(error)
-    };
-    let info = address.into_connection_info().map_err(certificate_error)?;
-    let mut info = info.set_redis_settings(settings).set_tcp_settings(tcp_settings());
-    if let Some(tls) = &spec.tls
-        && is_tls(&info)
+/// Combines the errors of all servers that were tried. If all of them reject the configuration, waiting won't help.
+pub(super) fn no_primary(message: &str, advice: &'static str, failures: &[(String, Error)]) -> Error {
+    if let [(_, first), ..] = failures
+        && failures.iter().all(|(_, error)| error.kind() == ErrorKind::Misconfigured)
     {
-        let client = redis::Client::build_with_tls(info, certificates(tls)?).map_err(certificate_error)?;
-        info = client.get_connection_info().clone();
+        return first.clone().no_effect(true);
     }
-    Ok(Connector { info, resolver, server })
-}
-
-pub(super) fn certificates(tls: &Tls) -> Result<TlsCertificates> {
-    let certificate = tls.certificate.as_ref().map(Source::read).transpose()?;
-    let client_tls = certificate.map(|(client_cert, client_key)| ClientTlsConfig { client_cert, client_key });
-    Ok(TlsCertificates { client_tls, root_cert: tls.ca.as_ref().map(Source::read).transpose()? })
-}
-
-/// Installs a process-wide crypto provider for the driver, unless one is set.
-pub(super) fn install_tls() {
-    if rustls::crypto::CryptoProvider::get_default().is_none() {
-        // Losing the race to another installer is fine.
-        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    }
-}
-
-pub(super) fn tcp_settings() -> TcpSettings {
-    let settings = TcpSettings::default()
-        .set_nodelay(true)
-        .set_keepalive(socket2::TcpKeepalive::new().with_time(DEAD_PEER_TIMEOUT));
-    #[cfg(target_os = "linux")]
-    let settings = settings.set_user_timeout(DEAD_PEER_TIMEOUT);
-    settings
+    let reasons: Vec<_> = failures.iter().map(|(server, error)| format!("{server}: {error}")).collect();
+    Error::unavailable(format!("{message}: {}", reasons.join("; "))).with_advice(advice).no_effect(true)
 }

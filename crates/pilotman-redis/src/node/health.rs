@@ -24,8 +24,8 @@ pub(super) struct ServerIdentity {
     /// The previous replication id, after a promotion.
     former: String,
     pub(super) primary: bool,
-    /// Whether the server is a Sentinel.
-    pub(super) sentinel: bool,
+    /// `standalone`, `sentinel` or `cluster`.
+    pub(super) mode: String,
 }
 
 /// Earlier observations of the server.
@@ -74,7 +74,8 @@ pub(super) async fn identify(connection: &MultiplexedConnection) -> RedisResult<
         replication: field(&replication, "master_replid"),
         former: field(&replication, "master_replid2"),
         primary: field(&replication, "role") != "slave",
-        sentinel: [field(&server, "redis_mode"), field(&server, "server_mode")].contains(&"sentinel".to_owned()),
+        // Valkey has renamed the field.
+        mode: field(&server, if server.contains("redis_mode:") { "redis_mode" } else { "server_mode" }),
     }))
 }
 
@@ -93,7 +94,7 @@ fn parse_hello(value: Value) -> ServerIdentity {
         replication: String::new(),
         former: String::new(),
         primary: !["replica", "slave"].contains(&&*field("role")),
-        sentinel: field("mode") == "sentinel",
+        mode: field("mode"),
     }
 }
 
@@ -162,7 +163,7 @@ impl Node {
         let (set, get) = tokio::join!(exchange(connection, &set), exchange(connection, &get));
         if let Err(error) = set {
             // The server may be full, for example. A flush before the next check then goes unnoticed.
-            tracing::debug!(%error, "no mark could be left");
+            tracing::debug!(%error, "can't write the flush marker");
         }
         if let Ok(Value::BulkString(mark)) = get {
             lock(&self.health.0).mark = Some(mark);
@@ -182,6 +183,7 @@ impl Node {
         {
             return;
         }
+        self.health_checked.notify_one();
         let (node, live, connection) = (self.clone(), live.clone(), connection.clone());
         self.spawn(async move {
             if tokio::time::timeout(CHECK_INTERVAL, node.check_health(&live, &connection)).await.is_err() {
@@ -231,7 +233,7 @@ impl Node {
     /// Compares a server's clock with ours. `parts` is the reply to a `TIME` request sent at `sent`.
     pub(crate) fn read_clock(&self, server: &str, parts: &[Value], sent: Time) {
         let number = |at: usize| match parts.get(at)? {
-            Value::BulkString(digits) => std::str::from_utf8(digits).ok()?.parse::<i128>().ok(),
+            Value::BulkString(digits) => std::str::from_utf8(digits).ok()?.parse::<i64>().ok().map(i128::from),
             Value::Int(number) => Some(i128::from(*number)),
             _ => None,
         };

@@ -1,19 +1,22 @@
 //! Finds the primary through Sentinels and follows failovers.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use pilotman_core::{Error, Result};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use pilotman_core::{Error, ErrorKind, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{ConnectionAddr, PushInfo, PushKind, Value};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
-use super::connect::{NewConnection, connector, open};
+use super::connect::{NewConnection, no_primary, with_timeout};
+use super::connector::Connector;
 use super::{Node, exchange};
-use crate::failure::failed;
+use crate::failure::{LOGIN_ADVICE, code, failed, unknown_service};
 use crate::options::Topology;
+use crate::waiting::REQUEST_TIMEOUT;
 
 /// The pause before subscribing to the next Sentinel.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -24,47 +27,37 @@ pub(super) async fn find(node: &Arc<Node>) -> Result<NewConnection> {
     let Topology::Sentinel { sentinels, service, .. } = &node.spec.topology else {
         unreachable!("only called for Sentinels")
     };
-    let mut queries = JoinSet::new();
-    for sentinel in sentinels.clone() {
-        let node = node.clone();
-        queries.spawn(async move {
-            let name = sentinel.to_string();
-            let found = async {
-                let (connection, _) = listen(&node, sentinel).await?;
-                ask(&node, &connection).await
-            };
-            (name, found.await)
-        });
-    }
-    let mut failures = Vec::new();
-    let mut tried: Vec<ConnectionAddr> = Vec::new();
-    while let Some(answer) = queries.join_next().await {
-        let Ok((sentinel, found)) = answer else { continue };
-        match found {
-            Ok(primary) if tried.contains(&primary) => {}
-            Ok(primary) => {
-                tried.push(primary.clone());
-                let shown = primary.to_string();
-                match node.reach(primary).await.and_then(|reached| node.check_role(reached)) {
-                    Ok(reached) => {
-                        if !node.sentinel_watched.swap(true, Ordering::AcqRel) {
-                            watch(node);
-                        }
-                        return Ok(reached);
-                    }
-                    Err(error) if error.kind() == pilotman_core::ErrorKind::Misconfigured => return Err(error),
-                    Err(error) => failures.push(format!("{sentinel} names {shown}, but {error}")),
+    let query = |sentinel: ConnectionAddr| async move {
+        (sentinel.to_string(), async { ask(node, &listen(node, sentinel).await?.0).await }.await)
+    };
+    let mut queries: FuturesUnordered<_> = sentinels.iter().cloned().map(query).collect();
+    // The candidates are tried concurrently too: a stale Sentinel may name a server that hangs.
+    let (mut candidates, mut tried, mut failures) = (FuturesUnordered::new(), Vec::new(), Vec::new());
+    loop {
+        tokio::select! {
+            Some((sentinel, found)) = queries.next() => match found {
+                Ok(primary) if tried.contains(&primary) => {}
+                Ok(primary) => {
+                    tried.push(primary.clone());
+                    candidates.push(async move { (format!("{sentinel} names {primary}"), node.reach(primary).await) });
                 }
-            }
-            Err(error) if error.kind() == pilotman_core::ErrorKind::Misconfigured && sentinels.len() == 1 => {
-                return Err(error);
-            }
-            Err(error) => failures.push(format!("{sentinel}: {error}")),
+                Err(error) => failures.push((sentinel, error)),
+            },
+            Some((origin, reached)) = candidates.next() => match reached.and_then(|reached| node.check_role(reached)) {
+                Ok(reached) => {
+                    if !node.sentinel_watched.swap(true, Ordering::AcqRel) {
+                        watch(node, sentinels.clone());
+                    }
+                    return Ok(reached);
+                }
+                Err(error) if error.kind() == ErrorKind::Misconfigured => return Err(error),
+                Err(error) => failures.push((origin, error)),
+            },
+            else => break,
         }
     }
-    Err(Error::unavailable(format!("no Sentinel knows a working primary of '{service}': {}", failures.join("; ")))
-        .with_advice("a failover takes a few seconds; check the Sentinels if the error persists")
-        .no_effect(true))
+    let advice = "a failover takes a few seconds; check the Sentinels if the error persists";
+    Err(no_primary(&format!("no Sentinel knows a working primary of '{service}'"), advice, &failures))
 }
 
 /// Connects to a Sentinel.
@@ -76,14 +69,14 @@ pub(super) async fn listen(
         unreachable!("only called for Sentinels")
     };
     let (sender, pushes) = mpsc::unbounded_channel();
-    let connector = connector(sentinel, &node.spec, username.as_deref(), password.as_ref())?;
-    let (connection, _) = open(&connector, move |push| {
-        // The receiver may be gone.
-        let _ = sender.send(push);
-        Ok(())
-    })
-    .await?;
-    Ok((connection, pushes))
+    let connector = Connector::new(sentinel, &node.spec, username.as_deref(), password.as_ref())?;
+    match connector.open(sender).await {
+        Ok((connection, _)) => Ok((connection, pushes)),
+        Err(error) if error.advice() == Some(LOGIN_ADVICE) => {
+            Err(error.with_advice("Sentinels have their own login: set sentinel-username and sentinel-password"))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Asks a Sentinel for the address of the primary.
@@ -91,75 +84,82 @@ async fn ask(node: &Node, connection: &MultiplexedConnection) -> Result<Connecti
     let Topology::Sentinel { service, .. } = &node.spec.topology else { unreachable!("only called for Sentinels") };
     let mut cmd = redis::cmd("SENTINEL");
     cmd.arg("GET-MASTER-ADDR-BY-NAME").arg(service);
-    let answer = exchange(connection, &cmd).await.map_err(failed)?;
-    let unknown = || {
-        Error::misconfigured(format!("the Sentinel knows no service '{service}'"))
-            .with_advice("check the name after the hosts; SENTINEL MASTERS lists the services")
-    };
-    let Value::Array(parts) = answer else { return Err(unknown()) };
+    let answer = exchange(connection, &cmd).await.map_err(|error| match code(&error) {
+        Some("NOCOMMAND") => Error::misconfigured("this server is not a Sentinel")
+            .with_advice("list the Sentinels (usually on port 26379), or use redis://"),
+        Some("NOPERM") => failed(error).with_advice("grant the Sentinel user +sentinel|get-master-addr-by-name"),
+        _ => failed(error),
+    })?;
+    let Value::Array(parts) = answer else { return Err(unknown_service(service)) };
     let text = |at: usize| match parts.get(at) {
         Some(Value::BulkString(bytes)) => String::from_utf8(bytes.clone()).ok(),
         _ => None,
     };
     match (text(0), text(1).and_then(|port| port.parse().ok())) {
         (Some(host), Some(port)) => Ok(ConnectionAddr::Tcp(host, port)),
-        _ => Err(unknown()),
+        _ => Err(unknown_service(service)),
     }
 }
 
-/// Subscribes to one Sentinel at a time while the node is in use, and drops the connection after a failover. A hung or
-/// unreachable primary would never close it.
-fn watch(node: &Arc<Node>) {
+/// Watches one Sentinel at a time until the node is closed or dropped.
+fn watch(node: &Arc<Node>, sentinels: Vec<ConnectionAddr>) {
     let mut closed = node.closed.subscribe();
     let node = Arc::downgrade(node);
-    tokio::spawn(async move {
+    let watch_all = async move {
         let mut pause = PAUSE;
-        for turn in 0.. {
-            if *closed.borrow() {
-                return;
+        for sentinel in sentinels.into_iter().cycle() {
+            match watch_one(&node, sentinel).await {
+                Ok(()) => pause = PAUSE,
+                Err(error) => tracing::debug!(%error, "can't watch a Sentinel"),
             }
-            let Some(strong) = node.upgrade() else { return };
-            let Topology::Sentinel { sentinels, .. } = &strong.spec.topology else { return };
-            let sentinel = sentinels[turn % sentinels.len()].clone();
-            let limit = strong.spec.connect_timeout;
-            let listening = tokio::time::timeout(limit, async {
-                let (connection, pushes) = listen(&strong, sentinel).await?;
-                connection.clone().subscribe("+switch-master").await.map_err(failed)?;
-                let primary = ask(&strong, &connection).await?;
-                Ok::<_, Error>((connection, pushes, primary))
-            });
-            match listening.await {
-                Ok(Ok((connection, mut pushes, primary))) => {
-                    pause = PAUSE;
-                    strong.follow(&primary.to_string());
-                    drop(strong);
-                    loop {
-                        let push = tokio::select! {
-                            push = pushes.recv() => push,
-                            _ = closed.changed() => return,
-                        };
-                        let Some(strong) = node.upgrade() else { return };
-                        match push {
-                            None => break,
-                            Some(push) if push.kind == PushKind::Disconnection => break,
-                            Some(push) => {
-                                if let Some(primary) = strong.parse_switch_master(&push) {
-                                    strong.follow(&primary);
-                                }
-                            }
-                        }
-                    }
-                    drop(connection);
-                }
-                Ok(Err(error)) => tracing::debug!(%error, "can't subscribe to a Sentinel"),
-                Err(_) => tracing::debug!("a Sentinel gives no answer"),
-            }
-            tokio::select! {
-                () = tokio::time::sleep(pause) => pause = (pause * 2).min(LONGEST_PAUSE),
-                _ = closed.changed() => return,
-            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(LONGEST_PAUSE);
+        }
+    };
+    tokio::spawn(async move {
+        tokio::select! {
+            () = watch_all => {}
+            _ = closed.wait_for(|is_closed| *is_closed) => {}
         }
     });
+}
+
+/// Follows the failovers that one Sentinel reports. The old primary may hang, or keep serving its clients for a while.
+async fn watch_one(weak: &Weak<Node>, sentinel: ConnectionAddr) -> Result<()> {
+    let Some(node) = weak.upgrade() else { return Ok(()) };
+    let subscribe = async {
+        let (mut connection, pushes) = listen(&node, sentinel).await?;
+        if let Err(error) = connection.subscribe("+switch-master").await {
+            tracing::debug!(%error, "can't subscribe to a Sentinel");
+        }
+        node.follow(&ask(&node, &connection).await?.to_string());
+        Ok((connection, pushes))
+    };
+    let (connection, mut pushes) = with_timeout(&node.spec, node.spec.connect_timeout, subscribe).await?;
+    let health_checked = node.health_checked.clone();
+    drop(node);
+    loop {
+        tokio::select! {
+            push = pushes.recv() => {
+                let push = push.filter(|push| push.kind != PushKind::Disconnection);
+                let (Some(node), Some(push)) = (weak.upgrade(), push) else { return Ok(()) };
+                if let Some(primary) = node.parse_switch_master(&push) {
+                    node.follow(&primary);
+                    node.renew_all();
+                }
+            }
+            // Also poll while locks are in use: the subscription may be forbidden, or its connection silent.
+            () = health_checked.notified() => {
+                let Some(node) = weak.upgrade() else { return Ok(()) };
+                let primary = with_timeout(&node.spec, REQUEST_TIMEOUT, ask(&node, &connection)).await?;
+                if node.follow(&primary.to_string()) {
+                    node.renew_all();
+                    // Move on to the next Sentinel, in case this one is stale.
+                    return Ok(());
+                }
+            }
+        }
+    }
 }
 
 impl Node {
@@ -174,13 +174,10 @@ impl Node {
         }
     }
 
-    /// Drops the connection unless it goes to `primary`.
-    fn follow(&self, primary: &str) {
-        if let Some(live) = self.current()
-            && live.server != primary
-        {
-            tracing::info!(old = live.server, new = primary, "the primary has changed");
-            self.invalidate(live.generation);
-        }
+    /// Drops the connection unless it goes to `primary`. Returns whether it did.
+    fn follow(&self, primary: &str) -> bool {
+        let Some(live) = self.current().filter(|live| live.server != primary) else { return false };
+        tracing::info!(old = live.server, new = primary, "the primary has changed");
+        self.invalidate(live.generation)
     }
 }

@@ -11,7 +11,7 @@ use crate::incident::IncidentKind;
 
 /// A connection that has delivered no reply for this long is probed.
 const SILENCE_LIMIT: Duration = Duration::from_millis(250);
-/// The time limit for the probe.
+/// The time limit for the probe, on top of the network latency.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Tracks how long a reply has been outstanding on a connection.
@@ -20,9 +20,14 @@ pub(super) struct Silence {
     /// The start of the silence as a [`Time`], or 0 if no reply is pending.
     since: AtomicU64,
     is_checking: AtomicBool,
+    round_trip: Duration,
 }
 
 impl Silence {
+    pub(super) fn new(round_trip: Duration) -> Self {
+        Self { round_trip, ..Self::default() }
+    }
+
     /// Records a request. Returns whether the connection needs a probe.
     fn record_request(&self, now: Time) -> bool {
         match self.since.load(Ordering::Relaxed) {
@@ -66,7 +71,7 @@ impl Node {
         let (node, live) = (self.clone(), live.clone());
         self.spawn(async move {
             let ping = redis::cmd("PING");
-            match tokio::time::timeout(PROBE_TIMEOUT, live.send(0, &ping)).await {
+            match tokio::time::timeout(PROBE_TIMEOUT + 2 * live.silence.round_trip, live.send(0, &ping)).await {
                 Ok(Ok(_)) => live.silence.answered(),
                 Ok(Err(error)) => tracing::debug!(%error, server = live.server, "a silent connection has ended"),
                 Err(_) => {

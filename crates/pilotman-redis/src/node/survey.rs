@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use pilotman_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
-use redis::cluster_async::ClusterConnection;
 use redis::cluster_routing::{Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
 use redis::{Cmd, ConnectionAddr, RedisResult, Value};
-use tokio::task::JoinSet;
 
+use super::connect::with_timeout;
+use super::router::Router;
 use super::{Conn, Node, exchange, sentinel};
 use crate::failure::{failed, unexpected_reply};
 use crate::options::Topology;
@@ -24,7 +25,7 @@ pub(crate) struct ServerConnection {
 enum Transport {
     One(MultiplexedConnection),
     /// The primary that serves this slot, reached through the lock connection.
-    Slot(ClusterConnection, u16),
+    Slot(Router, u16),
 }
 
 /// A server that takes writes.
@@ -51,8 +52,7 @@ impl ServerConnection {
             Transport::One(connection) => exchange(connection, cmd).await,
             Transport::Slot(connection, slot) => {
                 let route = SingleNodeRoutingInfo::SpecificNode(Route::new(*slot, SlotAddr::Master));
-                let mut connection = connection.clone();
-                connection.route_command(cmd.clone(), RoutingInfo::SingleNode(route)).await?.extract_error()
+                connection.route(cmd, RoutingInfo::SingleNode(route)).await
             }
         }
     }
@@ -64,14 +64,13 @@ impl Node {
         if self.spec.is_clustered() {
             return self.primaries_of_cluster().await;
         }
-        let reached = self.with_timeout(self.spec.connect_timeout, self.find()).await?;
-        let info = &reached.connector.info;
-        let settings = info.redis_settings();
+        let reached = with_timeout(&self.spec, self.spec.connect_timeout, self.find()).await?;
+        let settings = reached.connector.info.redis_settings();
         let primary = Primary {
-            tls: Some(matches!(info.addr(), ConnectionAddr::TcpTls { .. })),
+            tls: Some(reached.connector.is_tls()),
             login: Some(Login {
                 user: settings.username().map(str::to_owned),
-                password: settings.password().is_some(),
+                password: settings.password().is_some() || reached.connector.password.is_some(),
             }),
             line: ServerConnection { server: reached.server, transport: Transport::One(reached.connection) },
         };
@@ -109,7 +108,7 @@ impl Node {
         query_each(endpoints, move |endpoint| {
             let node = node.clone();
             async move {
-                let reached = node.with_timeout(node.spec.connect_timeout, node.reach(endpoint)).await?;
+                let reached = with_timeout(&node.spec, node.spec.connect_timeout, node.reach(endpoint)).await?;
                 Ok(reached.identity.is_none_or(|identity| identity.primary))
             }
         })
@@ -118,7 +117,7 @@ impl Node {
 
     /// Connects to any server of the set with the primary's credentials.
     pub(crate) async fn connect_to_server(self: &Arc<Self>, host: String, port: u16) -> Result<ServerConnection> {
-        let reached = self.with_timeout(self.spec.connect_timeout, self.reach(ConnectionAddr::Tcp(host, port))).await?;
+        let reached = with_timeout(&self.spec, self.spec.connect_timeout, self.reach(ConnectionAddr::Tcp(host, port))).await?;
         Ok(ServerConnection { server: reached.server, transport: Transport::One(reached.connection) })
     }
 
@@ -131,7 +130,7 @@ impl Node {
             async move {
                 let server = address.to_string();
                 let connecting = async { Ok(sentinel::listen(&node, address).await?.0) };
-                let connection = node.with_timeout(node.spec.connect_timeout, connecting).await?;
+                let connection = with_timeout(&node.spec, node.spec.connect_timeout, connecting).await?;
                 Ok(ServerConnection { server, transport: Transport::One(connection) })
             }
         })
@@ -142,21 +141,10 @@ impl Node {
 /// Queries all addresses concurrently, and returns the results in the same order.
 async fn query_each<T, F>(addresses: &[ConnectionAddr], ask: impl Fn(ConnectionAddr) -> F) -> Vec<(String, Result<T>)>
 where
-    T: Send + 'static,
-    F: Future<Output = Result<T>> + Send + 'static,
+    F: Future<Output = Result<T>>,
 {
-    let mut queries = JoinSet::new();
-    for (nth, address) in addresses.iter().enumerate() {
-        let (server, asking) = (address.to_string(), ask(address.clone()));
-        queries.spawn(async move { (nth, server, asking.await) });
-    }
-    let mut answers = Vec::new();
-    while let Some(answer) = queries.join_next().await {
-        // A task that panicked has already printed its message, and has no result.
-        answers.extend(answer);
-    }
-    answers.sort_by_key(|(nth, ..)| *nth);
-    answers.into_iter().map(|(_, server, answer)| (server, answer)).collect()
+    let answers = join_all(addresses.iter().cloned().map(ask)).await;
+    addresses.iter().map(ToString::to_string).zip(answers).collect()
 }
 
 /// The primaries of a cluster, each with one of its slots.

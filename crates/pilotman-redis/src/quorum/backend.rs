@@ -178,7 +178,9 @@ impl Backend for RedlockBackend {
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         let nodes: Vec<_> =
             self.quorum.members.iter().map(|member| (member.label.clone(), member.node.clone())).collect();
-        Box::pin(async move { crate::doctor::diagnose_quorum(&nodes).await })
+        let Redlock { longest_lease, quarantine, .. } = self.quorum.options;
+        let membership = crate::doctor::Membership { set: &self.quorum.set, longest_lease, quarantine };
+        Box::pin(async move { crate::doctor::diagnose_quorum(&nodes, &membership).await })
     }
 
     fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {

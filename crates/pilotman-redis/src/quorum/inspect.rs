@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use pilotman_core::backend::{Holder, Inspection};
-use pilotman_core::{Result, Target, Vote, Votes};
+use pilotman_core::{Result, Target, Vote};
 use redis::Value;
 
 use super::lock::QuorumLock;
@@ -17,6 +19,9 @@ use crate::lock::{Kind, number};
 use crate::scripts::Script;
 use crate::waiting::with_admin_timeout;
 
+/// How long to wait for another reply once the outcome is certain.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// One node's holds, by name, and its number of waiters.
 struct NodeView {
     holds: Vec<(String, Holder)>,
@@ -24,11 +29,13 @@ struct NodeView {
 }
 
 /// Runs a script on all nodes. Returns their replies, or the votes as an error if no majority replied.
+/// `is_decided` takes the replies of a majority and the number of pending ones.
 async fn everywhere(
     quorum: &Arc<Quorum>,
     lock: &QuorumLock,
     script: impl Fn(&'static Scripts) -> &'static Script,
     arguments: impl Fn(usize) -> Vec<String>,
+    is_decided: impl Fn(&[Value], usize) -> bool,
 ) -> Result<Vec<Value>> {
     let script = script(lock.scripts());
     let answers = (0..quorum.members.len()).map(|at| {
@@ -41,26 +48,25 @@ async fn everywhere(
                 node.confirm(&answer.live).await?;
                 Ok(answer.value)
             };
-            with_admin_timeout(node, work).await
+            (at, with_admin_timeout(node, work).await)
         }
     });
-    let mut votes = Vec::new();
-    let mut values = Vec::new();
-    for (member, answer) in quorum.members.iter().zip(join_all(answers).await) {
-        votes.push((
-            member.label.clone(),
-            match answer {
-                Ok(value) => {
-                    values.push(value);
-                    Vote::Granted
-                }
-                Err(error) => Vote::Failed(error),
-            },
-        ));
+    let mut pending: FuturesUnordered<_> = answers.collect();
+    let (mut votes, mut values) = (vec![Vote::Open; pending.len()], Vec::new());
+    loop {
+        let next = match values.len() >= quorum.majority() && is_decided(&values, pending.len()) {
+            true => tokio::time::timeout(STRAGGLER_TIMEOUT, pending.next()).await.unwrap_or_default(),
+            false => pending.next().await,
+        };
+        let Some((at, answer)) = next else { break };
+        votes[at] = answer.map_or_else(Vote::Failed, |value| {
+            values.push(value);
+            Vote::Granted
+        });
     }
     match values.len() >= quorum.majority() {
         true => Ok(values),
-        false => Err(no_quorum(Votes::new(quorum.majority(), votes))),
+        false => Err(no_quorum(quorum.votes(quorum.majority(), votes))),
     }
 }
 
@@ -116,7 +122,14 @@ fn with_quorum(needed: usize, view: impl IntoIterator<Item = (String, Holder)>) 
 
 /// Returns the holders by name, and the number of waiters.
 async fn holders(quorum: &Arc<Quorum>, lock: &QuorumLock) -> Result<(Vec<(String, Holder)>, Option<usize>)> {
-    let values = everywhere(quorum, lock, |scripts| &scripts.inspect, |_| vec!["0".to_owned()]).await?;
+    let is_decided = |values: &[Value], pending: usize| {
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        for (name, _) in values.iter().filter_map(|value| read(lock.kind, value)).flat_map(|view| view.holds) {
+            *counts.entry(name).or_default() += 1;
+        }
+        counts.into_values().all(|count| count >= lock.needed || count + pending < lock.needed)
+    };
+    let values = everywhere(quorum, lock, |scripts| &scripts.inspect, |_| vec!["0".to_owned()], is_decided).await?;
     let (mut holds, mut waiters) = (Vec::new(), None);
     for value in &values {
         let view = read(lock.kind, value).ok_or_else(|| unexpected_reply("an inspection", value))?;
@@ -162,7 +175,7 @@ pub(super) async fn force_release(
         let names = holders.iter().map(|(name, _)| name.clone());
         [proposed.clone(), publish, lock.keys[at].channels.clone()].into_iter().chain(names).collect()
     };
-    let values = everywhere(quorum, lock, |scripts| &scripts.force_release, arguments).await?;
+    let values = everywhere(quorum, lock, |scripts| &scripts.force_release, arguments, |_, _| true).await?;
     if let Some(odd) = values.iter().find(|value| !matches!(value, Value::Array(_))) {
         return Err(unexpected_reply("a forced release", odd));
     }

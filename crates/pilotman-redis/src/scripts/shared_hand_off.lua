@@ -2,6 +2,11 @@
 -- Modes: r(ead), w(rite), p(ermit). DETAILS has <token>:<owner> of each. An entry of the queue is
 -- <member>|<first lease in ms>|<channel>|<owner>|<permits>.
 
+-- In the .NET layout, HOLDERS is the lock's plain name. A semaphore always has an expiry, so anything else is data.
+if string.find(DETAILS, 'pilotman:dotnet:', 1, true) and redis.call('PTTL', HOLDERS) == -1 then
+  return redis.error_reply('WRONGTYPE a key without an expiry is not a lock')
+end
+
 -- Removes expired holds.
 local function prune(now)
   local ended = redis.call('ZRANGEBYSCORE', HOLDERS, '-inf', now)

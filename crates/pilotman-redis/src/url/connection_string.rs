@@ -6,7 +6,10 @@ use pilotman_core::{Error, Result};
 
 /// The supported options of a connection string.
 const KNOWN: &str = "abortConnect, asyncTimeout, connectTimeout, defaultDatabase, keepAlive, name, password, \
-                     serviceName, ssl, sslHost, syncTimeout, user";
+                     sentinelPassword, sentinelUser, serviceName, ssl, sslHost, syncTimeout, user";
+/// Options that only tune StackExchange.Redis itself.
+const IGNORED: &str = "abortconnect allowadmin channelprefix configchannel configcheckseconds connectretry highintegrity \
+                       keepalive protocol resolvedns setlib tcpkeepalive tiebreaker version";
 
 /// Returns the equivalent URL.
 pub(super) fn read(list: &EndpointList<'_>) -> Result<Address> {
@@ -43,6 +46,8 @@ impl Options {
         match key.as_str() {
             "password" => self.set("password", value),
             "user" => self.set("username", value),
+            "sentinelpassword" => self.set("sentinel-password", value),
+            "sentineluser" => self.set("sentinel-username", value),
             "name" => self.set("client-name", value),
             "defaultdatabase" => self.set("db", value),
             "servicename" => self.service = Some(value.to_owned()).filter(|service| !service.is_empty()),
@@ -57,8 +62,17 @@ impl Options {
             }
             "synctimeout" => self.sync_timeout = Some(millis("syncTimeout", value)?),
             "asynctimeout" => self.async_timeout = Some(millis("asyncTimeout", value)?),
-            // The backend always connects on demand and reconnects, and the system keeps idle connections alive.
-            "abortconnect" | "keepalive" => {}
+            "sslprotocols" if value.eq_ignore_ascii_case("tls13") => {
+                return Err(unsupported("sslProtocols", "pilotman also accepts TLS 1.2"));
+            }
+            "checkcertificaterevocation" if boolean(value) != Some(false) => {
+                return Err(unsupported("checkCertificateRevocation", "pilotman doesn't check revocation lists"));
+            }
+            "proxy" | "tunnel" if !value.is_empty() && !value.eq_ignore_ascii_case("none") => {
+                return Err(unsupported(&key, "pilotman connects to the server directly"));
+            }
+            "sslprotocols" | "checkcertificaterevocation" | "proxy" | "tunnel" => {}
+            key if IGNORED.split(' ').any(|ignored| ignored == key) => {}
             _ => {
                 return Err(Error::misconfigured("an option of this connection string is unknown")
                     .with_advice(format!("the options are {KNOWN}; use a redis:// URL for others")));
@@ -118,4 +132,9 @@ fn millis(option: &'static str, text: &str) -> Result<String> {
 
 fn invalid(option: &str, expected: &str) -> Error {
     Error::misconfigured(format!("the option '{option}' must be {expected}"))
+}
+
+fn unsupported(option: &str, reason: &str) -> Error {
+    Error::misconfigured(format!("this value of '{option}' is not supported: {reason}"))
+        .with_advice("remove the option if that is acceptable")
 }

@@ -175,7 +175,6 @@ fn bad_redis_addresses_are_clear_errors_without_secrets() {
         ("redis-sentinel://h".into(), "the name of the Sentinel service is empty"),
         ("redis-sentinel://h/m?sentinel-username=s3cret".into(), "no sentinel-password"),
         ("redis-cluster://h/1".into(), "database 0 only"),
-        ("rediss-cluster://h?server-name=x".into(), "can't stand for all nodes"),
         ("h:1,password=s3cret,colour=blue".into(), "the options are abortConnect"),
         ("h:1,password=a,s3cret".into(), "a password with a comma"),
         ("h:1,password=a,s3cret=x".into(), "is unknown"),

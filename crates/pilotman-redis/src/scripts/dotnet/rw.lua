@@ -1,6 +1,12 @@
 -- The reader-writer lock of the .NET library DistributedLock. READERS is a set of ids. WRITER is the id of the writer, or its
 -- mark while it waits for the readers. Our ids are <mode>:pm:<id>, or <mode>:pq:<id> on a quorum. DETAILS has <token>:<owner>
 -- for each of them.
+
+-- Both libraries always set an expiry, so anything else is data.
+if redis.call('PTTL', READERS) == -1 or redis.call('PTTL', WRITER) == -1 then
+  return redis.error_reply('WRONGTYPE a key without an expiry is not a lock')
+end
+
 local function mark(member) return member .. '_WRITERWAITING' end
 
 local function is_mark(writer) return string.find(writer, '_WRITERWAITING$') end

@@ -1,0 +1,177 @@
+//! Opens one connection to one server: the socket, TLS and the login.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pilotman_core::backend::BoxFuture;
+use pilotman_core::{Error, Result};
+use pilotman_session::{CertificateCheck, install_crypto_provider};
+use redis::aio::{AsyncPushSender, MultiplexedConnection};
+use redis::io::tcp::{TcpSettings, socket2};
+use redis::{
+    AsyncConnectionConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo,
+    RedisError, RedisResult,
+};
+use rustls::pki_types::ServerName;
+use tokio::io::AsyncReadExt;
+use tokio_rustls::TlsConnector;
+
+use super::loan::Lender;
+use super::socket::Socket;
+use crate::failure::{self, connect_error, failed};
+use crate::options::{Password, RedisNode, Tls};
+
+/// The timeout for an unreachable peer. A frozen peer still acknowledges packets, so it stays connected.
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout for reconnecting to find out why a server closes new connections.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of commands queued for writing.
+const BUFFER: usize = 4096;
+
+/// A connection, and the future that does its I/O unless the driver has spawned it.
+type Opened = (MultiplexedConnection, Option<BoxFuture<'static, ()>>);
+/// The TLS client, and the name that the server's certificate must have.
+type Handshake = (TlsConnector, ServerName<'static>);
+
+/// The settings for connecting to one server. Each connection reads the password and the certificates again.
+pub(super) struct Connector {
+    pub(super) info: ConnectionInfo,
+    pub(super) password: Option<Password>,
+    /// The handshake is ours, because the driver takes no certificate verifier.
+    tls: Option<Tls>,
+    /// The server's name in messages.
+    pub(super) server: String,
+}
+
+impl Connector {
+    /// Returns a connector with the node's TLS settings and this login.
+    pub(super) fn new(
+        address: ConnectionAddr,
+        spec: &RedisNode,
+        username: Option<&str>,
+        password: Option<&Password>,
+    ) -> Result<Self> {
+        let server = address.to_string();
+        let mut settings = RedisConnectionInfo::default();
+        if let Some(username) = username {
+            settings = settings.set_username(username);
+        }
+        let info = address.into_connection_info().map_err(failed)?;
+        let info = info.set_redis_settings(settings).set_tcp_settings(tcp_settings());
+        Ok(Self { info, password: password.cloned(), tls: spec.tls.clone(), server })
+    }
+
+    /// Returns a connector with the node's TLS settings, login and database.
+    pub(super) fn for_server(address: ConnectionAddr, spec: &RedisNode) -> Result<Self> {
+        let connector = Self::new(address, spec, spec.username.as_deref(), spec.password.as_ref())?;
+        let settings = connector.info.redis_settings().clone().set_db(spec.database.unwrap_or(0));
+        Ok(Self { info: connector.info.set_redis_settings(settings), ..connector })
+    }
+
+    /// Returns a connector with the settings of a user-supplied client.
+    pub(super) fn for_client(client: &redis::Client) -> Self {
+        let info = client.get_connection_info().clone();
+        Self { server: info.addr().to_string(), info, password: None, tls: None }
+    }
+
+    pub(super) fn is_tls(&self) -> bool {
+        self.tls.is_some() || matches!(self.info.addr(), ConnectionAddr::TcpTls { .. })
+    }
+
+    /// Opens a connection that passes its push messages to `push`.
+    pub(super) async fn open(&self, push: impl AsyncPushSender) -> Result<(MultiplexedConnection, Option<Lender>)> {
+        let (connection, io) = self.open_with(config().set_push_sender(push)).await?;
+        Ok((connection, io.map(Lender::start)))
+    }
+
+    /// Opens a connection whose I/O the caller drives.
+    pub(super) async fn open_with(&self, config: AsyncConnectionConfig) -> Result<Opened> {
+        let mut login = self.info.redis_settings().clone();
+        if let Some(password) = &self.password {
+            login = login.set_password(password.read()?);
+        }
+        let tls = self.handshake()?;
+        let mut error = match self.connect(tls.as_ref(), login, config).await {
+            Ok(opened) => return Ok(opened),
+            Err(error) => error,
+        };
+        if error.is_connection_dropped()
+            && !error.is_connection_refusal()
+            && let Ok(Some(refusal)) = tokio::time::timeout(REFUSAL_TIMEOUT, self.find_refusal(tls.as_ref())).await
+        {
+            error = refusal;
+        }
+        let error = connect_error(error, &self.server, self.is_tls());
+        // The password may be in the middle of a rotation.
+        Err(if matches!(self.password, Some(Password::Rotating(_))) { error.retryable(true) } else { error })
+    }
+
+    fn handshake(&self) -> Result<Option<Handshake>> {
+        if self.is_tls() {
+            install_crypto_provider();
+        }
+        let (Some(tls), ConnectionAddr::Tcp(host, _)) = (&self.tls, self.info.addr()) else { return Ok(None) };
+        let name = ServerName::try_from(tls.server_name.as_ref().unwrap_or(host).clone()).map_err(|_| {
+            Error::misconfigured("the TLS server name is invalid")
+                .with_advice("set server-name to a DNS name or an IP address")
+        })?;
+        match tls.certificates.config(CertificateCheck::AuthorityAndName, rustls::DEFAULT_VERSIONS) {
+            Ok(config) => Ok(Some((Arc::new(config).into(), name))),
+            Err(error) if error.advice().is_none() => Err(error.with_advice("check ca-file, cert-file and key-file")),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn connect(
+        &self,
+        tls: Option<&Handshake>,
+        login: RedisConnectionInfo,
+        config: AsyncConnectionConfig,
+    ) -> RedisResult<Opened> {
+        let login = login.set_protocol(ProtocolVersion::RESP3);
+        match (Socket::connect(&self.info).await?, tls) {
+            (Some(socket), Some((tls, name))) => {
+                let stream = Box::pin(tls.connect(name.clone(), socket)).await?;
+                let (connection, io) = MultiplexedConnection::new_with_config(&login, Box::new(stream), config).await?;
+                Ok((connection, Some(Box::pin(io))))
+            }
+            (Some(socket), None) => {
+                let (connection, io) = MultiplexedConnection::new_with_config(&login, socket, config).await?;
+                Ok((connection, Some(Box::pin(io))))
+            }
+            (None, _) => {
+                let client = redis::Client::open(self.info.clone().set_redis_settings(login))?;
+                Ok((client.get_multiplexed_async_connection_with_config(&config).await?, None))
+            }
+        }
+    }
+
+    /// Reconnects to find out why the server closes new connections.
+    async fn find_refusal(&self, tls: Option<&Handshake>) -> Option<RedisError> {
+        if let Some((tls, name)) = tls {
+            // TLS 1.3 rejects a client certificate after the handshake. A write may fail before we read that alert.
+            let socket = Socket::connect(&self.info).await.ok()??;
+            if let Err(error) = tls.connect(name.clone(), socket).await.ok()?.read_u8().await {
+                return (error.kind() == io::ErrorKind::InvalidData).then(|| error.into());
+            }
+        }
+        // The driver pipelines its login commands, and discards the reason if it is the only reply. So send only one.
+        let error = self.connect(tls, RedisConnectionInfo::default().set_skip_set_lib_name(), config()).await.err()?;
+        matches!(failure::code(&error), Some("DENIED" | "MAXCLIENTS")).then_some(error)
+    }
+}
+
+/// Returns the driver's connection settings. This crate enforces the timeouts itself.
+fn config() -> AsyncConnectionConfig {
+    AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None).set_pipeline_buffer_size(BUFFER)
+}
+
+fn tcp_settings() -> TcpSettings {
+    let settings = TcpSettings::default()
+        .set_nodelay(true)
+        .set_keepalive(socket2::TcpKeepalive::new().with_time(DEAD_PEER_TIMEOUT));
+    #[cfg(target_os = "linux")]
+    let settings = settings.set_user_timeout(DEAD_PEER_TIMEOUT);
+    settings
+}
