@@ -122,3 +122,18 @@ async fn mutex_without_token_survives_a_lost_reply_but_never_follows_a_repeated_
     assert_eq!(mutex.try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
     nothing_left(&node, SHORT_TIMEOUT).await;
 }
+
+#[tokio::test]
+#[ignore = "long: it starts a server"]
+async fn hand_off_without_a_token_releases_the_lock_and_fails_the_waiter() {
+    let node = Node::start(&[]).unwrap();
+    let mutex = locks_at(node.port()).mutex("m").lease(LONG * 20);
+    let first = mutex.acquire().await.unwrap();
+    let mut next = std::pin::pin!(mutex.acquire());
+    assert!(next.as_mut().now_or_never().is_none());
+    // Only tokens need this command.
+    node.cli(&["ACL", "SETUSER", "default", "-time"]).unwrap();
+    assert_eq!(first.release().await.unwrap(), Release::Released);
+    assert_eq!(tokio::time::timeout(LONG, next).await.unwrap().unwrap_err().kind(), ErrorKind::Misconfigured);
+    assert_eq!(get(&node, "m"), None);
+}
