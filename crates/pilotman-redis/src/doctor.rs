@@ -85,7 +85,10 @@ pub(crate) async fn diagnose(node: &Arc<Node>) -> Result<Vec<Finding>> {
 }
 
 /// Checks the labelled nodes of a quorum, and compares them. Fails if no node can be reached.
-pub(crate) async fn diagnose_quorum(nodes: &[(String, Arc<Node>)], membership: &Membership<'_>) -> Result<Vec<Finding>> {
+pub(crate) async fn diagnose_quorum(
+    nodes: &[(String, Arc<Node>)],
+    membership: &Membership<'_>,
+) -> Result<Vec<Finding>> {
     let examined = join_all(nodes.iter().map(|(_, node)| examine(node, Role::QuorumMember))).await;
     if let Some(Err(error)) = examined.first()
         && examined.iter().all(|examined| examined.is_err())

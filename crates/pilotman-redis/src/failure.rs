@@ -73,11 +73,7 @@ pub(crate) fn failed(error: RedisError) -> Error {
     use ErrorKind::{Misconfigured, Unavailable};
     let known = code(&error).unwrap_or_default();
     let (kind, message, advice) = match known {
-        "WRONGPASS" | "NOAUTH" => (
-            Misconfigured,
-            "Redis rejected the user name or password",
-            LOGIN_ADVICE,
-        ),
+        "WRONGPASS" | "NOAUTH" => (Misconfigured, "Redis rejected the user name or password", LOGIN_ADVICE),
         "NOPERM" => (
             Misconfigured,
             "the Redis user lacks a permission that locks need",
@@ -114,9 +110,7 @@ pub(crate) fn failed(error: RedisError) -> Error {
             "Redis has no memory left for writes",
             "raise maxmemory, or give locks a Redis of their own with the policy noeviction",
         ),
-        "MISCONF" => {
-            (Unavailable, "Redis refuses writes because it can't save its data", "check its log and its disk")
-        }
+        "MISCONF" => (Unavailable, "Redis refuses writes because it can't save its data", "check its log and its disk"),
         "LOADING" => (Unavailable, "Redis is still loading its data", "try again in a moment"),
         "MASTERDOWN" | "NOREPLICAS" => {
             (Unavailable, "Redis has lost contact with its primary or replicas", "check the replication")
@@ -132,17 +126,17 @@ pub(crate) fn failed(error: RedisError) -> Error {
             "use another name or key format; Redisson, for example, stores its locks as hashes",
         ),
         "NOPROTO" => (Misconfigured, "this server does not speak RESP3", "use Redis 6 or newer, or Valkey"),
-        "MAXCLIENTS" => (
-            Unavailable,
-            "Redis has reached its limit of connections",
-            "close unused connections, or raise maxclients",
-        ),
+        "MAXCLIENTS" => {
+            (Unavailable, "Redis has reached its limit of connections", "close unused connections, or raise maxclients")
+        }
         "DENIED" => (
             Misconfigured,
             "Redis is in protected mode and accepts only local clients",
             "set a password for the user 'default' on the server",
         ),
-        "BUSY" => (Unavailable, "Redis is busy with a long-running script", "wait, or stop the script with SCRIPT KILL"),
+        "BUSY" => {
+            (Unavailable, "Redis is busy with a long-running script", "wait, or stop the script with SCRIPT KILL")
+        }
         _ => return unknown(error),
     };
     let refused = REFUSALS.contains(&known);
@@ -152,11 +146,7 @@ pub(crate) fn failed(error: RedisError) -> Error {
 fn unknown(error: RedisError) -> Error {
     use redis::ErrorKind::{AuthenticationFailed, InvalidClientConfig, Parse, RESP3NotSupported, Server};
     let (kind, message, advice) = match error.kind() {
-        AuthenticationFailed => (
-            ErrorKind::Misconfigured,
-            "Redis rejected the user name or password",
-            LOGIN_ADVICE,
-        ),
+        AuthenticationFailed => (ErrorKind::Misconfigured, "Redis rejected the user name or password", LOGIN_ADVICE),
         RESP3NotSupported => {
             (ErrorKind::Misconfigured, "this server does not speak RESP3", "use Redis 6 or newer, or Valkey")
         }
@@ -177,8 +167,10 @@ fn unknown(error: RedisError) -> Error {
     with_source(Error::new(kind, message).with_advice(advice), error).no_effect(false)
 }
 
-const NAME_MISMATCH_ADVICE: &str = "the server's certificate has another name: connect to that name, or set it as server-name";
-const CLIENT_CERTIFICATE_ADVICE: &str = "the server requires a client certificate that it trusts: set cert-file and key-file";
+const NAME_MISMATCH_ADVICE: &str =
+    "the server's certificate has another name: connect to that name, or set it as server-name";
+const CLIENT_CERTIFICATE_ADVICE: &str =
+    "the server requires a client certificate that it trusts: set cert-file and key-file";
 
 /// Certificate errors, with the advice for each. The first match wins.
 const CERTIFICATES: [(&str, &str); 11] = [
@@ -187,7 +179,10 @@ const CERTIFICATES: [(&str, &str); 11] = [
     ("alert: DecryptError", CLIENT_CERTIFICATE_ADVICE),
     ("alert: HandshakeFailure", "check the server's TLS ciphers, and whether it requires cert-file and key-file"),
     ("CaUsedAsEndEntity", "the server uses a CA certificate as its own: pin that certificate in ca-file"),
-    ("UnsupportedCertVersion", "the server's certificate is X.509 version 1: pin it in ca-file, or issue a version 3 one"),
+    (
+        "UnsupportedCertVersion",
+        "the server's certificate is X.509 version 1: pin it in ca-file, or issue a version 3 one",
+    ),
     ("certificate expired", "renew the server's certificate, or correct this machine's clock"),
     ("NotValidForName", NAME_MISMATCH_ADVICE),
     // The same error, as worded when more features of the TLS library are enabled.
@@ -201,7 +196,9 @@ pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error
     let text = error.to_string();
     let broken = is_broken(&error) || error.is_io_error();
     // A connection that merely closes during the handshake may work next time.
-    let is_rejected = ["fatal alert", "corrupt message", "ertificate", "peer is incompatible"].iter().any(|words| text.contains(words));
+    let is_rejected = ["fatal alert", "corrupt message", "ertificate", "peer is incompatible"]
+        .iter()
+        .any(|words| text.contains(words));
     if tls && is_rejected {
         let known = CERTIFICATES.iter().find(|(words, _)| text.contains(words)).map(|(_, advice)| *advice);
         let refused = Error::misconfigured(format!("the TLS handshake with Redis at {server} failed")).with_advice(
@@ -215,9 +212,7 @@ pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error
     }
     let was_closed = error.is_connection_dropped() && !error.is_connection_refusal();
     let advice = match tls {
-        false if was_closed => {
-            "check that the server runs, and whether this port speaks TLS (then use rediss://)"
-        }
+        false if was_closed => "check that the server runs, and whether this port speaks TLS (then use rediss://)",
         true if was_closed => {
             "check that the server runs, that the port speaks TLS, and whether it requires cert-file and key-file"
         }

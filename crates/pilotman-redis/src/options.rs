@@ -295,7 +295,9 @@ impl RedisNode {
     pub fn client_name(mut self, name: impl Into<String>) -> Result<Self> {
         let name = name.into();
         if name.is_empty() || name.len() > LONGEST_NAME || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(Error::misconfigured("a client name must be 1 to 64 printable ASCII characters without spaces"));
+            return Err(Error::misconfigured(
+                "a client name must be 1 to 64 printable ASCII characters without spaces",
+            ));
         }
         self.client_name = Some(name);
         Ok(self)

@@ -30,7 +30,8 @@ impl Membership<'_> {
         let (quarantine, longest, last_use) = (time(2)?.saturating_sub(now), time(3)?, time(4)?);
         let is_in_use = now.abs_diff(last_use) <= longest + Duration::from_secs(1);
         if is_in_use && fields[0] != self.set {
-            let finding = Finding::problem("membership", "this node is in use by another set of nodes, so it won't vote");
+            let finding =
+                Finding::problem("membership", "this node is in use by another set of nodes, so it won't vote");
             return Some(finding.advice("give all programs the same list of nodes, or the same quorum-name"));
         }
         if is_in_use && self.longest_lease.as_millis() > longest.as_millis() {

@@ -86,7 +86,9 @@ fn report(all: &[(String, Result<SentinelView, Error>)]) -> Vec<Finding> {
             Ok(view) => view,
             Err(error) => {
                 let what = format!("can't query this Sentinel: {error}");
-                findings.push(Finding::warning("sentinel", what).advice("check that it runs and monitors the service").at(server));
+                findings.push(
+                    Finding::warning("sentinel", what).advice("check that it runs and monitors the service").at(server),
+                );
                 continue;
             }
         };

@@ -194,10 +194,11 @@ impl Node {
         let (disconnected, disconnections) = watch::channel(());
         let for_commands = move |_: PushInfo| disconnected.send(());
         let dialer = Dialer::new(self.spec.clone());
-        let (commands, channels) = tokio::try_join!(dialer.open(for_commands), dialer.open(for_channels)).map_err(|error| {
-            let cause = dialer.take_error().filter(|_| error.code().is_none());
-            cause.unwrap_or_else(|| connect_error(error, "the cluster", self.spec.tls.is_some()))
-        })?;
+        let (commands, channels) =
+            tokio::try_join!(dialer.open(for_commands), dialer.open(for_channels)).map_err(|error| {
+                let cause = dialer.take_error().filter(|_| error.code().is_none());
+                cause.unwrap_or_else(|| connect_error(error, "the cluster", self.spec.tls.is_some()))
+            })?;
         let cluster = Cluster {
             commands,
             channels,

@@ -93,9 +93,12 @@ impl Node {
                         .with_advice("use redis-cluster:// instead of redis://"));
                 }
                 (Ok(_), Some(first)) => {
-                    return Err(Error::unavailable(format!("both {} and {server} claim to be the primary", first.server))
-                        .with_advice("both would grant locks; make one of them a replica of the other")
-                        .no_effect(true));
+                    return Err(Error::unavailable(format!(
+                        "both {} and {server} claim to be the primary",
+                        first.server
+                    ))
+                    .with_advice("both would grant locks; make one of them a replica of the other")
+                    .no_effect(true));
                 }
             }
         }
@@ -129,9 +132,8 @@ impl Node {
         let (node, pushing) = (Arc::downgrade(self), server.clone());
         let (connection, lender) =
             connector.open(move |push: PushInfo| deliver(&node, &pushing, generation, &push)).await?;
-        let identity = health::identify(&connection)
-            .await
-            .map_err(|error| connect_error(error, &server, connector.is_tls()))?;
+        let identity =
+            health::identify(&connection).await.map_err(|error| connect_error(error, &server, connector.is_tls()))?;
         Ok(NewConnection { connection, lender, server, identity, generation, connector })
     }
 
@@ -200,8 +202,13 @@ async fn identify_session(connection: &MultiplexedConnection, run_id: &str) -> O
     let (Ok(Value::Int(id)), info) = tokio::join!(query("ID"), query("INFO")) else { return None };
     let info = info.map(text).unwrap_or_default();
     // All clients of a Unix socket have the same address, with port 0.
-    let address = info.split(' ').find_map(|field| field.strip_prefix("addr=")).filter(|address| !address.ends_with(":0"));
-    (address.is_some() || !run_id.is_empty()).then(|| Session { run_id: run_id.to_owned(), id, address: address.map(str::to_owned) })
+    let address =
+        info.split(' ').find_map(|field| field.strip_prefix("addr=")).filter(|address| !address.ends_with(":0"));
+    (address.is_some() || !run_id.is_empty()).then(|| Session {
+        run_id: run_id.to_owned(),
+        id,
+        address: address.map(str::to_owned),
+    })
 }
 
 /// Handles a push message from a single server.
@@ -234,7 +241,11 @@ pub(super) async fn set_name(connection: &MultiplexedConnection, spec: &RedisNod
 }
 
 /// Limits the time for connecting.
-pub(super) async fn with_timeout<T>(spec: &RedisNode, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+pub(super) async fn with_timeout<T>(
+    spec: &RedisNode,
+    limit: Duration,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
     tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
         let limit = Duration::new(limit.as_secs(), limit.subsec_millis() * 1_000_000);
         Err(Error::unavailable(format!("can't connect to Redis within {limit:?}"))

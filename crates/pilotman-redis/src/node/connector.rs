@@ -164,7 +164,10 @@ impl Connector {
 
 /// Returns the driver's connection settings. This crate enforces the timeouts itself.
 fn config() -> AsyncConnectionConfig {
-    AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None).set_pipeline_buffer_size(BUFFER)
+    AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None)
+        .set_pipeline_buffer_size(BUFFER)
 }
 
 fn tcp_settings() -> TcpSettings {

@@ -143,7 +143,12 @@ impl ConnectionLike for NodeConnection {
         self.connection.req_packed_command(cmd)
     }
 
-    fn req_packed_commands<'a>(&'a mut self, pipeline: &'a Pipeline, offset: usize, count: usize) -> RedisFuture<'a, Vec<Value>> {
+    fn req_packed_commands<'a>(
+        &'a mut self,
+        pipeline: &'a Pipeline,
+        offset: usize,
+        count: usize,
+    ) -> RedisFuture<'a, Vec<Value>> {
         self.connection.req_packed_commands(pipeline, offset, count)
     }
 

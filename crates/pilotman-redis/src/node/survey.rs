@@ -117,7 +117,8 @@ impl Node {
 
     /// Connects to any server of the set with the primary's credentials.
     pub(crate) async fn connect_to_server(self: &Arc<Self>, host: String, port: u16) -> Result<ServerConnection> {
-        let reached = with_timeout(&self.spec, self.spec.connect_timeout, self.reach(ConnectionAddr::Tcp(host, port))).await?;
+        let reached =
+            with_timeout(&self.spec, self.spec.connect_timeout, self.reach(ConnectionAddr::Tcp(host, port))).await?;
         Ok(ServerConnection { server: reached.server, transport: Transport::One(reached.connection) })
     }
 

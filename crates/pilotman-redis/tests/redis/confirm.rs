@@ -68,7 +68,9 @@ async fn confirmation_reconnects_with_the_rotated_password() {
     let set = Replicated::start(1, &[]).unwrap();
     let file = set.primary.directory().join("password");
     let rotate = |password: &str| {
-        set.primary.cli(&["ACL", "SETUSER", "job", "on", "resetpass", &format!(">{password}"), "~*", "&*", "+@all"]).unwrap();
+        set.primary
+            .cli(&["ACL", "SETUSER", "job", "on", "resetpass", &format!(">{password}"), "~*", "&*", "+@all"])
+            .unwrap();
         std::fs::write(&file, password).unwrap();
     };
     rotate("first");

@@ -360,7 +360,8 @@ async fn wait_on_disk_needs_append_only_files_on_replicas() {
 #[tokio::test]
 #[ignore = "long: it starts a server"]
 async fn skipped_syncs_during_rewrites_are_a_warning() {
-    let node = Node::start(&["--appendonly", "yes", "--appendfsync", "always", "--no-appendfsync-on-rewrite", "yes"]).unwrap();
+    let node =
+        Node::start(&["--appendonly", "yes", "--appendfsync", "always", "--no-appendfsync-on-rewrite", "yes"]).unwrap();
     assert_eq!(finding_by_code(&diagnosed(at(node.port())).await, "persistence").severity, Warning);
 }
 

@@ -128,7 +128,8 @@ async fn data_under_the_keys_of_dotnet_layouts_is_not_touched() {
     node.cli(&["SADD", "blog.readers", DATA]).unwrap();
     node.cli(&["SET", "book.writer", DATA]).unwrap();
     let state = || {
-        ["scores", "blog.readers", "book.writer"].map(|key| ["DUMP", "PTTL"].map(|read| node.cli(&[read, key]).unwrap()))
+        ["scores", "blog.readers", "book.writer"]
+            .map(|key| ["DUMP", "PTTL"].map(|read| node.cli(&[read, key]).unwrap()))
     };
     let before = state();
     let single = locks(at(node.port()).dotnet_rw(true).dotnet_semaphore(true));
@@ -140,7 +141,8 @@ async fn data_under_the_keys_of_dotnet_layouts_is_not_touched() {
         (&redlock, "blog", Primitive::Read),
         (&redlock, "book", Primitive::Write),
     ] {
-        let (tried, broken) = (locks.lock(name, primitive).try_acquire().await, locks.force_release(name, primitive).await);
+        let (tried, broken) =
+            (locks.lock(name, primitive).try_acquire().await, locks.force_release(name, primitive).await);
         assert_eq!(state(), before, "{name}");
         assert_refused(&[tried.unwrap_err(), broken.unwrap_err()], name);
     }

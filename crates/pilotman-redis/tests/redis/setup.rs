@@ -174,8 +174,11 @@ async fn a_client_without_the_right_to_info_begins_no_quarantine() {
 #[test]
 fn connection_string_options_are_accepted_unless_ignoring_them_is_unsafe() {
     let parse = |options: &str| RedisNode::from_url(&format!("127.0.0.1:1,ssl=True,{options}"));
-    parse("allowAdmin=true,connectRetry=3,sslProtocols=Tls12|Tls13,checkCertificateRevocation=false,proxy=None").unwrap();
-    parse("serviceName=m,sentinelUser=u,sentinelPassword=secret").unwrap();
+    drop(
+        parse("allowAdmin=true,connectRetry=3,sslProtocols=Tls12|Tls13,checkCertificateRevocation=false,proxy=None")
+            .unwrap(),
+    );
+    drop(parse("serviceName=m,sentinelUser=u,sentinelPassword=secret").unwrap());
     for (options, reason) in [
         ("sslProtocols=Tls13", "TLS 1.2"),
         ("checkCertificateRevocation=true", "revocation"),

@@ -56,7 +56,11 @@ async fn assert_certificate_rules(Tls { node, certificates }: &Tls, options: Red
     assert_error(&lock_once(trusting(&issued)).await.unwrap_err(), ErrorKind::Misconfigured, &["ca-file"]);
 
     std::fs::write(node.directory().join("extensions"), "basicConstraints=CA:FALSE").unwrap();
-    serve(node, "common-name", "x509 -req -in request -CA self-signed -CAkey own.key -set_serial 1 -extfile extensions");
+    serve(
+        node,
+        "common-name",
+        "x509 -req -in request -CA self-signed -CAkey own.key -set_serial 1 -extfile extensions",
+    );
     lock_once(trusting(&self_signed).server_name("localhost")).await.unwrap();
     assert_error(&lock_once(trusting(&self_signed)).await.unwrap_err(), ErrorKind::Misconfigured, &["server-name"]);
 }
