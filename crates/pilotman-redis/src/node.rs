@@ -130,6 +130,10 @@ async fn exchange(connection: &MultiplexedConnection, cmd: &Cmd) -> RedisResult<
     connection.clone().send_packed_command(cmd).await?.extract_error()
 }
 
+fn closed_error() -> Error {
+    Error::new(pilotman_core::ErrorKind::Closed, "the connections of these locks are closed")
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -266,7 +270,7 @@ impl Node {
 
     fn connecting(self: &Arc<Self>) -> Result<ConnectResult> {
         if *self.closed.borrow() {
-            return Err(Error::new(pilotman_core::ErrorKind::Closed, "the connections of these locks are closed"));
+            return Err(closed_error());
         }
         let mut connecting = lock(&self.connecting);
         if let Some(live) = self.current() {
@@ -281,7 +285,11 @@ impl Node {
         let (sender, outcome) = watch::channel(None);
         let (node, own) = (self.clone(), outcome.clone());
         self.spawn(async move {
-            let result = node.connect().await;
+            let mut closed = node.closed.subscribe();
+            let result = tokio::select! {
+                result = node.connect() => result,
+                _ = closed.wait_for(|is_closed| *is_closed) => Err(closed_error()),
+            };
             if let Ok(live) = &result {
                 *lock(&node.live) = Some(live.clone());
                 node.notice(Notice::Connected);

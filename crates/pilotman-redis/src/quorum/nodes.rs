@@ -360,6 +360,10 @@ impl Quorum {
 
     /// Ends all connections.
     pub(super) async fn close(&self) {
+        // A node that we never reached has nothing to release. Closing it ends the jobs that wait for its connection.
+        for member in self.members.iter().filter(|member| !member.was_ever_admitted() && !member.node.is_connected()) {
+            member.node.close();
+        }
         // Don't wait long for a node that is down. Its leases expire.
         let is_all_connected = self.members.iter().all(|member| member.node.is_connected());
         let timeout = if is_all_connected { CLOSE_TIMEOUT } else { CLOSE_TIMEOUT / 8 };
