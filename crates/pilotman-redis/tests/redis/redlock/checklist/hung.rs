@@ -5,7 +5,7 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use pilotman_core::clock::{Alarm, Clock, ManualClock, SystemClock, Time};
+use pilotman_core::clock::{Alarm, Clock, SystemClock, Time};
 use pilotman_core::{Guard, Locks, Primitive, Release};
 use pilotman_redis::{Redlock, RedlockBackend};
 use pilotman_testkit::proxy::{Flow, Proxy};
@@ -57,17 +57,18 @@ async fn hung_node_does_not_delay_acquire_or_release() {
     }
 }
 
-/// A clock that runs, but whose alarms never fire. Whatever waits for a timeout on it waits forever.
+/// A clock on which short pauses end, but timeouts never do. The shortest timeout, that of `close`, is 250 ms.
 #[derive(Debug, Default)]
-struct NoAlarms(ManualClock);
+struct NoTimeouts(SystemClock);
 
-impl Clock for NoAlarms {
+impl Clock for NoTimeouts {
     fn now(&self) -> Time {
-        SystemClock::new().now()
+        self.0.now()
     }
 
-    fn arm(&self, _: Time, waker: Waker) -> Alarm {
-        self.0.arm(Time::NEVER, waker)
+    fn arm(&self, due: Time, waker: Waker) -> Alarm {
+        let is_pause = due.since(self.now()) < Duration::from_millis(100);
+        self.0.arm(if is_pause { due } else { due.after(LONG * 100) }, waker)
     }
 
     fn disarm(&self, alarm: Alarm) {
@@ -90,7 +91,7 @@ async fn new_client_never_waits_for_a_hung_node() {
     let (_quorum, options) = five_with_one_hung().await;
     for (name, waits) in [("a", true), ("b", false)] {
         let backend = RedlockBackend::new(options.clone()).unwrap();
-        let locks = Locks::builder(backend).clock(Arc::new(NoAlarms::default())).build();
+        let locks = Locks::builder(backend).clock(Arc::new(NoTimeouts::default())).build();
         let guard = match waits {
             true => within("the acquire", LONG, locks.mutex(name).acquire()).await.unwrap(),
             false => within("the attempt", LONG, locks.mutex(name).try_acquire()).await.unwrap().unwrap(),
