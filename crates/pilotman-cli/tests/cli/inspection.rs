@@ -212,7 +212,8 @@ fn bash_completes_the_command_after_the_dashes() {
         let output = std::process::Command::new("bash").args(["--norc", "-c", &script]).output().unwrap();
         out(&output).lines().map(str::to_owned).collect::<Vec<_>>()
     };
-    assert!(complete("pilotman run x -- printen").contains(&"printenv".into()));
+    for start in ["run", "elect", "--backend URL run"] {
+assert!(complete(&format!("pilotman {start} x -- printen")).contains(&"printenv".into()), "{start}"); }
     assert!(complete("pilotman run --hold-at-m").contains(&"--hold-at-most".into()));
     assert!(complete("pilotman stat").contains(&"status".into()));
 }

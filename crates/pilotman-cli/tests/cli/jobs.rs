@@ -102,3 +102,17 @@ fn times_that_contradict_each_other_are_refused() {
         assert!(err(&output).contains("records"), "{output:?}");
     }
 }
+
+#[test]
+fn skippable_job_retries_unavailable_backend_on_request() {
+    let scratch = Scratch::new();
+    assert_eq!(code(&scratch.run(&["run", "--token", "x", "true"])), 0);
+    let counter = std::fs::File::open(format!("{}.token", out(&scratch.run(&["name", "x"])).trim())).unwrap();
+    counter.lock().unwrap();
+    let job = ["run", "--skip-if-held", "--retry-unreachable", "--token", "--status-fd=1", "x", "false"];
+    let waiter = Running::start(scratch.pilotman(&job), r#"{"event":"unreachable""#);
+    counter.unlock().unwrap();
+    assert_eq!(waiter.finish().0.code(), Some(1));
+    let _holder = scratch.hold("x", &[]);
+    assert_eq!(code(&scratch.run(&job)), 0, "a held lock is not waited for");
+}

@@ -55,16 +55,16 @@ fn waiter_at_silent_server_ends_soon_after_term() {
 #[cfg(feature = "redis")]
 #[test]
 fn frozen_server_does_not_delay_exit_after_job() {
-    check_exit_after_job(SLACK);
+    check_exit_after_job("run", SLACK);
 }
 
 #[cfg(feature = "redis")]
-pub(crate) fn check_exit_after_job(limit: Duration) {
+pub(crate) fn check_exit_after_job(subcommand: &str, limit: Duration) {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
     let mut server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
-    let mut command = pilotman_command(&["run", "x", "--", "sh", "-c", "echo held; read line; exit 0"]);
+    let mut command = pilotman_command(&[subcommand, "x", "--", "sh", "-c", "echo held; read line; exit 0"]);
     command.env("PILOTMAN_BACKEND", server.url()).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut holder = Running::start(command, "held");
     server.freeze().unwrap();

@@ -98,7 +98,14 @@ fn outage_is_not_contention_under_load() {
 fn frozen_server_does_not_delay_exit_under_load() {
     let _load = Load::new();
     for _ in 0..ROUNDS {
-        crate::limits::check_exit_after_job(AFTER_TERM);
+        crate::limits::check_exit_after_job("run", AFTER_TERM);
         crate::limits::check_wait_behind_holder(Duration::from_millis(250));
     }
+}
+
+/// A leader has two requests to make: it withdraws its value, then releases the lock.
+#[test]
+#[ignore = "long: freezes its own server"]
+fn frozen_server_does_not_delay_exit_of_leader() {
+    crate::limits::check_exit_after_job("elect", AFTER_TERM);
 }

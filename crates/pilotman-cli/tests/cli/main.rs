@@ -25,6 +25,8 @@ mod job_steps;
 mod jobs;
 #[cfg(all(unix, feature = "redis", feature = "postgres", feature = "zookeeper"))]
 mod labels;
+#[cfg(target_os = "linux")]
+mod leftovers;
 #[cfg(unix)]
 mod limits;
 #[cfg(all(target_os = "linux", feature = "redis"))]

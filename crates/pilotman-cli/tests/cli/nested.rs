@@ -99,3 +99,12 @@ fn withheld_backend_is_not_replaced_by_local_files() {
     let mut none = scratch.pilotman(&["run", "outer", "sh", "-c", &script]);
     assert_eq!(code(&none.env("PILOTMAN_BACKEND", &url).output().unwrap()), 0, "an empty variable means none");
 }
+
+#[test]
+fn outer_lock_is_recognized_in_new_directory_below_symlink() {
+    let scratch = Scratch::new();
+    std::os::unix::fs::symlink(scratch.path(""), scratch.path("link")).unwrap();
+    let mut command = scratch.pilotman(&["run", "x", ME, "run", "-n", "x", "true"]);
+    let output = command.env("PILOTMAN_BACKEND", scratch.url().replace("/locks", "/link/new/locks")).output().unwrap();
+    assert!(err(&output).contains("an outer job holds the lock"), "{output:?}");
+}

@@ -200,3 +200,42 @@ fn limit_on_file_size_is_an_error_and_not_a_signal() {
     // The acquire may fail, but no signal may end the wrapper.
     assert!(limited("run x -- true").status.code().is_some());
 }
+
+#[test]
+fn output_beyond_file_size_limit_is_an_error() {
+    let scratch = Scratch::new();
+    let mut shell = std::process::Command::new("sh");
+    shell.args(["-c", "ulimit -f 0; exec $0 backends >list", env!("CARGO_BIN_EXE_pilotman")]);
+    assert_eq!(code(&shell.current_dir(scratch.path("")).output().unwrap()), 70);
+}
+
+/// If Ctrl-Z coincides with the grant, the guardian is stopped while it holds the lock. It couldn't supervise a job.
+#[cfg(target_os = "linux")]
+#[test]
+fn suspended_waiter_starts_no_job_without_its_lock() {
+    let scratch = Scratch::new();
+    let holder = scratch.hold("x", &[]);
+    let mut command = scratch.pilotman(&["run", "--status-fd", "1", "x", "sh", "-c", "echo ran >log; sleep 600"]);
+    std::os::unix::process::CommandExt::process_group(&mut command, 0);
+    let waiter = Running::start(command, r#"{"event":"waiting""#);
+    let wrapper = waiter.wrapper_pid();
+    let read = |file: &str| std::fs::read_to_string(format!("/proc/{wrapper}/{file}")).unwrap();
+    let guardian: i32 = read(&format!("task/{wrapper}/children")).trim().parse().unwrap();
+    let is_stopped = || read("status").contains("State:\tT");
+
+    // Delay the wrapper, which carries out the stop.
+    signal(wrapper, Signal::SIGSTOP);
+    until("the stop", is_stopped);
+    signal(guardian, Signal::SIGTSTP);
+    until("the request to stop", || !read("status").contains("ShdPnd:\t0000000000000000"));
+    drop(holder);
+    until("the grant", || out(&scratch.run(&["status", "x"])).contains(&format!("pid {wrapper} ")));
+    signal(wrapper, Signal::SIGCONT);
+    until("the second stop", is_stopped);
+
+    assert_eq!(code(&scratch.run(&["release", "--force", "--yes", "x"])), 0);
+    signal(wrapper, Signal::SIGCONT);
+    let (status, events) = waiter.finish();
+    assert_eq!(scratch.read("log"), "", "{events}");
+    assert!(status.code() == Some(76) && events.contains(r#""event":"error""#), "{events}");
+}

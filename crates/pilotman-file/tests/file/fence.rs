@@ -67,3 +67,13 @@ fn invalid_paths_are_refused_without_a_write() {
     assert_misconfigured(fence::write(&path, &token(7), "").unwrap_err(), "something other than fences");
     assert!(!path.exists());
 }
+
+#[test]
+fn record_stays_writable_for_other_users() {
+    let directory = tempfile::tempdir().unwrap();
+    let [path, record] = ["data", "data.fence"].map(|name| directory.path().join(name));
+    fence::write(&path, &token(7), "7").unwrap();
+    fs::set_permissions(&record, fs::Permissions::from_mode(0o660)).unwrap();
+    fence::write(&path, &token(8), "8").unwrap();
+    assert_eq!(record.metadata().unwrap().permissions().mode() & 0o777, 0o660);
+}

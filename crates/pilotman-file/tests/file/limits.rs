@@ -64,7 +64,10 @@ fn file_size_limit_causes_an_error_not_a_signal() {
         setrlimit(Resource::Fsize, Rlimit { current: Some(limit), ..before }).unwrap();
         assert!(lock(&directory, "a", MUTEX).is_free(), "a lock without a token needs no space");
         let token = fenced(&directory, &limit.to_string(), MUTEX).try_acquire().map(|held| held.unwrap().token);
-        setrlimit(Resource::Fsize, before).unwrap();
+let fence = pilotman_core::Fence::new("a", "file/mutex", 1).unwrap();
+let written = pilotman_file::fence::write(directory.join("data"), &fence, "12345");
+setrlimit(Resource::Fsize, before).unwrap();
+assert_eq!(written.is_ok(), limit > 10, "{written:?}");
         match token {
             Ok(token) => assert!(limit > 21 && token == Some(1)),
             Err(error) => {
@@ -217,5 +220,38 @@ fn parents_of_a_private_directory_are_private() {
     assert!(lock(&root.path().join("a/b/c"), "a", MUTEX).is_free());
     for path in ["a", "a/b", "a/b/c"] {
         assert_eq!(std::fs::metadata(root.path().join(path)).unwrap().mode() & 0o7777, 0o700, "{path}");
+    }
+}
+
+#[test]
+fn unusable_permit_beyond_own_count_is_skipped() {
+    let directory = tempfile::tempdir().unwrap();
+    let lock = lock(directory.path(), "a", permits(1));
+    assert!(lock.is_free());
+    std::fs::create_dir(path_of(&lock).join("5")).unwrap();
+    assert!(lock.is_free());
+}
+
+#[test]
+fn lack_of_descriptors_hides_neither_holders_nor_the_fallback() {
+    const TEST: &str = "limits::lack_of_descriptors_hides_neither_holders_nor_the_fallback";
+    if role().is_none() {
+        let directory = tempfile::tempdir().unwrap();
+        return assert_succeeds(child(TEST, "poor", directory.path()).spawn().unwrap());
+    }
+    let (main, fallback) = (child_directory().join("main"), child_directory().join("fallback"));
+    let both = FileBackend::new(FileOptions::new(main)).unwrap().with_fallback(&fallback).unwrap();
+    let mutex = pilotman_core::Locks::new(both).mutex("a");
+    // The lock file in the main directory stays open.
+    pollster::block_on(async { mutex.acquire().await?.release().await }).unwrap();
+    let (other, permit) = (lock(&fallback, "a", MUTEX), lock(&fallback, "b", permits(1)));
+    let _held = (other.take(), permit.take());
+    let before = getrlimit(Resource::Nofile);
+    for limit in 0..32 {
+        setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..before }).unwrap();
+        assert!(!matches!(pollster::block_on(mutex.try_acquire()), Ok(Some(_))), "two holders at {limit}");
+        if let Ok(list) = pollster::block_on(permit.backend.list()) {
+            assert_eq!(list.iter().flat_map(|lock| &lock.holders).count(), 2, "at {limit}");
+        }
     }
 }

@@ -142,7 +142,7 @@ fn late_release_keeps_the_record_of_the_next_holder() {
 fn status_checks_do_not_fail_single_attempts() {
     use std::sync::atomic::{AtomicBool, Ordering};
     const TRIES: usize = 3000;
-    for primitive in [Primitive::Mutex, permits(1)] {
+for primitive in [Primitive::Mutex, permits(1), Primitive::Read, Primitive::Write] {
         let directory = tempfile::tempdir().unwrap();
         let lock = lock(directory.path(), "a", primitive);
         let is_done = AtomicBool::new(false);
@@ -246,4 +246,16 @@ fn force_release_spares_holders_that_were_not_shown() {
         assert_eq!(force(&inspect(&lock).holders).len(), 1);
         lock.release(&second);
     }
+}
+
+#[test]
+fn damaged_counter_or_record_does_not_hide_the_holder() {
+    let directory = tempfile::tempdir().unwrap();
+    let lock = lock(directory.path(), "a", Primitive::Mutex);
+    let _held = lock.take();
+    let path = lock.backend.physical_name(&lock.spec.target).unwrap();
+    std::fs::write(format!("{path}.token"), "banana").unwrap();
+    std::fs::create_dir(format!("{path}.owner")).unwrap();
+    assert_eq!(inspect(&lock).holders.len(), 1);
+    assert_eq!(pollster::block_on(lock.backend.list()).unwrap()[0].holders.len(), 1);
 }

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use pilotman_core::{ErrorKind, Locks, Primitive};
+use pilotman_core::{ErrorKind, Locks, NameRule, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
 use pollster::block_on;
 use rustix::fs::{FlockOperation, flock};
@@ -45,4 +45,35 @@ fn path_of_another_programs_file_is_a_physical_name() {
     assert_eq!(std::fs::read_to_string(path).unwrap(), "4711\n");
     let error = block_on(locks.rw_lock(path).try_read()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidName, "{error}");
+}
+
+#[test]
+fn foreign_file_named_like_a_lock_file_is_left_alone() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("Cargo.lock");
+    std::fs::write(&path, "version = 4\n").unwrap();
+    let permissions = path.metadata().unwrap().permissions();
+    let (logical, physical) = (locks(directory.path()), locks(directory.path()).with_physical_names());
+    assert_eq!(block_on(logical.list()).unwrap().len(), 1);
+    let _guard = block_on(physical.mutex("Cargo.lock").acquire()).unwrap();
+    let error = block_on(physical.force_release("Cargo.lock", Primitive::Mutex)).unwrap_err();
+    assert!(error.to_string().contains("is not empty"), "{error}");
+    assert_eq!(path.metadata().unwrap().permissions(), permissions);
+
+    let _guard = block_on(logical.mutex("a").acquire()).unwrap();
+    let own = logical.physical_name("a", Primitive::Mutex).unwrap();
+    assert_eq!(block_on(physical.force_release(&own, Primitive::Mutex)).unwrap().len(), 1);
+}
+
+#[test]
+fn lock_does_not_conflict_with_itself_through_the_fallback() {
+    let (main, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (link, absolute) = (other.path().join("link"), main.path().join("a"));
+    std::os::unix::fs::symlink(&main, &link).unwrap();
+    for (fallback, name) in [(&*link, "a"), (other.path(), absolute.to_str().unwrap())] {
+        let backend = FileBackend::new(FileOptions::new(main.path()).names(NameRule::Exact)).unwrap();
+        let locks = Locks::new(backend.with_fallback(fallback).unwrap());
+        let guard = block_on(locks.mutex(name).try_acquire()).unwrap().expect(name);
+        block_on(guard.release()).unwrap();
+    }
 }

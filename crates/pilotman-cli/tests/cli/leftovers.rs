@@ -1,0 +1,106 @@
+//! Tests that no process of an interrupted job outlives its lock.
+
+use std::process::{Command, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::common::*;
+
+/// Starts a job with a worker in another session. The worker runs `on_term` when it gets `TERM`. The command exits at
+/// the end of its input.
+fn start_job(scratch: &Scratch, options: &[&str], on_term: &str) -> Running {
+    let worker = format!("trap '{on_term}' TERM; echo worker $$; for i in $(seq 600); do sleep 0.05; done");
+    scratch.write("worker", &worker);
+    let job = ["--grace", "50ms", "x", "sh", "-c", "echo $$ >command; setsid sh worker & read -r _"];
+    let mut command = scratch.pilotman(&[options, &job].concat());
+    command.stdin(Stdio::piped()).stderr(std::fs::File::create(scratch.path("errors")).unwrap());
+    Running::start(command, "worker ")
+}
+
+#[track_caller]
+fn assert_dead(pid: i32) {
+    assert!(kill(Pid::from_raw(pid), Signal::SIGKILL).is_err(), "the worker outlived the lock");
+}
+
+#[track_caller]
+fn assert_worker_ends_first(options: &[&str], interrupt: impl FnOnce(&Scratch, &mut Running)) {
+    let scratch = Scratch::new();
+    let mut job = start_job(&scratch, options, "sleep 0.1; echo cleaned >log; exit");
+    interrupt(&scratch, &mut job);
+    let next = scratch.run(&["run", "x", "cat", "log"]);
+    assert_dead(job.child_pid());
+    assert_eq!(out(&next), "cleaned\n");
+}
+
+#[test]
+fn signalled_job_keeps_lock_until_its_workers_end() {
+    for ending in [Signal::SIGHUP, Signal::SIGTERM] {
+        assert_worker_ends_first(&["run", "--close"], |_, job| signal(job.wrapper_pid(), ending));
+    }
+}
+
+#[test]
+fn crashed_job_keeps_lock_until_its_workers_end() {
+    assert_worker_ends_first(&["run", "--close"], |scratch, _| {
+        signal(scratch.read("command").trim().parse().unwrap(), Signal::SIGKILL);
+    });
+}
+
+#[test]
+fn leader_resigns_after_its_workers_end() {
+    assert_worker_ends_first(&["elect"], |_, job| drop(job.wrapper.stdin.take()));
+}
+
+#[test]
+fn second_signal_kills_workers_that_ignore_term() {
+    let scratch = Scratch::new();
+    let mut job = start_job(&scratch, &["run", "--close"], "");
+    signal(job.wrapper_pid(), Signal::SIGTERM);
+    until("the warning", || scratch.read("errors").contains("still running") || job.wrapper.try_wait().unwrap().is_some());
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "true"])), 75);
+    signal(job.wrapper_pid(), Signal::SIGTERM);
+    assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "true"])), 0);
+    assert_dead(job.child_pid());
+    assert_eq!(job.finish().0.code(), Some(143));
+}
+
+/// A guardian aborts when it runs out of memory. It dies the same way if it gets `ABRT` during `--hold-at-least`.
+#[test]
+fn aborted_guardian_ends_whole_tree() {
+    let scratch = Scratch::new();
+    let mut job = start_job(&scratch, &["run", "--close", "--hold-at-least", "1h"], "");
+    drop(job.wrapper.stdin.take());
+    let command = Pid::from_raw(scratch.read("command").trim().parse().unwrap());
+    until("the end of the command", || kill(command, None).is_err());
+    signal(job.wrapper_pid(), Signal::SIGABRT);
+    job.wrapper.wait().unwrap();
+    assert_dead(job.child_pid());
+}
+
+#[test]
+fn guardian_without_free_descriptors_ends_whole_tree() {
+    let run = |limit: u32| {
+        let scratch = Scratch::new();
+        // By the time of the kill, the guardian has opened descriptors to watch the lock.
+        let job = "setsid sleep 30 & echo $!; sleep 0.3; kill -9 $0; wait";
+        let script = format!("ulimit -n {limit}; exec $0 run --close x sh -c '{job}' $$");
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &script, env!("CARGO_BIN_EXE_pilotman")]).env("PILOTMAN_BACKEND", scratch.url());
+        shell.stdout(std::fs::File::create(scratch.path("worker")).unwrap()).stderr(Stdio::null()).status().unwrap();
+        assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "true"])), 0);
+        scratch.read("worker").trim().parse().map(assert_dead).is_ok()
+    };
+    // Only the lowest limits at which the job starts are tight. They depend on the inherited descriptors.
+    assert_eq!((5..200).filter(|limit| run(*limit)).take(2).count(), 2);
+}
+
+/// After `unshare --pid` without `--mount-proc`, the pids in `/proc` belong to other processes.
+#[test]
+fn proc_of_another_pid_namespace_is_not_trusted() {
+    let script = r#"echo 'setsid sh -c "kill -9 $1; sleep 0.3; echo ended"; true' >job
+        echo 'exec $PILOTMAN run --close x sh job $$' >first
+        unshare --pid --fork sh -c 'sh first; $PILOTMAN run x echo next'"#;
+    let Some(text) = crate::home::run_in_namespace(script) else { return };
+    assert_eq!(text, "ended\nnext\n");
+}
