@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,15 +54,6 @@ impl FileBackend {
     /// Returns the options, with the directory as an absolute path.
     pub fn options(&self) -> &FileOptions {
         &self.shared.options
-    }
-
-    /// Returns whether the directory exists and is safe. A malicious user may have created it first.
-    pub(crate) fn exists(&self) -> bool {
-        // Only log the error. Processes that use this directory as their main one report it themselves.
-        self.check_exists().unwrap_or_else(|error| {
-            tracing::debug!(%error, "the fallback directory is not used");
-            false
-        })
     }
 
     /// Returns whether the directory exists. Fails if it is unsafe.
@@ -152,13 +144,10 @@ impl Backend for FileBackend {
         let options = &self.shared.options;
         let base = names::for_target(&options.directory, options.names, target)?;
         let path = slot::lock_path(&base, target.primitive)?.path;
-        // The same directory may have several paths.
-        let real = path.parent().and_then(|directory| directory.canonicalize().ok());
-        let path = match (real, path.file_name()) {
-            (Some(directory), Some(file)) => directory.join(file),
-            _ => path,
-        };
-        Ok(path.display().to_string())
+        // The same directory may have several paths, and may not exist yet.
+let resolve = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
+let path = path.ancestors().skip(1).find_map(resolve).unwrap_or(path);
+Ok(path.display().to_string())
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {

@@ -51,6 +51,18 @@ pub(crate) fn failed(what: &str, path: &Path, errno: Errno) -> Error {
     error.with_source(std::io::Error::from(errno)).with_advice(advice).no_effect(true)
 }
 
+/// Treats a damaged or forbidden file as absent. Other errors, such as a lack of descriptors, say nothing about the
+/// file, so they remain errors.
+pub(crate) fn skip_unusable<T: Default>(result: Result<T, Error>) -> Result<T, Error> {
+match result {
+Err(error) if error.kind() == pilotman_core::ErrorKind::Misconfigured => {
+tracing::debug!(%error, "skipping an unusable file");
+Ok(T::default())
+}
+result => result,
+}
+}
+
 /// Returns an error about the state of a file.
 pub(crate) fn unusable(path: &Path, why: &str, advice: &'static str) -> Error {
     Error::misconfigured(format!("{} {why}", path.display())).with_advice(advice)

@@ -8,9 +8,11 @@ use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Inspection, LocalBackend, NewRecord,
     Outcome, Prepared, Record, RecordKey, RecordStore, Released, Spec, Watch,
 };
-use pilotman_core::{Capabilities, LockOptions, LossReason, Name, Result, Target};
+use pilotman_core::{Capabilities, LockOptions, LossReason, Name, NameRule, Result, Target};
 
 use crate::FileBackend;
+use crate::failure::skip_unusable;
+use crate::file::FileId;
 
 /// A file backend that takes each lock in a main directory, and also in a fallback directory once that exists.
 /// Processes that can't see the main directory use only the fallback. Created by [`FileBackend::with_fallback`].
@@ -105,7 +107,7 @@ impl Backend for FallbackBackend {
     fn watch<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Box<dyn Watch>>> {
         Box::pin(async move {
             let specs = specs(attempt);
-            let fallback = specs.fallback.as_ref().filter(|_| self.fallback.exists());
+            let fallback = self.fallback_spec(specs)?;
             // Join one queue only. With two, each of two waiters could be first in one and wait for the other.
             let main = self.main.start_watch(&sub_attempt(attempt, &specs.main), fallback.is_none())?;
             let Some(spec) = fallback else { return Ok(main) };
@@ -176,7 +178,7 @@ impl Backend for FallbackBackend {
         Box::pin(async move {
             let (target, is_in_both) = self.target_in_both(target);
             let mut inspection = self.main.inspect(&target).await?;
-            if is_in_both && self.fallback.exists() {
+            if is_in_both && self.uses_fallback()? {
                 merge_inspection(&mut inspection, self.fallback.inspect(&target).await?);
             }
             Ok(inspection)
@@ -186,7 +188,7 @@ impl Backend for FallbackBackend {
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
         Box::pin(async move {
             let mut list = self.main.list().await?;
-            if self.fallback.exists() {
+            if self.uses_fallback()? {
                 for other in self.fallback.list().await? {
                     match list.iter_mut().find(|known| known.name.is_some() && known.name == other.name) {
                         Some(known) => merge_inspection(known, other),
@@ -201,7 +203,7 @@ impl Backend for FallbackBackend {
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let (target, is_in_both) = &self.target_in_both(target);
-            if !is_in_both || !self.fallback.exists() {
+            if !is_in_both || !self.uses_fallback()? {
                 return self.main.force_release(target).await;
             }
             // A holder that loses one hold releases the other, which then has no owner. So read the owners first.
@@ -218,7 +220,7 @@ impl Backend for FallbackBackend {
         Box::pin(async move {
             let (target, is_in_both) = &self.target_in_both(target);
             let mut broken = self.main.force_release_of(target, holders).await?;
-            if *is_in_both && self.fallback.exists() {
+            if *is_in_both && self.uses_fallback()? {
                 // The same hold has a different timestamp in the other directory.
                 let mut others = self.fallback.inspect(target).await?.holders;
                 others.retain(|other| holders.iter().any(|holder| holder.owner == other.owner));
@@ -272,7 +274,7 @@ impl RecordStore for FallbackBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
         Box::pin(async move {
             let main = self.main.read_record(key)?;
-            if !self.fallback.exists() {
+            if !self.uses_fallback()? {
                 return Ok(main);
             }
             // Processes that can't see the main directory write only here.
@@ -283,14 +285,25 @@ impl RecordStore for FallbackBackend {
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
-            let is_latest = !self.fallback.exists() || self.fallback.write_record(key, record)?;
+            let is_latest = !self.uses_fallback()? || self.fallback.write_record(key, record)?;
             Ok(is_latest && self.main.write_record(key, record)?)
         })
     }
 }
 
 impl FallbackBackend {
-    /// Makes one attempt in each directory. Keeps both holds or none.
+    /// Returns whether the fallback exists, is safe, and is not the main directory under another path.
+fn uses_fallback(&self) -> Result<bool> {
+let id = |backend: &FileBackend| rustix::fs::stat(&backend.options().directory).map(|stat| FileId::of(&stat));
+// Another user may have created it first. Processes that have no other directory report that themselves.
+Ok(skip_unusable(self.fallback.check_exists())? && id(&self.main) != id(&self.fallback))
+}
+
+fn fallback_spec<'a>(&self, specs: &'a Specs) -> Result<Option<&'a Arc<Spec>>> {
+Ok(if self.uses_fallback()? { specs.fallback.as_ref() } else { None })
+}
+
+/// Makes one attempt in each directory. Keeps both holds or none.
     fn attempt_both(
         &self,
         attempt: &Attempt,
@@ -298,7 +311,7 @@ impl FallbackBackend {
     ) -> Result<Outcome> {
         let specs = specs(attempt);
         // Start with the directory in which all processes compete, so that a failure rarely needs an undo.
-        let fallback = match specs.fallback.as_ref().filter(|_| self.fallback.exists()) {
+        let fallback = match self.fallback_spec(specs)? {
             Some(spec) => match acquire(&self.fallback, &sub_attempt(attempt, spec))? {
                 Outcome::Granted(grant) => Some(holding(sub_attempt(attempt, spec), grant)),
                 contended => return Ok(contended),
@@ -339,9 +352,11 @@ impl FallbackBackend {
     /// directory refers to the same file name in both.
     fn target_in_both(&self, target: &Target) -> (Target, bool) {
         let name = target.name.as_str();
-        if !target.name.is_physical() || !name.starts_with('/') {
-            return (target.clone(), true);
-        }
+        if !name.starts_with('/') { return (target.clone(), true); }
+if !target.name.is_physical() {
+// As an exact name, an absolute path is the same file for both directories.
+return (target.clone(), self.main.options().names != NameRule::Exact);
+}
         let file = [&self.main, &self.fallback].into_iter().find_map(|backend| {
             let directory = &backend.options().directory;
             let real = directory.canonicalize().unwrap_or_else(|_| directory.clone());

@@ -36,6 +36,7 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::failure::{failed, unusable};
+use crate::file::check_size;
 
 /// How long to wait for another writer of the same file.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -128,21 +129,16 @@ impl Files {
         let is_new = known != Some(fence);
 
         if let Some(contents) = contents {
-            let permissions = fs::metadata(&self.data).ok().map(|data| data.permissions());
-            let fill = |file: &mut File| {
-                permissions.map_or(Ok(()), |permissions| file.set_permissions(permissions))?;
-                file.write_all(contents)
-            };
-            create(&self.new_data, fill)?;
+            create(&self.new_data, &self.data, contents)?;
         }
-        let _new_record;
+        let new_record;
         if is_new {
             fences.retain(|known| !is_same_lock(known));
             fences.push(fence.clone());
             let text: String = fences.iter().map(|fence| format!("{fence}\n")).collect();
-            // Lock the new record before it becomes visible, so that other writers wait until the data is in place.
-            let fill = |file: &mut File| file.lock().and_then(|()| file.write_all(text.as_bytes()));
-            _new_record = create(&self.new_record, fill)?;
+            new_record = create(&self.new_record, &self.record, text.as_bytes())?;
+// Lock the new record before it becomes visible, so that other writers wait until the data is in place.
+            new_record.lock().map_err(io_error("can't lock", &self.new_record))?;
             // Write the record first. In the other order, a crash could let an earlier holder write again.
             self.replace(&self.new_record, &self.record)?;
         }
@@ -188,15 +184,16 @@ impl Files {
     }
 }
 
-/// Creates a file and flushes it to the disk. Replaces one that was left by a crash.
-fn create(path: &Path, fill: impl FnOnce(&mut File) -> io::Result<()>) -> Result<File> {
-    let make = || {
+/// Creates a file with the permissions of `old`, and flushes it to the disk. Replaces one that was left by a crash.
+fn create(path: &Path, old: &Path, contents: &[u8]) -> Result<File> { let make = || {
+check_size(contents.len() as u64)?;
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
         let mut file = OpenOptions::new().write(true).create_new(true).open(path)?;
-        fill(&mut file)?;
+        if let Ok(old) = fs::metadata(old) && old.permissions() != file.metadata()?.permissions() { file.set_permissions(old.permissions())?; }
+file.write_all(contents)?;
         file.sync_all()?;
         Ok(file)
     };

@@ -7,7 +7,7 @@ use pilotman_core::{Primitive, Result};
 use rustix::fs::{AtFlags, CWD};
 use rustix::io::Errno;
 
-use crate::failure::failed;
+use crate::failure::{failed, skip_unusable};
 use crate::file::{FileId, LockMode};
 use crate::gate;
 use crate::lock_path::LockPath;
@@ -94,7 +94,7 @@ impl<'a> Holders<'a> {
         }
         let mut record = None;
         if found.iter().any(|found| found.exclusive) {
-            record = owner::read(&lock_path.beside(names::OWNER)?, self.shared)?;
+            record = skip_unusable(owner::read(&lock_path.beside(names::OWNER)?, self.shared))?;
         }
         let describe = |found: FoundLock| {
             let mut holder = self.describe(id, &found, record.as_ref());
@@ -128,10 +128,12 @@ impl<'a> Holders<'a> {
     fn probe(&self, lock_path: &LockPath, can_be_shared: bool) -> Result<Option<FoundLock>> {
         let fail = |errno| failed("can't probe", &lock_path.path, errno);
         let Some(file) = open::open_existing(lock_path, self.shared.trust, Access::Lock)? else { return Ok(None) };
-        // Closing the file unlocks it, and wakes waiters that failed because of the check.
+        if can_be_shared { file.mark_as_probed(); }
         let exclusive = !file.try_lock(LockMode::Shared).map_err(fail)?;
         let held = exclusive || (can_be_shared && !file.try_lock(LockMode::Exclusive).map_err(fail)?);
-        Ok(held.then_some(FoundLock { taker: None, exclusive }))
+        // Unlock before the mark ends. Closing the file then wakes waiters that failed because of the probe.
+file.unlock().map_err(fail)?;
+Ok(held.then_some(FoundLock { taker: None, exclusive }))
     }
 
     fn describe(&self, id: FileId, found: &FoundLock, record: Option<&Owner>) -> Holder {

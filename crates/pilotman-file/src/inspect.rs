@@ -11,7 +11,7 @@ use rustix::fs::AtFlags;
 use rustix::io::Errno;
 
 use crate::directory;
-use crate::failure::{failed, unusable};
+use crate::failure::{failed, skip_unusable, unusable};
 use crate::holders::Holders;
 use crate::lock_path::LockPath;
 use crate::names::{self, Base};
@@ -33,7 +33,7 @@ pub(crate) fn inspect(shared: &Shared, target: &Target) -> Result<Inspection> {
     let mut inspection = inspect_base(shared, &base, &Holders::read(shared, Some(&files)))?;
     inspection.name = Some(target.name.as_str().to_owned());
     inspection.physical = lock_path.path.display().to_string();
-    inspection.token = Counter::new(lock_path.beside(names::TOKEN)?).last(shared)?;
+    inspection.token = skip_unusable(Counter::new(lock_path.beside(names::TOKEN)?).last(shared))?;
     Ok(inspection)
 }
 
@@ -41,7 +41,7 @@ fn inspect_base(shared: &Shared, base: &Base, holders: &Holders<'_>) -> Result<I
     let mut inspection = Inspection::default();
     let mutex = slot::lock_path(base, Primitive::Mutex)?;
     inspection.physical = mutex.path.display().to_string();
-    inspection.token = Counter::new(mutex.beside(names::TOKEN)?).last(shared)?;
+    inspection.token = skip_unusable(Counter::new(mutex.beside(names::TOKEN)?).last(shared))?;
     inspection.holders = holders.of(&mutex, Primitive::Mutex)?;
     let rw_holders = holders.of(&slot::lock_path(base, Primitive::Read)?, Primitive::Read)?;
     if rw_holders.is_empty() {
@@ -51,10 +51,7 @@ fn inspect_base(shared: &Shared, base: &Base, holders: &Holders<'_>) -> Result<I
     inspection.holders.extend(rw_holders);
     let permits = LockPath::new(&base.directory, base.with(names::PERMITS))?;
     for permit in permit_files(shared, &permits)? {
-        match holders.of(&permit, PERMIT) {
-            Ok(found) => inspection.holders.extend(found),
-            Err(error) => tracing::warn!(%error, "can't check a permit; omitting it"),
-        }
+        inspection.holders.extend(skip_unusable(holders.of(&permit, PERMIT))?);
     }
     Ok(inspection)
 }
@@ -124,8 +121,8 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
         let base = Base { directory: directory.clone(), file, is_exact: shared.options.names == NameRule::Exact };
         let mut inspection = match inspect_base(shared, &base, &holders) {
             Ok(inspection) => inspection,
-            Err(error) => {
-                tracing::warn!(%error, "can't check a lock; omitting it from the list");
+            Err(error) if error.is_retryable() => return Err(error),
+Err(error) => { tracing::warn!(%error, "can't check a lock; omitting it from the list");
                 continue;
             }
         };
@@ -176,8 +173,9 @@ pub(crate) fn force_release(shared: &Shared, target: &Target, shown: Option<&[Ho
             continue;
         }
         let Some(directory) = directory::open(&file.directory, shared.trust)? else { continue };
-        // A file that the user chose may have valuable content. This backend writes nothing into it.
-        if base.is_exact && std::fs::symlink_metadata(&file.path).is_ok_and(|found| found.len() > 0) {
+        // A file that the user chose may have valuable content. This backend writes only the lock's name.
+let has_content = || std::fs::symlink_metadata(&file.path).is_ok_and(|found| found.len() > 0);
+if base.is_exact && has_content() && stored_name(shared, &file).is_none() {
             return Err(unusable(
                 &file.path,
                 "is not empty, and its content would be lost with the lock",

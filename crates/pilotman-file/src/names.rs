@@ -60,10 +60,7 @@ pub(crate) fn for_target(directory: &Path, rule: NameRule, target: &Target) -> R
             target.primitive
         ))
     })?;
-    let base = exact(directory, name)?;
-    // A file with a generated name belongs to a lock of this backend, even if the user gives its path.
-    let is_mapped = base.directory == directory && base.file.to_str().is_some_and(is_mapped);
-    Ok(Base { is_exact: !is_mapped, ..base })
+    exact(directory, name)
 }
 
 /// Maps `name` to a file in `directory`, which is absolute.

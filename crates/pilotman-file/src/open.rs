@@ -39,7 +39,7 @@ pub(crate) fn open_or_create(
     let note = note.filter(|note| note.len() <= MAX_NOTE_BYTES);
     for _ in 0..MAX_RACES {
         let directory = directory::open_or_create(&lock_path.directory, trust)?;
-        if let Some(file) = open_in(&directory, lock_path, trust, access, note)? {
+        if let Some(file) = open_in(&directory, lock_path, trust, access, note, true)? {
             return Ok(file);
         }
         create(&directory, lock_path, trust, |file| {
@@ -60,7 +60,8 @@ fn write_note(file: &OwnedFd, lock_path: &LockPath, note: Option<&str>) {
 /// Opens the file. Returns `None` if it doesn't exist.
 pub(crate) fn open_existing(lock_path: &LockPath, trust: Trust, access: Access) -> Result<Option<LockFile>> {
     match directory::open(&lock_path.directory, trust)? {
-        Some(directory) => open_in(&directory, lock_path, trust, access, None),
+        // `list` also opens other programs' files, which must stay unchanged.
+Some(directory) => open_in(&directory, lock_path, trust, access, None, access == Access::Write),
         None => Ok(None),
     }
 }
@@ -75,8 +76,7 @@ fn open_in(
     lock_path: &LockPath,
     trust: Trust,
     access: Access,
-    note: Option<&str>,
-) -> Result<Option<LockFile>> {
+    note: Option<&str>, may_repair: bool) -> Result<Option<LockFile>> {
     // Don't use CREATE: Linux refuses it for files of other users in a sticky directory.
     let open = |mode: OFlags| rustix::fs::openat(directory, &lock_path.name, flags() | mode, Mode::empty());
     let remote = is_remote(directory);
@@ -98,7 +98,7 @@ fn open_in(
     };
     let stat = rustix::fs::fstat(&fd).map_err(|errno| open_error(directory, lock_path, errno))?;
     check_file(&lock_path.path, &stat, trust)?;
-    if !lock_path.is_user_chosen && stat.st_uid == trust.user && mode(&stat) & STICKY != STICKY {
+    if may_repair && !lock_path.is_user_chosen && stat.st_uid == trust.user && mode(&stat) & STICKY != STICKY {
         // An older version created the file without the sticky bit. If it can't be set, the lock still works.
         let _ = rustix::fs::fchmod(&fd, Mode::from_raw_mode((mode(&stat) | STICKY) as _));
     }

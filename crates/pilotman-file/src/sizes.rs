@@ -11,7 +11,7 @@ use pilotman_core::Result;
 use rustix::io::Errno;
 
 use crate::directory::Trust;
-use crate::failure::failed;
+use crate::failure::{failed, skip_unusable};
 use crate::file::{LockFile, LockMode};
 use crate::lock_path::LockPath;
 use crate::open::{self, Access};
@@ -65,7 +65,7 @@ fn files(permits: &LockPath, trust: Trust, count: u32) -> Result<Vec<(u32, LockF
     let mut files = Vec::new();
     for number in numbers {
         let lock_path = LockPath::new(&permits.path, number.to_string().into())?;
-        files.extend(open::open_existing(&lock_path, trust, Access::Lock)?.map(|file| (number, file)));
+        files.extend(skip_unusable(open::open_existing(&lock_path, trust, Access::Lock))?.map(|file| (number, file)));
     }
     Ok(files)
 }
