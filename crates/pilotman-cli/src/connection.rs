@@ -4,11 +4,14 @@ use std::cell::Cell;
 use std::ops::Deref;
 use std::sync::mpsc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pilotman::blocking::Locks;
 
 use crate::args::Kind;
+
+/// The total time for the requests after a job: recording its end, releasing the lock and closing the connection.
+const CLEANUP_TIMEOUT: Duration = Duration::from_millis(375);
 
 /// How long to wait for background releases, such as that of a cancelled wait.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -21,6 +24,8 @@ const MIN_CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
 pub(crate) struct Connection {
     locks: Locks,
     close_timeout: Cell<Duration>,
+/// What is left of [`CLEANUP_TIMEOUT`].
+cleanup_time: Cell<Duration>,
 }
 
 impl Connection {
@@ -32,7 +37,19 @@ impl Connection {
         self
     }
 
-    /// Scales the close timeout to the duration of a successful release. Only a minority of nodes can still be pending.
+    /// Runs one cleanup step. Returns `None` if a server takes longer than `limit`, or than the cleanup time left.
+pub(crate) fn clean_up<T: Send + 'static>(&self, limit: Duration, step: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+if is_local(&self.locks) { return Some(step()); }
+let (start, left) = (Instant::now(), self.cleanup_time.get());
+let result = within(limit.min(left), step);
+self.cleanup_time.set(left.saturating_sub(start.elapsed().min(limit)));
+result
+}
+
+/// Gives the next job the full cleanup time.
+pub(crate) fn reset_cleanup_time(&self) { self.cleanup_time.set(CLEANUP_TIMEOUT); }
+
+/// Scales the close timeout to the duration of a successful release. Only a minority of nodes can still be pending.
     pub(crate) fn released_within(&self, time: Duration) {
         self.close_timeout.set(close_timeout_after(time));
     }
@@ -45,7 +62,7 @@ fn close_timeout_after(time: Duration) -> Duration {
 
 impl From<Locks> for Connection {
     fn from(locks: Locks) -> Self {
-        Self { locks, close_timeout: Cell::new(CLOSE_TIMEOUT) }
+        Self { locks, close_timeout: Cell::new(CLOSE_TIMEOUT), cleanup_time: Cell::new(CLEANUP_TIMEOUT) }
     }
 }
 
@@ -59,11 +76,8 @@ impl Deref for Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        if is_local(&self.locks) {
-            return self.locks.close();
-        }
         let locks = self.locks.clone();
-        within(self.close_timeout.get(), move || locks.close());
+self.clean_up(self.close_timeout.get(), move || locks.close());
     }
 }
 

@@ -43,7 +43,7 @@ const FILES: &str = "\
 const BASH_COMMANDS: &str = r#"
 _pilotman_or_command() {
     local i
-    if [[ ${COMP_WORDS[1]} == run ]]; then
+    if [[ ${COMP_WORDS[*]} =~ \ (run|elect)\  ]]; then
         for (( i = 2; i < COMP_CWORD; i++ )); do
             [[ ${COMP_WORDS[i]} == -- ]] || continue
             if declare -F _comp_command_offset >/dev/null; then

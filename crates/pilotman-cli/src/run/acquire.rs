@@ -130,12 +130,12 @@ impl Acquire<'_> {
             limit,
             start,
             inspects,
-            sender,
-        };
+awaits_answer: self.wait_options.no_wait && self.wait_options.retry_unreachable,
+sender, };
         thread::Builder::new()
             .name("pilotman-wait".into())
             .spawn(move || waiting.run(is_contended))
-            .map_err(|error| Failure::new(Code::Unavailable, format!("can't start a thread: {error}")))?;
+            .map_err(Failure::no_thread)?;
         let until = match limit {
             WaitLimit::For(limit) => start.checked_add(limit),
             WaitLimit::Zero | WaitLimit::Endless => None,
@@ -154,8 +154,11 @@ impl Acquire<'_> {
         reporter: &mut Reporter,
     ) -> Result<Acquired, Failure> {
         let last = until.and_then(|until| until.checked_add(ANSWER_TIMEOUT));
-        loop {
-            match reports.try_recv() {
+        // The job must not start while the wrapper is about to stop this process, or it would run unsupervised.
+let mut is_stopping = false;
+loop {
+let report = if is_stopping { Err(TryRecvError::Empty) } else { reports.try_recv() };
+match report {
                 Ok(Report::Contended(inspection)) => {
                     reporter.report(&Event::Waiting {
                         backend: self.locks.backend_kind(),
@@ -196,10 +199,11 @@ impl Acquire<'_> {
             let signal = match self.signals.next(self.wrapper, left)? {
                 Some(Notice::Signal(signal)) if Signals::is_ending(signal) => signal,
                 Some(Notice::Orphaned) => Signal::SIGKILL,
-                Some(Notice::Signal(Signal::SIGTSTP)) => {
-                    self.wrapper.stop(Signal::SIGTSTP, Scope::Guardian)?;
-                    continue;
-                }
+                Some(Notice::Signal(Signal::SIGTSTP)) if !is_stopping => {
+self.wrapper.stop(Signal::SIGTSTP, Scope::Guardian)?;
+is_stopping = self.wrapper.link().is_some();
+continue; }
+Some(Notice::Resumed { .. }) => { is_stopping = false; continue; }
                 _ => continue,
             };
             cancel.cancel();

@@ -23,8 +23,8 @@ use crate::exit::Failure;
 /// A change of the child's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
-    Ended,
-    Stopped(i32),
+    Ended { by_signal: bool },
+Stopped(i32),
 }
 
 /// How the child ended.
@@ -91,12 +91,12 @@ impl Child {
         let either = WaitIdOptions::EXITED | WaitIdOptions::STOPPED | WaitIdOptions::NOWAIT;
         let Some(status) = self.wait_id(either).map_err(cant_wait)? else { return Ok(None) };
         if !status.stopped() {
-            return Ok(Some(Change::Ended));
+            return Ok(Some(Change::Ended { by_signal: !status.exited() }));
         }
         // Consume the stop, so that it is reported once. The child may have continued or ended meanwhile.
         match self.wait_id(WaitIdOptions::STOPPED) {
             Ok(status) => Ok(status.and_then(|status| status.stopping_signal()).map(Change::Stopped)),
-            Err(Errno::CHILD) => Ok(Some(Change::Ended)),
+            Err(Errno::CHILD) => self.change(),
             Err(error) => Err(cant_wait(error)),
         }
     }

@@ -11,7 +11,7 @@ use pilotman::blocking::{FencedGuard, Guard, MultiGuard};
 use pilotman::{HoldState, LossReason, Release, Result};
 
 use super::clock::Moment;
-use crate::connection::{Connection, is_local, within};
+use crate::connection::Connection;
 
 /// How long a release may take. After that, the hold ends with its lease or connection.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -125,11 +125,8 @@ impl Hold {
 
     /// Releases the hold. Returns `None` if the backend didn't answer in time.
     pub(crate) fn release(self, locks: &Connection) -> Option<Result<Release>> {
-        if is_local(locks) {
-            return Some(self.end());
-        }
         let start = Moment::now();
-        let released = within(RELEASE_TIMEOUT, move || self.end());
+        let released = locks.clean_up(RELEASE_TIMEOUT, move || self.end());
         if matches!(released, Some(Ok(_))) {
             locks.released_within(start.elapsed());
         }

@@ -129,6 +129,7 @@ impl Job<'_> {
         }
         let file = command::resolve(program)?;
         let signals = Signals::new(blocked)?;
+tree::reserve_descriptor();
         if let Err(refusal) = tree::adopt_orphans() {
             reporter.warn(&format!(
                 "the system refuses prctl ({refusal}): processes that leave the command's process group can outlive the lock"
@@ -136,8 +137,8 @@ impl Job<'_> {
         }
         if !tree::can_find_descendants() {
             reporter.warn(
-                "/proc is not mounted: processes that leave the command's process group can't be killed, \
-                 so pilotman waits for them before it releases a lost lock",
+                "/proc is not mounted for this PID namespace: processes that leave the command's process group \
+                 can't be killed, so pilotman waits for them before it releases a lost lock",
             );
         }
         let locks = backend.connect_to_wait(self.args.wait_options.retry_unreachable)?.named_as(self.args.kind);
@@ -186,7 +187,8 @@ impl Job<'_> {
         let at_most = self.args.hold_at_most.into_iter().chain(locks.as_async().default_options().hold_at_most).min();
         let grace = self.grace(locks, at_most)?;
 
-        let outer = OuterHolds::from_env();
+        locks.reset_cleanup_time();
+let outer = OuterHolds::from_env();
         let nested_limit = outer.limit(&self.request, locks, backend)?;
         let held = outer.with(&self.request, locks, backend)?;
         let start = Moment::now();
@@ -238,7 +240,12 @@ impl Job<'_> {
         let environment = Environment::new(&variables, self.wrapper.pid());
         let mut terminal = Terminal::new(self.wrapper);
         reporter.flush_briefly();
-        let child = match Child::start(file, &self.args.command, environment, inherited, signals, &terminal) {
+        // The grant may be old: this process may have been stopped, or the record may have taken long.
+let started = match hold.loss() {
+Some(reason) => Err(Failure::new(Code::Lost, format!("the command was not started: {reason}"))),
+None => Child::start(file, &self.args.command, environment, inherited, signals, &terminal),
+};
+let child = match started {
             Ok(child) => child,
             Err(failure) => {
                 terminal.take_back_after_failed_start();
@@ -256,7 +263,9 @@ impl Job<'_> {
             terminal: &mut terminal,
             watchdog: Watchdog::new(self.args.on_lost, grace, at_most),
             on_lost: self.args.on_lost,
-            acquired,
+grace,
+allows_daemons: self.campaign.is_none(),
+acquired,
             can_be_lost: locks.capabilities().loss,
             is_local: is_local(locks),
             progress: Progress::default(),

@@ -8,7 +8,7 @@ use pilotman::blocking::{JobRun, JobStart, Locks, Term};
 use super::hold::Hold;
 use super::wrapper::Wrapper;
 use crate::args::Run;
-use crate::connection::{is_local, within};
+use crate::connection::Connection;
 use crate::exit::{Code, Failure};
 
 /// How long recording the end of a job or term may take.
@@ -46,17 +46,13 @@ impl Record {
     }
 
     /// Records the end. Call it before the release.
-    pub(super) fn end(self, succeeded: bool, locks: &Locks) -> Result<(), Failure> {
-        let end = move || match self {
-            Self::Nothing => Ok(()),
-            Self::Job(run) => run.finish(succeeded),
-            Self::Term(term) => {
-                term.withdraw();
-                Ok(())
-            }
-        };
-        let ended = if is_local(locks) { Some(end()) } else { within(END_TIMEOUT, end) };
-        let late = || Failure::new(Code::Unavailable, "the backend did not answer in time");
+    pub(super) fn end(self, succeeded: bool, locks: &Connection) -> Result<(), Failure> {
+let ended = match self {
+Self::Nothing => return Ok(()),
+Self::Job(run) => locks.clean_up(END_TIMEOUT, move || run.finish(succeeded)),
+Self::Term(term) => locks.clean_up(END_TIMEOUT, move || term.withdraw()).map(Ok),
+};
+let late = || Failure::new(Code::Unavailable, "the backend did not answer in time");
         ended.ok_or_else(late)?.map_err(Failure::from)
     }
 }

@@ -3,7 +3,8 @@
 //! This process is the job's *subreaper*: it adopts the job's orphans instead of PID 1. So the whole tree is dead once
 //! it has no children.
 
-use std::path::Path;
+use std::cell::Cell;
+use std::os::fd::{AsFd, OwnedFd};
 use std::thread;
 use std::time::Duration;
 
@@ -17,6 +18,23 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(10);
 
 /// How many searches in a row must be empty. A search can miss a process whose parent is just ending.
 const EMPTY_SEARCHES: u32 = 3;
+
+thread_local!(static RESERVED: Cell<Option<OwnedFd>> = const { Cell::new(None) });
+
+/// Reserves a descriptor, so that this thread can read `/proc` even at the limit on open files.
+pub(super) fn reserve_descriptor() {
+// If none is free, acquiring the lock fails too.
+RESERVED.set(std::io::stdin().as_fd().try_clone_to_owned().ok());
+}
+
+/// Frees the reserved descriptor for `read`, which must open one file at a time.
+#[cfg(target_os = "linux")]
+fn with_descriptor<T>(read: impl FnOnce() -> T) -> T {
+let was_reserved = RESERVED.take().is_some();
+let result = read();
+if was_reserved { reserve_descriptor(); }
+result
+}
 
 /// Makes this process adopt its orphaned descendants, if the system supports that.
 #[cfg(target_os = "linux")]
@@ -36,7 +54,13 @@ pub(super) fn adopt_orphans() -> Result<(), Errno> {
 
 /// Returns whether descendants outside the job's process group can be found.
 pub(super) fn can_find_descendants() -> bool {
-    !cfg!(target_os = "linux") || Path::new("/proc/self/task").exists()
+    !cfg!(target_os = "linux") || has_own_proc()
+}
+
+/// Returns whether Linux's `/proc` is mounted and shows this PID namespace. In another one, the same pids are other
+/// processes.
+fn has_own_proc() -> bool {
+cfg!(target_os = "linux") && std::fs::read_link("/proc/self").is_ok_and(|pid| *pid.as_os_str() == *Pid::this().to_string())
 }
 
 /// Kills all descendants and waits for them to exit. Skips processes that this user may not signal.
@@ -50,8 +74,9 @@ pub(super) fn kill_all() {
             Err(_) => return,
             Ok(None) => {}
         }
-        // Without /proc, descendants can't be found, so keep waiting until they exit.
-        let is_empty = signal_all(Signal::SIGKILL, None) == 0 && can_find_descendants();
+        // A child exists. If /proc doesn't show it, keep waiting until it exits.
+let is_hidden = || cfg!(target_os = "linux") && children(Pid::this()).is_empty();
+let is_empty = signal_all(Signal::SIGKILL, None) == 0 && !is_hidden();
         empty_searches = if is_empty { empty_searches + 1 } else { 0 };
         thread::sleep(pause);
         pause = (pause * 2).min(LONGEST_PAUSE);
@@ -139,54 +164,54 @@ impl Descendant {
     }
 }
 
-/// Reaps the orphans that have ended, but not `child`.
-pub(super) fn reap_orphans(child: Pid) {
-    for orphan in children(Pid::this()).into_iter().filter(|orphan| *orphan != child) {
-        let _ = waitpid(rustix::process::Pid::from_raw(orphan.as_raw()), WaitOptions::NOHANG);
-    }
+/// Reaps the orphans that have ended, but not `child`. Returns whether any still run.
+pub(super) fn reap_orphans(child: Pid) -> bool {
+loop {
+let mut orphans = children(Pid::this());
+orphans.retain(|orphan| *orphan != child);
+if orphans.is_empty() { return false; }
+let reap = |orphan: &Pid| waitpid(rustix::process::Pid::from_raw(orphan.as_raw()), WaitOptions::NOHANG);
+orphans.retain(|orphan| !matches!(reap(orphan), Ok(Some(_))));
+// If all have ended, list again: their children are orphans now.
+if !orphans.is_empty() { return true; }
+}
 }
 
 /// Returns the children of all threads of a process.
 #[cfg(target_os = "linux")]
 fn children(parent: Pid) -> Vec<Pid> {
-    let Ok(threads) = std::fs::read_dir(format!("/proc/{parent}/task")) else { return Vec::new() };
-    let mut children = Vec::new();
-    for thread in threads.flatten() {
-        match std::fs::read_to_string(thread.path().join("children")) {
-            Ok(list) => children.extend(list.split_ascii_whitespace().filter_map(|pid| pid.parse::<i32>().ok())),
-            // The thread has just ended, or this kernel has no such file.
-            Err(_) if !std::fs::exists("/proc/thread-self/children").unwrap_or(false) => return search(parent),
-            Err(_) => {}
-        }
-    }
-    children.into_iter().map(Pid::from_raw).collect()
+if !has_own_proc() { return Vec::new(); }
+let mut children = Vec::new();
+for thread in pids_in(&format!("/proc/{parent}/task")) {
+match with_descriptor(|| std::fs::read_to_string(format!("/proc/{parent}/task/{thread}/children"))) {
+Ok(list) => children.extend(list.split_ascii_whitespace().filter_map(|pid| pid.parse::<i32>().ok())),
+// This kernel has no such file, so scan all processes.
+Err(_) if !std::fs::exists("/proc/thread-self/children").unwrap_or(false) => {
+return pids_in("/proc").into_iter().filter(|pid| parent_of(*pid) == Some(parent)).collect();
+}
+// The thread has just ended.
+Err(_) => {}
+}
+}
+children.into_iter().map(Pid::from_raw).collect()
 }
 
-/// Returns the children of a process by scanning all processes.
+/// Lists the processes or threads in a directory of `/proc`.
 #[cfg(target_os = "linux")]
-fn search(parent: Pid) -> Vec<Pid> {
-    let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
-    let pids = processes.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.map(Pid::from_raw).filter(|pid| parent_of(*pid) == Some(parent)).collect()
+fn pids_in(directory: &str) -> Vec<Pid> {
+with_descriptor(|| {
+let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw).collect()
+})
 }
 
-/// Returns whether this process descends from `ancestor`.
+/// Returns whether this process descends from `ancestor`. Without `/proc`, returns whether `ancestor` is alive.
+pub(super) fn is_descendant_of(ancestor: Pid) -> bool {
 #[cfg(target_os = "linux")]
-pub(super) fn is_descendant_of(ancestor: Pid) -> bool {
-    let mut above = Some(Pid::this());
-    while let Some(pid) = above.filter(|pid| pid.as_raw() > 1) {
-        above = parent_of(pid);
-        if above == Some(ancestor) {
-            return true;
-        }
-    }
-    false
+if has_own_proc() {
+return std::iter::successors(parent_of(Pid::this()), |pid| parent_of(*pid)).any(|pid| pid == ancestor);
 }
-
-/// Returns whether `ancestor` is alive. This system doesn't show ancestry.
-#[cfg(not(target_os = "linux"))]
-pub(super) fn is_descendant_of(ancestor: Pid) -> bool {
-    kill(ancestor, None) != Err(Errno::ESRCH)
+kill(ancestor, None) != Err(Errno::ESRCH)
 }
 
 /// Returns the parent of a process.
@@ -208,7 +233,7 @@ struct Stat {
 
 #[cfg(target_os = "linux")]
 fn stat(pid: Pid) -> Option<Stat> {
-    parse_stat(&std::fs::read(format!("/proc/{pid}/stat")).ok()?)
+    parse_stat(&with_descriptor(|| std::fs::read(format!("/proc/{pid}/stat"))).ok()?)
 }
 
 #[cfg(target_os = "linux")]

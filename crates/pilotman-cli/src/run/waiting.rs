@@ -15,6 +15,9 @@ use super::signals;
 use crate::exit::{Code, Failure};
 use crate::panics;
 
+/// The pause between single attempts on an unreachable backend.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
 /// A message from the waiting thread.
 pub(super) enum Report {
     /// The backend reported that others hold the lock.
@@ -42,6 +45,8 @@ pub(super) struct Waiting {
     pub(super) start: Moment,
     /// Whether to query the holders.
     pub(super) inspects: bool,
+/// Whether to repeat a single attempt until the backend answers it.
+pub(super) awaits_answer: bool,
     pub(super) sender: Sender<Report>,
 }
 
@@ -59,7 +64,11 @@ impl Waiting {
                     self.report(Report::Unreachable(error.into()));
                     return self.request.wait(&self.locks, self.left());
                 }
-                Ok(None) if self.limit != WaitLimit::Zero => {}
+                Err(error) if self.awaits_answer && is_outage(&error) => {
+self.report(Report::Unreachable(error.into()));
+return self.try_until_answered();
+}
+Ok(None) if self.limit != WaitLimit::Zero => {}
                 end => return end,
             }
         }
@@ -68,7 +77,17 @@ impl Waiting {
         self.request.wait(&self.locks, self.left())
     }
 
-    fn left(&self) -> Duration {
+    fn try_until_answered(&self) -> Result<Option<Hold>> {
+loop {
+std::thread::sleep(RETRY_INTERVAL);
+match self.request.try_once(&self.locks) {
+Err(error) if is_outage(&error) => {}
+end => return end,
+}
+}
+}
+
+fn left(&self) -> Duration {
         match self.limit {
             WaitLimit::Zero => Duration::ZERO,
             WaitLimit::For(limit) => limit.saturating_sub(self.start.elapsed()),

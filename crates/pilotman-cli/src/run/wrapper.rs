@@ -201,8 +201,8 @@ impl Relay {
             let Some(signal) = status.terminating_signal() else {
                 return Some(Ending::Own(status.exit_status().unwrap_or(Code::Internal as i32) as u8));
             };
-            if !Signal::try_from(signal).is_ok_and(Signals::is_ending) {
-                // The guardian was killed, since the only signals it raises deliberately are the forwarded ones.
+            if !Signal::try_from(signal).is_ok_and(|signal| Signals::is_ending(signal) && signal != Signal::SIGABRT) {
+// The guardian was killed, or aborted for lack of memory. It raises the other signals only after the job.
                 tree::kill_all();
             }
             return Some(Ending::Signal(signal));

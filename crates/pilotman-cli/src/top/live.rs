@@ -75,7 +75,7 @@ fn read_input() -> Result<mpsc::Receiver<io::Result<Event>>, Failure> {
     let (sender, input) = mpsc::channel();
     let read = move || while sender.send(event::read()).is_ok() {};
     let thread = thread::Builder::new().name("pilotman-keys".into()).spawn(read);
-    thread.map(|_| input).map_err(|error| Failure::internal("can't start a thread", error))
+    thread.map(|_| input).map_err(Failure::no_thread)
 }
 
 /// Runs one query at a time on a dedicated thread.
@@ -103,7 +103,7 @@ impl QueryThread {
         thread::Builder::new()
             .name("pilotman-top".into())
             .spawn(work)
-            .map_err(|error| Failure::internal("can't start a thread", error))?;
+            .map_err(Failure::no_thread)?;
         Ok(Self { requests, answers, state: State::New, error: None })
     }
 

@@ -61,7 +61,7 @@ impl Signals {
             crate::run::leave(crate::exit::Ending::Signal(signal as i32));
         };
         let thread = std::thread::Builder::new().name("pilotman-signals".into()).spawn(wait);
-        thread.map(|_| Self(signals)).map_err(|error| Failure::internal("can't start a thread", error))
+        thread.map(|_| Self(signals)).map_err(Failure::no_thread)
     }
 
     /// Receives nothing: this system ends the process and restores the console itself.
