@@ -56,13 +56,13 @@ pub(crate) enum Command {
     ///
     /// One candidate leads at a time. When COMMAND ends, the leader resigns and exits with the status of COMMAND.
     Elect(Box<Elect>),
-    /// Show who holds a lock, since when, the time left, and the waiters
+    /// Show a lock's holders, hold times, remaining leases and waiters
     Status(Status),
-    /// List the locks that the backend knows
+    /// List the locks on the backend
     List(List),
     /// Show locks and their holders, live
     ///
-    /// This command changes nothing.
+    /// This command is read-only.
     Top(Top),
     /// Print the physical name of a lock: its file, key or row
     Name(Physical),
@@ -73,30 +73,30 @@ pub(crate) enum Command {
     Release(Release),
     /// Check that the backend is configured safely, and suggest fixes
     ///
-    /// This command changes nothing. It exits with 78 if it finds a problem or the backend refuses access, and with 69
+    /// This command is read-only. It exits with 78 if it finds a problem or the backend refuses access, and with 69
     /// if the backend is unreachable. Otherwise it exits with 0, even after warnings and notes.
     Doctor(Doctor),
-    /// List the backends of this build and their capabilities
+    /// List the backends in this build and their capabilities
     Backends(Backends),
     /// Print a completion script for a shell
     Completions(Completions),
-    /// Print the manual page, as roff: `pilotman man | man -l -`
+    /// Print the manual page in roff format: `pilotman man | man -l -`
     Man(Man),
 }
 
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct Kind {
-    /// Use the read side of a reader-writer lock: readers share it and exclude -x
+    /// Use a read lock, which can be shared with other readers but not with a writer (-x)
     ///
     /// A mutex (neither -s nor -x) with the same name is a separate lock.
     #[arg(short, long, conflicts_with_all = ["exclusive", "permits"])]
     pub(crate) shared: bool,
 
-    /// Use the write side of a reader-writer lock: a writer excludes -s and -x
+    /// Use a write lock, which excludes readers (-s) and other writers
     #[arg(short = 'x', long, conflicts_with = "permits")]
     pub(crate) exclusive: bool,
 
-    /// Use a semaphore with N permits. All callers must give the same N
+    /// Use a semaphore with N permits. All callers must use the same N
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) permits: Option<u32>,
 
@@ -156,7 +156,7 @@ pub(crate) struct Run {
     #[arg(required_unless_present = "all", allow_negative_numbers = true)]
     pub(crate) name: Option<OsString>,
 
-    /// Acquire all of these comma-separated locks or none, instead of NAME. Their order can't cause a deadlock
+    /// Acquire these comma-separated locks instead of NAME: all or none, in an order that avoids deadlocks
     #[arg(
         long,
         value_name = "NAMES",
@@ -180,7 +180,7 @@ pub(crate) struct Run {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) hold_at_least: Option<Duration>,
 
-    /// Keep the lock at most this long. Shortly before, treat the lock as lost (see --on-lost)
+    /// Keep the lock at most this long. The --on-lost action is taken shortly before the limit
     #[arg(long, visible_alias = "at-most", value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) hold_at_most: Option<Duration>,
 
@@ -189,7 +189,7 @@ pub(crate) struct Run {
     pub(crate) skip_if_held: bool,
 
     /// Skip COMMAND if it started less than this long ago on any machine, even if it failed. Exit with 75, or with 0
-    /// after --skip-if-held
+    /// if --skip-if-held is set
     #[arg(
         long,
         value_name = "DURATION",
@@ -210,7 +210,7 @@ pub(crate) struct Run {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) grace: Option<Duration>,
 
-    /// Get a fencing token (PILOTMAN_TOKEN) even where it costs a write
+    /// Get a fencing token (PILOTMAN_TOKEN) even if that costs an extra write
     #[arg(long)]
     pub(crate) token: bool,
 
@@ -221,7 +221,7 @@ pub(crate) struct Run {
     #[arg(long)]
     pub(crate) close: bool,
 
-    /// Write the events of --json to descriptor N; the last one says who set the exit status
+    /// Write JSON events to file descriptor N. The last one shows whether COMMAND or pilotman set the exit status
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
     pub(crate) status_fd: Option<i32>,
 
@@ -247,7 +247,7 @@ impl Run {
                 return Err("--all replaces NAME; put -- before the command");
             }
         }
-        if self.command.is_empty() { Err("there is no command to run") } else { Ok(()) }
+        if self.command.is_empty() { Err("no command was given") } else { Ok(()) }
     }
 }
 
@@ -269,11 +269,11 @@ pub(crate) struct Elect {
     #[arg(long)]
     pub(crate) restart: bool,
 
-    /// Print each change of the leader instead of campaigning
+    /// Print each leader change instead of campaigning
     #[arg(long, conflicts_with_all = ["value", "restart", "command"])]
     pub(crate) observe: bool,
 
-    /// The lease of a term, on backends with leases. A dead leader is replaced within this time
+    /// The leader's lease, on backends with leases. A dead leader is replaced within this time
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) lease: Option<Duration>,
 
@@ -361,7 +361,7 @@ pub(crate) struct Top {
     #[arg(short, long)]
     pub(crate) all: bool,
 
-    /// The pause between two requests
+    /// The time between refreshes
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "2s")]
     pub(crate) interval: Duration,
 

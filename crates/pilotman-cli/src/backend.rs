@@ -68,8 +68,8 @@ impl Backend {
             Err(env::VarError::NotPresent) if env::var_os(WITHHELD).is_some() => Err(Failure::new(
                 Code::Misconfigured,
                 format!(
-                    "the {VARIABLE} of the outer job contains a password and is not inherited; give --backend \
-                     URL, or put password-file=PATH into that variable instead"
+                    "the outer job's {VARIABLE} contains a password, so it was not inherited; pass --backend \
+                     URL, or replace the password with password-file=PATH"
                 ),
             )),
             _ => default::url().map(|url| new_backend(url, Origin::Default)),
@@ -106,7 +106,7 @@ impl Backend {
     pub(crate) fn warning(&self) -> Option<String> {
         match self.origin {
             Origin::Argument if secret::contains_secret(&self.url) => Some(format!(
-                "the URL has a password, and other users can read command lines; put the URL into {VARIABLE} instead"
+                "the URL contains a password, and other users can read command lines; set {VARIABLE} instead"
             )),
             Origin::Default if default::is_isolated(&self.url) => Some(format!(
                 "this service can't see its user's home or the shared /var/tmp (ProtectHome=, PrivateTmp=), so its locks \
@@ -142,8 +142,8 @@ impl Backend {
 
     fn origin(&self) -> &'static str {
         match self.origin {
-            Origin::Argument => "of --backend",
-            Origin::Environment => "of PILOTMAN_BACKEND",
+            Origin::Argument => "from --backend",
+            Origin::Environment => "from PILOTMAN_BACKEND",
             Origin::Default => "of the default backend",
         }
     }

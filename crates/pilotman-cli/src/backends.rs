@@ -61,7 +61,7 @@ fn fencing(caps: &Capabilities) -> &'static str {
         Fencing::None => "never",
         Fencing::OnRequest => "on request",
         Fencing::Free => "always",
-        _ => "see its page",
+        _ => "see the documentation",
     }
 }
 
@@ -70,13 +70,13 @@ fn waiting(caps: &Capabilities) -> &'static str {
         Waiting::Queue => "queue",
         Waiting::Watch => "woken",
         Waiting::Poll => "polling",
-        _ => "see its page",
+        _ => "see the documentation",
     }
 }
 
 fn dead_holder_recovery(caps: &Capabilities) -> String {
     match (caps.lease.and_then(|bounds| bounds.default), caps.frees_dead_holder_within) {
-        (Some(_), _) => "with its lease".into(),
+        (Some(_), _) => "on lease expiry".into(),
         (None, within) if within.is_zero() => "at once".into(),
         (None, within) => format!("within {}", shown(within)),
     }

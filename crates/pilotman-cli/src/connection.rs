@@ -24,8 +24,8 @@ const MIN_CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
 pub(crate) struct Connection {
     locks: Locks,
     close_timeout: Cell<Duration>,
-/// What is left of [`CLEANUP_TIMEOUT`].
-cleanup_time: Cell<Duration>,
+    /// What is left of [`CLEANUP_TIMEOUT`].
+    cleanup_time: Cell<Duration>,
 }
 
 impl Connection {
@@ -38,18 +38,26 @@ impl Connection {
     }
 
     /// Runs one cleanup step. Returns `None` if a server takes longer than `limit`, or than the cleanup time left.
-pub(crate) fn clean_up<T: Send + 'static>(&self, limit: Duration, step: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-if is_local(&self.locks) { return Some(step()); }
-let (start, left) = (Instant::now(), self.cleanup_time.get());
-let result = within(limit.min(left), step);
-self.cleanup_time.set(left.saturating_sub(start.elapsed().min(limit)));
-result
-}
+    pub(crate) fn clean_up<T: Send + 'static>(
+        &self,
+        limit: Duration,
+        step: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        if is_local(&self.locks) {
+            return Some(step());
+        }
+        let (start, left) = (Instant::now(), self.cleanup_time.get());
+        let result = within(limit.min(left), step);
+        self.cleanup_time.set(left.saturating_sub(start.elapsed().min(limit)));
+        result
+    }
 
-/// Gives the next job the full cleanup time.
-pub(crate) fn reset_cleanup_time(&self) { self.cleanup_time.set(CLEANUP_TIMEOUT); }
+    /// Gives the next job the full cleanup time.
+    pub(crate) fn reset_cleanup_time(&self) {
+        self.cleanup_time.set(CLEANUP_TIMEOUT);
+    }
 
-/// Scales the close timeout to the duration of a successful release. Only a minority of nodes can still be pending.
+    /// Scales the close timeout to the duration of a successful release. Only a minority of nodes can still be pending.
     pub(crate) fn released_within(&self, time: Duration) {
         self.close_timeout.set(close_timeout_after(time));
     }
@@ -77,7 +85,7 @@ impl Deref for Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         let locks = self.locks.clone();
-self.clean_up(self.close_timeout.get(), move || locks.close());
+        self.clean_up(self.close_timeout.get(), move || locks.close());
     }
 }
 

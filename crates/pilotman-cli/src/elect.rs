@@ -16,7 +16,10 @@ pub(crate) fn elect(args: Elect, backend: Option<String>) -> Ending {
     #[cfg(unix)]
     return crate::run::run_elected(args, backend);
     #[cfg(not(unix))]
-    crate::report(Failure::new(crate::exit::Code::Misconfigured, "commands can't run under a lock on this system yet"))
+    crate::report(Failure::new(
+        crate::exit::Code::Misconfigured,
+        "running a command under a lock is not supported on this system",
+    ))
 }
 
 /// Prints each leader change, until standard output is closed or a signal arrives.

@@ -84,9 +84,11 @@ impl Failure {
         Self::new(if is_limit { Code::Unavailable } else { Code::Internal }, format!("{what}: {error}"))
     }
 
-    pub(crate) fn no_thread(error: impl fmt::Display) -> Self { Self::new(Code::Unavailable, format!("can't start a thread: {error}")) }
+    pub(crate) fn no_thread(error: impl fmt::Display) -> Self {
+        Self::new(Code::Unavailable, format!("can't start a thread: {error}"))
+    }
 
-pub(crate) fn internal(what: &str, error: impl fmt::Display) -> Self {
+    pub(crate) fn internal(what: &str, error: impl fmt::Display) -> Self {
         Self::new(Code::Internal, format!("{what}: {error}"))
     }
 }

@@ -7,11 +7,11 @@ use pilotman::{Error, Labels};
 
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct LabelOptions {
-    /// Show KEY=VALUE, such as deploy=blue, beside the holder of the lock. Repeatable
+    /// Show KEY=VALUE, such as deploy=blue, next to the lock's holder. Can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse)]
     labels: Vec<(String, String)>,
 
-    /// Show the command line beside the holder. Its arguments may contain secrets
+    /// Show the command line next to the holder. Its arguments may contain secrets
     #[arg(long)]
     show_command: bool,
 }

@@ -12,9 +12,9 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
 /// Prints `text`. Returns `false` if the reader is gone.
 pub(crate) fn try_print(text: &str) -> Result<bool, Failure> {
     // Turn a write beyond `ulimit -f` into an error. Blocking a valid signal can't fail.
-#[cfg(unix)]
-let _ = nix::sys::signal::SigSet::from(nix::sys::signal::SIGXFSZ).thread_block();
-let mut out = stdout().lock();
+    #[cfg(unix)]
+    let _ = nix::sys::signal::SigSet::from(nix::sys::signal::SIGXFSZ).thread_block();
+    let mut out = stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),

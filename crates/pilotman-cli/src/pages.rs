@@ -11,7 +11,7 @@ use crate::output::print;
 const REVISED: &str = "2026-12-25";
 
 const EXAMPLES: &str = "\
-Run a job after any other run of it has ended:
+Run a job, first waiting for any other run of it to finish:
     pilotman run nightly ./backup.sh --full
 Skip it if it is already running, or ran less than an hour ago:
     pilotman run --skip-if-held --at-least 1h nightly ./backup.sh
@@ -37,7 +37,7 @@ const FILES: &str = "\
 ~/.local/state/pilotman/locks
     The default lock directory. The home directory comes from the user database, not from HOME.
 /var/tmp/pilotman-UID
-    The default lock directory of users without a home directory.";
+    The default lock directory for users without a home directory.";
 
 /// Makes bash complete the job's command line after `--`.
 const BASH_COMMANDS: &str = r#"
@@ -79,7 +79,7 @@ pub(crate) fn man(args: &Man) -> Result<Ending, Failure> {
     let command = match &args.subcommand {
         None => all,
         Some(name) => {
-            let unknown = || Failure::usage(format!("there is no subcommand '{name}'"));
+            let unknown = || Failure::usage(format!("unknown subcommand '{name}'"));
             let page = format!("pilotman-{name}");
             all.find_subcommand(name).ok_or_else(unknown)?.clone().display_name(page)
         }

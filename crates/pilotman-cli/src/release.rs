@@ -13,7 +13,7 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
     if !args.force {
         return Err(Failure::usage(
             "only the holder can release a lock; use --force to break it, but the holder \
-             may keep running beside the next one",
+             may still be running when the next one starts",
         ));
     }
     let primitive = args.kind.primitive();
@@ -21,7 +21,7 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
     if !locks.capabilities().force_release {
         return Err(Failure::new(
             Code::Misconfigured,
-            format!("the {} backend can't break a lock; end the process that holds it", locks.backend_kind()),
+            format!("the {} backend can't break a lock; terminate the process that holds it", locks.backend_kind()),
         ));
     }
     let name = printable(&args.name);
@@ -54,7 +54,7 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
         }
         // The user didn't agree to break the hold of a new holder.
         if args.yes {
-            say(&format!("'{name}' now has another holder; nothing was done"));
+            say(&format!("'{name}' now has a different holder; nothing was done"));
             return Ok(Code::NotAcquired.into());
         }
     }
@@ -67,7 +67,7 @@ fn summary<'a>(name: &str, owners: impl Iterator<Item = &'a str>) -> String {
 
 fn confirm() -> Result<bool, Failure> {
     if !stdin().is_terminal() {
-        return Err(Failure::usage("standard input is not a terminal; give --yes to break the lock without asking"));
+        return Err(Failure::usage("standard input is not a terminal; pass --yes to break the lock without asking"));
     }
     let failed = |error| Failure::internal("can't ask for confirmation", error);
     write!(stderr(), "Break the lock? [y/N] ").map_err(failed)?;

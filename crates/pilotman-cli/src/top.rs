@@ -91,7 +91,7 @@ impl Query {
         }
         if !self.is_named() && !locks.capabilities().list {
             return Err(Failure::usage(format!(
-                "the locks of {kind} can't be listed; name them: pilotman top NAME..."
+                "the {kind} backend can't list its locks; name them: pilotman top NAME..."
             )));
         }
         Ok(())

@@ -95,7 +95,7 @@ impl FileBackend {
         match locked? {
             true => Ok(()),
             false => Err(Error::misconfigured(format!("a new file in {} is already locked", path.display()))
-                .with_advice("use another directory, because some program locks all files there")),
+                .with_advice("use another directory; some other program is locking new files in this one")),
         }
     }
 }
@@ -118,7 +118,7 @@ impl Backend for FileBackend {
         capabilities.semaphore = true;
         capabilities.writer_preference = true;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope = "As long as the counter's file beside the lock is kept; after a power failure only \
+        capabilities.fencing_scope = "As long as the counter file next to the lock is kept; across a power failure only \
                                       with durable tokens.";
         capabilities.waiting = Waiting::Watch;
         capabilities.loss = true;
@@ -145,9 +145,9 @@ impl Backend for FileBackend {
         let base = names::for_target(&options.directory, options.names, target)?;
         let path = slot::lock_path(&base, target.primitive)?.path;
         // The same directory may have several paths, and may not exist yet.
-let resolve = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
-let path = path.ancestors().skip(1).find_map(resolve).unwrap_or(path);
-Ok(path.display().to_string())
+        let resolve = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
+        let path = path.ancestors().skip(1).find_map(resolve).unwrap_or(path);
+        Ok(path.display().to_string())
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {

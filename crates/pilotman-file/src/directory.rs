@@ -57,7 +57,7 @@ pub(crate) fn open(path: &Path, trust: Trust) -> Result<Option<OwnedFd>> {
         Ok(stat) if file_type(&stat) == FileType::Symlink && !trust.includes(stat.st_uid) => {
             return Err(unusable(
                 path,
-                "is a symbolic link of another user",
+                "is a symbolic link owned by another user",
                 "remove it, or use a directory that belongs to you",
             ));
         }
@@ -75,7 +75,7 @@ pub(crate) fn open(path: &Path, trust: Trust) -> Result<Option<OwnedFd>> {
         Err(Errno::NOTDIR) => {
             return Err(unusable(
                 path,
-                "can't be the lock directory, because it is a file or lies below one",
+                "can't be the lock directory, because it or one of its parents is a file",
                 "use another directory",
             ));
         }
@@ -93,7 +93,7 @@ fn check_permissions(path: &Path, stat: &Stat, trust: Trust) -> Result<()> {
         if mode & 0o002 != 0 && !sticky && stat.st_uid != trust.user {
             return Err(unusable(
                 path,
-                &format!("can be written by everybody (mode {:o}), so anybody can replace a lock that is held", mode),
+                &format!("is world-writable (mode {:o}), so any user can replace a held lock file", mode),
                 "set the sticky bit (chmod +t), or use another directory",
             ));
         }
@@ -102,7 +102,7 @@ fn check_permissions(path: &Path, stat: &Stat, trust: Trust) -> Result<()> {
     if mode & 0o022 != 0 {
         return Err(unusable(
             path,
-            &format!("can be written by other users (mode {:o})", mode),
+            &format!("is writable by other users (mode {:o})", mode),
             "remove the permission (chmod go-w) or use another directory; to share the locks between users, set the \
              option shared",
         ));

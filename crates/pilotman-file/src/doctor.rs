@@ -26,7 +26,7 @@ pub(crate) fn missing(path: &Path) -> Finding {
 /// Reports the problems of an existing directory.
 pub(crate) fn diagnose(shared: &Shared) -> Result<Vec<Finding>> {
     let path = &shared.options.directory;
-    let mut findings = vec![Finding::fine("use", "it can be reached and used")];
+    let mut findings = vec![Finding::fine("use", "the lock directory is usable")];
     let directory = directory::open_or_create(path, shared.trust)?;
     if cfg!(target_os = "linux")
         && let Err(errno) = events::check(std::os::fd::AsFd::as_fd(&directory))
@@ -47,8 +47,11 @@ pub(crate) fn diagnose(shared: &Shared) -> Result<Vec<Finding>> {
         && (space.f_bavail == 0 || (space.f_files > 0 && space.f_favail == 0))
     {
         findings.push(
-            Finding::warning("space", format!("the disk of {} is full: new locks may fail", path.display()))
-                .advice("free some space or inodes there"),
+            Finding::warning(
+                "space",
+                format!("the file system containing {} is full: new locks may fail", path.display()),
+            )
+            .advice("free some space or inodes there"),
         );
     }
     Ok(findings)

@@ -12,26 +12,25 @@ pub(crate) fn failed(what: &str, path: &Path, errno: Errno) -> Error {
         Errno::NOSPC | Errno::DQUOT => {
             (Error::unavailable(message), "free some space or inodes there, or use a directory on another file system")
         }
-        Errno::FBIG => (Error::unavailable(message), "raise the limit on file sizes of this process (ulimit -f)"),
-        Errno::MFILE => (
-            Error::unavailable(message),
-            "raise the limit on open files of this process (ulimit -n), or hold fewer locks at a time",
-        ),
+        Errno::FBIG => (Error::unavailable(message), "raise the file size limit (ulimit -f)"),
+        Errno::MFILE => {
+            (Error::unavailable(message), "raise the open file limit (ulimit -n), or hold fewer locks at a time")
+        }
         Errno::NFILE | Errno::NOMEM | Errno::NOBUFS | Errno::AGAIN => {
             (Error::unavailable(message), "the machine is short of memory, threads or open files; try again later")
         }
         Errno::NOLCK => {
-            (Error::unavailable(message), "the machine or the file server is short of locks; try again later")
+            (Error::unavailable(message), "the kernel or file server has run out of file locks; try again later")
         }
         Errno::STALE | Errno::IO | Errno::TIMEDOUT | Errno::HOSTDOWN | Errno::HOSTUNREACH => {
-            (Error::unavailable(message), "check the file system: it doesn't respond correctly")
+            (Error::unavailable(message), "check that the file system is mounted and responding")
         }
         Errno::ACCESS | Errno::PERM => {
-            (Error::misconfigured(message), "give this user write permission, or use a directory that belongs to it")
+            (Error::misconfigured(message), "give this user write permission, or use a directory that the user owns")
         }
         Errno::ROFS => (Error::misconfigured(message), "use a directory on a writable file system"),
         Errno::NOTDIR => {
-            (Error::misconfigured(message), "use another directory, because a part of this path is a file")
+            (Error::misconfigured(message), "use another directory, because a component of this path is a file")
         }
         Errno::ISDIR => (Error::misconfigured(message), "use another name or directory, because this is a directory"),
         Errno::LOOP | Errno::MLINK => (
@@ -54,13 +53,13 @@ pub(crate) fn failed(what: &str, path: &Path, errno: Errno) -> Error {
 /// Treats a damaged or forbidden file as absent. Other errors, such as a lack of descriptors, say nothing about the
 /// file, so they remain errors.
 pub(crate) fn skip_unusable<T: Default>(result: Result<T, Error>) -> Result<T, Error> {
-match result {
-Err(error) if error.kind() == pilotman_core::ErrorKind::Misconfigured => {
-tracing::debug!(%error, "skipping an unusable file");
-Ok(T::default())
-}
-result => result,
-}
+    match result {
+        Err(error) if error.kind() == pilotman_core::ErrorKind::Misconfigured => {
+            tracing::debug!(%error, "skipping an unusable file");
+            Ok(T::default())
+        }
+        result => result,
+    }
 }
 
 /// Returns an error about the state of a file.

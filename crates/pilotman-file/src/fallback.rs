@@ -293,17 +293,17 @@ impl RecordStore for FallbackBackend {
 
 impl FallbackBackend {
     /// Returns whether the fallback exists, is safe, and is not the main directory under another path.
-fn uses_fallback(&self) -> Result<bool> {
-let id = |backend: &FileBackend| rustix::fs::stat(&backend.options().directory).map(|stat| FileId::of(&stat));
-// Another user may have created it first. Processes that have no other directory report that themselves.
-Ok(skip_unusable(self.fallback.check_exists())? && id(&self.main) != id(&self.fallback))
-}
+    fn uses_fallback(&self) -> Result<bool> {
+        let id = |backend: &FileBackend| rustix::fs::stat(&backend.options().directory).map(|stat| FileId::of(&stat));
+        // Another user may have created it first. Processes that have no other directory report that themselves.
+        Ok(skip_unusable(self.fallback.check_exists())? && id(&self.main) != id(&self.fallback))
+    }
 
-fn fallback_spec<'a>(&self, specs: &'a Specs) -> Result<Option<&'a Arc<Spec>>> {
-Ok(if self.uses_fallback()? { specs.fallback.as_ref() } else { None })
-}
+    fn fallback_spec<'a>(&self, specs: &'a Specs) -> Result<Option<&'a Arc<Spec>>> {
+        Ok(if self.uses_fallback()? { specs.fallback.as_ref() } else { None })
+    }
 
-/// Makes one attempt in each directory. Keeps both holds or none.
+    /// Makes one attempt in each directory. Keeps both holds or none.
     fn attempt_both(
         &self,
         attempt: &Attempt,
@@ -352,11 +352,13 @@ Ok(if self.uses_fallback()? { specs.fallback.as_ref() } else { None })
     /// directory refers to the same file name in both.
     fn target_in_both(&self, target: &Target) -> (Target, bool) {
         let name = target.name.as_str();
-        if !name.starts_with('/') { return (target.clone(), true); }
-if !target.name.is_physical() {
-// As an exact name, an absolute path is the same file for both directories.
-return (target.clone(), self.main.options().names != NameRule::Exact);
-}
+        if !name.starts_with('/') {
+            return (target.clone(), true);
+        }
+        if !target.name.is_physical() {
+            // As an exact name, an absolute path is the same file for both directories.
+            return (target.clone(), self.main.options().names != NameRule::Exact);
+        }
         let file = [&self.main, &self.fallback].into_iter().find_map(|backend| {
             let directory = &backend.options().directory;
             let real = directory.canonicalize().unwrap_or_else(|_| directory.clone());

@@ -137,7 +137,7 @@ impl Files {
             fences.push(fence.clone());
             let text: String = fences.iter().map(|fence| format!("{fence}\n")).collect();
             new_record = create(&self.new_record, &self.record, text.as_bytes())?;
-// Lock the new record before it becomes visible, so that other writers wait until the data is in place.
+            // Lock the new record before it becomes visible, so that other writers wait until the data is in place.
             new_record.lock().map_err(io_error("can't lock", &self.new_record))?;
             // Write the record first. In the other order, a crash could let an earlier holder write again.
             self.replace(&self.new_record, &self.record)?;
@@ -166,9 +166,12 @@ impl Files {
                 Err(TryLockError::WouldBlock) => {}
             }
             if start.elapsed() > LOCK_TIMEOUT {
-                return Err(Error::unavailable(format!("another process keeps {} locked", self.record.display()))
-                    .with_advice("find the process that was stopped while it wrote, and resume or end it")
-                    .no_effect(true));
+                return Err(Error::unavailable(format!(
+                    "{} is still locked by another process",
+                    self.record.display()
+                ))
+                .with_advice("look for a process that was suspended during a write, and resume or kill it")
+                .no_effect(true));
             }
             std::thread::sleep(pause);
             pause = (pause * 2).min(MAX_RETRY_INTERVAL);
@@ -185,15 +188,20 @@ impl Files {
 }
 
 /// Creates a file with the permissions of `old`, and flushes it to the disk. Replaces one that was left by a crash.
-fn create(path: &Path, old: &Path, contents: &[u8]) -> Result<File> { let make = || {
-check_size(contents.len() as u64)?;
+fn create(path: &Path, old: &Path, contents: &[u8]) -> Result<File> {
+    let make = || {
+        check_size(contents.len() as u64)?;
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
         let mut file = OpenOptions::new().write(true).create_new(true).open(path)?;
-        if let Ok(old) = fs::metadata(old) && old.permissions() != file.metadata()?.permissions() { file.set_permissions(old.permissions())?; }
-file.write_all(contents)?;
+        if let Ok(old) = fs::metadata(old)
+            && old.permissions() != file.metadata()?.permissions()
+        {
+            file.set_permissions(old.permissions())?;
+        }
+        file.write_all(contents)?;
         file.sync_all()?;
         Ok(file)
     };

@@ -139,16 +139,18 @@ impl LockFile {
             return Ok(true);
         }
         let start = Instant::now();
-if has_readers {
-// Retry once in any case: the check may have just ended, and not every check can mark the file.
-std::thread::yield_now();
-loop {
-let was_probed = self.is_probed();
-let locked = self.try_lock(mode)?;
-if locked || !(was_probed || self.is_probed()) || start.elapsed() >= PROBE_TIMEOUT { return Ok(locked); }
-std::thread::sleep(PROBE_INTERVAL);
-}
-}
+        if has_readers {
+            // Retry once in any case: the check may have just ended, and not every check can mark the file.
+            std::thread::yield_now();
+            loop {
+                let was_probed = self.is_probed();
+                let locked = self.try_lock(mode)?;
+                if locked || !(was_probed || self.is_probed()) || start.elapsed() >= PROBE_TIMEOUT {
+                    return Ok(locked);
+                }
+                std::thread::sleep(PROBE_INTERVAL);
+            }
+        }
         // A status check takes a shared lock, whereas a mutex or permit holder takes an exclusive one.
         while self.try_lock(LockMode::Shared)? {
             if self.try_lock(mode)? {
@@ -164,16 +166,20 @@ std::thread::sleep(PROBE_INTERVAL);
     }
 
     /// Marks a reader-writer lock's file until it is closed, so that attempts can tell a status check from a holder.
-pub(crate) fn mark_as_probed(&self) {
-// On a file server, a byte-range lock would conflict with `flock`.
-if !self.is_remote && let Err(errno) = byte_locks::share(self, 0..1) {
-tracing::debug!(%errno, "can't mark a status check; a simultaneous single attempt may fail");
-}
-}
+    pub(crate) fn mark_as_probed(&self) {
+        // On a file server, a byte-range lock would conflict with `flock`.
+        if !self.is_remote
+            && let Err(errno) = byte_locks::share(self, 0..1)
+        {
+            tracing::debug!(%errno, "can't mark a status check; a simultaneous single attempt may fail");
+        }
+    }
 
-fn is_probed(&self) -> bool { !self.is_remote && matches!(byte_locks::find(self, 0..1), Ok(Some(_))) }
+    fn is_probed(&self) -> bool {
+        !self.is_remote && matches!(byte_locks::find(self, 0..1), Ok(Some(_)))
+    }
 
-pub(crate) fn unlock(&self) -> Result<()> {
+    pub(crate) fn unlock(&self) -> Result<()> {
         rustix::fs::flock(&self.fd, FlockOperation::Unlock)
     }
 

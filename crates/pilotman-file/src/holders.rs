@@ -128,12 +128,14 @@ impl<'a> Holders<'a> {
     fn probe(&self, lock_path: &LockPath, can_be_shared: bool) -> Result<Option<FoundLock>> {
         let fail = |errno| failed("can't probe", &lock_path.path, errno);
         let Some(file) = open::open_existing(lock_path, self.shared.trust, Access::Lock)? else { return Ok(None) };
-        if can_be_shared { file.mark_as_probed(); }
+        if can_be_shared {
+            file.mark_as_probed();
+        }
         let exclusive = !file.try_lock(LockMode::Shared).map_err(fail)?;
         let held = exclusive || (can_be_shared && !file.try_lock(LockMode::Exclusive).map_err(fail)?);
         // Unlock before the mark ends. Closing the file then wakes waiters that failed because of the probe.
-file.unlock().map_err(fail)?;
-Ok(held.then_some(FoundLock { taker: None, exclusive }))
+        file.unlock().map_err(fail)?;
+        Ok(held.then_some(FoundLock { taker: None, exclusive }))
     }
 
     fn describe(&self, id: FileId, found: &FoundLock, record: Option<&Owner>) -> Holder {

@@ -122,7 +122,8 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
         let mut inspection = match inspect_base(shared, &base, &holders) {
             Ok(inspection) => inspection,
             Err(error) if error.is_retryable() => return Err(error),
-Err(error) => { tracing::warn!(%error, "can't check a lock; omitting it from the list");
+            Err(error) => {
+                tracing::warn!(%error, "can't check a lock; omitting it from the list");
                 continue;
             }
         };
@@ -174,12 +175,12 @@ pub(crate) fn force_release(shared: &Shared, target: &Target, shown: Option<&[Ho
         }
         let Some(directory) = directory::open(&file.directory, shared.trust)? else { continue };
         // A file that the user chose may have valuable content. This backend writes only the lock's name.
-let has_content = || std::fs::symlink_metadata(&file.path).is_ok_and(|found| found.len() > 0);
-if base.is_exact && has_content() && stored_name(shared, &file).is_none() {
+        let has_content = || std::fs::symlink_metadata(&file.path).is_ok_and(|found| found.len() > 0);
+        if base.is_exact && has_content() && stored_name(shared, &file).is_none() {
             return Err(unusable(
                 &file.path,
-                "is not empty, and its content would be lost with the lock",
-                "end the process that holds the lock, or move the file away",
+                "is not empty, and breaking the lock would delete it",
+                "terminate the process that holds the lock, or move the file away",
             )
             .no_effect(broken.is_empty()));
         }

@@ -88,7 +88,7 @@ fn room(directory: &Path) -> usize {
 
 fn too_long(directory: &Path) -> Error {
     Error::misconfigured(format!(
-        "the path of the lock directory has {} bytes, which leaves too little room for file names",
+        "the lock directory's path is {} bytes long, which leaves too little room for file names",
         directory.as_os_str().len()
     ))
     .with_advice("use a directory with a shorter path")
@@ -108,9 +108,9 @@ pub(crate) fn is_mapped(file: &str) -> bool {
 }
 
 fn exact(directory: &Path, name: &str) -> Result<Base> {
-    let refuse = |why: &str| Err(Error::invalid_name(format!("the name is used as a path, and {why}")));
+    let refuse = |why: &str| Err(Error::invalid_name(format!("the name is not a valid lock file path: {why}")));
     if name.ends_with('/') || name.ends_with("/.") {
-        return refuse("it ends like that of a directory");
+        return refuse("it names a directory");
     }
     // Joining an absolute path replaces the directory.
     let joined = directory.join(name);
@@ -129,10 +129,10 @@ fn exact(directory: &Path, name: &str) -> Result<Base> {
         return refuse("it is the lock directory itself");
     }
     if let Some(ending) = SIBLINGS.iter().find(|ending| file.as_encoded_bytes().ends_with(ending.as_bytes())) {
-        return refuse(&format!("it ends in '{ending}', which is reserved for files next to a lock"));
+        return refuse(&format!("it ends in '{ending}', which is reserved for sidecar files"));
     }
     if file.as_encoded_bytes().starts_with(b".pilotman-") {
-        return refuse("it begins with '.pilotman-', which is reserved for files of the backend");
+        return refuse("it begins with '.pilotman-', which is reserved for the backend's own files");
     }
     if file.len() + SIBLING_MAX > NAME_MAX || path.as_os_str().len() + SIBLING_MAX > PATH_MAX {
         return refuse(&format!("it is too long: a file name can have at most {} bytes", NAME_MAX - SIBLING_MAX));

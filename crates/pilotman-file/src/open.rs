@@ -61,7 +61,7 @@ fn write_note(file: &OwnedFd, lock_path: &LockPath, note: Option<&str>) {
 pub(crate) fn open_existing(lock_path: &LockPath, trust: Trust, access: Access) -> Result<Option<LockFile>> {
     match directory::open(&lock_path.directory, trust)? {
         // `list` also opens other programs' files, which must stay unchanged.
-Some(directory) => open_in(&directory, lock_path, trust, access, None, access == Access::Write),
+        Some(directory) => open_in(&directory, lock_path, trust, access, None, access == Access::Write),
         None => Ok(None),
     }
 }
@@ -76,7 +76,9 @@ fn open_in(
     lock_path: &LockPath,
     trust: Trust,
     access: Access,
-    note: Option<&str>, may_repair: bool) -> Result<Option<LockFile>> {
+    note: Option<&str>,
+    may_repair: bool,
+) -> Result<Option<LockFile>> {
     // Don't use CREATE: Linux refuses it for files of other users in a sticky directory.
     let open = |mode: OFlags| rustix::fs::openat(directory, &lock_path.name, flags() | mode, Mode::empty());
     let remote = is_remote(directory);

@@ -40,7 +40,11 @@ pub(crate) fn write(lock_path: &LockPath, shared: &Shared, id: AttemptId, token:
     let mut start = [0; 16];
     let length = rustix::io::pread(file.fd(), &mut start, 0).map_err(fail)?;
     if !is_record(&start[..length]) {
-        return Err(unusable(&lock_path.path, "is not a holder's record", "move it away to record holders"));
+        return Err(unusable(
+            &lock_path.path,
+            "is not a holder record",
+            "move it elsewhere so that holders can be recorded",
+        ));
     }
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut record = json!({

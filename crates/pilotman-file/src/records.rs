@@ -106,8 +106,8 @@ fn read(file: &LockFile, lock_path: &LockPath) -> Result<Option<Content>> {
         length => Content::parse(&content[..length]).map(Some).ok_or_else(|| {
             unusable(
                 &lock_path.path,
-                "is not the record of an election or a job",
-                "remove it; then nobody leads, or the job may run again",
+                "is not a valid election or job record",
+                "remove it; this discards the recorded leader or the job's last run",
             )
         }),
     }

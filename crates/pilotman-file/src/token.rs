@@ -85,7 +85,7 @@ impl Counter {
                 &self.lock_path.path,
                 "does not contain a fencing token, so the next one is unknown",
                 "write the last used token into it (20 digits with leading zeros, and a newline); remove it only if \
-                 nothing remembers a token",
+                 no resource has stored an earlier token",
             )
         })
     }
@@ -93,7 +93,7 @@ impl Counter {
     fn write(&self, file: &LockFile, change: impl Fn(u64) -> Option<u64>, durable: bool) -> Result<u64> {
         let fail = |errno| failed("can't write the token counter", &self.lock_path.path, errno);
         let token = change(self.read(file)?).ok_or_else(|| {
-            unusable(&self.lock_path.path, "has reached the greatest token", "use another name for this lock")
+            unusable(&self.lock_path.path, "has reached the maximum token value", "use another name for this lock")
         })?;
         write_at(file.fd(), format!("{token:020}\n").as_bytes(), 0).map_err(fail)?;
         if durable {
@@ -139,8 +139,8 @@ pub(crate) fn lock_briefly(file: &LockFile, lock_path: &LockPath, mode: LockMode
             Err(errno) => return Err(failed("can't lock", &lock_path.path, errno)),
         }
     }
-    Err(Error::unavailable(format!("another process keeps {} locked", lock_path.path.display()))
-        .with_advice("find the process that was stopped, and resume or end it")
+    Err(Error::unavailable(format!("{} is still locked by another process", lock_path.path.display()))
+        .with_advice("look for a suspended process, and resume or kill it")
         .no_effect(true))
 }
 

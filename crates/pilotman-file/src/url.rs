@@ -26,7 +26,7 @@ pilotman_core::url_options! {
     SHARED = "shared", default "`false`";
     /// Records the holder in a file next to the lock. This costs a few writes for each hold.
     RECORD_HOLDER = "record-holder", default "`false`";
-    /// The command in that record.
+    /// The command name to store in the holder record.
     HOLDER_COMMAND = "holder-command", default "the program's name";
     /// Flushes each fencing token to the disk, so that tokens keep increasing after a power failure.
     DURABLE_TOKENS = "durable-tokens", default "`false`";
@@ -54,7 +54,7 @@ fn parse(text: &str) -> Result<Address> {
         && !rest.split(['?', '#']).next().is_some_and(|path| path.contains(['/', '\\']))
     {
         return Err(Error::misconfigured("this file:// URL names no directory")
-            .with_advice("write it as in file:///var/lib/myjob/locks, and check that its variables are set")
+            .with_advice("use the form file:///var/lib/myjob/locks, and check for unset shell variables")
             .with_backend("file"));
     }
     Address::parse(text)

@@ -7,8 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 pub(crate) fn catch_panic(work: impl FnOnce()) -> bool {
     let finished = catch_unwind(AssertUnwindSafe(work)).is_ok();
     if !finished {
-        let log =
-            || tracing::error!("foreign code panicked on the thread that owns the locks; the locks are still held");
+        let log = || tracing::error!("a callback panicked on the thread that owns the locks; the locks are still held");
         // The log subscriber may be the code that panicked.
         let _ = catch_unwind(log);
     }

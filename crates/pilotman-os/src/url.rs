@@ -48,7 +48,7 @@ fn read(address: &mut Address) -> Result<OsOptions> {
     let is_empty = matches!(address.url.host_str(), None | Some("")) && matches!(address.url.path(), "" | "/");
     if !is_empty {
         return Err(Error::misconfigured("an os:// URL can't have a host or a path, because its locks are local")
-            .with_advice("write os://, and a directory as os://?directory=/dev/shm"));
+            .with_advice("use os://, or os://?directory=/dev/shm to choose a directory"));
     }
     let query = &mut address.query;
     let mut options = OsOptions::new();

@@ -44,7 +44,7 @@ pub(crate) fn url() -> Result<String, Failure> {
 /// Fails: this system has no default backend.
 #[cfg(not(unix))]
 pub(crate) fn url() -> Result<String, Failure> {
-    let message = format!("no backend is configured; give --backend URL or set {}", super::VARIABLE);
+    let message = format!("no backend is configured; pass --backend URL or set {}", super::VARIABLE);
     Err(Failure::new(crate::exit::Code::Misconfigured, message))
 }
 

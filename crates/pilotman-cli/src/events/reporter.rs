@@ -142,9 +142,12 @@ impl Reporter {
                 let left = remaining.map(|left| format!(", {} left", shown(left))).unwrap_or_default();
                 Some(format!("the lease of '{name}' has not been renewed yet{left}"))
             }
-            Event::Lost { reason, held } => Some(format!("'{name}' after {}: {reason}", shown(*held))),
+            Event::Lost { reason: pilotman::LossReason::HoldLimit, held } => {
+                Some(format!("the command holding '{name}' reached its time limit after {}", shown(*held)))
+            }
+            Event::Lost { reason, held } => Some(format!("after holding '{name}' for {}, {reason}", shown(*held))),
             Event::Overdue { .. } => {
-                Some(format!("the command under '{name}' is overdue and can't be killed; it may run as another user"))
+                Some(format!("can't kill the command that holds '{name}'; it may be running as another user"))
             }
             Event::Released { held } if verbose => Some(format!("released '{name}' after {}", shown(*held))),
             Event::Unreleased { reason, .. } if !quiet => {
@@ -162,8 +165,8 @@ impl Reporter {
             Event::Free { waited } if verbose => Some(format!("'{name}' was free after {}", shown(*waited))),
             Event::Failed(failure) => Some(failure.message.clone()),
             Event::Exit(ending) if verbose => match ending {
-                Ending::ChildSignal(signal) => Some(format!("signal {signal} ended the command")),
-                Ending::Signal(signal) => Some(format!("ended by signal {signal}")),
+                Ending::ChildSignal(signal) => Some(format!("the command was terminated by signal {signal}")),
+                Ending::Signal(signal) => Some(format!("terminated by signal {signal}")),
                 other => Some(format!("exit status {}", other.status())),
             },
             _ => None,

@@ -130,8 +130,9 @@ impl Acquire<'_> {
             limit,
             start,
             inspects,
-awaits_answer: self.wait_options.no_wait && self.wait_options.retry_unreachable,
-sender, };
+            awaits_answer: self.wait_options.no_wait && self.wait_options.retry_unreachable,
+            sender,
+        };
         thread::Builder::new()
             .name("pilotman-wait".into())
             .spawn(move || waiting.run(is_contended))
@@ -155,10 +156,10 @@ sender, };
     ) -> Result<Acquired, Failure> {
         let last = until.and_then(|until| until.checked_add(ANSWER_TIMEOUT));
         // The job must not start while the wrapper is about to stop this process, or it would run unsupervised.
-let mut is_stopping = false;
-loop {
-let report = if is_stopping { Err(TryRecvError::Empty) } else { reports.try_recv() };
-match report {
+        let mut is_stopping = false;
+        loop {
+            let report = if is_stopping { Err(TryRecvError::Empty) } else { reports.try_recv() };
+            match report {
                 Ok(Report::Contended(inspection)) => {
                     reporter.report(&Event::Waiting {
                         backend: self.locks.backend_kind(),
@@ -200,10 +201,14 @@ match report {
                 Some(Notice::Signal(signal)) if Signals::is_ending(signal) => signal,
                 Some(Notice::Orphaned) => Signal::SIGKILL,
                 Some(Notice::Signal(Signal::SIGTSTP)) if !is_stopping => {
-self.wrapper.stop(Signal::SIGTSTP, Scope::Guardian)?;
-is_stopping = self.wrapper.link().is_some();
-continue; }
-Some(Notice::Resumed { .. }) => { is_stopping = false; continue; }
+                    self.wrapper.stop(Signal::SIGTSTP, Scope::Guardian)?;
+                    is_stopping = self.wrapper.link().is_some();
+                    continue;
+                }
+                Some(Notice::Resumed { .. }) => {
+                    is_stopping = false;
+                    continue;
+                }
                 _ => continue,
             };
             cancel.cancel();

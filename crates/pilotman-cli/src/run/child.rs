@@ -24,7 +24,7 @@ use crate::exit::Failure;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
     Ended { by_signal: bool },
-Stopped(i32),
+    Stopped(i32),
 }
 
 /// How the child ended.
@@ -51,7 +51,7 @@ impl Child {
         signals: &Signals,
         terminal: &Terminal,
     ) -> Result<Self, Failure> {
-        let program = line.first().ok_or_else(|| Failure::usage("there is no command to run"))?;
+        let program = line.first().ok_or_else(|| Failure::usage("no command was given"))?;
         let take_terminal =
             terminal.take_in_child().map_err(|error| Failure::system("can't use the terminal", error))?;
         let restore_signals = signals.restore_in_child();

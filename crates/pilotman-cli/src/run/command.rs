@@ -66,7 +66,7 @@ pub(crate) fn failed(program: &OsStr, error: &std::io::Error) -> Failure {
         // The file existed a moment ago. Its interpreter is missing, or it was just removed.
         ErrorKind::NotFound => Failure::new(
             Code::NotFound,
-            format!("'{}' or the interpreter in its first line was not found", shown(program)),
+            format!("'{}' or the interpreter in its #! line was not found", shown(program)),
         ),
         // A resource limit was reached. A later attempt may succeed.
         ErrorKind::WouldBlock | ErrorKind::OutOfMemory => {

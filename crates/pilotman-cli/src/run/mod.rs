@@ -93,7 +93,7 @@ fn request(args: &Run) -> Result<LockRequest, Failure> {
         (_, Some(names)) => LockRequest::all(names.clone()),
         (name, None) => {
             let name = name.clone().unwrap_or_default().into_string();
-            let name = name.map_err(|_| Failure::usage("the name of the lock is not valid UTF-8"))?;
+            let name = name.map_err(|_| Failure::usage("the lock name is not valid UTF-8"))?;
             LockRequest::one(name, args.kind.primitive())
         }
     };
@@ -129,10 +129,10 @@ impl Job<'_> {
         }
         let file = command::resolve(program)?;
         let signals = Signals::new(blocked)?;
-tree::reserve_descriptor();
+        tree::reserve_descriptor();
         if let Err(refusal) = tree::adopt_orphans() {
             reporter.warn(&format!(
-                "the system refuses prctl ({refusal}): processes that leave the command's process group can outlive the lock"
+                "prctl failed ({refusal}): processes that leave the command's process group can outlive the lock"
             ));
         }
         if !tree::can_find_descendants() {
@@ -188,7 +188,7 @@ tree::reserve_descriptor();
         let grace = self.grace(locks, at_most)?;
 
         locks.reset_cleanup_time();
-let outer = OuterHolds::from_env();
+        let outer = OuterHolds::from_env();
         let nested_limit = outer.limit(&self.request, locks, backend)?;
         let held = outer.with(&self.request, locks, backend)?;
         let start = Moment::now();
@@ -241,11 +241,11 @@ let outer = OuterHolds::from_env();
         let mut terminal = Terminal::new(self.wrapper);
         reporter.flush_briefly();
         // The grant may be old: this process may have been stopped, or the record may have taken long.
-let started = match hold.loss() {
-Some(reason) => Err(Failure::new(Code::Lost, format!("the command was not started: {reason}"))),
-None => Child::start(file, &self.args.command, environment, inherited, signals, &terminal),
-};
-let child = match started {
+        let started = match hold.loss() {
+            Some(reason) => Err(Failure::new(Code::Lost, format!("the command was not started: {reason}"))),
+            None => Child::start(file, &self.args.command, environment, inherited, signals, &terminal),
+        };
+        let child = match started {
             Ok(child) => child,
             Err(failure) => {
                 terminal.take_back_after_failed_start();
@@ -263,9 +263,9 @@ let child = match started {
             terminal: &mut terminal,
             watchdog: Watchdog::new(self.args.on_lost, grace, at_most),
             on_lost: self.args.on_lost,
-grace,
-allows_daemons: self.campaign.is_none(),
-acquired,
+            grace,
+            allows_daemons: self.campaign.is_none(),
+            acquired,
             can_be_lost: locks.capabilities().loss,
             is_local: is_local(locks),
             progress: Progress::default(),
@@ -291,7 +291,7 @@ acquired,
         {
             return Err(Failure::usage(
                 "--at-least is longer than --at-most; shorten --at-least: \
-                 it only has to cover the time between the starts on different machines",
+                 it only needs to cover the difference in start times between machines",
             ));
         }
         if hold_at_most.is_some_and(|most| most.is_zero()) {
@@ -327,7 +327,7 @@ acquired,
         {
             let (grace, lease) = (shown(grace), shown(lease));
             return Err(Failure::usage(format!(
-                "--grace {grace} is more than half the lease of {lease}, so a late renewal would end the command"
+                "--grace {grace} is more than half the lease of {lease}, so a late renewal would terminate the command"
             )));
         }
         Ok(grace)
@@ -380,7 +380,9 @@ acquired,
                                 shown(left)
                             )
                         }
-                        (_, None) => "the backend did not answer in time; the lock ends with the connection".into(),
+                        (_, None) => {
+                            "the backend did not answer in time; the lock is released when the connection closes".into()
+                        }
                     };
                     reporter.report(&Event::Unreleased { held: acquired.elapsed(), reason: &reason });
                 }

@@ -22,7 +22,7 @@ pub(crate) const VARIABLE: &str = "PILOTMAN_HELD";
 const SHARED_LIMIT: Duration = Duration::from_secs(2);
 
 /// The message for a refused nested call.
-pub(crate) const REFUSAL: &str = "an outer job holds the lock and waits for this command";
+pub(crate) const REFUSAL: &str = "an outer job holds the lock, so waiting for it would deadlock";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct OuterHold {

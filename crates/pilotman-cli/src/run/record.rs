@@ -47,12 +47,12 @@ impl Record {
 
     /// Records the end. Call it before the release.
     pub(super) fn end(self, succeeded: bool, locks: &Connection) -> Result<(), Failure> {
-let ended = match self {
-Self::Nothing => return Ok(()),
-Self::Job(run) => locks.clean_up(END_TIMEOUT, move || run.finish(succeeded)),
-Self::Term(term) => locks.clean_up(END_TIMEOUT, move || term.withdraw()).map(Ok),
-};
-let late = || Failure::new(Code::Unavailable, "the backend did not answer in time");
+        let ended = match self {
+            Self::Nothing => return Ok(()),
+            Self::Job(run) => locks.clean_up(END_TIMEOUT, move || run.finish(succeeded)),
+            Self::Term(term) => locks.clean_up(END_TIMEOUT, move || term.withdraw()).map(Ok),
+        };
+        let late = || Failure::new(Code::Unavailable, "the backend did not answer in time");
         ended.ok_or_else(late)?.map_err(Failure::from)
     }
 }

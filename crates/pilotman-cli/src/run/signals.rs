@@ -104,7 +104,7 @@ pub(crate) struct Signals {
 impl Signals {
     pub(crate) fn new(blocked: Blocked) -> Result<Self, Failure> {
         let source =
-            Source::new(&blocked.watched).map_err(|error| Failure::system("the system refuses signalfd", error))?;
+            Source::new(&blocked.watched).map_err(|error| Failure::system("can't create a signalfd", error))?;
         Ok(Self { blocked, source })
     }
 

@@ -55,9 +55,9 @@ pub(crate) struct Supervisor<'a> {
     pub(crate) reporter: &'a mut Reporter,
     pub(crate) watchdog: Watchdog,
     pub(crate) on_lost: OnLost,
-pub(crate) grace: Duration,
-/// Whether processes may outlive the lock after the child has exited normally.
-pub(crate) allows_daemons: bool,
+    pub(crate) grace: Duration,
+    /// Whether processes may outlive the lock after the child has exited normally.
+    pub(crate) allows_daemons: bool,
     pub(crate) acquired: Moment,
     /// Whether this backend's holds can be lost at all.
     pub(crate) can_be_lost: bool,
@@ -84,12 +84,12 @@ pub(crate) struct Progress {
     stop: Option<Stop>,
     /// An adopted orphan may have ended.
     has_orphans: bool,
-/// When the child ended, if the processes that it left behind must end too.
-ended: Option<Moment>,
-/// Whether those processes were sent `SIGTERM`.
-leftovers_signalled: bool,
-/// Whether the child had the terminal when it ended.
-had_terminal: bool,
+    /// When the child ended, if the processes that it left behind must end too.
+    ended: Option<Moment>,
+    /// Whether those processes were sent `SIGTERM`.
+    leftovers_signalled: bool,
+    /// Whether the child had the terminal when it ended.
+    had_terminal: bool,
 }
 
 /// A job-control stop of the child, mirrored by the wrapper.
@@ -117,7 +117,7 @@ impl Supervisor<'_> {
             }
         };
         self.terminal.take_back(self.child.pid());
-if let Status::Killed(signal) = status {
+        if let Status::Killed(signal) = status {
             self.terminal.restore_modes();
             // Ctrl-C reached only the foreground group, but the calling script needs it too.
             if self.progress.had_terminal && signal == Signal::SIGINT as i32 {
@@ -133,17 +133,20 @@ if let Status::Killed(signal) = status {
         loop {
             match self.child.change()? {
                 Some(Change::Ended { by_signal }) => {
-self.progress.had_terminal |= self.terminal.is_lent();
-if !self.awaits_leftovers(by_signal) { return self.handle_exit(hold.as_ref()); }
-self.progress.ended.get_or_insert_with(Moment::now);
-}
+                    self.progress.had_terminal |= self.terminal.is_lent();
+                    if !self.awaits_leftovers(by_signal) {
+                        return self.handle_exit(hold.as_ref());
+                    }
+                    self.progress.ended.get_or_insert_with(Moment::now);
+                }
                 Some(Change::Stopped(signal)) => {
                     self.handle_stop(signal)?;
                     continue;
                 }
                 None => {}
             }
-            if std::mem::take(&mut self.progress.has_orphans) && self.progress.ended.is_none() { tree::reap_orphans(self.child.pid());
+            if std::mem::take(&mut self.progress.has_orphans) && self.progress.ended.is_none() {
+                tree::reap_orphans(self.child.pid());
             }
             let mut pause = self.check_hold(hold, &mut watch)?.into_iter().chain(self.signal_leftovers()).min();
             if let Some(since) = self.progress.killing {
@@ -162,32 +165,32 @@ self.progress.ended.get_or_insert_with(Moment::now);
     }
 
     /// Returns whether the job continues although the child has ended. A shell dies of a signal at once, while the
-/// program that it started is still working.
-fn awaits_leftovers(&self, by_signal: bool) -> bool {
-let Progress { lost, killing, was_asked_to_end, .. } = self.progress;
-let must_end = by_signal || was_asked_to_end || !self.allows_daemons;
-must_end && self.on_lost == OnLost::Kill && !lost && killing.is_none() && tree::reap_orphans(self.child.pid())
-}
+    /// program that it started is still working.
+    fn awaits_leftovers(&self, by_signal: bool) -> bool {
+        let Progress { lost, killing, was_asked_to_end, .. } = self.progress;
+        let must_end = by_signal || was_asked_to_end || !self.allows_daemons;
+        must_end && self.on_lost == OnLost::Kill && !lost && killing.is_none() && tree::reap_orphans(self.child.pid())
+    }
 
-/// Sends `SIGTERM` to the processes that outlive the child by the grace period. Returns the time until then.
-fn signal_leftovers(&mut self) -> Option<Duration> {
-let ended = self.progress.ended.filter(|_| !self.progress.leftovers_signalled)?;
-let left = self.grace.checked_sub(ended.elapsed());
-if left.is_none() {
-self.progress.leftovers_signalled = true;
-tree::signal_all(Signal::SIGTERM, None);
-tree::signal_all(Signal::SIGCONT, None);
-// The next Ctrl-C must reach the wrapper.
-self.terminal.take_back(self.child.pid());
-self.reporter.warn(
+    /// Sends `SIGTERM` to the processes that outlive the child by the grace period. Returns the time until then.
+    fn signal_leftovers(&mut self) -> Option<Duration> {
+        let ended = self.progress.ended.filter(|_| !self.progress.leftovers_signalled)?;
+        let left = self.grace.checked_sub(ended.elapsed());
+        if left.is_none() {
+            self.progress.leftovers_signalled = true;
+            tree::signal_all(Signal::SIGTERM, None);
+            tree::signal_all(Signal::SIGCONT, None);
+            // The next Ctrl-C must reach the wrapper.
+            self.terminal.take_back(self.child.pid());
+            self.reporter.warn(
                 "the command has ended, but processes that it started are still running; \
                  sent them TERM and waiting (interrupt pilotman to kill them)",
-);
-}
-left
-}
+            );
+        }
+        left
+    }
 
-/// Kills the whole tree, and returns the delay until the next round.
+    /// Kills the whole tree, and returns the delay until the next round.
     fn kill(&mut self, since: Moment) -> Result<Duration, Failure> {
         self.child.signal(Signal::SIGKILL)?;
         tree::signal_all(Signal::SIGKILL, Some(self.child.pid()));
@@ -203,9 +206,11 @@ left
     fn forward(&mut self, signal: Signal) -> Result<(), Failure> {
         use Signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
         if matches!(signal, SIGTERM | SIGINT | SIGQUIT | SIGHUP | Signal::SIGXCPU) {
-self.progress.was_asked_to_end = true;
-if self.progress.leftovers_signalled { self.progress.killing.get_or_insert_with(Moment::now); }
-}
+            self.progress.was_asked_to_end = true;
+            if self.progress.leftovers_signalled {
+                self.progress.killing.get_or_insert_with(Moment::now);
+            }
+        }
         match signal {
             Signal::SIGCHLD => self.progress.has_orphans = true,
             Signal::SIGCONT => {}

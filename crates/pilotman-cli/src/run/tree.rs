@@ -23,17 +23,19 @@ thread_local!(static RESERVED: Cell<Option<OwnedFd>> = const { Cell::new(None) }
 
 /// Reserves a descriptor, so that this thread can read `/proc` even at the limit on open files.
 pub(super) fn reserve_descriptor() {
-// If none is free, acquiring the lock fails too.
-RESERVED.set(std::io::stdin().as_fd().try_clone_to_owned().ok());
+    // If none is free, acquiring the lock fails too.
+    RESERVED.set(std::io::stdin().as_fd().try_clone_to_owned().ok());
 }
 
 /// Frees the reserved descriptor for `read`, which must open one file at a time.
 #[cfg(target_os = "linux")]
 fn with_descriptor<T>(read: impl FnOnce() -> T) -> T {
-let was_reserved = RESERVED.take().is_some();
-let result = read();
-if was_reserved { reserve_descriptor(); }
-result
+    let was_reserved = RESERVED.take().is_some();
+    let result = read();
+    if was_reserved {
+        reserve_descriptor();
+    }
+    result
 }
 
 /// Makes this process adopt its orphaned descendants, if the system supports that.
@@ -60,7 +62,8 @@ pub(super) fn can_find_descendants() -> bool {
 /// Returns whether Linux's `/proc` is mounted and shows this PID namespace. In another one, the same pids are other
 /// processes.
 fn has_own_proc() -> bool {
-cfg!(target_os = "linux") && std::fs::read_link("/proc/self").is_ok_and(|pid| *pid.as_os_str() == *Pid::this().to_string())
+    cfg!(target_os = "linux")
+        && std::fs::read_link("/proc/self").is_ok_and(|pid| *pid.as_os_str() == *Pid::this().to_string())
 }
 
 /// Kills all descendants and waits for them to exit. Skips processes that this user may not signal.
@@ -75,8 +78,8 @@ pub(super) fn kill_all() {
             Ok(None) => {}
         }
         // A child exists. If /proc doesn't show it, keep waiting until it exits.
-let is_hidden = || cfg!(target_os = "linux") && children(Pid::this()).is_empty();
-let is_empty = signal_all(Signal::SIGKILL, None) == 0 && !is_hidden();
+        let is_hidden = || cfg!(target_os = "linux") && children(Pid::this()).is_empty();
+        let is_empty = signal_all(Signal::SIGKILL, None) == 0 && !is_hidden();
         empty_searches = if is_empty { empty_searches + 1 } else { 0 };
         thread::sleep(pause);
         pause = (pause * 2).min(LONGEST_PAUSE);
@@ -166,52 +169,58 @@ impl Descendant {
 
 /// Reaps the orphans that have ended, but not `child`. Returns whether any still run.
 pub(super) fn reap_orphans(child: Pid) -> bool {
-loop {
-let mut orphans = children(Pid::this());
-orphans.retain(|orphan| *orphan != child);
-if orphans.is_empty() { return false; }
-let reap = |orphan: &Pid| waitpid(rustix::process::Pid::from_raw(orphan.as_raw()), WaitOptions::NOHANG);
-orphans.retain(|orphan| !matches!(reap(orphan), Ok(Some(_))));
-// If all have ended, list again: their children are orphans now.
-if !orphans.is_empty() { return true; }
-}
+    loop {
+        let mut orphans = children(Pid::this());
+        orphans.retain(|orphan| *orphan != child);
+        if orphans.is_empty() {
+            return false;
+        }
+        let reap = |orphan: &Pid| waitpid(rustix::process::Pid::from_raw(orphan.as_raw()), WaitOptions::NOHANG);
+        orphans.retain(|orphan| !matches!(reap(orphan), Ok(Some(_))));
+        // If all have ended, list again: their children are orphans now.
+        if !orphans.is_empty() {
+            return true;
+        }
+    }
 }
 
 /// Returns the children of all threads of a process.
 #[cfg(target_os = "linux")]
 fn children(parent: Pid) -> Vec<Pid> {
-if !has_own_proc() { return Vec::new(); }
-let mut children = Vec::new();
-for thread in pids_in(&format!("/proc/{parent}/task")) {
-match with_descriptor(|| std::fs::read_to_string(format!("/proc/{parent}/task/{thread}/children"))) {
-Ok(list) => children.extend(list.split_ascii_whitespace().filter_map(|pid| pid.parse::<i32>().ok())),
-// This kernel has no such file, so scan all processes.
-Err(_) if !std::fs::exists("/proc/thread-self/children").unwrap_or(false) => {
-return pids_in("/proc").into_iter().filter(|pid| parent_of(*pid) == Some(parent)).collect();
-}
-// The thread has just ended.
-Err(_) => {}
-}
-}
-children.into_iter().map(Pid::from_raw).collect()
+    if !has_own_proc() {
+        return Vec::new();
+    }
+    let mut children = Vec::new();
+    for thread in pids_in(&format!("/proc/{parent}/task")) {
+        match with_descriptor(|| std::fs::read_to_string(format!("/proc/{parent}/task/{thread}/children"))) {
+            Ok(list) => children.extend(list.split_ascii_whitespace().filter_map(|pid| pid.parse::<i32>().ok())),
+            // This kernel has no such file, so scan all processes.
+            Err(_) if !std::fs::exists("/proc/thread-self/children").unwrap_or(false) => {
+                return pids_in("/proc").into_iter().filter(|pid| parent_of(*pid) == Some(parent)).collect();
+            }
+            // The thread has just ended.
+            Err(_) => {}
+        }
+    }
+    children.into_iter().map(Pid::from_raw).collect()
 }
 
 /// Lists the processes or threads in a directory of `/proc`.
 #[cfg(target_os = "linux")]
 fn pids_in(directory: &str) -> Vec<Pid> {
-with_descriptor(|| {
-let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw).collect()
-})
+    with_descriptor(|| {
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw).collect()
+    })
 }
 
 /// Returns whether this process descends from `ancestor`. Without `/proc`, returns whether `ancestor` is alive.
 pub(super) fn is_descendant_of(ancestor: Pid) -> bool {
-#[cfg(target_os = "linux")]
-if has_own_proc() {
-return std::iter::successors(parent_of(Pid::this()), |pid| parent_of(*pid)).any(|pid| pid == ancestor);
-}
-kill(ancestor, None) != Err(Errno::ESRCH)
+    #[cfg(target_os = "linux")]
+    if has_own_proc() {
+        return std::iter::successors(parent_of(Pid::this()), |pid| parent_of(*pid)).any(|pid| pid == ancestor);
+    }
+    kill(ancestor, None) != Err(Errno::ESRCH)
 }
 
 /// Returns the parent of a process.

@@ -45,8 +45,8 @@ pub(super) struct Waiting {
     pub(super) start: Moment,
     /// Whether to query the holders.
     pub(super) inspects: bool,
-/// Whether to repeat a single attempt until the backend answers it.
-pub(super) awaits_answer: bool,
+    /// Whether to repeat a single attempt until the backend answers it.
+    pub(super) awaits_answer: bool,
     pub(super) sender: Sender<Report>,
 }
 
@@ -65,10 +65,10 @@ impl Waiting {
                     return self.request.wait(&self.locks, self.left());
                 }
                 Err(error) if self.awaits_answer && is_outage(&error) => {
-self.report(Report::Unreachable(error.into()));
-return self.try_until_answered();
-}
-Ok(None) if self.limit != WaitLimit::Zero => {}
+                    self.report(Report::Unreachable(error.into()));
+                    return self.try_until_answered();
+                }
+                Ok(None) if self.limit != WaitLimit::Zero => {}
                 end => return end,
             }
         }
@@ -78,16 +78,16 @@ Ok(None) if self.limit != WaitLimit::Zero => {}
     }
 
     fn try_until_answered(&self) -> Result<Option<Hold>> {
-loop {
-std::thread::sleep(RETRY_INTERVAL);
-match self.request.try_once(&self.locks) {
-Err(error) if is_outage(&error) => {}
-end => return end,
-}
-}
-}
+        loop {
+            std::thread::sleep(RETRY_INTERVAL);
+            match self.request.try_once(&self.locks) {
+                Err(error) if is_outage(&error) => {}
+                end => return end,
+            }
+        }
+    }
 
-fn left(&self) -> Duration {
+    fn left(&self) -> Duration {
         match self.limit {
             WaitLimit::Zero => Duration::ZERO,
             WaitLimit::For(limit) => limit.saturating_sub(self.start.elapsed()),

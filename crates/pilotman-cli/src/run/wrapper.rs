@@ -147,7 +147,7 @@ impl Wrapper {
         match &self.link {
             Link::Own => {
                 let stopped = self.blocked.stop_by(signal, scope == Scope::Group);
-                stopped.map_err(|error| Failure::internal("can't stop", error))?;
+                stopped.map_err(|error| Failure::internal("can't suspend the process", error))?;
             }
             Link::Guarded { stream, .. } => {
                 // If the wrapper is dead, the next read of the link reports that.
@@ -202,7 +202,7 @@ impl Relay {
                 return Some(Ending::Own(status.exit_status().unwrap_or(Code::Internal as i32) as u8));
             };
             if !Signal::try_from(signal).is_ok_and(|signal| Signals::is_ending(signal) && signal != Signal::SIGABRT) {
-// The guardian was killed, or aborted for lack of memory. It raises the other signals only after the job.
+                // The guardian was killed, or aborted for lack of memory. It raises the other signals only after the job.
                 tree::kill_all();
             }
             return Some(Ending::Signal(signal));

@@ -340,7 +340,7 @@ fn details(lock: &Lock) -> Vec<Line<'static>> {
     let mut lines = vec![Line::from(format!("{}{token}", printable(&inspection.physical)))];
     lines.extend(inspection.holders.iter().map(|holder| {
         let token = holder.token.map(|token| format!(", token {token}")).unwrap_or_default();
-        let since = age(holder).map(|age| format!(", since {}", shown(age))).unwrap_or_default();
+        let since = age(holder).map(|age| format!(", held for {}", shown(age))).unwrap_or_default();
         Line::from(format!("  {}{since}{token}", printable(&owner(holder))))
     }));
     lines

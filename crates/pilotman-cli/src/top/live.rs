@@ -60,7 +60,7 @@ pub(super) fn watch(
             },
             Err(mpsc::RecvTimeoutError::Timeout) => {}
             Err(mpsc::RecvTimeoutError::Disconnected) => {
-                return Err(internal_error("the thread that reads the keys has ended"));
+                return Err(internal_error("the input thread has exited"));
             }
         }
     }
@@ -100,10 +100,7 @@ impl QueryThread {
         let work = move || {
             while requested.recv().is_ok() && answer.send(query.ask(&locks)).is_ok() {}
         };
-        thread::Builder::new()
-            .name("pilotman-top".into())
-            .spawn(work)
-            .map_err(Failure::no_thread)?;
+        thread::Builder::new().name("pilotman-top".into()).spawn(work).map_err(Failure::no_thread)?;
         Ok(Self { requests, answers, state: State::New, error: None })
     }
 

@@ -146,7 +146,7 @@ fn doctor_checks_that_files_can_be_locked() {
     std::fs::create_dir(scratch.path("locks")).unwrap();
     let output = scratch.run(&["doctor"]);
     assert_eq!(code(&output), 0, "{output:?}");
-    assert_eq!(out(&output), "fine     use\n         it can be reached and used\nall is well\n");
+    assert_eq!(out(&output), "fine     use\n         the lock directory is usable\nall is well\n");
     assert_eq!(out(&scratch.run(&["doctor", "-q"])), "");
     let report = json(&out(&scratch.run(&["doctor", "--json"])));
     assert_eq!((&report["backend"], &report["worst"]), (&"file".into(), &"fine".into()), "{report}");
@@ -213,7 +213,8 @@ fn bash_completes_the_command_after_the_dashes() {
         out(&output).lines().map(str::to_owned).collect::<Vec<_>>()
     };
     for start in ["run", "elect", "--backend URL run"] {
-assert!(complete(&format!("pilotman {start} x -- printen")).contains(&"printenv".into()), "{start}"); }
+        assert!(complete(&format!("pilotman {start} x -- printen")).contains(&"printenv".into()), "{start}");
+    }
     assert!(complete("pilotman run --hold-at-m").contains(&"--hold-at-most".into()));
     assert!(complete("pilotman stat").contains(&"status".into()));
 }

@@ -57,7 +57,9 @@ fn second_signal_kills_workers_that_ignore_term() {
     let scratch = Scratch::new();
     let mut job = start_job(&scratch, &["run", "--close"], "");
     signal(job.wrapper_pid(), Signal::SIGTERM);
-    until("the warning", || scratch.read("errors").contains("still running") || job.wrapper.try_wait().unwrap().is_some());
+    until("the warning", || {
+        scratch.read("errors").contains("still running") || job.wrapper.try_wait().unwrap().is_some()
+    });
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "true"])), 75);
     signal(job.wrapper_pid(), Signal::SIGTERM);
     assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "true"])), 0);

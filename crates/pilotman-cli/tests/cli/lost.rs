@@ -14,7 +14,7 @@ fn command_is_ended_before_its_time_is_up() {
     let output = scratch.run(&["run", "--hold-at-most", "600ms", "x", "--", "sleep", "600"]);
     assert_eq!(code(&output), 76);
     assert!(start.elapsed() >= Duration::from_millis(450), "a sixth is the grace");
-    assert!(err(&output).contains("hold_at_most was reached"), "{output:?}");
+    assert!(err(&output).contains("reached its time limit"), "{output:?}");
 }
 
 #[test]

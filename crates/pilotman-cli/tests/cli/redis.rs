@@ -271,7 +271,7 @@ fn secrets_are_used_and_never_shown() {
             assert!(err(output).contains("***"), "{url}: {output:?}");
         }
         assert!(!err(&from_environment).contains("warning"), "{url}");
-        assert!(err(&with_argument).contains("warning: the URL has a password"), "{url}: {with_argument:?}");
+        assert!(err(&with_argument).contains("warning: the URL contains a password"), "{url}: {with_argument:?}");
     }
     let url = format!("redis://job@127.0.0.1:{port}?password-env=SECRET_OF_REDIS");
     let mut command = pilotman_command(&["--backend", &url, "run", "-v", "x", "--", "true"]);

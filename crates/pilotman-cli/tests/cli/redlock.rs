@@ -132,7 +132,7 @@ fn secrets_of_nodes_are_used_and_never_shown() {
             assert!(err(output).contains("***"), "{url}: {output:?}");
         }
         assert!(!err(&from_environment).contains("warning"), "{url}");
-        assert!(err(&with_argument).contains("warning: the URL has a password"), "{url}: {with_argument:?}");
+        assert!(err(&with_argument).contains("warning: the URL contains a password"), "{url}: {with_argument:?}");
     }
     let wrong = by_node.replace("hunter2", "hunter3");
     let output = command_for(&format!("redlock://?{wrong}"), &["run", "x", "--", "true"]).output().unwrap();

@@ -142,7 +142,7 @@ fn verbose_prints_backend() {
     let scratch = Scratch::new();
     let output = scratch.run(&["run", "-v", "x", "--", "true"]);
     let text = err(&output);
-    assert!(text.contains(&scratch.url()) && text.contains("of PILOTMAN_BACKEND"), "{text}");
+    assert!(text.contains(&scratch.url()) && text.contains("from PILOTMAN_BACKEND"), "{text}");
     assert!(text.contains("acquired 'x'") && text.contains("released 'x'") && text.contains("exit status 0"), "{text}");
 }
 

@@ -209,7 +209,7 @@ fn untrusted_escape_sequences_never_reach_terminal() {
     let text = screen.expect_text("evil");
     assert!(text.contains(r"evil\u{1b}[2J\u{9b}name") && text.contains(r"host\u{1b}]0;title"), "{text}");
     screen.press("\x1b[B");
-    screen.expect_text("since ");
+    screen.expect_text("held for ");
     screen.press("q");
     let seen = screen.seen.clone();
     screen.finish();

@@ -64,10 +64,10 @@ fn file_size_limit_causes_an_error_not_a_signal() {
         setrlimit(Resource::Fsize, Rlimit { current: Some(limit), ..before }).unwrap();
         assert!(lock(&directory, "a", MUTEX).is_free(), "a lock without a token needs no space");
         let token = fenced(&directory, &limit.to_string(), MUTEX).try_acquire().map(|held| held.unwrap().token);
-let fence = pilotman_core::Fence::new("a", "file/mutex", 1).unwrap();
-let written = pilotman_file::fence::write(directory.join("data"), &fence, "12345");
-setrlimit(Resource::Fsize, before).unwrap();
-assert_eq!(written.is_ok(), limit > 10, "{written:?}");
+        let fence = pilotman_core::Fence::new("a", "file/mutex", 1).unwrap();
+        let written = pilotman_file::fence::write(directory.join("data"), &fence, "12345");
+        setrlimit(Resource::Fsize, before).unwrap();
+        assert_eq!(written.is_ok(), limit > 10, "{written:?}");
         match token {
             Ok(token) => assert!(limit > 21 && token == Some(1)),
             Err(error) => {

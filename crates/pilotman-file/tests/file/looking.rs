@@ -142,7 +142,7 @@ fn late_release_keeps_the_record_of_the_next_holder() {
 fn status_checks_do_not_fail_single_attempts() {
     use std::sync::atomic::{AtomicBool, Ordering};
     const TRIES: usize = 3000;
-for primitive in [Primitive::Mutex, permits(1), Primitive::Read, Primitive::Write] {
+    for primitive in [Primitive::Mutex, permits(1), Primitive::Read, Primitive::Write] {
         let directory = tempfile::tempdir().unwrap();
         let lock = lock(directory.path(), "a", primitive);
         let is_done = AtomicBool::new(false);

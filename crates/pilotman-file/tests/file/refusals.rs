@@ -71,7 +71,7 @@ fn directory_without_write_permission_is_refused() {
 fn directory_that_others_can_write_is_refused() {
     let root = tempfile::tempdir().unwrap();
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o1777)).unwrap();
-    assert_refused(&lock(root.path(), "a", MUTEX), "written by other users");
+    assert_refused(&lock(root.path(), "a", MUTEX), "writable by other users");
     let sharing = Arc::new(FileBackend::new(FileOptions::new(root.path()).shared(true)).unwrap());
     assert!(lock_of(&sharing, "a", MUTEX).is_free());
     assert!(lock_of(&sharing, "a", Primitive::Write).is_free());

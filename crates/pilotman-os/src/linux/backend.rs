@@ -72,7 +72,7 @@ impl Backend for OsBackend {
         capabilities.semaphore = true;
         capabilities.writer_preference = true;
         capabilities.fencing = Fencing::Free;
-        capabilities.fencing_scope = "As long as the clock of the machine does not go back. A new table, such as after \
+        capabilities.fencing_scope = "As long as the system clock does not go backwards. A new table, such as after \
                                       a boot, starts with the microseconds since 1970.";
         capabilities.waiting = Waiting::Watch;
         capabilities.loss = true;

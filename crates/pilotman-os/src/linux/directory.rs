@@ -20,13 +20,13 @@ const PRIVATE_MODE: u32 = 0o700;
 /// Opens the directory, and creates it if it is missing. Refuses a directory in which others could replace the table:
 /// one that they can write and that has no sticky bit.
 pub(crate) fn open(path: &Path, shared: bool) -> Result<OwnedFd> {
-    let fail = |errno| failed("can't open the directory of the lock table", path, errno);
+    let fail = |errno| failed("can't open the lock table's directory", path, errno);
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let directory = match rustix::fs::open(path, flags, Mode::empty()) {
         Err(Errno::NOENT) => {
             let (mode, parent_mode) = if shared { (SHARED_MODE, PARENT_MODE) } else { (PRIVATE_MODE, PRIVATE_MODE) };
             create_all(path, mode, parent_mode)
-                .map_err(|errno| failed("can't create the directory of the lock table", path, errno))?;
+                .map_err(|errno| failed("can't create the lock table's directory", path, errno))?;
             rustix::fs::open(path, flags, Mode::empty()).map_err(fail)?
         }
         other => other.map_err(fail)?,
@@ -44,7 +44,7 @@ pub(crate) fn open(path: &Path, shared: bool) -> Result<OwnedFd> {
     if stat.st_mode & 0o022 != 0 && stat.st_mode & 0o1000 == 0 {
         return Err(unusable(
             path,
-            &format!("can be written by others (mode {:o}), who could replace the lock table", stat.st_mode & 0o7777),
+            &format!("is writable by other users (mode {:o}), who could replace the lock table", stat.st_mode & 0o7777),
             "set the sticky bit (chmod +t), or use another directory",
         ));
     }
@@ -105,7 +105,7 @@ pub(crate) fn check_file(path: &Path, stat: &Stat, shared: bool, size: u64) -> R
     if !shared && stat.st_mode & 0o077 != 0 {
         return Err(unusable(
             path,
-            &format!("is open to other users (mode {:o})", stat.st_mode & 0o7777),
+            &format!("is accessible to other users (mode {:o})", stat.st_mode & 0o7777),
             "remove the permission (chmod go=); to share the locks between users, set the option shared",
         ));
     }
@@ -116,5 +116,5 @@ pub(crate) fn check_file(path: &Path, stat: &Stat, shared: bool, size: u64) -> R
 }
 
 pub(crate) fn damaged(path: &Path) -> Error {
-    unusable(path, "is not a lock table of this version", "remove it when no process uses it")
+    unusable(path, "is not a lock table, or has an unsupported version", "remove it when no process uses it")
 }

@@ -26,7 +26,7 @@ pub(crate) fn diagnose(shared: &Shared) -> Result<Vec<Finding>> {
     if entries > ENTRIES / 2 || members > MEMBERS / 2 {
         findings.push(
             Finding::warning("table", "the lock table is more than half full")
-                .advice("hold fewer locks at a time, or use another directory for some"),
+                .advice("hold fewer locks at a time, or spread them over several directories"),
         );
     }
     if copies_blocks(&shared.location.directory) {
@@ -45,7 +45,7 @@ pub(crate) fn diagnose(shared: &Shared) -> Result<Vec<Finding>> {
     if shared.options.shared {
         findings.push(Finding::note(
             "shared",
-            "every user of this machine can write the table, and so break the locks and kill the processes of others",
+            "every user of this machine can write the table, and can therefore break locks and crash other users' processes",
         ));
     }
     Ok(findings)
@@ -66,7 +66,7 @@ fn removal_finding(shared: &Shared, owner: u32) -> Finding {
         "systemd removes the files of {whose} (id {owner}), and so the locks, from /dev/shm when the last unit of that \
          user with RemoveIPC=yes or DynamicUser=yes stops"
     );
-    Finding::note("unit", what).advice("set a directory, such as one of the unit's RuntimeDirectory=")
+    Finding::note("unit", what).advice("set a directory, such as the unit's RuntimeDirectory=")
 }
 
 /// Returns the user whose files systemd may remove, if the table is in `/dev/shm` and that user is not root.

@@ -13,11 +13,8 @@ pub(crate) fn failed(what: &str, path: &Path, errno: Errno) -> Error {
             Error::unavailable(message),
             "free 7 MB for the table (in a container: use a larger --shm-size), or use another directory",
         ),
-        Errno::FBIG => (
-            Error::unavailable(message),
-            "raise the limit on file sizes of this process (ulimit -f) to 7 MB for the table",
-        ),
-        Errno::MFILE => (Error::unavailable(message), "raise the limit on open files of this process (ulimit -n)"),
+        Errno::FBIG => (Error::unavailable(message), "raise the file size limit (ulimit -f) to 7 MB for the table"),
+        Errno::MFILE => (Error::unavailable(message), "raise the open file limit (ulimit -n)"),
         Errno::NFILE | Errno::NOMEM | Errno::NOBUFS | Errno::AGAIN => {
             (Error::unavailable(message), "the machine is short of memory, threads or open files; try again later")
         }
@@ -31,7 +28,7 @@ pub(crate) fn failed(what: &str, path: &Path, errno: Errno) -> Error {
         Errno::NAMETOOLONG => (Error::misconfigured(message), "use a directory with a shorter path"),
         Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::NODEV | Errno::NXIO => (
             Error::misconfigured(message),
-            "use the file backend, since this system or file system doesn't support this one",
+            "use the file backend, because this system or file system doesn't support the os backend",
         ),
         _ => (Error::unavailable(message).retryable(false), "check the file system"),
     };

@@ -42,7 +42,7 @@ pub(crate) async fn inspect(shared: &Shared, target: &Target) -> Result<Inspecti
             && let Some(writer) = writers.find(|snapshot| !snapshot.is_dead(&process))
         {
             let mut holder = writer.holder(&process);
-            holder.owner.push_str(", which waits to write");
+            holder.owner.push_str(", waiting to write");
             holder.token = None;
             inspection.holders.push(holder);
         }

@@ -65,7 +65,7 @@ fn start(table: Arc<Table>) -> Result<Arc<Process>> {
                 "the lock table {} is full: {MEMBERS} processes use it",
                 table.location.path.display()
             ))
-            .with_advice("end some of them, or use another directory for some of them")
+            .with_advice("run fewer processes, or spread them over several directories")
             .no_effect(true));
         }
         Ok(Err(errno)) => return Err(fail(errno)),

@@ -253,7 +253,7 @@ impl Drop for Latched<'_> {
         if word & WAITERS != 0
             && let Err(errno) = futex::wake(&self.bucket.latch, futex::Flags::empty(), 1)
         {
-            tracing::debug!(%errno, "can't wake a process that waits for a latch; its timer does");
+            tracing::debug!(%errno, "can't wake a latch waiter; it will retry after its timeout");
         }
         self.process.robust.end();
         for owner in self.notify.drain(..) {

@@ -104,7 +104,7 @@ impl Process {
     pub(super) fn wake(&self, member: &Member) {
         member.inbox.fetch_add(1, Ordering::SeqCst);
         if let Err(errno) = rustix::thread::futex::wake(&member.inbox, rustix::thread::futex::Flags::empty(), 1) {
-            tracing::debug!(%errno, "can't wake a waiter; its timer does");
+            tracing::debug!(%errno, "can't wake a waiter; it will retry after its timeout");
         }
     }
 

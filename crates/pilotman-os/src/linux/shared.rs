@@ -30,7 +30,7 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn new(options: OsOptions) -> Result<Self> {
         let refuse = |what: &str| {
-            Err(Error::misconfigured(format!("{what} is only for Windows"))
+            Err(Error::misconfigured(format!("{what} is only supported on Windows"))
                 .with_backend("os")
                 .with_advice("omit it on this system"))
         };

@@ -46,7 +46,7 @@ impl Slot {
             Primitive::Write => (WRITE, 1),
             Primitive::Permit(permits) => (PERMIT, permits.get()),
             Primitive::UpgradeableRead => {
-                return Err(Error::unsupported("the os backend has no upgradeable reads"));
+                return Err(Error::unsupported("the os backend does not support upgradeable reads"));
             }
         };
         let name = target.name.as_str();

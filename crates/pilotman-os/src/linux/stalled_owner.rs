@@ -66,7 +66,7 @@ impl fmt::Display for LatchTimeout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             0 => f.write_str("its process still has running threads"),
-            tid => write!(f, "thread {tid} keeps the latch"),
+            tid => write!(f, "thread {tid} holds the latch"),
         }
     }
 }
@@ -75,12 +75,12 @@ impl std::error::Error for LatchTimeout {}
 
 pub(super) fn latch_timeout(tid: u32) -> Error {
     let message = match tid {
-        0 => "a process died while it changed the lock table",
-        _ => "a process was stopped while it changed the lock table",
+        0 => "a process died while updating the lock table",
+        _ => "a process was stopped while updating the lock table",
     };
     Error::unavailable(message)
         .with_source(LatchTimeout(tid))
-        .with_advice("continue that process, or end it")
+        .with_advice("resume or kill that process")
         .no_effect(true)
 }
 

@@ -39,7 +39,7 @@ impl TablePath {
     pub(crate) fn new(directory: &Path, shared: bool) -> Result<Self> {
         let refuse = |why: &str| Error::misconfigured(format!("the directory of the lock table {why}"));
         let directory = std::path::absolute(directory)
-            .map_err(|error| refuse("is not a path").with_source(error))?
+            .map_err(|error| refuse("is not a valid path").with_source(error))?
             .components()
             .collect::<PathBuf>();
         let file = match shared {
@@ -287,7 +287,7 @@ impl PidContext {
 fn other_namespace(location: &TablePath) -> Error {
     unusable(
         &location.path,
-        "is in use by another PID namespace (another container), so the death of its processes can't be noticed",
+        "is in use by another PID namespace (another container), whose dead holders can't be detected from here",
         "let the containers share the PID namespace, give each its own directory, or use the file backend",
     )
 }

@@ -68,7 +68,7 @@ pub(super) fn run(table: &Arc<Table>, slot: &OnceLock<Weak<Process>>, index: u32
         if has_waitv && !words.is_empty() {
             match sleep(table, member, inbox, &words, limit) {
                 Err(Errno::NOSYS | Errno::PERM | Errno::OPNOTSUPP) => {
-                    tracing::debug!("this kernel can't wait for many words; polling for deaths");
+                    tracing::debug!("futex_waitv is not available; polling for dead holders");
                     has_waitv = false;
                 }
                 _ => continue,

@@ -39,10 +39,10 @@ impl OsBackend {
     pub fn new(options: OsOptions) -> Result<Self> {
         let refuse = |why: &str| Err(Error::misconfigured(why.to_owned()).with_backend("os"));
         if options.directory.is_some() {
-            return refuse("the option directory is only for Linux; omit it on this system");
+            return refuse("the option directory is only supported on Linux; omit it on this system");
         }
         if options.dotnet_compatible && options.scope != Scope::Machine {
-            return refuse("the objects of .NET are shared by all sessions; omit the option scope");
+            return refuse(".NET's objects are shared by all sessions; omit the option scope");
         }
         let security = Arc::new(Security::new(options.shared, options.security.as_deref())?);
         Ok(Self { options, security, lock_threads: Mutex::default() })
@@ -97,7 +97,7 @@ impl Backend for OsBackend {
         capabilities.mutex = true;
         capabilities.semaphore = true;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope = "As long as the clock of the machine does not go back. A new counter starts with \
+        capabilities.fencing_scope = "As long as the system clock does not go backwards. A new counter starts with \
                                       the microseconds since 1970.";
         capabilities.waiting = Waiting::Queue;
         capabilities.cross_process = true;
@@ -180,8 +180,8 @@ impl Backend for OsBackend {
 
     fn force_release<'a>(&'a self, _: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async {
-            Err(Error::unsupported("on Windows, only the thread that has a lock can release it")
-                .with_advice("end the process that holds it, which frees its locks"))
+            Err(Error::unsupported("on Windows, only the thread that owns a lock can release it")
+                .with_advice("terminate the process that holds it, which frees its locks"))
         })
     }
 }

@@ -14,7 +14,7 @@ pub(crate) fn failed(what: &str, name: &str, code: Code) -> Error {
     let (error, advice) = match code {
         ERROR_INVALID_HANDLE => (
             Error::misconfigured(format!("{message}: an object of another kind has this name")),
-            "for a lock of a .NET program, set dotnet_compatible; otherwise use another name",
+            "to share the lock with a .NET program, set dotnet_compatible; otherwise use another name",
         ),
         ERROR_ACCESS_DENIED => (
             Error::misconfigured(message),
@@ -24,13 +24,13 @@ pub(crate) fn failed(what: &str, name: &str, code: Code) -> Error {
             (Error::misconfigured(message), "give this user the right to create global objects, or use scope=session")
         }
         ERROR_PATH_NOT_FOUND => {
-            (Error::invalid_name(message), "use no backslash except in the prefix Global\\ or Local\\")
+            (Error::invalid_name(message), "use a backslash only in the prefix Global\\ or Local\\")
         }
         ERROR_NOT_ENOUGH_MEMORY | ERROR_NO_SYSTEM_RESOURCES | ERROR_TOO_MANY_OPEN_FILES => (
             Error::unavailable(message),
             "hold fewer locks or try again later: the system is short of memory or handles",
         ),
-        _ => (Error::unavailable(message).retryable(false), "check the error of the system"),
+        _ => (Error::unavailable(message).retryable(false), "look up the Windows error code"),
     };
     let source = std::io::Error::from_raw_os_error(i32::try_from(code).unwrap_or(i32::MAX));
     error.with_source(source).with_advice(advice).no_effect(true)

@@ -60,7 +60,7 @@ impl Physical {
             (Primitive::Mutex, true) => Layout::Event,
             (Primitive::Permit(permits), false) => Layout::Permits(permits.get()),
             (Primitive::Permit(permits), true) => Layout::Semaphore(i32::try_from(permits.get()).map_err(|_| {
-                Error::misconfigured(format!("a semaphore of Windows has at most {} permits", i32::MAX))
+                Error::misconfigured(format!("a Windows semaphore can have at most {} permits", i32::MAX))
             })?),
             _ => return Err(Error::unsupported("Windows has no reader-writer lock between processes")),
         };

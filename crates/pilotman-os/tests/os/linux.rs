@@ -107,7 +107,7 @@ fn unsafe_directory_is_refused() {
     let open = directory.path().join("open");
     std::fs::create_dir(&open).unwrap();
     std::fs::set_permissions(&open, std::fs::Permissions::from_mode(0o777)).unwrap();
-    assert_refused(refusal(&open), ErrorKind::Misconfigured, "written by others");
+    assert_refused(refusal(&open), ErrorKind::Misconfigured, "writable by other users");
     std::fs::set_permissions(&open, std::fs::Permissions::from_mode(0o1777)).unwrap();
     assert!(locks(&open).mutex("a").try_acquire().unwrap().is_some());
     assert_refused(refusal(Path::new("/proc")), ErrorKind::Misconfigured, "");
@@ -127,7 +127,7 @@ fn table_is_private_unless_shared() {
     let open = tempfile::tempdir().unwrap();
     drop(locks(open.path()).mutex("a").try_acquire().unwrap());
     std::fs::set_permissions(table(open.path()), std::fs::Permissions::from_mode(0o660)).unwrap();
-    assert_refused(refusal(open.path()), ErrorKind::Misconfigured, "open to other users");
+    assert_refused(refusal(open.path()), ErrorKind::Misconfigured, "accessible to other users");
     if rustix::process::geteuid().is_root() {
         std::fs::set_permissions(table(open.path()), std::fs::Permissions::from_mode(0o600)).unwrap();
         chown(table(open.path()), Some(65534), None).unwrap();

@@ -248,7 +248,10 @@ fn inspect_and_list_show_holders() {
     assert_eq!(dotnet().list().unwrap_err().kind(), ErrorKind::Unsupported);
     let refused = locks.force_release(&base, Primitive::Mutex).unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Unsupported);
-    assert!(refused.to_string().contains("only the thread that has a lock") && refused.advice().is_some(), "{refused}");
+    assert!(
+        refused.to_string().contains("only the thread that owns a lock") && refused.advice().is_some(),
+        "{refused}"
+    );
 }
 
 fn holder(test: &str, name: &str) -> Child {

@@ -100,7 +100,7 @@ fn bad_addresses_are_clear_errors_without_secrets() {
         #[cfg(feature = "os")]
         ("os://?scope=s3cret", "must be machine or session"),
         #[cfg(all(feature = "os", target_os = "linux"))]
-        ("os://?security=s3cret", "is only for Windows"),
+        ("os://?security=s3cret", "is only supported on Windows"),
     ];
     for (url, part) in bad {
         let error = Locks::open(url).unwrap_err();
