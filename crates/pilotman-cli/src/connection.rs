@@ -117,6 +117,16 @@ mod tests {
         }
     }
 
+    #[cfg(feature = "redis")]
+    #[test]
+    fn cleanup_steps_share_one_time_limit() {
+        // The backend connects on first use, which never happens here.
+        let connection = Connection::from(Locks::connect("redis://127.0.0.1:1").unwrap());
+        let (limit, hang) = (Duration::from_secs(60), || thread::sleep(Duration::from_secs(20)));
+        assert_eq!(connection.clean_up(limit, hang), None);
+        assert_eq!(connection.cleanup_time.get(), Duration::ZERO);
+    }
+
     #[test]
     fn locks_are_closed_on_every_way_out() {
         let locks = Locks::from(pilotman::Locks::memory());

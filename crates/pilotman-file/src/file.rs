@@ -236,3 +236,23 @@ impl LockFile {
         }
     }
 }
+
+#[cfg(all(test, target_os = "linux", target_pointer_width = "64"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn single_attempt_on_rw_lock_waits_for_status_check() {
+        let path = tempfile::NamedTempFile::new().unwrap();
+        let stat = rustix::fs::fstat(&path).unwrap();
+        let [probe, attempt] = [(); 2].map(|()| LockFile::new(path.reopen().unwrap().into(), &stat, false));
+        assert!(probe.try_lock(LockMode::Exclusive).unwrap());
+        assert!(!attempt.is_probed(), "a holder is not waited for");
+        probe.mark_as_probed();
+        for mode in [LockMode::Shared, LockMode::Exclusive].repeat(5) {
+            let start = Instant::now();
+            assert!(!attempt.try_lock_once(mode, true).unwrap());
+            assert!(start.elapsed() >= PROBE_TIMEOUT);
+        }
+    }
+}
