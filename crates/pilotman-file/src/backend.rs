@@ -118,7 +118,7 @@ impl Backend for FileBackend {
         capabilities.semaphore = true;
         capabilities.writer_preference = true;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope = "As long as the counter file next to the lock is kept; across a power failure only \
+        capabilities.fencing_scope = "As long as the lock's counter file is kept; across a power failure only \
                                       with durable tokens.";
         capabilities.waiting = Waiting::Watch;
         capabilities.loss = true;

@@ -202,7 +202,7 @@ impl Relay {
                 return Some(Ending::Own(status.exit_status().unwrap_or(Code::Internal as i32) as u8));
             };
             if !Signal::try_from(signal).is_ok_and(|signal| Signals::is_ending(signal) && signal != Signal::SIGABRT) {
-                // The guardian was killed, or aborted for lack of memory. It raises the other signals only after the job.
+                // The guardian was killed, or aborted for lack of memory. Other signals are deliberate.
                 tree::kill_all();
             }
             return Some(Ending::Signal(signal));

@@ -45,7 +45,7 @@ pub(crate) fn diagnose(shared: &Shared) -> Result<Vec<Finding>> {
     if shared.options.shared {
         findings.push(Finding::note(
             "shared",
-            "every user of this machine can write the table, and can therefore break locks and crash other users' processes",
+            "every user of this machine can write the table, and so can break locks and crash other users' processes",
         ));
     }
     Ok(findings)
