@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::{
-    SqlSession, TIMEOUT, is_timeout, locks, locks_with, mariadb, mysql, options, server_ports, unique, with_timeout,
+    SqlSession, TIMEOUT, assert_error, is_timeout, locks, locks_with, mariadb, mysql, options, server_ports, unique, with_timeout,
 };
 
 async fn expect_connect_error(mysql: MySql) -> Error {
@@ -21,12 +21,6 @@ async fn expect_connect_error(mysql: MySql) -> Error {
     assert!(error.has_no_effect(), "{error:?}");
     assert!(!error.to_string().contains("pw-") && !format!("{error:?}").contains("pw-"), "a secret in {error:?}");
     error
-}
-
-#[track_caller]
-fn assert_error(error: &Error, kind: ErrorKind, text: &str) {
-    assert_eq!(error.kind(), kind, "{error}");
-    assert!(error.to_string().contains(text), "{error}");
 }
 
 #[tokio::test]
@@ -114,20 +108,6 @@ async fn doctor_finds_no_problem() {
     }
 }
 
-/// Following MySQL's manual produces X.509 version 1 certificates. The default TLS mode still connects.
-#[tokio::test]
-async fn unsupported_certificate_is_named() {
-    let server = Server::start(Flavour::MariaDb, &[]).unwrap();
-    let files = server.certificates().unwrap();
-    for file in [files.server, files.server_key] {
-        std::fs::write(file, include_bytes!("version-1.pem")).unwrap();
-    }
-    server.sql("FLUSH SSL").unwrap();
-    locks(server.port()).check().await.expect("without TLS");
-    let error = expect_connect_error(options(server.port()).tls(TlsMode::Require)).await;
-    assert_error(&error, ErrorKind::Misconfigured, "X.509 version 3");
-}
-
 #[tokio::test]
 async fn silent_host_does_not_block_the_next() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -159,27 +139,32 @@ async fn changed_password_is_used() {
     locks.mutex(&name).acquire().await.unwrap().release().await.unwrap();
 }
 
+fn packet(number: u8, payload: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(payload.len()).unwrap().to_le_bytes();
+    [&length[..3], &[number], payload].concat()
+}
+
+/// Accepts a connection as MariaDB does, and asks the client to log in with this plugin.
+async fn request_plugin(listener: TcpListener, plugin: &[u8]) -> TcpStream {
+    let greeting = [
+        b"\x0a10.11.0-MariaDB\0\x01\0\0\0saltsalt\0\x09\x82\x2d\x02\0\x28\0\x21".as_slice(),
+        &[0; 10],
+        b"saltsaltsaltsaltsaltsalt\0mysql_native_password\0",
+    ];
+    let (mut stream, _) = listener.accept().await.unwrap();
+    stream.write_all(&packet(0, &greeting.concat())).await.unwrap();
+    let _ = stream.read(&mut [0; 1024]).await.unwrap();
+    stream.write_all(&packet(2, &[b"\xfe", plugin, b"\0", &[7; 32], b"\0"].concat())).await.unwrap();
+    stream
+}
+
 /// A MariaDB server requests an `ed25519` signature, and then refuses the user.
 #[tokio::test]
 async fn ed25519_signature_is_sent() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let server = tokio::spawn(async move {
-        let packet = |number: u8, payload: &[u8]| {
-            let length = u32::try_from(payload.len()).unwrap().to_le_bytes();
-            [&length[..3], &[number], payload].concat()
-        };
-        let greeting = [
-            b"\x0a10.11.0-MariaDB\0\x01\0\0\0saltsalt\0\x09\x82\x2d\x02\0\x28\0\x21".as_slice(),
-            &[0; 10],
-            b"saltsaltsaltsaltsaltsalt\0mysql_native_password\0",
-        ];
-        let (mut stream, _) = listener.accept().await.unwrap();
-        stream.write_all(&packet(0, &greeting.concat())).await.unwrap();
-        let mut answer = [0; 1024];
-        let _ = stream.read(&mut answer).await.unwrap();
-        let switch = [b"\xfeclient_ed25519\0".as_slice(), &[7; 32], b"\0"].concat();
-        stream.write_all(&packet(2, &switch)).await.unwrap();
+        let mut stream = request_plugin(listener, b"client_ed25519").await;
         let mut signature = [0; 4 + 64];
         stream.read_exact(&mut signature).await.unwrap();
         stream.write_all(&packet(4, b"\xff\x15\x04#28000no such user")).await.unwrap();
@@ -188,6 +173,49 @@ async fn ed25519_signature_is_sent() {
     let error = expect_connect_error(options(port).tls(TlsMode::Disable)).await;
     assert_error(&error, ErrorKind::Misconfigured, "refuses the user");
     assert_eq!(server.await.unwrap()[..4], [64, 0, 0, 3], "a signature has 64 bytes");
+}
+
+/// The driver panics on this login method of MariaDB 11.6.
+#[tokio::test]
+async fn parsec_login_is_a_misconfiguration() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let _server = tokio::spawn(async move {
+        let mut stream = request_plugin(listener, b"parsec").await;
+        stream.read_exact(&mut [0; 4]).await.unwrap();
+        stream.write_all(&packet(4, b"\x01P\0saltsaltsaltsaltsa")).await.unwrap();
+        stream
+    });
+    let error = expect_connect_error(options(port).tls(TlsMode::Disable)).await;
+    assert_error(&error, ErrorKind::Misconfigured, "unsupported login method");
+}
+
+#[tokio::test]
+async fn temporary_refusals_are_not_misconfigurations() {
+    // Galera is not ready; the session is killed on MariaDB, on MySQL; MySQL Router has no server.
+    for code in [1047u16, 1927, 3169, 2003] {
+        let refusal = packet(0, &[b"\xff".as_slice(), &code.to_le_bytes(), b"not now"].concat());
+        let port = listener(refusal.leak(), true).await;
+        assert_error(&expect_connect_error(options(port)).await, ErrorKind::Unavailable, "not now");
+    }
+}
+
+#[tokio::test]
+async fn host_that_is_down_does_not_hide_a_wrong_password() {
+    let hosts = [listener(b"", true).await, mariadb()].map(|port| format!("127.0.0.1:{port}"));
+    let both = MySql::hosts(hosts).unwrap().user(LOCKER).password("pw-wrong");
+    assert_error(&expect_connect_error(both).await, ErrorKind::Misconfigured, "refuses the user");
+}
+
+#[test]
+fn urls_of_other_clients_are_accepted() {
+    for (theirs, ours) in [
+        ("mysql://h/db?charset=utf8mb4&parseTime=true&sslMode=REQUIRED", "mysql://h/db?ssl-mode=required"),
+        ("mysql://localhost/db?unix_socket=/run/m.sock", "mysql:///db?socket=/run/m.sock"),
+    ] {
+        let [theirs, ours] = [theirs, ours].map(|url| format!("{:?}", MySql::from_url(url).unwrap()));
+        assert_eq!(theirs, ours);
+    }
 }
 
 /// Answers each connection with these bytes, and then closes it or reads on.

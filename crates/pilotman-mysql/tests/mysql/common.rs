@@ -138,3 +138,10 @@ pub(crate) fn is_timeout(error: &Error) -> bool {
 pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("never: {what}"))
 }
+
+#[track_caller]
+pub(crate) fn assert_error(error: &Error, kind: ErrorKind, text: &str) {
+    assert_eq!(error.kind(), kind, "{error}");
+    assert!(error.to_string().contains(text), "{error}");
+}
+

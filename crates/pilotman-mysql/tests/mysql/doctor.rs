@@ -7,7 +7,7 @@ use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 
 use crate::common::{flavours, locks, locks_with, options};
 
-async fn finding(locks: &Locks, about: &str) -> Finding {
+pub(crate) async fn finding(locks: &Locks, about: &str) -> Finding {
     let findings = locks.diagnose().await.unwrap();
     findings.into_iter().find(|finding| finding.about == about).unwrap_or_else(|| panic!("nothing about {about}"))
 }
@@ -65,15 +65,61 @@ async fn findings_appear_and_disappear_with_their_causes() {
     }
 }
 
+#[tokio::test]
+#[ignore = "long: starts its own servers"]
+async fn findings_name_their_real_cause() {
+    let mut wrong = Vec::new();
+    for flavour in flavours() {
+        let server = Server::start(flavour, &["--server-id=7", "--innodb-flush-log-at-trx-commit=1"]).unwrap();
+        let port = server.port();
+        // Only the thread that applies changes starts, so the replica connects to nothing.
+        let replicate = match flavour {
+            Flavour::MariaDb => format!("CHANGE MASTER TO MASTER_HOST='127.0.0.1', MASTER_PORT={port}"),
+            Flavour::MySql => format!(
+                "GRANT REPLICATION CLIENT ON *.* TO locker; \
+                 CHANGE REPLICATION SOURCE TO SOURCE_HOST='127.0.0.1', SOURCE_PORT={port}"
+            ),
+        };
+        server.sql(&replicate).unwrap();
+        let table = "CREATE TABLE locks.pilotman_fencing_token (name VARBINARY(256) PRIMARY KEY) ENGINE=MEMORY";
+        let mut steps = vec![
+            ("START REPLICA SQL_THREAD", "primary", Severity::Warning, "replicates"),
+            ("STOP REPLICA", "primary", Severity::Fine, "accepts writes"),
+            ("ALTER USER locker WITH MAX_USER_CONNECTIONS 30", "connections", Severity::Warning, "limited to 30"),
+            ("REVOKE SELECT ON locks.* FROM locker", "tokens", Severity::Note, "SELECT command denied"),
+            ("GRANT SELECT ON locks.* TO locker", "tokens", Severity::Fine, "durable"),
+            ("SET GLOBAL max_prepared_stmt_count=0", "tokens", Severity::Note, "can't check"),
+            (table, "tokens", Severity::Note, "Unknown column"),
+            ("ALTER TABLE locks.pilotman_fencing_token ADD token BIGINT", "tokens", Severity::Note, "may lose"),
+            ("ALTER TABLE locks.pilotman_fencing_token ENGINE=InnoDB", "tokens", Severity::Fine, "durable"),
+            ("SELECT 1", "vanished clients", Severity::Note, "keepalive"),
+        ];
+        if flavour == Flavour::MariaDb {
+            steps.push(("SET GLOBAL tcp_keepalive_time=30", "vanished clients", Severity::Fine, "30 s"));
+        }
+        for (sql, about, severity, text) in steps {
+            server.sql(sql).unwrap();
+            let found = locks(port).diagnose().await.unwrap().into_iter().find(|found| found.about == about);
+            if !found.as_ref().is_some_and(|found| found.severity == severity && found.what.contains(text)) {
+                wrong.push(format!("{flavour:?}, {sql}: {found:?}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
 /// Each finding, what triggers it, and what clears it. Some are covered by unit tests in `src/doctor.rs`.
-const MADE: [(&str, &str, &str); 7] = [
+const MADE: [(&str, &str, &str); 10] = [
     ("connections", "max_connections=40", "200"),
     ("failover", "a status of Galera, or of several primaries; a note in any case", "never"),
     ("idle sessions", "a session whose settings a proxy has changed", "one with ours"),
-    ("primary", "read_only=1", "0"),
+    ("primary", "read_only=1; a running replica", "0; a stopped one"),
     ("proxy", "proxy=session", "without it"),
     ("rights", "a user without CONNECTION ADMIN", "the grant"),
     ("tokens", "a log that is not flushed; no rights in the database; a crash that took tokens", "the contrary"),
+    ("tls", "ca-file with ssl-mode=preferred", "verify-identity"),
+    ("vanished clients", "the system's TCP keepalive", "tcp_keepalive_time=30 on MariaDB"),
+    ("version", "a server that refuses GET_LOCK", "one that runs it"),
 ];
 
 #[test]

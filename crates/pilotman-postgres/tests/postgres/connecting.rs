@@ -216,3 +216,30 @@ async fn standby_does_not_hide_a_wrong_password() {
     let both = locks(Postgres::hosts(hosts).unwrap().user("plain").password("old").database("postgres"));
     assert_error(&both.check().await.unwrap_err(), ErrorKind::Misconfigured, &["refuses the role"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn host_that_is_down_does_not_hide_a_wrong_password() {
+    let server = Server::get();
+    let down = pilotman_testkit::proxy::Proxy::before(server.port()).unwrap();
+    down.refuse();
+    let hosts = [down.port(), server.port()].map(|port| format!("127.0.0.1:{port}"));
+    let both = Postgres::hosts(hosts).unwrap().user(LOCKER).password("wrong").database(DATABASE);
+    assert_error(&locks(both).check().await.unwrap_err(), ErrorKind::Misconfigured, &["refuses the role"]);
+}
+
+/// With TLS 1.3, the server's alert arrives after the handshake.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: starts its own server"]
+async fn rejected_client_certificate_is_a_misconfiguration() {
+    let mut server = Cluster::start_with(Encryption::Offered, &[]).unwrap();
+    server.sql(&format!("alter system set ssl_ca_file='{}'", server.certificates().unwrap().ca.display())).unwrap();
+    server.restart().unwrap();
+    let directory = server.directory().join("other");
+    std::fs::create_dir(&directory).unwrap();
+    let other = pilotman_testkit::certificates::Certificates::make(&directory).unwrap();
+    let [certificate, key] = [other.client, other.client_key].map(|file| std::fs::read(file).unwrap());
+    let options = at(server.port()).client_certificate(certificate, key);
+    let error = locks(options.clone().tls(TlsMode::Require)).check().await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["client certificate"]);
+    locks(options).check().await.expect("libpq continues without TLS");
+}

@@ -6,7 +6,7 @@ use pilotman_postgres::Scope;
 use pilotman_testkit::findings::assert_all_made;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
-use crate::common::{Server, at, client, eventually, locks, value};
+use crate::common::{Server, at, client, eventually, locks, unique, value};
 
 async fn finding(options: pilotman_postgres::Postgres, about: &str) -> Finding {
     let findings = locks(options).diagnose().await.unwrap();
@@ -154,4 +154,26 @@ async fn only_transaction_scoped_holds_report_a_start_time() {
     let has_start = || async { locks.inspect("m", Primitive::Mutex).await.unwrap().holders[0].since.is_some() };
     eventually("the start is shown", has_start).await;
     guard.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_release_ends_only_the_holders_that_were_shown() {
+    let (server, name) = (Server::get(), unique("shown"));
+    let [first, second, breaker] = [(); 3].map(|()| locks(server.options("shown")));
+    let first = first.rw_lock(&name).read().await.unwrap();
+    let shown = breaker.inspect(&name, Primitive::Read).await.unwrap().holders;
+    let second = second.rw_lock(&name).read().await.unwrap();
+    assert_eq!(breaker.force_release_of(&name, Primitive::Read, &shown).await.unwrap(), shown);
+    first.lost().await;
+    second.ensure_held().unwrap();
+}
+
+/// The server replaces other bytes than ASCII: with question marks up to version 15, then with escapes.
+#[tokio::test(flavor = "multi_thread")]
+async fn holder_with_a_non_ascii_application_name_is_recognized() {
+    let server = Server::get();
+    let locks = locks(server.options("büro"));
+    let guard = locks.mutex(unique("escaped")).acquire().await.unwrap();
+    let holders = locks.inspect(guard.name(), Primitive::Mutex).await.unwrap().holders;
+    assert!(!holders[0].owner.contains("perhaps"), "{holders:?}");
 }

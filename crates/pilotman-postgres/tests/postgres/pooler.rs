@@ -6,7 +6,7 @@ use pilotman_postgres::Scope;
 use pilotman_postgres::tokio_postgres::{Config, NoTls};
 use pilotman_testkit::servers::postgres::{LOCKER, PASSWORD, PgBouncer, Pooling, Postgres as Cluster};
 
-use crate::common::{TIMEOUT, assert_error, at, client, locks, ms, value, within};
+use crate::common::{TIMEOUT, assert_error, at, client, eventually, locks, ms, value, within};
 
 /// The server would grant the same lock to all clients of one session.
 #[tokio::test(flavor = "multi_thread")]
@@ -154,4 +154,45 @@ async fn sequence_ahead_of_the_clock_is_not_set() {
     locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
     // `setval` resets this count.
     assert_ne!(server.sql("select log_cnt from pilotman_fencing_token").unwrap().trim(), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: starts its own server"]
+async fn session_checks_share_their_entries_in_the_statistics() {
+    let server = Cluster::start(&["shared_preload_libraries=pg_stat_statements"]).unwrap();
+    server.sql("create extension pg_stat_statements").unwrap();
+    let pool = PgBouncer::start(Pooling::Session, &server).unwrap();
+    let clients = [(); 10].map(|()| locks(at(pool.port()).trust_pooler(true)));
+    for (nth, locks) in clients.iter().enumerate() {
+        let mutex = locks.mutex(format!("m{nth}"));
+        let guard = mutex.try_acquire().await.unwrap().unwrap();
+        let next = clients[(nth + 1) % clients.len()].mutex(guard.name());
+        let wait = tokio::spawn(async move { next.acquire().await.unwrap().release().await.unwrap() });
+        eventually("it waits", || async { server.sql("select 1 from pg_locks where not granted").unwrap().contains('1') })
+            .await;
+        guard.release().await.unwrap();
+        wait.await.unwrap();
+    }
+    let sql = "select count(*) from pg_stat_statements where query like '%pg_backend_pid()<>%' or query like 'do %'";
+    let entries: usize = server.sql(sql).unwrap().trim().parse().unwrap();
+    assert!((1..clients.len()).contains(&entries), "{entries}");
+}
+
+/// The server would grant the lock again at once. A function that keeps a lock stands in for the session's other client.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: starts its own server"]
+async fn wait_is_refused_if_its_session_already_has_the_lock() {
+    let server = Cluster::start(&[]).unwrap();
+    let pool = PgBouncer::start(Pooling::Session, &server).unwrap();
+    let sql = "alter function pg_catalog.set_config rename to real_set_config;\
+               create function pg_catalog.set_config(text,text,bool) returns text language sql as \
+               'select pg_advisory_lock(255);select real_set_config($1,$2,$3)'";
+    server.sql(sql).unwrap();
+    let admin = client(server.port()).await;
+    value(&admin, "select pg_advisory_lock(255)").await;
+    let mutex = locks(at(pool.port()).trust_pooler(true)).mutex("00000000000000ff");
+    let wait = tokio::spawn(async move { mutex.acquire().await });
+    eventually("it waits", || async { value(&admin, "select 1 from pg_locks where not granted").await.is_some() }).await;
+    drop(admin);
+    assert_error(&wait.await.unwrap().unwrap_err(), ErrorKind::Misconfigured, &["several clients"]);
 }

@@ -4,7 +4,7 @@ use pilotman_core::{ErrorKind, Locks};
 use pilotman_postgres::Scope;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
-use crate::common::{TIMEOUT, assert_error, at, client, locks, value, within};
+use crate::common::{Server, TIMEOUT, assert_error, at, client, eventually, locks, ms, sessions, value, within};
 
 async fn token(locks: &Locks, name: &str) -> u64 {
     let guard = within("a token", TIMEOUT, locks.mutex(name).fenced().unwrap().acquire()).await.unwrap();
@@ -97,4 +97,56 @@ async fn tokens_increase_across_mixed_client_versions() {
         last = older().await;
         assert!(last > ours, "{last} after {ours}");
     }
+}
+
+/// Replaces `setval` with one that waits for the advisory lock 1. It first moves the sequence close to the new value, as
+/// other clients would during a long stall.
+const STALLING_SETVAL: &str = "alter function pg_catalog.setval(regclass,int8) rename to real_setval;\
+    create function pg_catalog.setval(regclass,int8) returns int8 language sql as \
+    'select real_setval($1,$2-1);select pg_advisory_xact_lock_shared(1);select real_setval($1,$2)'";
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: starts its own server"]
+async fn stalled_setval_repeats_no_token() {
+    let server = Cluster::start(&[]).unwrap();
+    let admin = client(server.port()).await;
+    admin.batch_execute(STALLING_SETVAL).await.unwrap();
+    let blocked = async || value(&admin, "select count(*) from pg_locks where not granted").await.unwrap();
+    for scope in [Scope::Session, Scope::Transaction] {
+        let options = at(server.port()).scope(scope).sessions(sessions(|options| options.heartbeat = TIMEOUT));
+        let (running, new) = (locks(options.clone()), locks(options));
+        token(&running, "m").await;
+        value(&admin, "select pg_advisory_lock(1)").await;
+        let stalled = tokio::spawn(async move { token(&new, "other").await });
+        eventually("setval stalls", || async { blocked().await == "1" }).await;
+        let drawn = tokio::spawn(async move { [token(&running, "m").await, token(&running, "m").await] });
+        eventually("the other client ends or waits", || async { drawn.is_finished() || blocked().await == "2" }).await;
+        value(&admin, "select pg_advisory_unlock(1)").await;
+        let (stalled, [first, second]) = (stalled.await.unwrap(), drawn.await.unwrap());
+        let next = value(&admin, "select nextval('pilotman_fencing_token')").await.unwrap().parse().unwrap();
+        let tokens = [stalled, first, second, next];
+        assert!(tokens.is_sorted_by(|one, other| one < other), "{tokens:?}, {scope:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: waits for half a heartbeat"]
+async fn locked_sequence_loses_no_hold() {
+    let server = Cluster::start(&[]).unwrap();
+    let (admin, locks) = (client(server.port()).await, locks(at(server.port())));
+    let guard = locks.mutex("kept").fenced().unwrap().acquire().await.unwrap();
+    admin.batch_execute("begin;alter sequence pilotman_fencing_token cache 1").await.unwrap();
+    let error = locks.mutex("m").fenced().unwrap().try_acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, &[]);
+    // Longer than a heartbeat.
+    tokio::time::sleep(ms(6000)).await;
+    guard.ensure_held().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sequence_in_a_missing_schema_is_a_misconfiguration() {
+    let server = Server::get();
+    let locks = locks(server.options("schema").token_sequence("nowhere.tokens").unwrap());
+    let error = locks.mutex("m").fenced().unwrap().try_acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["nowhere"]);
 }

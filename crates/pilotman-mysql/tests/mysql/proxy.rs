@@ -1,0 +1,115 @@
+//! Tests that see or change the statements on their way to the server.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
+use pilotman_core::backend::Severity;
+use pilotman_core::{ErrorKind, Primitive};
+use pilotman_mysql::{MySql, TlsMode};
+use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::common::{SqlSession, assert_error, locks_with, mariadb, options, unique, with_timeout};
+use crate::doctor::finding;
+
+/// Returns options for a proxy that passes each statement through `rewrite`.
+async fn rewriting<F>(server: u16, rewrite: impl Fn(String) -> F + Clone + Send + Sync + 'static) -> MySql
+where
+    F: Future<Output = String> + Send,
+{
+    const QUERY: u8 = 3;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        loop {
+            let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
+            let (mut from_server, mut to_server) = TcpStream::connect(("127.0.0.1", server)).await.unwrap().into_split();
+            tokio::spawn(async move { tokio::io::copy(&mut from_server, &mut to_client).await });
+            let rewrite = rewrite.clone();
+            tokio::spawn(async move {
+                while let Ok(mut header) = from_client.read_u32_le().await {
+                    let mut payload = vec![0; header as usize & 0xFF_FFFF];
+                    from_client.read_exact(&mut payload).await?;
+                    if header >> 24 == 0 && payload[0] == QUERY {
+                        payload = rewrite(String::from_utf8(payload).unwrap()).await.into_bytes();
+                        header = payload.len().try_into().unwrap();
+                    }
+                    to_server.write_all(&[&header.to_le_bytes(), &payload[..]].concat()).await?;
+                }
+                std::io::Result::Ok(())
+            });
+        }
+    });
+    options(port).tls(TlsMode::Disable)
+}
+
+#[tokio::test]
+async fn trusted_proxy_that_changes_the_session_is_detected() {
+    let (port, has_moved) = (mariadb(), Arc::new(AtomicBool::new(false)));
+    let flag = has_moved.clone();
+    let rewrite = move |sql: String| {
+        std::future::ready(if flag.load(Ordering::SeqCst) { sql.replace("CONNECTION_ID()", "0") } else { sql })
+    };
+    let options = rewriting(port, rewrite).await.trust_proxy(true);
+    let (holder, idle) = (locks_with(options.clone()), locks_with(options));
+    let guard = holder.mutex(unique("moved")).acquire().await.unwrap();
+    idle.check().await.unwrap();
+    has_moved.store(true, Ordering::SeqCst);
+    let error = idle.mutex(unique("moved")).try_acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, "proxy");
+    with_timeout("the loss is reported", guard.lost()).await;
+}
+
+/// `init_connect` stands in for another client of the same session.
+#[tokio::test]
+#[ignore = "long: starts its own server"]
+async fn wait_is_refused_if_its_session_already_has_the_lock() {
+    let server = Server::start(Flavour::MariaDb, &["--init-connect=DO GET_LOCK('m',0)"]).unwrap();
+    let locks = locks_with(options(server.port()).trust_proxy(true));
+    let error = with_timeout("an answer", locks.mutex("m").acquire()).await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, "proxy");
+}
+
+/// Some releases of MariaDB answer like this when Galera is on.
+#[tokio::test]
+async fn server_that_refuses_get_lock_is_a_misconfiguration() {
+    const REFUSAL: &str = "\x03SIGNAL SQLSTATE '42000' SET MYSQL_ERRNO=1235, MESSAGE_TEXT='GET_LOCK in cluster'";
+    let rewrite = |sql: String| std::future::ready(if sql.contains("GET_LOCK") { REFUSAL.to_owned() } else { sql });
+    let locks = locks_with(rewriting(mariadb(), rewrite).await);
+    assert_error(&locks.mutex("m").try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, "in cluster");
+    assert_eq!(finding(&locks, "version").await.severity, Severity::Problem);
+}
+
+#[tokio::test]
+async fn oldest_versions_get_no_setting_that_they_lack() {
+    for version in ["'5.7.5'", "'10.0.2-MariaDB'"] {
+        let rewrite = move |sql: String| {
+            std::future::ready(sql.replace("VERSION()", version).replace("max_statement_time", "unknown"))
+        };
+        locks_with(rewriting(mariadb(), rewrite).await).check().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn force_release_spares_a_holder_that_arrives_after_its_check() {
+    let (port, name) = (mariadb(), unique("late"));
+    let mut sessions = [SqlSession::user(port).await, SqlSession::user(port).await];
+    sessions[0].value(&format!("SELECT GET_LOCK('{name}',0)")).await;
+    let shown = locks_with(options(port)).inspect(&name, Primitive::Mutex).await.unwrap().holders;
+    let state = Arc::new((tokio::sync::Mutex::new(sessions), AtomicU32::new(0), name.clone()));
+    let rewrite = move |sql: String| {
+        let state = state.clone();
+        async move {
+            let (sessions, checks, name) = &*state;
+            if sql.contains("IS_USED_LOCK") && checks.fetch_add(1, Ordering::SeqCst) == 1 {
+                let mut sessions = sessions.lock().await;
+                sessions[0].value(&format!("SELECT RELEASE_LOCK('{name}')")).await;
+                sessions[1].value(&format!("SELECT GET_LOCK('{name}',0)")).await;
+            }
+            sql
+        }
+    };
+    let breaker = locks_with(rewriting(port, rewrite).await);
+    assert_eq!(breaker.force_release_of(&name, Primitive::Mutex, &shown).await.unwrap(), []);
+}

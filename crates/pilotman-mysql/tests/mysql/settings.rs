@@ -1,0 +1,132 @@
+//! Tests servers and accounts with unusual settings.
+
+use std::time::Duration;
+
+use pilotman_core::{ErrorKind, Primitive};
+use pilotman_mysql::mysql_async::prelude::Queryable;
+use pilotman_mysql::mysql_async::{Conn, OptsBuilder};
+use pilotman_mysql::{MySql, SessionOptions};
+use pilotman_testkit::servers::mysql::{Flavour, LOCKER, MySql as Server, PASSWORD};
+use tokio::sync::watch;
+
+use crate::common::{
+    SqlSession, assert_error, flavours, locks, locks_with, options, server_ports, unique, until, with_timeout,
+};
+
+#[tokio::test]
+#[ignore = "long: a wait outlasts two heartbeats"]
+async fn waiter_with_an_at_sign_in_its_user_name_keeps_its_session() {
+    for port in server_ports() {
+        let (user, name, mut admin) = (unique("app@shop"), unique("at"), SqlSession::admin(port).await);
+        admin.value(&format!("CREATE USER '{user}' IDENTIFIED BY 'x'; GRANT SELECT ON locks.* TO '{user}'")).await;
+        admin.value(&format!("SELECT GET_LOCK('{name}',0)")).await;
+        let mut sessions = SessionOptions::default();
+        sessions.heartbeat = Duration::from_secs(2);
+        let mutex = locks_with(options(port).user(&user).password("x").sessions(sessions)).mutex(&name);
+        let wait = tokio::spawn(async move { mutex.acquire().await });
+        let sql = format!("SELECT MAX(TIME) FROM information_schema.PROCESSLIST WHERE USER='{user}' AND STATE='User lock'");
+        until("one statement waits for 5 s", async || admin.number(&sql).await >= 5).await;
+        wait.abort();
+    }
+}
+
+/// A restarted server reuses connection ids, and shows all clients of its socket as `localhost`.
+#[tokio::test]
+#[ignore = "long: restarts its own server"]
+async fn session_with_a_reused_id_is_not_killed() {
+    let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
+    let socket = server.socket().to_str().unwrap().to_owned();
+    // Withhold the password until another client has the id.
+    let (allow, is_allowed) = watch::channel(true);
+    let (used, mut was_used) = watch::channel(());
+    let locks = locks_with(MySql::host(&socket).unwrap().user(LOCKER).password_from(move || {
+        if !*is_allowed.borrow() {
+            return Err(pilotman_core::Error::unavailable("not yet"));
+        }
+        used.send_replace(());
+        Ok(PASSWORD.to_owned())
+    }));
+    let guard = locks.mutex("m").try_acquire().await.unwrap().unwrap();
+    let id: u32 = server.sql("SELECT IS_USED_LOCK('m')").unwrap().trim().parse().unwrap();
+    allow.send_replace(false);
+    server.freeze().unwrap();
+    with_timeout("the loss is reported", guard.lost()).await;
+    server.restart().unwrap();
+    let options = OptsBuilder::default().socket(Some(socket)).user(Some(LOCKER)).pass(Some(PASSWORD));
+    let mut other = loop {
+        let other = Conn::new(options.clone()).await.unwrap();
+        if other.id() >= id {
+            break other;
+        }
+    };
+    assert_eq!(other.id(), id);
+    was_used.mark_unchanged();
+    allow.send_replace(true);
+    with_timeout("the backend looks for its old session", was_used.changed()).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    other.ping().await.expect("another client's session was killed");
+}
+
+#[tokio::test]
+#[ignore = "long: starts its own servers"]
+async fn global_query_settings_do_not_affect_locks() {
+    for flavour in flavours() {
+        let server = Server::start(flavour, &[]).unwrap();
+        let mode = if flavour == Flavour::MariaDb { "ORACLE,EMPTY_STRING_IS_NULL" } else { "ANSI,TRADITIONAL" };
+        let settings = "sql_select_limit=0, GLOBAL sql_safe_updates=1, GLOBAL autocommit=0";
+        server.sql(&format!("SET GLOBAL {settings}, GLOBAL sql_mode='{mode},NO_BACKSLASH_ESCAPES'")).unwrap();
+        let (holder, other) = (locks(server.port()), locks(server.port()));
+        let guard = holder.mutex("m").fenced().unwrap().acquire().await.unwrap();
+        assert!(other.mutex("m").try_acquire().await.unwrap().is_none());
+        assert_eq!(other.inspect("m", Primitive::Mutex).await.unwrap().token, Some(guard.token()));
+        assert_eq!(other.force_release("m", Primitive::Mutex).await.unwrap().len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn token_table_with_other_columns_is_a_misconfiguration() {
+    for port in server_ports() {
+        let table = unique("foreign");
+        SqlSession::user(port).await.value(&format!("CREATE TABLE `{table}` (id INT PRIMARY KEY)")).await;
+        let mutex = locks_with(options(port).token_table(&table).unwrap()).mutex(&table).fenced().unwrap();
+        assert_error(&mutex.try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, "Unknown column");
+    }
+}
+
+#[tokio::test]
+async fn documented_privileges_suffice() {
+    for (port, privilege) in server_ports().into_iter().zip(["CONNECTION ADMIN", "CONNECTION_ADMIN"]) {
+        let (user, name, mut admin) = (unique("least"), unique("least"), SqlSession::admin(port).await);
+        let guard = locks(port).mutex(&name).fenced().unwrap().acquire().await.unwrap();
+        admin.value(&format!("CREATE USER '{user}' IDENTIFIED BY 'x'")).await;
+        admin.value(&format!("GRANT SELECT, INSERT, UPDATE ON locks.pilotman_fencing_token TO '{user}'")).await;
+        let least = || locks_with(options(port).user(&user).password("x"));
+        let error = least().force_release(&name, Primitive::Mutex).await.unwrap_err();
+        assert_error(&error, ErrorKind::Misconfigured, privilege);
+        admin.value(&format!("GRANT {privilege} ON *.* TO '{user}'")).await;
+        let id = admin.holder(&name).await.unwrap();
+        let ended = least().force_release(&name, Primitive::Mutex).await.unwrap();
+        // The server hides the holder's user and host from this user, and knows no start time.
+        assert_eq!(ended[0].owner, format!("connection {id}, with any other locks of its session"));
+        assert_eq!(ended[0].since, None);
+        assert!(least().mutex(&name).fenced().unwrap().acquire().await.unwrap().token() > guard.token());
+    }
+}
+
+#[tokio::test]
+#[ignore = "long: starts its own servers"]
+async fn wait_on_a_unix_socket_is_cancelled_with_kill() {
+    for flavour in flavours() {
+        let server = Server::start(flavour, &[]).unwrap();
+        let mut admin = SqlSession::admin(server.port()).await;
+        admin.value("DO GET_LOCK('m',0); SET GLOBAL sql_select_limit=0").await;
+        let locks = locks_with(MySql::host(server.socket().to_str().unwrap()).unwrap().user(LOCKER).password(PASSWORD));
+        let mutex = locks.mutex("m");
+        tokio::select! {
+            acquired = mutex.acquire() => panic!("{acquired:?}"),
+            () = until("it waits", async || admin.count_lock_rows("m", "PENDING").await == 1) => {}
+        }
+        let sql = "SHOW GLOBAL STATUS WHERE Variable_name='Com_kill' AND Value>0";
+        until("KILL is sent", async || admin.0.query_first::<(String, u64), _>(sql).await.unwrap().is_some()).await;
+    }
+}

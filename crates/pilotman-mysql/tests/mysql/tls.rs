@@ -1,0 +1,126 @@
+//! Tests certificates that other clients accept, and that the driver alone would refuse.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use pilotman_core::backend::Severity;
+use pilotman_core::{ErrorKind, Locks};
+use pilotman_mysql::{MySql, TlsMode};
+use pilotman_testkit::certificates::Certificates;
+use pilotman_testkit::servers::mysql::{Encryption, Flavour, MySql as Server};
+
+use crate::common::{assert_error, flavours, is_timeout, locks, locks_with, options, until, with_timeout};
+use crate::doctor::finding;
+
+fn checking(server: &Server, mode: &str, ca: &Path) -> Locks {
+    locks_with(MySql::from_url(&format!("{}?ssl-mode={mode}&ca-file={}", server.url(), ca.display())).unwrap())
+}
+
+fn other_authority(server: &Server) -> Certificates {
+    let directory = server.directory().join("other");
+    fs::create_dir(&directory).unwrap();
+    Certificates::make(&directory).unwrap()
+}
+
+/// Gives the server this certificate and key. It also forgets cached passwords, so the next login takes all steps.
+fn install(server: &Server, pem: &[u8]) {
+    let files = server.certificates().unwrap();
+    for file in [files.server, files.server_key] {
+        fs::write(file, pem).unwrap();
+    }
+    let reload = if server.flavour() == Flavour::MySql { "ALTER INSTANCE RELOAD TLS" } else { "FLUSH SSL" };
+    server.sql(&format!("{reload}; FLUSH PRIVILEGES")).unwrap();
+}
+
+/// Returns a new key and its certificate, which has only a common name.
+fn certificate(arguments: &[&str]) -> Vec<u8> {
+    let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout - -subj";
+    let output = Command::new("openssl").args(request.split(' ')).args(arguments).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    output.stdout
+}
+
+#[tokio::test]
+#[ignore = "long: starts its own servers"]
+async fn server_certificate_can_be_pinned() {
+    for flavour in flavours() {
+        let server = Server::start_with(flavour, Encryption::Demanded, &[]).unwrap();
+        let (files, other) = (server.certificates().unwrap(), other_authority(&server));
+        let issued = [&files.server, &files.server_key].map(|file| fs::read(file).unwrap()).concat();
+        for pem in [issued, certificate(&["/CN=self-signed"]), include_bytes!("version-1.pem").to_vec()] {
+            install(&server, &pem);
+            for mode in ["verify-identity", "verify-ca", "required"] {
+                checking(&server, mode, &files.server).check().await.unwrap();
+                let error = checking(&server, mode, &other.server).check().await.unwrap_err();
+                assert_error(&error, ErrorKind::Misconfigured, "is not trusted");
+            }
+            for mode in [TlsMode::Prefer, TlsMode::Require] {
+                locks_with(options(server.port()).tls(mode)).check().await.unwrap();
+            }
+        }
+        let error = checking(&server, "required", &files.ca).check().await.unwrap_err();
+        assert_error(&error, ErrorKind::Misconfigured, "X.509 version 3");
+        let error = locks_with(options(server.port()).password("wrong")).check().await.unwrap_err();
+        assert_error(&error, ErrorKind::Misconfigured, "refuses the user");
+
+        // Waits, cancellations, losses and closing work on such connections too.
+        let [one, two] = [(); 2].map(|()| checking(&server, "verify-identity", &files.server));
+        let guard = one.mutex("m").acquire().await.unwrap();
+        assert!(is_timeout(&two.mutex("m").acquire_timeout(Duration::from_millis(300)).await.unwrap_err()));
+        server.sql("KILL CONNECTION IS_USED_LOCK('m')").unwrap();
+        with_timeout("the loss is reported", guard.lost()).await;
+        two.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
+        tokio::join!(one.close(), two.close());
+        let open = "SELECT ID FROM information_schema.PROCESSLIST WHERE USER='locker'";
+        until("all sessions end", async || server.sql(open).unwrap().trim().is_empty()).await;
+    }
+}
+
+/// The certificates that MySQL generates at its first start are like this one.
+#[tokio::test]
+#[ignore = "long: starts its own server"]
+async fn certificate_without_alternative_names_is_checked() {
+    let server = Server::start(Flavour::MariaDb, &[]).unwrap();
+    let (ca, authority) = (server.directory().join("authority.pem"), certificate(&["/CN=authority"]));
+    fs::write(&ca, &authority).unwrap();
+    let arguments = ["/CN=db.example", "-addext", "basicConstraints=CA:FALSE", "-CA", ca.to_str().unwrap()];
+    install(&server, &certificate(&arguments));
+    checking(&server, "verify-identity&server-name=db.example", &ca).check().await.unwrap();
+    checking(&server, "VERIFY_CA", &ca).check().await.unwrap();
+    for (mode, ca) in [("verify-identity", &ca), ("required", &ca), ("verify-ca", &server.certificates().unwrap().ca)] {
+        let error = checking(&server, mode, ca).check().await.unwrap_err();
+        assert_error(&error, ErrorKind::Misconfigured, "is not trusted");
+    }
+    let any_authority = MySql::from_url(&format!("{}?ssl-mode=verify-ca", server.url())).unwrap();
+    assert_error(&locks_with(any_authority).check().await.unwrap_err(), ErrorKind::Misconfigured, "needs");
+    assert_eq!(finding(&checking(&server, "preferred", &ca), "tls").await.severity, Severity::Warning);
+    assert!(checking(&server, "verify-ca", &ca).diagnose().await.unwrap().iter().all(|found| found.about != "tls"));
+}
+
+#[tokio::test]
+#[ignore = "long: starts its own server"]
+async fn server_without_a_common_cipher_is_a_misconfiguration() {
+    let arguments = ["--tls-version=TLSv1.2", "--ssl-cipher=ECDHE-ECDSA-AES128-SHA256"];
+    let server = Server::start_with(Flavour::MariaDb, Encryption::Demanded, &arguments).unwrap();
+    let error = locks_with(options(server.port()).tls(TlsMode::Require)).check().await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, "TLS 1.2");
+    // The refusal of the unencrypted login must not hide why TLS failed.
+    let error = locks(server.port()).check().await.unwrap_err();
+    assert!(format!("{error:?}").contains("HandshakeFailure"), "{error:?}");
+}
+
+/// The server logs each aborted handshake, and counts it towards `max_connect_errors`.
+#[tokio::test]
+#[ignore = "long: starts its own server"]
+async fn server_without_tls_is_asked_for_it_once() {
+    let server = Server::start_with(Flavour::MariaDb, Encryption::Off, &[]).unwrap();
+    let locks = locks(server.port());
+    for _ in 0..3 {
+        let guard = locks.mutex("m").acquire().await.unwrap();
+        server.sql("KILL CONNECTION IS_USED_LOCK('m')").unwrap();
+        with_timeout("the loss is reported", guard.lost()).await;
+    }
+    assert_eq!(server.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'").unwrap().trim(), "Aborted_connects\t1");
+}
