@@ -39,7 +39,7 @@ impl fmt::Display for Host {
 ///
 /// # Errors
 ///
-/// If all hosts fail, returns the first host's error, preferring hosts that aren't standbys.
+/// If all hosts fail, returns the error that [`first_success`] selects.
 pub async fn connect_any<S, F>(
     clock: &Arc<dyn Clock>,
     hosts: &[Host],
@@ -53,18 +53,25 @@ where
     let one_host = |host: Host| {
         let (clock, open) = (clock.clone(), open.clone());
         async move {
-            let any_address = async {
-                let Host::Tcp(name, port) = &host else { return open(host.clone(), None).await };
-                let found = tokio::net::lookup_host((name.as_str(), *port)).await;
-                let addresses: Vec<_> = found.map_err(|error| unresolved(&host).with_source(error))?.collect();
-                let opened = first_success(&clock, addresses, ADDRESS_HEAD_START, |at| open(host.clone(), Some(at)));
-                opened.await.unwrap_or_else(|| Err(unresolved(&host)))
+            let (deadline, late) = (clock.now().after(limit), connect_timed_out(&host, limit));
+            let addresses = within(&clock, limit, Box::pin(resolve(&host))).await.ok_or_else(|| late.clone())??;
+            // Each address times out by itself, so that a silent one doesn't hide the error of another.
+            let one_address = |address| {
+                let (clock, late, opening) = (clock.clone(), late.clone(), Box::pin(open(host.clone(), address)));
+                async move { within(&clock, deadline.since(clock.now()), opening).await.unwrap_or(Err(late)) }
             };
-            within(&clock, limit, Box::pin(any_address)).await.unwrap_or_else(|| Err(connect_timed_out(&host, limit)))
+            let opened = first_success(&clock, addresses, ADDRESS_HEAD_START, one_address).await;
+            opened.unwrap_or_else(|| Err(unresolved(&host)))
         }
     };
     let opened = first_success(clock, Vec::from(hosts), HOST_HEAD_START, one_host).await;
     opened.unwrap_or_else(|| Err(Error::misconfigured("no host is set")))
+}
+
+async fn resolve(host: &Host) -> Result<Vec<Option<SocketAddr>>> {
+    let Host::Tcp(name, port) = host else { return Ok(vec![None]) };
+    let found = tokio::net::lookup_host((name.as_str(), *port)).await;
+    Ok(found.map_err(|error| unresolved(host).with_source(error))?.map(Some).collect())
 }
 
 fn unresolved(host: &Host) -> Error {

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::clock::{Clock, Sleep};
-use pilotman_core::{Error, Result};
+use pilotman_core::{Error, ErrorKind, Result};
 use tokio::task::JoinSet;
 
 /// The advice for a standby or replica. An error with this advice never hides the error of another host.
 pub const STANDBY_ADVICE: &str = "connect to the primary; if several hosts are set, read-only ones are skipped";
 
-/// Returns the first success. If all attempts fail, returns the error of the first item; errors with
-/// [`STANDBY_ADVICE`] come last. Without items, returns `None`.
+/// Returns the first success. If all attempts fail, returns the first item's error, except that misconfigurations come
+/// first and errors with [`STANDBY_ADVICE`] last. Without items, returns `None`.
 ///
 /// An attempt starts when another one fails, or `head_start` after the previous one. So a host that doesn't answer
 /// delays the next one only briefly.
@@ -40,7 +40,7 @@ where
 {
     let mut items = items.into_iter().enumerate().peekable();
     let mut running = JoinSet::new();
-    let mut failed: Option<((bool, usize), Error)> = None;
+    let mut failed: Option<((u8, usize), Error)> = None;
     loop {
         if let Some((nth, item)) = items.next() {
             let attempt = attempt(item);
@@ -55,9 +55,9 @@ where
         match ended {
             Some(Ok((_, Ok(found)))) => return Some(Ok(found)),
             Some(Ok((nth, Err(error))))
-                if failed.as_ref().is_none_or(|(before, _)| (is_standby(&error), nth) < *before) =>
+                if failed.as_ref().is_none_or(|(before, _)| (rank(&error), nth) < *before) =>
             {
-                failed = Some(((is_standby(&error), nth), error));
+                failed = Some(((rank(&error), nth), error));
             }
             // The task's runtime has ended.
             Some(_) => {}
@@ -66,6 +66,11 @@ where
     }
 }
 
-fn is_standby(error: &Error) -> bool {
-    error.advice() == Some(STANDBY_ADVICE)
+/// Orders errors by how much they explain. A host that is down must not hide another's refusal of the password.
+fn rank(error: &Error) -> u8 {
+    match error.kind() {
+        _ if error.advice() == Some(STANDBY_ADVICE) => 2,
+        ErrorKind::Misconfigured => 0,
+        _ => 1,
+    }
 }
