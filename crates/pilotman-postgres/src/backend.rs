@@ -65,6 +65,11 @@ impl PostgresBackend {
             }
         }
     }
+
+    async fn end_holders(&self, target: &Target, shown: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
+        let locks = inspect::filter_by_primitive(inspect::locks(target, |target| self.key(target))?, target.primitive);
+        self.sessions.visit(move |session| Box::pin(async move { inspect::end_holders(session, &locks, shown).await })).await
+    }
 }
 
 impl fmt::Debug for PostgresBackend {
@@ -158,13 +163,11 @@ impl Backend for PostgresBackend {
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move {
-            let locks =
-                inspect::filter_by_primitive(inspect::locks(target, |target| self.key(target))?, target.primitive);
-            self.sessions
-                .visit(move |session| Box::pin(async move { inspect::end_holders(session, &locks).await }))
-                .await
-        })
+        Box::pin(self.end_holders(target, None))
+    }
+
+    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(self.end_holders(target, Some(holders.to_vec())))
     }
 
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {

@@ -170,7 +170,7 @@ impl Connector {
         Ok((connection, cancel_key.key(), address))
     }
 
-    /// Logs in. On failure, the flag says whether `pg_hba.conf` refuses this kind of connection.
+    /// Logs in. On failure, the flag says whether the server refuses this kind of connection.
     async fn log_in(
         &self,
         host: &Host,
@@ -181,7 +181,7 @@ impl Connector {
         let user = config.get_user().unwrap_or_default().to_owned();
         let work = async {
             config.connect_raw(stream, NoTls).await.map_err(|error| {
-                let is_refused = error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION);
+                let is_refused = error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION) || failure::is_tls_alert(&error);
                 (failure::connect_error(&host.to_string(), &user, error), is_refused)
             })
         };

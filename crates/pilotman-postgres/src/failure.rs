@@ -5,8 +5,8 @@ use std::error::Error as _;
 use pilotman_core::{Error, ErrorKind};
 use tokio_postgres::error::SqlState;
 
-/// The SQLSTATE raised by the shared-session check. PostgreSQL itself never uses it.
-pub(crate) const SHARED: &str = "PM001";
+/// The text that the server quotes in the error of the shared-session check.
+pub(crate) const SHARED: &str = "a pooler gives this session to several clients";
 
 /// Returns whether a cancel request ended the statement.
 pub(crate) fn is_cancelled(error: &tokio_postgres::Error) -> bool {
@@ -23,7 +23,7 @@ pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
     let Some(db) = error.as_db_error() else { return lost(error) };
     let (code, message) = (db.code().clone(), db.message().to_owned());
     let with_cause = |what: &str| format!("{what}: {message} ({})", code.code());
-    let error = if code.code() == SHARED {
+    let error = if is_shared_session(&error) {
         shared_session()
     } else if message.contains("statement pooling mode") {
         Error::misconfigured(with_cause("the pooler is in statement mode, which can't keep a lock"))
@@ -43,6 +43,9 @@ pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
         Error::misconfigured(with_cause("the server is read-only")).with_advice("connect to the primary")
     } else if is_transient(&code) {
         Error::unavailable(with_cause("the server ended the session"))
+    } else if is_permanent(&code) {
+        Error::misconfigured(with_cause("the server can't run the statement"))
+            .with_advice("check token-sequence, record-table, and that the server is PostgreSQL 12 or newer")
     } else {
         Error::unavailable(with_cause("the server refused the statement"))
     };
@@ -57,13 +60,25 @@ pub(crate) fn shared_session() -> Error {
 
 /// Returns whether a statement found a shared session. Its locks may belong to another client, so don't release them.
 pub(crate) fn is_shared_session(error: &tokio_postgres::Error) -> bool {
-    error.code().is_some_and(|code| code.code() == SHARED)
+    error.as_db_error().is_some_and(|error| error.message().contains(SHARED))
 }
 
 /// Returns whether an error is in a transient SQLSTATE class: connection exception, insufficient resources, operator
 /// intervention or transaction rollback.
 fn is_transient(code: &SqlState) -> bool {
     ["08", "53", "57", "40"].iter().any(|class| code.code().starts_with(class))
+}
+
+/// Returns whether a retry can't help: a feature, schema, function or column is missing, or a sequence is exhausted. A
+/// missing table or sequence is created by the next attempt.
+fn is_permanent(code: &SqlState) -> bool {
+    *code != SqlState::UNDEFINED_TABLE && ["0A", "3F", "42", "2200H"].iter().any(|class| code.code().starts_with(class))
+}
+
+/// Returns whether the server sent a TLS alert. TLS 1.3 rejects a client certificate only after the handshake.
+pub(crate) fn is_tls_alert(error: &tokio_postgres::Error) -> bool {
+    let cause = error.source().and_then(|source| source.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref());
+    matches!(cause, Some(rustls::Error::AlertReceived(_)))
 }
 
 /// Returns the error for a wait whose connection is open but silent.
@@ -90,6 +105,9 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
                 Error::misconfigured(format!("{host} requires an unsupported login method"))
                     .with_advice("use scram-sha-256, cert or trust for this client in pg_hba.conf")
             }
+            () if is_tls_alert(&error) => Error::misconfigured(format!("TLS with {host} failed"))
+                .with_advice("check that the client certificate is valid, and that the server trusts its authority")
+                .with_source(error),
             () => Error::unavailable(format!("can't open a session on {host}")).with_source(error).no_effect(true),
         };
     };

@@ -94,11 +94,18 @@ pub(crate) fn filter_by_primitive(locks: Vec<Lock>, primitive: Primitive) -> Vec
 }
 
 /// Returns whether a session's `application_name` matches ours, ignoring any labels. The server replaces non-ASCII
-/// bytes with question marks.
+/// bytes with question marks, or with escapes from version 16 on.
 fn matches_application(application: &str, shown: &str) -> bool {
-    let ours = application.bytes().map(|byte| if matches!(byte, b' '..=b'~') { char::from(byte) } else { '?' });
-    let ours: String = ours.take(MAX_APPLICATION_NAME).collect();
-    shown.strip_prefix(&ours).is_some_and(|labels| labels.is_empty() || labels.starts_with(' '))
+    [false, true].into_iter().any(|has_escapes| {
+        let show = |byte| match byte {
+            b' '..=b'~' => char::from(byte).to_string(),
+            _ if has_escapes => format!("\\x{byte:02x}"),
+            _ => "?".to_owned(),
+        };
+        let mut ours: String = application.bytes().map(show).collect();
+        ours.truncate(MAX_APPLICATION_NAME);
+        shown.strip_prefix(&ours).is_some_and(|labels| labels.is_empty() || labels.starts_with(' '))
+    })
 }
 
 /// A row of `pg_locks`.
@@ -215,7 +222,8 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
         };
         locks.entry(key).or_default().push(LockRow::read("", row, &session.connector.postgres.application_name));
     }
-    // Hide the helper locks that keep long waits in order.
+    // Hide the helper locks that keep tokens and long waits in order.
+    locks.remove(&session.sequence_lock());
     let queues: Vec<_> = locks.keys().map(|key| (*key, WaitQueue::of(*key))).collect();
     for (key, queue) in queues {
         locks.retain(|other, _| !queue.is_helper_key(*other));
@@ -237,13 +245,19 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
 }
 
 /// Ends the sessions that hold these locks, and reports their other locks. One statement finds and ends each holder, so
-/// later holders keep the lock.
-pub(crate) async fn end_holders(session: &mut PostgresSession, locks: &[Lock]) -> Result<Vec<Holder>> {
+/// later holders keep the lock. With `shown`, ends only those holders, and returns them as they were shown.
+pub(crate) async fn end_holders(session: &mut PostgresSession, locks: &[Lock], shown: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
+    let mut is_shown = "true".to_owned();
+    if let Some(shown) = &shown {
+        let found = find(session, locks).await?.into_iter().filter(|found| found.holder().is_among(shown));
+        let processes: Vec<_> = found.filter_map(|found| Some(found.process?.to_string())).collect();
+        is_shown = format!("pid=any('{{{}}}')", processes.join(","));
+    }
     let mut holders = Vec::new();
     for lock in locks {
         let sql = format!(
             "select {COLUMNS}, pg_catalog.pg_terminate_backend(l.pid) from (select * from pg_catalog.pg_locks \
-             where granted and pid<>pg_catalog.pg_backend_pid() and {}) l {JOINS}",
+             where granted and pid<>pg_catalog.pg_backend_pid() and {is_shown} and {}) l {JOINS}",
             lock.rows()
         );
         let messages = session.query(&sql).await.map_err(|error| {
@@ -253,7 +267,7 @@ pub(crate) async fn end_holders(session: &mut PostgresSession, locks: &[Lock]) -
         for row in statements::rows(&messages).filter(|row| row.get(7) == Some("t")) {
             let found = LockRow::read(lock.kind, row, &session.connector.postgres.application_name);
             let mut holder = found.holder();
-            if found.in_session > 1 {
+            if found.in_session > 1 && shown.is_none() {
                 holder.owner = format!("{}, with {} other locks that ended too", holder.owner, found.in_session - 1);
             }
             holders.push(holder);

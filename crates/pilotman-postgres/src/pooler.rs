@@ -14,9 +14,12 @@ impl PostgresSession {
         self.scope() == Scope::Session && self.identity.is_pooled()
     }
 
-    /// Returns PL/pgSQL that fails if the session is shared. With `rows`, it also fails if the session holds a matching
-    /// lock. Without a pooler, the text is empty.
-    pub(crate) fn check_session(&self, rows: Option<&str>) -> String {
+    /// Returns a statement without rows that fails if the session is shared. With `rows`, it also fails if the session
+    /// holds a matching lock. Without a pooler, the text is empty.
+    ///
+    /// It fails through an invalid cast. A `DO` block could raise an error, but would add an entry to
+    /// `pg_stat_statements` for each process and lock.
+    pub(crate) fn check_statement(&self, rows: Option<&str>) -> String {
         if !self.is_behind_trusted_pooler() {
             return String::new();
         }
@@ -25,18 +28,21 @@ impl PostgresSession {
                 " or exists(select from pg_catalog.pg_locks where pid=pg_catalog.pg_backend_pid() and granted and {rows})"
             )
         });
-        format!(
-            "if pg_catalog.pg_backend_pid()<>{}{held} then \
-             raise exception 'a pooler gives this session to several clients' using errcode='{SHARED}';end if;",
-            self.identity.process
-        )
+        let process = self.identity.process;
+        format!("select where (case when pg_catalog.pg_backend_pid()<>{process}{held} then '{SHARED}' end)::int4=0;")
     }
 
-    /// Returns [`Self::check_session`] as a statement to send before others.
-    pub(crate) fn check_statement(&self, rows: Option<&str>) -> String {
-        match self.check_session(rows) {
-            check if check.is_empty() => check,
-            check => format!("do $pilotman$ begin {check}end $pilotman$;"),
+    /// Returns a `DO` block that runs [`Self::check_statement`]. `block` builds it, on one line, from the PL/pgSQL for
+    /// the check.
+    ///
+    /// A block that commits must be the only statement of its request. So the check follows in a comment, which
+    /// `pg_stat_statements` ignores.
+    pub(crate) fn checked_block(&self, rows: &str, block: impl FnOnce(&str) -> String) -> String {
+        const RUN_COMMENT: &str =
+            "execute pg_catalog.substr((pg_catalog.string_to_array(pg_catalog.current_query(),pg_catalog.chr(10)))[2],3);";
+        match self.check_statement(Some(rows)) {
+            check if check.is_empty() => block(""),
+            check => format!("{};\n--{check}", block(RUN_COMMENT)),
         }
     }
 }

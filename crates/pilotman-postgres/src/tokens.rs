@@ -30,10 +30,29 @@ impl PostgresSession {
         self.connector.postgres.quoted_sequence().replace('\'', "''")
     }
 
-    /// Returns the expression for the next number. A missing sequence gives -1, because an error would abort the
-    /// transaction.
+    /// Returns the lock that sessions share while they draw a number, and that [`Self::raise`] takes exclusively.
+    pub(crate) fn sequence_lock(&self) -> PostgresKey {
+        PostgresKey::for_sequence(&self.sequence_name())
+    }
+
+    /// Returns an expression that limits lock waits until the transaction ends. If the sequence is blocked, the token
+    /// then fails before the heartbeat ends the session and its holds.
+    fn set_lock_timeout(&self) -> String {
+        let millis = (self.connector.postgres.sessions.heartbeat / 2).as_millis().clamp(1, i32::MAX as u128);
+        format!("pg_catalog.set_config('lock_timeout','{millis}',true)")
+    }
+
+    /// Returns the expression for the next number, which shares [`Self::sequence_lock`] until the transaction ends. A
+    /// missing sequence gives -1, because an error would abort the transaction.
     pub(crate) fn next_number(&self) -> String {
-        format!("coalesce(pg_catalog.nextval(pg_catalog.to_regclass('{}')),-1)", self.sequence_name())
+        // `case` fixes the order of the calls.
+        format!(
+            "case when {} is null then null when pg_catalog.pg_advisory_xact_lock_shared({}) is null then null \
+             else coalesce(pg_catalog.nextval(pg_catalog.to_regclass('{}')),-1) end",
+            self.set_lock_timeout(),
+            self.sequence_lock().arguments(),
+            self.sequence_name()
+        )
     }
 
     /// Returns the lower bound of the next token. Call it before sending [`Self::next_number`].
@@ -85,7 +104,13 @@ impl PostgresSession {
     /// Returns a new token for a hold of this session.
     pub(crate) async fn token(&self) -> Result<u64> {
         let floor = self.token_floor();
-        let number = self.value(&format!("select {}", self.next_number())).await.map_err(failure::statement_error)?;
+        let next = self.next_number();
+        let sql = match self.scope() {
+            Scope::Session => format!("select {next}"),
+            // The rollback frees the sequence's lock, but doesn't undo `nextval`.
+            Scope::Transaction => format!("savepoint token;select {next};rollback to token;release token"),
+        };
+        let number = self.value(&sql).await.map_err(failure::statement_error)?;
         self.validate_token(number.as_deref(), floor).await
     }
 
@@ -108,7 +133,7 @@ impl PostgresSession {
             self.sequence().tokens.record_gap();
             tracing::warn!(
                 lock.backend = "postgres",
-                "the sequence of the fencing tokens was dropped; creating it again"
+                "the fencing token sequence was dropped; creating it again"
             );
             self.recreate_sequence().await?;
             return self.raise(floor).await;
@@ -140,22 +165,23 @@ impl PostgresSession {
         }
     }
 
-    /// Raises the sequence to the server's time. Sessions take turns, so that a slow one can't set it back.
+    /// Raises the sequence to the server's time. A sequence that is ahead stays unchanged.
     ///
-    /// A sequence that is ahead stays unchanged: `setval` would repeat the numbers that others draw meanwhile.
+    /// No other session draws a number meanwhile: a stalled `setval` would set the sequence back, and repeat it.
     async fn raise(&self, floor: TokenFloor) -> Result<u64> {
         let sequence = self.sequence_name();
-        let lock = PostgresKey::for_sequence(&sequence).arguments();
+        let lock = self.sequence_lock().arguments();
         let sql = format!(
-            "select pg_catalog.pg_advisory_lock({lock});\
+            "select {};select pg_catalog.pg_advisory_lock({lock});\
              select case when drawn>=wanted then drawn else pg_catalog.setval('{sequence}',wanted) end from \
              (select pg_catalog.nextval('{sequence}') as drawn,greatest({MICROSECONDS},'{}'::int8) as wanted offset 0) s;\
              select pg_catalog.pg_advisory_unlock({lock})",
+            self.set_lock_timeout(),
             floor.least()
         );
         match self.query(&sql).await {
             Ok(messages) => {
-                let number = statements::rows(&messages).nth(1).and_then(|row| row.get(0)?.parse().ok());
+                let number = statements::rows(&messages).nth(2).and_then(|row| row.get(0)?.parse().ok());
                 let raised = number.map(|number| self.sequence().tokens.raised(number));
                 raised.ok_or_else(|| {
                     Error::new(ErrorKind::Internal, "the server returned no number for the raised sequence")

@@ -85,7 +85,7 @@ pub(crate) async fn wait(
         // A pooler may reset the settings.
         session.waits_for = (!session.is_behind_trusted_pooler()).then_some((key, mode));
     }
-    let block = block(&session.check_session(Some(&key.rows(1))), mode);
+    let block = session.checked_block(&key.rows(1), |check| block(check, mode));
     let (mut ended, value) = wait_and_next(session, &block, next, stop).await;
     if matches!(&ended, Err(WaitFailure::Refused(error)) if is_plpgsql_unavailable(error)) {
         let wait = format!("select {}", statements::wait(key, Scope::Session, mode));
