@@ -54,6 +54,11 @@ impl MySqlBackend {
             false => LockName::new(&format!("{prefix}{}", target.name.as_str()), *names),
         }
     }
+
+    async fn end_holders(&self, target: &Target, shown: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
+        let name = self.name(target)?;
+        self.sessions.visit(move |session| Box::pin(async move { inspect::end_holder(session, &name, shown).await })).await
+    }
 }
 
 impl fmt::Debug for MySqlBackend {
@@ -131,10 +136,11 @@ impl Backend for MySqlBackend {
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move {
-            let name = self.name(target)?;
-            self.sessions.visit(move |session| Box::pin(async move { inspect::end_holder(session, &name).await })).await
-        })
+        Box::pin(self.end_holders(target, None))
+    }
+
+    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(self.end_holders(target, Some(holders.to_vec())))
     }
 
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {

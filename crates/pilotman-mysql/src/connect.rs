@@ -3,26 +3,25 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Opts, OptsBuilder, Row, SslOpts};
+use mysql_async::{Conn, Row};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
-use pilotman_session::{EnvironmentCell, Host, Source, Tokens, connect_any};
+use pilotman_session::{EnvironmentCell, Host, Tokens, connect_any};
 
 use crate::failure::{self, catch_panic};
-use crate::options::{MySql, TlsMode};
-use crate::statements::{LABELS, is_on, number, text};
-use crate::tls;
+use crate::login::Transport;
+use crate::options::MySql;
+use crate::statements::{is_on, number, text};
 
-/// Session settings that keep the server from timing out idle sessions. 24 days is the longest that the server accepts
-/// on all platforms.
-const SETTINGS: &str = "SET SESSION wait_timeout=2147483, SESSION interactive_timeout=2147483, SESSION autocommit=1";
+/// The `wait_timeout` of sessions, in seconds. 24 days is the longest that the server accepts on all platforms.
+pub(crate) const IDLE_TIMEOUT: usize = 2_147_483;
+/// Overrides a server-wide limit on the rows of a result.
+pub(crate) const SET_NO_ROW_LIMIT: &str = "SET SESSION sql_select_limit=4294967295";
 const IDENTITY: &str = "SELECT CONNECTION_ID(), VERSION(), @@global.read_only, @@global.innodb_read_only, \
-                        (SELECT HOST FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID())";
-/// The largest packet that the driver sends and accepts. By default, it would ask the server.
-const MAX_PACKET: usize = 16 << 20;
+                        (SELECT HOST FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID()), \
+                        UNIX_TIMESTAMP() LIMIT 1";
 
 /// The state that sessions share.
 pub(crate) struct Connector {
@@ -31,6 +30,9 @@ pub(crate) struct Connector {
     pub(crate) tokens: TokenHistory,
     /// The latest process list snapshot, shared by all waits.
     pub(crate) snapshot: tokio::sync::Mutex<Option<Snapshot>>,
+    /// The transport that last worked after the driver's TLS had failed. Later logins try it first, because the server
+    /// logs each failed handshake and counts it towards `max_connect_errors`.
+    pub(crate) fallback: Mutex<Option<(Server, Transport)>>,
 }
 
 /// The state of the token table that all sessions share.
@@ -57,17 +59,17 @@ impl TokenHistory {
 
 /// A snapshot of a server's process list.
 pub(crate) struct Snapshot {
-    pub(crate) server: String,
+    pub(crate) server: Server,
     pub(crate) at: Time,
     /// Each session's client address and current command, by connection id.
     pub(crate) sessions: HashMap<u64, (String, String)>,
 }
 
 /// A host at one of its addresses. Another address may belong to another server.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Server {
     pub(crate) host: Host,
-    address: Option<SocketAddr>,
+    pub(crate) address: Option<SocketAddr>,
 }
 
 /// The identity of a session.
@@ -77,7 +79,11 @@ pub(crate) struct Identity {
     pub(crate) id: u64,
     /// The client's host and port, if any. Distinguishes sessions that have the same id.
     pub(crate) client: String,
+    /// The start of the session, in seconds since 1970 by the server's clock.
+    pub(crate) began: u64,
     pub(crate) is_mariadb: bool,
+    /// Whether a proxy was found to give the session to other clients.
+    pub(crate) is_shared: bool,
 }
 
 impl Connector {
@@ -87,6 +93,7 @@ impl Connector {
             environment: EnvironmentCell::default(),
             tokens: TokenHistory::default(),
             snapshot: tokio::sync::Mutex::default(),
+            fallback: Mutex::default(),
         }
     }
 
@@ -95,47 +102,6 @@ impl Connector {
         let connector = self.clone();
         let open = move |host, address| connector.clone().begin(Server { host, address });
         connect_any(&self.environment.get()?.clock, &self.mysql.hosts, self.mysql.connect_timeout, open).await
-    }
-
-    fn options(&self, server: &Server, tls: Option<SslOpts>) -> Result<Opts> {
-        let mysql = &self.mysql;
-        let password = mysql.password.as_ref().map(Source::read).transpose()?;
-        let builder = OptsBuilder::default()
-            .user(Some(mysql.user_name()))
-            .pass(password)
-            .db_name(mysql.database.clone())
-            .connect_attribute("program_name", mysql.application_name.clone())
-            .connect_attribute(LABELS, self.environment.get()?.labels())
-            .prefer_socket(false)
-            .stmt_cache_size(0)
-            .tcp_keepalive(Some(Duration::from_secs(10)))
-            .max_allowed_packet(Some(MAX_PACKET))
-            .wait_timeout(Some(2_147_483));
-        Ok(match &server.host {
-            Host::Tcp(host, port) => {
-                let addresses = server.address.map(|address| vec![address.ip()]);
-                builder.ip_or_hostname(host.clone()).resolved_ips(addresses).tcp_port(*port).ssl_opts(tls)
-            }
-            Host::Unix(path) => builder.socket(Some(path.clone())),
-        }
-        .into())
-    }
-
-    /// Opens a connection without checking what kind of server answers.
-    pub(crate) async fn log_in(&self, server: &Server) -> Result<Conn> {
-        let tls = match server.host {
-            Host::Tcp(..) => tls::options(&self.mysql)?,
-            Host::Unix(_) => None,
-        };
-        let is_tls_optional = tls.is_some() && self.mysql.tls == TlsMode::Prefer;
-        let connected = match catch_panic(Conn::new(self.options(server, tls)?)).await {
-            // Like other clients, connect without TLS, because this mode checks nothing anyway.
-            Err(error) if is_tls_optional && failure::is_tls(&error) => {
-                catch_panic(Conn::new(self.options(server, None)?)).await
-            }
-            connected => connected,
-        };
-        connected.map_err(|error| failure::connect_error(&server.host.to_string(), &self.mysql.user_name(), error))
     }
 
     async fn begin(self: Arc<Self>, server: Server) -> Result<(Server, Conn, Identity)> {
@@ -147,7 +113,7 @@ impl Connector {
                 .with_advice("check the port")
                 .no_effect(true)
         };
-        let row = row.ok_or_else(not_mysql)?;
+        let mut row = row.ok_or_else(not_mysql)?;
         let (id, version) = (number(&row, 0).ok_or_else(not_mysql)?, text(&row, 1).ok_or_else(not_mysql)?);
         let is_mariadb = version.to_ascii_lowercase().contains("mariadb");
         self.check_version(host, &version, is_mariadb)?;
@@ -165,15 +131,25 @@ impl Connector {
             )
             .no_effect(true));
         }
-        let unlimited = if is_mariadb { "max_statement_time=0" } else { "max_execution_time=0" };
+        let no_timeout = match version_numbers(&version) {
+            version if is_mariadb && version >= [10, 1, 1] => ", SESSION max_statement_time=0",
+            version if !is_mariadb && version >= [5, 7, 8] => ", SESSION max_execution_time=0",
+            _ => "",
+        };
         // If somebody has locked the token table, fail before the heartbeat ends the session and its holds.
         let lock_timeout = (self.mysql.sessions.heartbeat / 2).as_secs().max(1);
-        let lock_timeout =
-            format!("SESSION lock_wait_timeout={lock_timeout}, SESSION innodb_lock_wait_timeout={lock_timeout}");
-        catch_panic(conn.query_drop(format!("{SETTINGS}, SESSION {unlimited}, {lock_timeout}")))
-            .await
-            .map_err(failed)?;
-        let identity = Identity { id, client: text(&row, 4).unwrap_or_default(), is_mariadb };
+        let settings = format!(
+            "{SET_NO_ROW_LIMIT}, SESSION wait_timeout={IDLE_TIMEOUT}, SESSION interactive_timeout={IDLE_TIMEOUT}, \
+             SESSION autocommit=1, SESSION lock_wait_timeout={lock_timeout}, \
+             SESSION innodb_lock_wait_timeout={lock_timeout}{no_timeout}"
+        );
+        catch_panic(conn.query_drop(settings)).await.map_err(failed)?;
+        if self.mysql.trusts_proxy {
+            // A proxy may assign the session only when the client changes a setting.
+            row = catch_panic(conn.query_first(IDENTITY)).await.map_err(failed)?.ok_or_else(not_mysql)?;
+        }
+        let (id, began) = number(&row, 0).zip(number(&row, 5)).ok_or_else(not_mysql)?;
+        let identity = Identity { id, client: text(&row, 4).unwrap_or_default(), began, is_mariadb, is_shared: false };
         Ok((server, conn, identity))
     }
 
@@ -191,7 +167,7 @@ impl Connector {
 }
 
 /// Returns the numbers at the start of a version. Some servers add the prefix `5.5.5-` for old clients.
-fn version_numbers(version: &str) -> [u32; 3] {
+pub(crate) fn version_numbers(version: &str) -> [u32; 3] {
     let version = version.strip_prefix("5.5.5-").unwrap_or(version);
     let mut numbers = version.split(|c: char| !c.is_ascii_digit()).map(|part| part.parse().unwrap_or(0));
     [(); 3].map(|()| numbers.next().unwrap_or(0))

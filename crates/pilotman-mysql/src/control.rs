@@ -10,7 +10,7 @@ use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, Result};
 
-use crate::connect::{Connector, Identity, Server, Snapshot};
+use crate::connect::{Connector, Identity, SET_NO_ROW_LIMIT, Server, Snapshot};
 use crate::failure::{self, catch_panic};
 use crate::statements::text;
 
@@ -36,8 +36,16 @@ impl Control {
     pub(crate) async fn open(connector: &Arc<Connector>, server: &Server) -> Result<Self> {
         let limit = connector.mysql.connect_timeout;
         let late = || Error::unavailable(format!("{} accepted no second connection within {limit:?}", server.host));
-        let conn = connector.environment.within(limit, connector.log_in(server), late).await?;
-        Ok(Self { connector: connector.clone(), conn })
+        let open = async {
+            let mut control = Self { connector: connector.clone(), conn: connector.log_in(server).await? };
+            control.rows(SET_NO_ROW_LIMIT).await?;
+            Ok(control)
+        };
+        connector.environment.within(limit, Box::pin(open), late).await
+    }
+
+    async fn rows(&mut self, sql: &str) -> Result<Vec<Row>> {
+        catch_panic(self.conn.query(sql)).await.map_err(failure::statement_error)
     }
 
     /// Kills the session's current statement. Once this succeeds, the request can no longer kill a later statement.
@@ -55,22 +63,26 @@ impl Control {
 
     /// Returns what the sessions of this user are doing.
     async fn snapshot(mut self) -> Result<HashMap<u64, (String, String)>> {
-        const SQL: &str =
-            "SELECT ID, HOST, COMMAND FROM information_schema.PROCESSLIST WHERE USER=SUBSTRING_INDEX(USER(),'@',1)";
+        const SQL: &str = "SELECT ID, HOST, COMMAND FROM information_schema.PROCESSLIST \
+                           WHERE USER=(SELECT USER FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID())";
         let connector = self.connector.clone();
         let late = || Error::unavailable(format!("the server didn't answer within {OPERATION_LIMIT:?}"));
-        let rows = async { catch_panic(self.conn.query::<Row, _>(SQL)).await.map_err(failure::statement_error) };
-        let rows = connector.environment.within(OPERATION_LIMIT, rows, late).await?;
+        let rows = connector.environment.within(OPERATION_LIMIT, self.rows(SQL), late).await?;
         let read = |row: &Row| Some((text(row, 0)?.parse().ok()?, (text(row, 1)?, text(row, 2)?)));
         Ok(rows.iter().filter_map(read).collect())
     }
 
-    async fn command_of(&mut self, identity: &Identity) -> Result<Option<String>> {
-        let sql = format!("SELECT HOST, COMMAND FROM information_schema.PROCESSLIST WHERE ID={}", identity.id);
-        let row: Option<Row> = catch_panic(self.conn.query_first(sql)).await.map_err(failure::statement_error)?;
-        // The id may belong to another session, after a restart or on another server with the same name.
-        let row = row.filter(|row| text(row, 0).as_ref() == Some(&identity.client));
-        Ok(row.map(|row| text(&row, 1).unwrap_or_default()))
+    /// Returns whether the session exists. Its id may belong to another session by now, after a restart or on another
+    /// server with the same name.
+    async fn exists(&mut self, identity: &Identity) -> Result<bool> {
+        let Identity { id, client, began, .. } = identity;
+        let rows = self.rows(&format!("SELECT HOST FROM information_schema.PROCESSLIST WHERE ID={id}")).await?;
+        if rows.first().and_then(|row| text(row, 0)).as_ref() != Some(client) {
+            return Ok(false);
+        }
+        // Clients of a Unix socket have no port to tell them apart, so check that the server hasn't restarted.
+        let is_older = format!("SHOW GLOBAL STATUS WHERE Variable_name='Uptime' AND Value+{began}>=UNIX_TIMESTAMP()");
+        Ok(client.contains(':') || !self.rows(&is_older).await?.is_empty())
     }
 
     /// Returns whether the session existed.
@@ -79,10 +91,10 @@ impl Control {
         let late = || Error::unavailable(format!("the server didn't run KILL {what} within {OPERATION_LIMIT:?}"));
         let id = identity.id;
         let work = async {
-            if self.command_of(identity).await?.is_none() {
+            if !self.exists(identity).await? {
                 return Ok(false);
             }
-            catch_panic(self.conn.query_drop(format!("KILL {what} {id}"))).await.map_err(failure::statement_error)?;
+            self.rows(&format!("KILL {what} {id}")).await?;
             Ok(true)
         };
         connector.environment.within(OPERATION_LIMIT, work, late).await
@@ -127,11 +139,10 @@ async fn recent_command(
 ) -> Result<Option<String>> {
     let clock = connector.environment.get()?.clock.clone();
     let mut last = connector.snapshot.lock().await;
-    let server_name = server.host.to_string();
-    let is_fresh = |snapshot: &Snapshot| snapshot.server == server_name && clock.now().since(snapshot.at) < age;
+    let is_fresh = |snapshot: &Snapshot| snapshot.server == *server && clock.now().since(snapshot.at) < age;
     if !last.as_ref().is_some_and(is_fresh) {
         let sessions = Control::open(connector, server).await?.snapshot().await?;
-        *last = Some(Snapshot { server: server_name, at: clock.now(), sessions });
+        *last = Some(Snapshot { server: server.clone(), at: clock.now(), sessions });
     }
     let snapshot = last.as_ref().and_then(|snapshot| snapshot.sessions.get(&identity.id));
     // The id may belong to another session, after a restart or on another server with the same name.
@@ -140,6 +151,10 @@ async fn recent_command(
 
 /// Ends the server's side of a session whose state is unknown.
 pub(crate) async fn end_session(connector: Arc<Connector>, server: Server, identity: Identity) {
+    if identity.is_shared {
+        // The session may hold the locks of other clients.
+        return;
+    }
     let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else { return };
     let backend = Arc::downgrade(&connector);
     let mut kept = Some(connector);

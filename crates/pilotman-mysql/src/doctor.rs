@@ -1,9 +1,10 @@
 //! Checks whether a server is configured safely for locks. It changes nothing.
 
-use mysql_async::Row;
-use pilotman_core::Result;
 use pilotman_core::backend::Finding;
+use pilotman_core::{Error, ErrorKind, Result};
 
+use crate::connect::version_numbers;
+use crate::options::TlsMode;
 use crate::session::MySqlSession;
 use crate::statements::{is_on, number, text};
 use crate::{failure, tokens};
@@ -12,51 +13,101 @@ const SETTINGS: &str = "SELECT @@global.max_connections, @@global.wait_timeout, 
                         @@global.read_only, @@global.innodb_flush_log_at_trx_commit, @@session.max_user_connections, \
                         CURRENT_USER(), @@global.log_bin, @@global.sync_binlog";
 
+/// Acquires and releases a lock that no other session uses.
+const TEST_LOCK: &str = "SELECT GET_LOCK(CONCAT('pilotman doctor ',CONNECTION_ID()),0), \
+                         RELEASE_LOCK(CONCAT('pilotman doctor ',CONNECTION_ID()))";
+
 /// Returns the findings about a server.
 pub(crate) async fn diagnose(session: &mut MySqlSession, wanted: usize) -> Result<Vec<Finding>> {
     let rows = session.rows(SETTINGS).await.map_err(failure::statement_error)?;
     let mut findings = Vec::new();
-    let Some(row) = rows.first() else { return Ok(findings) };
+    let row = rows.first().ok_or_else(|| Error::unavailable("the server returned no settings").no_effect(true))?;
     let number = |at: usize| number(row, at).unwrap_or(0);
-    findings.push(Finding::fine(
-        "version",
-        format!("{}: a session can hold several locks", text(row, 3).unwrap_or_default()),
-    ));
+    let version = text(row, 3).unwrap_or_default();
+    findings.push(match session.rows(TEST_LOCK).await.map_err(failure::statement_error) {
+        Ok(_) => Finding::fine("version", format!("{version}: a session can hold several locks")),
+        Err(error) if error.kind() == ErrorKind::Misconfigured => Finding::problem("version", format!("{version}: {error}")),
+        Err(error) => return Err(error),
+    });
     findings.push(match session.mysql().trusts_proxy {
         true => Finding::note(
             "proxy",
-            "the option proxy=session relies on the proxy to keep each session on its connection",
+            "proxy=session claims that the proxy keeps each connection on its own session; the client can check that only \
+             in part",
         ),
         false => Finding::fine("proxy", "no proxy was found between this client and the server"),
     });
     findings.push(match is_on(row, 4) {
         true => Finding::problem("primary", "the server has become read-only: its locks may exclude nobody")
             .advice("connect to the primary"),
+        false if is_replicating(session).await => {
+            Finding::warning("primary", "the server accepts writes, but replicates another server, which has its own locks")
+                .advice("use the same server everywhere, and set read_only on replicas")
+        }
         false => Finding::fine("primary", "the server accepts writes"),
     });
     findings.push(connections(session, number(0), number(6), wanted as u64).await);
     findings.push(idle(number(1), number(2)));
-    findings.push(rights(session, &text(row, 7).unwrap_or_default()).await);
+    findings.push(vanished_clients(status(session, "SHOW GLOBAL VARIABLES LIKE 'tcp_keepalive_time'").await));
+    findings.push(rights(session, &text(row, 7).unwrap_or_default(), &version).await);
     // MariaDB also flushes on commit with `innodb_flush_log_at_trx_commit=3`.
     findings.push(tokens(session, matches!(number(5), 1 | 3) && (!is_on(row, 8) || number(9) == 1)).await);
     let galera = status(session, "SHOW GLOBAL STATUS LIKE 'wsrep_cluster_size'").await;
     let group = session.rows("SHOW GLOBAL VARIABLES LIKE 'group_replication_single_primary_mode'").await;
     let has_primary = group.ok().and_then(|rows| text(rows.first()?, 1)).is_none_or(|value| value != "OFF");
     findings.push(failover(galera.unwrap_or(0), has_primary));
+    if session.mysql().tls == TlsMode::Prefer && session.mysql().certificates.authorities.is_some() {
+        findings.push(
+            Finding::warning("tls", "ca-file has no effect, because ssl-mode=preferred checks no certificate")
+                .advice("set ssl-mode=verify-identity or verify-ca"),
+        );
+    }
     Ok(findings)
 }
 
+/// Returns whether the server applies another server's changes. MySQL shows that only with `REPLICATION CLIENT`.
+async fn is_replicating(session: &mut MySqlSession) -> bool {
+    /// The column `Replica_SQL_Running`.
+    const IS_RUNNING: usize = 11;
+    if session.is_mariadb() {
+        return status(session, "SHOW GLOBAL STATUS LIKE 'Slaves_running'").await > Some(0);
+    }
+    // MySQL 8.0.22 renamed the statement.
+    for sql in ["SHOW REPLICA STATUS", "SHOW SLAVE STATUS"] {
+        if let Ok(channels) = session.rows(sql).await {
+            return channels.iter().any(|row| text(row, IS_RUNNING).as_deref() == Some("Yes"));
+        }
+    }
+    false
+}
+
+fn vanished_clients(keepalive_seconds: Option<u64>) -> Finding {
+    match keepalive_seconds {
+        Some(seconds @ 1..=600) => {
+            Finding::fine("vanished clients", format!("the server probes a silent client after {seconds} s"))
+        }
+        _ => Finding::note(
+            "vanished clients",
+            "if a holder's machine vanishes, its locks stay until the server's TCP keepalive fails: two hours by default",
+        )
+        .advice("lower tcp_keepalive_time in MariaDB or the server's operating system, or use release --force"),
+    }
+}
+
 async fn connections(session: &mut MySqlSession, max_connections: u64, user_limit: u64, wanted: u64) -> Finding {
+    if (1..wanted).contains(&user_limit) {
+        let text = format!("this user is limited to {user_limit} connections, but this client may open {wanted}");
+        return Finding::warning("connections", text).advice("raise max_user_connections, or lower max-sessions");
+    }
     let used = status(session, "SHOW GLOBAL STATUS LIKE 'Threads_connected'").await;
     let Some(used) = used else { return Finding::note("connections", "this user may not see how many are open") };
     let left = max_connections.saturating_sub(used);
-    let short = left < wanted || (user_limit > 0 && user_limit < wanted);
-    match short {
+    match left < wanted {
         true => Finding::warning(
             "connections",
             format!("the server has {left} of {max_connections} connections left, and this client may open {wanted}"),
         )
-        .advice("raise max_connections (and max_user_connections), or lower max-sessions"),
+        .advice("raise max_connections, or lower max-sessions"),
         false => Finding::fine("connections", format!("the server has {left} of {max_connections} connections left")),
     }
 }
@@ -76,17 +127,9 @@ fn idle(server_timeout: u64, session_timeout: u64) -> Finding {
 }
 
 /// Reports whether this user can end sessions of other users.
-async fn rights(session: &mut MySqlSession, user: &str) -> Finding {
+async fn rights(session: &mut MySqlSession, user: &str, version: &str) -> Finding {
     let rows = session.rows("SHOW GRANTS").await.unwrap_or_default();
-    let allows_kill = |row: &Row| {
-        let grant = text(row, 0).unwrap_or_default().to_ascii_uppercase();
-        let (what, on) = grant.split_once(" ON ").unwrap_or_default();
-        on.starts_with("*.*")
-            && ["ALL PRIVILEGES", "CONNECTION_ADMIN", "CONNECTION ADMIN", "SUPER"]
-                .iter()
-                .any(|right| what.contains(right))
-    };
-    match rows.iter().any(allows_kill) {
+    match rows.iter().filter_map(|row| text(row, 0)).any(|grant| allows_kill(&grant, version)) {
         true => Finding::fine("rights", format!("{user} may end the sessions of all users")),
         false => Finding::note(
             "rights",
@@ -95,22 +138,29 @@ async fn rights(session: &mut MySqlSession, user: &str) -> Finding {
     }
 }
 
+fn allows_kill(grant: &str, version: &str) -> bool {
+    let Some((privileges, _)) = grant.split_once(" ON *.* ") else { return false };
+    // MariaDB 11 removed this right from `SUPER`.
+    let is_super_enough = !version.contains("MariaDB") || version_numbers(version) < [11, 0, 1];
+    ["ALL PRIVILEGES", "CONNECTION_ADMIN", "CONNECTION ADMIN"].iter().any(|privilege| privileges.contains(privilege))
+        || (is_super_enough && privileges.contains("SUPER"))
+}
+
 async fn tokens(session: &mut MySqlSession, is_durable: bool) -> Finding {
     const CLOCK: &str = "tokens continue from the server's clock, which must not be set back";
     let table = session.mysql().quoted_table();
-    let finding = match tokens::check(session).await {
-        Ok(()) if !is_durable => {
+    let finding = match tokens::check(session).await.map_err(failure::statement_error) {
+        Ok(has_transactions) if !(has_transactions && is_durable) => {
             Finding::note("tokens", format!("the server may lose the last fencing tokens in a crash; then {CLOCK}"))
-                .advice("set innodb_flush_log_at_trx_commit=1 and, with a binary log, sync_binlog=1")
+                .advice("use an InnoDB table, and set innodb_flush_log_at_trx_commit=1 and, with a binary log, sync_binlog=1")
         }
-        Ok(()) => {
+        Ok(_) => {
             Finding::fine("tokens", format!("fencing tokens come from the table {table}, and writes are durable"))
         }
-        Err(_) => Finding::note(
-            "tokens",
-            format!("this user may neither write nor create the table {table}, so there are no fencing tokens"),
-        )
-        .advice(format!("set the database of the table; {}", tokens::advice(&table))),
+        Err(error) if error.kind() == ErrorKind::Misconfigured => {
+            Finding::note("tokens", format!("there are no fencing tokens: {error}")).advice(tokens::advice(&table))
+        }
+        Err(error) => Finding::note("tokens", format!("can't check the table {table}: {error}")),
     };
     session.tokens().gaps.finding(finding)
 }
@@ -145,6 +195,12 @@ mod tests {
         {
             assert_eq!(failover(galera_size, has_primary).severity, severity);
         }
+    }
+
+    #[test]
+    fn super_privilege_is_not_enough_on_mariadb_11() {
+        let allows = ["9.6.0", "10.11.0-MariaDB", "11.4.2-MariaDB"].map(|v| allows_kill("GRANT SUPER ON *.* TO a", v));
+        assert_eq!(allows, [true, true, false]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Converts server and network errors into pilotman errors.
 
-use mysql_async::{DriverError, Error as ClientError, IoError};
+use mysql_async::{DriverError, Error as ClientError, IoError, TlsError};
 use pilotman_core::{Error, ErrorKind};
 
 const ACCESS_DENIED: u16 = 1045;
@@ -10,6 +10,13 @@ const UNKNOWN_DATABASE: u16 = 1049;
 const UNKNOWN_TABLE: u16 = 1146;
 const INTERRUPTED: u16 = 1317;
 const NEEDS_TLS: u16 = 3159;
+/// The errors of a connect that a retry can avoid.
+const TEMPORARY: &[u16] = &[
+    1021, 1037, 1038, 1041, 1114, 1135, // Out of disk space, memory or threads.
+    1205, 1317, 1969, 3024, // A statement timed out or was killed.
+    1047, 3032, 3168, // Galera is not ready, or the server is offline.
+    2002, 2003, 2006, 2013, 9001, 9002, // A proxy has no server.
+];
 
 /// Returns the server's error number.
 pub(crate) fn code(error: &ClientError) -> Option<u16> {
@@ -38,7 +45,7 @@ pub(crate) fn is_bad_name(error: &ClientError) -> bool {
 pub(crate) fn ends_session(error: &ClientError) -> bool {
     match code(error) {
         // The server shuts down; the session was killed or idle for too long; packets can't be read or written.
-        Some(code) => [1053, 1079, 1080, 1927, 4031].contains(&code) || (1152..=1161).contains(&code),
+        Some(code) => [1053, 1079, 1080, 1927, 3169, 4031].contains(&code) || (1152..=1161).contains(&code),
         None => true,
     }
 }
@@ -50,12 +57,7 @@ pub(crate) fn has_no_tls(error: &ClientError) -> bool {
 
 /// Returns whether TLS failed: the server doesn't support it, or only in a way that the driver can't use.
 pub(crate) fn is_tls(error: &ClientError) -> bool {
-    let is_io = match error {
-        ClientError::Io(IoError::Tls(_)) => true,
-        ClientError::Io(IoError::Io(io)) => tls_cause(io).is_some(),
-        _ => false,
-    };
-    is_io || has_no_tls(error)
+    matches!(error, ClientError::Io(IoError::Tls(_))) || tls_cause(error).is_some() || has_no_tls(error)
 }
 
 /// Returns the error for a failed statement.
@@ -68,12 +70,22 @@ pub(crate) fn statement_error(error: ClientError) -> Error {
         _ if is_bad_name(&error) => Error::invalid_name(text("the server doesn't accept this lock name"))
             .with_advice("map names with names=dotnet or names=strict"),
         INTERRUPTED => Error::unavailable(text("the statement was cancelled")),
-        DATABASE_DENIED | 1095 | 1142 | 1227 | 1370 => Error::misconfigured(text("the user lacks a permission"))
+        DATABASE_DENIED | 1095 | 1142 | 1143 | 1227 | 1370 => Error::misconfigured(text("the user lacks a permission"))
             .with_advice("grant the permissions that the backend's documentation lists"),
         NO_DATABASE => Error::misconfigured(text("no database is set"))
-            .with_advice("set the database that contains the table of the fencing tokens"),
+            .with_advice("set the database that contains the token and record tables"),
         1290 | 1792 | 1836 => {
             Error::misconfigured(text("the server is read-only")).with_advice("connect to the primary")
+        }
+        // The database is missing; a column is missing, too small or required; the table's engine can't be used.
+        UNKNOWN_DATABASE | 1054 | 1264 | 1364 | 1406 | 1286 | 1665 | 3161 => {
+            Error::misconfigured(text("the table can't be used"))
+                .with_advice("compare the table's name and definition with the backend's documentation")
+        }
+        // Galera clusters and other servers that speak the protocol may lack `GET_LOCK`.
+        code if matches!(code, 1064 | 1235 | 1305) || server_error.message.contains("pxc_strict_mode") => {
+            Error::misconfigured(text("the server doesn't support the statement"))
+                .with_advice("use a MySQL or MariaDB server that allows GET_LOCK")
         }
         _ if ends_session(&error) => return lost(error),
         _ => Error::unavailable(text("the server rejected the statement")),
@@ -93,24 +105,43 @@ pub(crate) fn lost(error: ClientError) -> Error {
     Error::unavailable("the connection to the server failed").with_source(error).no_effect(false)
 }
 
+/// Returns the error for a failed login.
+pub(crate) fn login_error(host: &str, user: &str, error: ClientError) -> Error {
+    use DriverError::{CleartextPluginDisabled, MysqlOldPasswordDisabled, UnknownAuthPlugin};
+    match error {
+        // `Other` is a driver panic, which MariaDB's `parsec` causes.
+        ClientError::Driver(UnknownAuthPlugin { .. } | CleartextPluginDisabled | MysqlOldPasswordDisabled)
+        | ClientError::Other(_) => Error::misconfigured(format!("{host} requires an unsupported login method"))
+            .with_advice("use caching_sha2_password, ed25519 or mysql_native_password for this user")
+            .with_source(error)
+            .no_effect(true),
+        error => connect_error(host, user, error),
+    }
+}
+
 /// Returns the error for a failed connect.
 pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error {
     let misconfigured = |what: &str| Error::misconfigured(format!("{host} {what}"));
     let ClientError::Server(server_error) = &error else {
         return match &error {
-            error if has_no_tls(error) => misconfigured("doesn't support TLS, which ssl-mode=required needs")
+            error if has_no_tls(error) => misconfigured("doesn't support TLS, but ssl-mode requires it")
                 .with_advice("configure TLS on the server, or allow connections without it (ssl-mode=preferred)"),
-            ClientError::Driver(
-                DriverError::UnknownAuthPlugin { .. }
-                | DriverError::CleartextPluginDisabled
-                | DriverError::MysqlOldPasswordDisabled,
-            ) => misconfigured("requires an unsupported login method")
-                .with_advice("use caching_sha2_password or mysql_native_password for this user"),
-            ClientError::Io(IoError::Tls(_)) => misconfigured("has or requires a certificate that can't be used"),
-            ClientError::Io(IoError::Io(io)) if is_certificate(io) => {
-                misconfigured("has a certificate that is not trusted").with_advice(certificate_advice(io))
+            ClientError::Driver(DriverError::NamedPipesDisabled) => {
+                misconfigured("is a Unix socket, which this system doesn't support").with_advice("connect over TCP")
             }
-            _ => Error::unavailable(format!("can't open a session on {host}")),
+            ClientError::Io(IoError::Tls(_)) | ClientError::Driver(DriverError::NoKeyFound) => {
+                Error::misconfigured(format!("the TLS options for {host} can't be used"))
+                    .with_advice("check cert-file, key-file and server-name")
+            }
+            error if is_certificate(error) => {
+                misconfigured("has a certificate that is not trusted").with_advice(certificate_advice(error))
+            }
+            error if is_tls(error) => Error::misconfigured(format!("TLS with {host} failed")).with_advice(
+                "check that the server supports TLS 1.3, or TLS 1.2 with ECDHE and AES-GCM, and that it trusts the \
+                 client certificate",
+            ),
+            _ => Error::unavailable(format!("can't open a session on {host}"))
+                .with_advice("check that the server is running, and that this is its SQL port (usually 3306)"),
         }
         .with_source(error)
         .no_effect(true);
@@ -128,10 +159,9 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
             Error::misconfigured(text("requires TLS")).with_advice("set ssl-mode=preferred or ssl-mode=required")
         }
         1040 | 1203 | 1226 => Error::unavailable(text("accepts no more connections"))
-            .with_advice("raise max_connections on the server, or lower max-sessions"),
+            .with_advice("raise max_connections or the user's limits on the server, or lower max-sessions"),
         1053 => Error::unavailable(text("is shutting down")),
-        // Out of memory, threads or files; a broken connection; the server is offline; a proxy has no server.
-        1037 | 1038 | 1041 | 1135 | 1158..=1161 | 3032 | 3168 | 9001 => {
+        code if TEMPORARY.contains(&code) || ends_session(&error) => {
             Error::unavailable(text("accepts no sessions at the moment"))
         }
         _ => Error::misconfigured(text("refuses the session")),
@@ -139,25 +169,31 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
     .no_effect(true)
 }
 
-fn tls_cause(error: &std::io::Error) -> Option<&rustls::Error> {
-    error.get_ref().and_then(|inner| inner.downcast_ref())
+fn tls_cause(error: &ClientError) -> Option<&rustls::Error> {
+    match error {
+        ClientError::Io(IoError::Tls(TlsError::Tls(cause))) => Some(cause),
+        ClientError::Io(IoError::Io(io)) => io.get_ref()?.downcast_ref(),
+        _ => None,
+    }
 }
 
-fn is_certificate(error: &std::io::Error) -> bool {
+/// Returns whether this client refused the server's certificate or its own.
+pub(crate) fn is_certificate(error: &ClientError) -> bool {
     matches!(tls_cause(error), Some(rustls::Error::InvalidCertificate(_)))
 }
 
-/// Returns the advice for a rejected certificate. The driver checks certificates itself, so an unknown one can't be
-/// accepted.
-fn certificate_advice(error: &std::io::Error) -> &'static str {
-    let why = error.to_string();
-    if why.contains("UnsupportedCertVersion") {
-        return "create a certificate of X.509 version 3 instead of 1 (openssl x509 -req -extfile), or don't require TLS";
+fn certificate_advice(error: &ClientError) -> String {
+    let fix = match error.to_string() {
+        why if why.contains("UnsupportedCertVersion") => {
+            "give the server an X.509 version 3 certificate (openssl x509 -req -extfile)"
+        }
+        why if why.contains("CaUsedAsEndEntity") => "give the server a certificate that is not a CA (CA:FALSE)",
+        _ => "set ca-file to the certificate's authority, and server-name if it is for another host",
+    };
+    match cfg!(unix) {
+        true => format!("{fix}; or put the server's own certificate in ca-file"),
+        false => format!("{fix}; on this system, the driver can't pin a certificate and requires a subjectAltName"),
     }
-    if why.contains("CaUsedAsEndEntity") {
-        return "sign a certificate for the server (CA:FALSE) instead of using the authority's own";
-    }
-    "set its certificate authority (ca-file), and connect to the name in the certificate or set server-name"
 }
 
 /// Returns a server's message, escaped and shortened, because it may quote whole statements.

@@ -91,11 +91,16 @@ pub(crate) fn inspection(target: &Target, physical: String, found: LockState) ->
     inspection
 }
 
-/// Ends the session that holds a lock. Returns the holder, with the number of other locks that it lost.
-pub(crate) async fn end_holder(session: &mut MySqlSession, name: &LockName) -> Result<Vec<Holder>> {
+/// Ends the session that holds a lock, and returns the holder with the number of other locks that it lost. With `shown`,
+/// ends only one of those holders, and returns it as it was shown.
+pub(crate) async fn end_holder(session: &mut MySqlSession, name: &LockName, shown: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
     let found = find(session, name).await?;
     let (Some(id), Some(mut holder)) = (found.id, found.holder) else { return Ok(Vec::new()) };
+    if shown.as_ref().is_some_and(|shown| !holder.is_among(shown)) {
+        return Ok(Vec::new());
+    }
     holder.owner = match found.in_session {
+        _ if shown.is_some() => holder.owner,
         Some(1) => holder.owner,
         Some(held) => format!("{}, with {} other locks that ended too", holder.owner, held - 1),
         None => format!("{}, with any other locks of its session", holder.owner),
@@ -108,10 +113,13 @@ pub(crate) async fn end_holder(session: &mut MySqlSession, name: &LockName) -> R
         _ if is_own => session.mark_lost(),
         Ok(_) => {}
         Err(error) if failure::code(&error) == Some(1094) => return Ok(Vec::new()),
-        Err(error) => {
-            return Err(failure::statement_error(error)
-                .with_advice("to end sessions of other users, grant CONNECTION_ADMIN (CONNECTION ADMIN, SUPER)"));
+        Err(error) if failure::code(&error) == Some(1095) => {
+            return Err(failure::statement_error(error).with_advice(
+                "log in as the holder's user, or grant CONNECTION_ADMIN (MariaDB: CONNECTION ADMIN; older servers: SUPER); \
+                 if the holder has SYSTEM_USER, grant that too",
+            ));
         }
+        Err(error) => return Err(failure::statement_error(error)),
     }
     Ok(vec![holder])
 }

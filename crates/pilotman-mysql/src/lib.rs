@@ -6,7 +6,8 @@
 // - `backend`: the backend's interface to the engine
 // - `names`: maps names to lock names of the server
 // - `request`: a request for one lock
-// - `connect`, `tls`: opens sessions, and refuses unsafe ones
+// - `connect`, `proxy`: opens sessions, and refuses unsafe ones
+// - `login`, `tls`, `tunnel`: the login and its encryption
 // - `control`: connections that end statements and sessions of other connections
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: the acquire, wait and release operations that the session pool calls
@@ -24,14 +25,18 @@ mod failure;
 pub mod fence;
 mod inspect;
 mod locking;
+mod login;
 mod names;
 mod options;
+mod proxy;
 mod records;
 mod request;
 mod session;
 mod statements;
 mod tls;
 mod tokens;
+#[cfg(unix)]
+mod tunnel;
 mod url;
 
 pub use backend::MySqlBackend;

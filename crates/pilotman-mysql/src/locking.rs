@@ -49,6 +49,10 @@ impl Driver for MySqlDriver {
 impl MySqlSession {
     /// Adds the requested fencing token. If that fails, releases the hold.
     async fn with_token(&mut self, request: &MySqlRequest) -> Result<Granted<()>> {
+        if let Err(error) = self.check_proxy().await {
+            self.undo(self.name(request)).await;
+            return Err(error);
+        }
         if !request.token {
             return Ok(Granted { cookie: (), token: None });
         }
@@ -133,6 +137,10 @@ impl Session for MySqlSession {
     }
 
     async fn ping(&mut self) -> Result<()> {
+        // A proxy may answer a ping itself.
+        if self.mysql().trusts_proxy {
+            return self.check_proxy().await;
+        }
         let answer = catch_panic(self.conn.ping()).await;
         self.mark_lost_if_fatal(answer).map_err(failure::lost)
     }

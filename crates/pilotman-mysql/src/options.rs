@@ -29,6 +29,8 @@ pub enum TlsMode {
     Require,
     /// Requires encryption, and a certificate issued by a trusted authority for this host or [`MySql::tls_name`].
     VerifyFull,
+    /// Requires encryption, and a certificate issued by an authority in [`MySql::ca`]. On Unix, it may be for any host.
+    VerifyCa,
 }
 
 /// Options for a [`MySqlBackend`](crate::MySqlBackend): the servers, and how to use them.
@@ -71,7 +73,7 @@ fn parse_host(text: &str) -> Result<Host> {
     };
     if text.starts_with('/') {
         return match text.contains('\0') {
-            true => Err(bad("is not a valid path of a socket")),
+            true => Err(bad("is not a valid socket path")),
             false => Ok(Host::Unix(text.to_owned())),
         };
     }
@@ -134,7 +136,8 @@ impl MySql {
         tls,
         /// Sets the name that the server's certificate must have. Default: the host.
         tls_name,
-        /// Sets the trusted certificate authorities, in PEM. They replace those of the system.
+        /// Sets the trusted certificate authorities, in PEM. They replace those of the system. On Unix, a server whose
+        /// own certificate is among them is trusted, whatever its name and issuer.
         ca,
         /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and
         /// must not block for long.

@@ -191,6 +191,7 @@ impl MySqlSession {
                     self.is_lost |= was_cancelled;
                     return Ok(!was_cancelled);
                 }
+                Ok(Some(answer)) if answer == statements::ALREADY_HELD => return Err(self.mark_shared()),
                 Ok(Some(answer)) if answer == READ_ONLY => {
                     // The session holds nothing. A new one may reach the primary.
                     self.is_lost = true;

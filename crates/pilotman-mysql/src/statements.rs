@@ -9,7 +9,7 @@ pub(crate) const LABELS: &str = "pilotman_labels";
 /// The `GET_LOCK` timeout: one year, the maximum that both servers accept. The wait restarts when it expires.
 const MAX_WAIT_SECONDS: u32 = 31_536_000;
 
-/// The result of [`attempt`] if the session already has the lock.
+/// The result of [`attempt`] and [`wait`] if the session already has the lock.
 pub(crate) const ALREADY_HELD: &str = "2";
 
 /// The result of [`attempt`] and [`wait`] if the server became read-only, such as a replica.
@@ -30,15 +30,19 @@ pub(crate) fn literal(name: &str) -> String {
 /// Makes an attempt that doesn't wait. The statement checks that the session doesn't already hold the lock, because
 /// MySQL treats some different names as equal. `name` is a [`literal`] or [`PARAMETER`].
 pub(crate) fn attempt(name: &str) -> String {
+    get_lock(name, 0)
+}
+
+fn get_lock(name: &str, seconds: u32) -> String {
     format!(
         "SELECT CASE WHEN {IS_READ_ONLY} THEN {READ_ONLY} WHEN IS_USED_LOCK({name})=CONNECTION_ID() THEN {ALREADY_HELD} \
-         ELSE GET_LOCK({name},0) END AS r"
+         ELSE GET_LOCK({name},{seconds}) END AS r"
     )
 }
 
 /// Waits for a lock, in a session that holds nothing.
 pub(crate) fn wait(name: &str) -> String {
-    format!("SELECT CASE WHEN {IS_READ_ONLY} THEN {READ_ONLY} ELSE GET_LOCK({},{MAX_WAIT_SECONDS}) END", literal(name))
+    get_lock(&literal(name), MAX_WAIT_SECONDS)
 }
 
 /// Releases a lock if this session has it.

@@ -1,19 +1,27 @@
 //! Chooses the TLS settings of the driver.
 
 use mysql_async::{ClientIdentity, SslOpts};
-use pilotman_core::Result;
-use pilotman_session::install_crypto_provider;
+use pilotman_core::{Error, Result};
+use pilotman_session::{CertificateCheck, install_crypto_provider};
 
 use crate::options::{MySql, TlsMode};
 
-/// Returns the settings for one connection, or `None` without TLS.
-pub(crate) fn options(mysql: &MySql) -> Result<Option<SslOpts>> {
-    let checks = match mysql.tls {
-        TlsMode::Disable => return Ok(None),
-        TlsMode::Prefer => false,
-        TlsMode::Require => mysql.certificates.authorities.is_some(),
-        TlsMode::VerifyFull => true,
-    };
+/// Returns how strictly the server's certificate is checked.
+pub(crate) fn check(mysql: &MySql) -> Result<CertificateCheck> {
+    match (mysql.tls, mysql.certificates.authorities.is_some()) {
+        (TlsMode::Disable | TlsMode::Prefer, _) | (TlsMode::Require, false) => Ok(CertificateCheck::Nothing),
+        (TlsMode::VerifyFull, _) | (TlsMode::Require, true) => Ok(CertificateCheck::AuthorityAndName),
+        (TlsMode::VerifyCa, true) => Ok(CertificateCheck::Authority),
+        // Anybody can get a certificate from the system's authorities.
+        (TlsMode::VerifyCa, false) => Err(Error::misconfigured("ssl-mode=verify-ca needs a certificate authority")
+            .with_advice("set ca-file, or use ssl-mode=verify-identity")
+            .no_effect(true)),
+    }
+}
+
+/// Returns the settings for one connection. If the driver checks the authority, it always checks the name too.
+pub(crate) fn options(mysql: &MySql) -> Result<SslOpts> {
+    let checks = check(mysql)? != CertificateCheck::Nothing;
     install_crypto_provider();
     let mut options = SslOpts::default();
     if checks {
@@ -29,5 +37,5 @@ pub(crate) fn options(mysql: &MySql) -> Result<Option<SslOpts>> {
         let (certificate, key) = client.read()?;
         options = options.with_client_identity(Some(ClientIdentity::new(certificate.into(), key.into())));
     }
-    Ok(Some(options))
+    Ok(options)
 }

@@ -54,17 +54,30 @@ fn increment(table: &str, name: &str, last: Option<(String, u64)>) -> String {
 }
 
 /// Checks that a token could be created, without changing anything: the table exists, or this user may create it.
-pub(crate) async fn check(session: &mut MySqlSession) -> mysql_async::Result<()> {
+/// Returns whether the table's engine has transactions, and thus keeps its rows in a crash.
+pub(crate) async fn check(session: &mut MySqlSession) -> mysql_async::Result<bool> {
     let table = session.mysql().quoted_table();
-    match session.rows(&format!("EXPLAIN {}", increment(&table, "check", None))).await {
-        Err(error) if failure::is_missing_table(&error) => {
-            // Preparing a statement already checks the permissions.
-            let make = create_table_sql(&table).replace('\'', "''");
-            session.rows(&format!("PREPARE pilotman FROM '{make}'")).await?;
-            session.rows("DEALLOCATE PREPARE pilotman").await.map(drop)
+    let mut exists = true;
+    // For a missing table, the `INSERT` alone would not check the `SELECT` privilege.
+    for sql in [increment(&table, "check", None), format!("SELECT token FROM {table}")] {
+        match session.rows(&format!("EXPLAIN {sql}")).await {
+            Err(error) if failure::is_missing_table(&error) => exists = false,
+            explained => drop(explained?),
         }
-        explained => explained.map(drop),
     }
+    if !exists {
+        // Preparing a statement already checks the permissions.
+        session.rows(&format!("PREPARE pilotman FROM '{}'", create_table_sql(&table))).await?;
+        return session.rows("DEALLOCATE PREPARE pilotman").await.map(|_| true);
+    }
+    let name = session.mysql().token_table.as_str();
+    let (database, name) =
+        name.split_once('.').map_or(("DATABASE()".to_owned(), name), |(database, name)| (format!("'{database}'"), name));
+    let sql = format!(
+        "SELECT TRANSACTIONS FROM information_schema.TABLES JOIN information_schema.ENGINES USING (ENGINE) \
+         WHERE TABLE_SCHEMA={database} AND TABLE_NAME='{name}'"
+    );
+    Ok(session.value(&sql).await?.as_deref() != Some("NO"))
 }
 
 /// Warns if the table lost the last token of this process.

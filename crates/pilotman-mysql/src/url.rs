@@ -28,15 +28,16 @@ pub const URL_FORMAT: UrlFormat = UrlFormat {
 pilotman_core::url_options! {
     const OPTIONS;
     /// The path of a Unix socket, instead of hosts.
-    SOCKET = "socket";
-    /// `disabled`, `preferred`, `required` or `verify-identity`.
-    SSL_MODE = "ssl-mode", default "`preferred`";
-    /// The file with the trusted certificate authorities, in PEM or DER. The TLS files are read for each session.
-    CA_FILE = "ca-file" | "ssl-ca", default "the system's";
+    SOCKET = "socket" | "unix_socket";
+    /// `disabled`, `preferred`, `required`, `verify-ca` or `verify-identity`.
+    SSL_MODE = "ssl-mode" | "ssl_mode" | "sslMode", default "`preferred`";
+    /// The file with the trusted certificate authorities or the server's own certificate, in PEM or DER.
+    /// The TLS files are read for each session.
+    CA_FILE = "ca-file" | "ssl-ca" | "ssl_ca", default "the system's";
     /// The file with the client's certificate.
-    CERT_FILE = "cert-file" | "ssl-cert";
+    CERT_FILE = "cert-file" | "ssl-cert" | "ssl_cert";
     /// The file with the key of that certificate.
-    KEY_FILE = "key-file" | "ssl-key";
+    KEY_FILE = "key-file" | "ssl-key" | "ssl_key";
     /// The name that the server's certificate must have.
     SERVER_NAME = "server-name" | "tls-name", default "the host";
     /// The time limit for connecting to one host, including TLS and login.
@@ -53,6 +54,9 @@ pilotman_core::url_options! {
     TOKEN_TABLE = "token-table", default "`pilotman_fencing_token`";
     /// The table with the records of elections and jobs: `name` or `database.name`.
     RECORD_TABLE = "record-table", default "`pilotman_record`";
+    /// From other clients: accepted but ignored, because they don't affect locks.
+    IGNORED = "charset" | "collation" | "characterEncoding" | "useUnicode" | "parseTime" | "loc" | "timezone" |
+        "serverTimezone";
 }
 
 impl MySql {
@@ -71,14 +75,14 @@ fn read(address: &mut Address) -> Result<MySql> {
     let (user, password) = (address.username()?, address.password()?);
     let query = &mut address.query;
     let mut mysql = match (hosts == [""], query.take(SOCKET)) {
-        (true, Some(socket)) => MySql::host(socket)?,
+        (has_no_host, Some(socket)) if has_no_host || hosts == ["localhost"] => MySql::host(socket)?,
         (false, None) => MySql::hosts(hosts)?,
         (true, None) => {
             return Err(Error::misconfigured("this mysql:// URL names no host").with_advice(
                 "write it as in mysql://user@127.0.0.1/shop, or with a socket: mysql:///shop?socket=/run/mysqld/mysqld.sock",
             ));
         }
-        (false, Some(_)) => return Err(Error::misconfigured("this mysql:// URL has both a host and a socket")),
+        (_, Some(_)) => return Err(Error::misconfigured("this mysql:// URL has both a host and a socket")),
     };
     if let Some(user) = secret::take_username(query, user)? {
         mysql = mysql.user(user);
@@ -118,6 +122,7 @@ fn read(address: &mut Address) -> Result<MySql> {
             ));
         }
     }
+    query.take_all(IGNORED);
     mysql = with_tls(mysql, query)?;
     let sessions = take_sessions(query)?;
     Ok(mysql.sessions(sessions))
@@ -130,13 +135,10 @@ fn with_tls(mut mysql: MySql, query: &mut Query) -> Result<MySql> {
         Some("preferred") => Some(TlsMode::Prefer),
         Some("required") => Some(TlsMode::Require),
         Some("verify-identity") => Some(TlsMode::VerifyFull),
-        Some("verify-ca") => {
-            return Err(Error::misconfigured("ssl-mode=verify-ca is not supported: the driver also checks the name")
-                .with_advice("use ssl-mode=verify-identity, and server-name if the certificate is for another name"));
-        }
+        Some("verify-ca") => Some(TlsMode::VerifyCa),
         Some(_) => {
             return Err(Error::misconfigured("unknown ssl-mode")
-                .with_advice("use disabled, preferred, required or verify-identity"));
+                .with_advice("use disabled, preferred, required, verify-ca or verify-identity"));
         }
     };
     if let Some(mode) = mode {
@@ -188,7 +190,6 @@ mod tests {
             ("mysql://h/a/b", "too many path segments"),
             ("mysql://h?socket=/run", "socket"),
             ("mysql://h?ssl-mode=yes", "verify-identity"),
-            ("mysql://h?ssl-mode=VERIFY_CA", "server-name"),
             ("mysql://u@h?username=v", "given twice"),
             ("mysql://h?ca-file=/nowhere/x", "ca-file"),
             ("mysql://h?proxy=x", "proxy"),

@@ -1,0 +1,125 @@
+//! Logs in to a server, over the first transport that works and that the TLS mode allows.
+
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use mysql_async::{Conn, OptsBuilder};
+use pilotman_core::Result;
+use pilotman_session::{Host, Source};
+
+use crate::connect::{Connector, IDLE_TIMEOUT, Server};
+use crate::failure::{self, catch_panic};
+use crate::options::TlsMode;
+use crate::statements::LABELS;
+use crate::tls;
+
+/// How long a connection is idle before TCP sends keepalives.
+pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);
+/// The largest packet that the driver sends and accepts. By default, it would ask the server.
+const MAX_PACKET: usize = 16 << 20;
+
+/// How a connection is encrypted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Transport {
+    Plain,
+    DriverTls,
+    #[cfg(unix)]
+    Tunnel(std::net::SocketAddr),
+}
+
+impl Transport {
+    /// Returns whether a connection without TLS may avoid this error.
+    fn has_failed(self, error: &mysql_async::Error) -> bool {
+        match self {
+            Self::Plain => false,
+            Self::DriverTls => failure::is_tls(error),
+            #[cfg(unix)]
+            Self::Tunnel(_) => failure::code(error).is_none(),
+        }
+    }
+}
+
+impl Connector {
+    /// Opens a connection without checking what kind of server answers.
+    pub(crate) async fn log_in(&self, server: &Server) -> Result<Conn> {
+        let fallback = || self.fallback.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = fallback().clone().filter(|(known, _)| known == server);
+        if let Some((_, transport)) = known {
+            match self.log_in_over(server, transport).await? {
+                Ok(conn) => return Ok(conn),
+                // The server's TLS settings may have changed, so start over.
+                Err(_) => *fallback() = None,
+            }
+        }
+        let is_plain = self.mysql.tls == TlsMode::Disable || matches!(server.host, Host::Unix(_));
+        let first = if is_plain { Transport::Plain } else { Transport::DriverTls };
+        let (mut transport, mut tls_error) = (first, None);
+        loop {
+            let error = match self.log_in_over(server, transport).await? {
+                Ok(conn) => {
+                    if transport != first {
+                        *fallback() = Some((server.clone(), transport));
+                    }
+                    return Ok(conn);
+                }
+                Err(error) => error,
+            };
+            transport = match (transport, server.address) {
+                #[cfg(unix)]
+                (Transport::DriverTls, Some(address)) if failure::is_certificate(&error) => Transport::Tunnel(address),
+                // Like other clients, connect without TLS, because this mode checks nothing anyway.
+                _ if self.mysql.tls == TlsMode::Prefer && transport.has_failed(&error) => {
+                    tls_error = Some(error).filter(|error| !failure::has_no_tls(error));
+                    Transport::Plain
+                }
+                _ => {
+                    let error = failure::login_error(&server.host.to_string(), &self.mysql.user_name(), error);
+                    // The server may have refused the login only because TLS failed.
+                    return Err(match tls_error {
+                        Some(cause) => error.with_source(cause),
+                        None => error,
+                    });
+                }
+            };
+        }
+    }
+
+    /// Makes one attempt. The outer error means that a password or certificate can't be read.
+    async fn log_in_over(&self, server: &Server, transport: Transport) -> Result<mysql_async::Result<Conn>> {
+        let (mysql, options) = (&self.mysql, self.driver_options(server)?);
+        Ok(match transport {
+            Transport::Plain => catch_panic(Conn::new(options)).await,
+            Transport::DriverTls => catch_panic(Conn::new(options.ssl_opts(tls::options(mysql)?))).await,
+            #[cfg(unix)]
+            Transport::Tunnel(address) => {
+                let (Host::Tcp(host, _) | Host::Unix(host)) = &server.host;
+                let config = mysql.certificates.config(tls::check(mysql)?, rustls::ALL_VERSIONS)?;
+                let name = mysql.tls_name.as_ref().unwrap_or(host);
+                catch_panic(Box::pin(crate::tunnel::log_in(options, address, name, config))).await
+            }
+        })
+    }
+
+    fn driver_options(&self, server: &Server) -> Result<OptsBuilder> {
+        let mysql = &self.mysql;
+        let password = mysql.password.as_ref().map(Source::read).transpose()?;
+        let builder = OptsBuilder::default()
+            .user(Some(mysql.user_name()))
+            .pass(password)
+            .db_name(mysql.database.clone())
+            .connect_attribute("program_name", mysql.application_name.clone())
+            .connect_attribute(LABELS, self.environment.get()?.labels())
+            .prefer_socket(false)
+            .stmt_cache_size(0)
+            .tcp_keepalive(Some(KEEPALIVE))
+            .max_allowed_packet(Some(MAX_PACKET))
+            .wait_timeout(Some(IDLE_TIMEOUT));
+        Ok(match &server.host {
+            Host::Tcp(host, port) => {
+                let addresses = server.address.map(|address| vec![address.ip()]);
+                builder.ip_or_hostname(host.clone()).resolved_ips(addresses).tcp_port(*port)
+            }
+            Host::Unix(path) => builder.socket(Some(path.clone())),
+        })
+    }
+}

@@ -1,0 +1,29 @@
+//! Verifies `proxy=session`: the proxy must keep each connection on its own server session.
+//!
+//! Two symptoms show that it doesn't: the connection id changes, or the session holds a lock that this client didn't
+//! acquire.
+
+use pilotman_core::{Error, Result};
+
+use crate::failure;
+use crate::session::MySqlSession;
+
+impl MySqlSession {
+    /// Fails if a trusted proxy has moved this connection to another session. Without one, sends nothing.
+    pub(crate) async fn check_proxy(&mut self) -> Result<()> {
+        if !self.mysql().trusts_proxy {
+            return Ok(());
+        }
+        let id = self.value("SELECT CONNECTION_ID()").await.map_err(failure::statement_error)?;
+        if id == Some(self.id().to_string()) { Ok(()) } else { Err(self.mark_shared()) }
+    }
+
+    /// Gives up a session that other clients use too, and returns the error for it.
+    pub(crate) fn mark_shared(&mut self) -> Error {
+        self.identity.is_shared = true;
+        self.mark_lost();
+        Error::misconfigured("the proxy doesn't keep each connection on its own session, as proxy=session requires")
+            .with_advice("turn off multiplexing and read-write splitting for this user, or connect to the server itself")
+            .no_effect(false)
+    }
+}
