@@ -57,7 +57,9 @@ impl MySqlBackend {
 
     async fn end_holders(&self, target: &Target, shown: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
         let name = self.name(target)?;
-        self.sessions.visit(move |session| Box::pin(async move { inspect::end_holder(session, &name, shown).await })).await
+        self.sessions
+            .visit(move |session| Box::pin(async move { inspect::end_holder(session, &name, shown).await }))
+            .await
     }
 }
 

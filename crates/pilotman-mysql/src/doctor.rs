@@ -26,7 +26,9 @@ pub(crate) async fn diagnose(session: &mut MySqlSession, wanted: usize) -> Resul
     let version = text(row, 3).unwrap_or_default();
     findings.push(match session.rows(TEST_LOCK).await.map_err(failure::statement_error) {
         Ok(_) => Finding::fine("version", format!("{version}: a session can hold several locks")),
-        Err(error) if error.kind() == ErrorKind::Misconfigured => Finding::problem("version", format!("{version}: {error}")),
+        Err(error) if error.kind() == ErrorKind::Misconfigured => {
+            Finding::problem("version", format!("{version}: {error}"))
+        }
         Err(error) => return Err(error),
     });
     findings.push(match session.mysql().trusts_proxy {
@@ -40,10 +42,11 @@ pub(crate) async fn diagnose(session: &mut MySqlSession, wanted: usize) -> Resul
     findings.push(match is_on(row, 4) {
         true => Finding::problem("primary", "the server has become read-only: its locks may exclude nobody")
             .advice("connect to the primary"),
-        false if is_replicating(session).await => {
-            Finding::warning("primary", "the server accepts writes, but replicates another server, which has its own locks")
-                .advice("use the same server everywhere, and set read_only on replicas")
-        }
+        false if is_replicating(session).await => Finding::warning(
+            "primary",
+            "the server accepts writes, but replicates another server, which has its own locks",
+        )
+        .advice("use the same server everywhere, and set read_only on replicas"),
         false => Finding::fine("primary", "the server accepts writes"),
     });
     findings.push(connections(session, number(0), number(6), wanted as u64).await);
@@ -150,13 +153,12 @@ async fn tokens(session: &mut MySqlSession, is_durable: bool) -> Finding {
     const CLOCK: &str = "tokens continue from the server's clock, which must not be set back";
     let table = session.mysql().quoted_table();
     let finding = match tokens::check(session).await.map_err(failure::statement_error) {
-        Ok(has_transactions) if !(has_transactions && is_durable) => {
-            Finding::note("tokens", format!("the server may lose the last fencing tokens in a crash; then {CLOCK}"))
-                .advice("use an InnoDB table, and set innodb_flush_log_at_trx_commit=1 and, with a binary log, sync_binlog=1")
-        }
-        Ok(_) => {
-            Finding::fine("tokens", format!("fencing tokens come from the table {table}, and writes are durable"))
-        }
+        Ok(has_transactions) if !(has_transactions && is_durable) => Finding::note(
+            "tokens",
+            format!("the server may lose the last fencing tokens in a crash; then {CLOCK}"),
+        )
+        .advice("use an InnoDB table, and set innodb_flush_log_at_trx_commit=1 and, with a binary log, sync_binlog=1"),
+        Ok(_) => Finding::fine("tokens", format!("fencing tokens come from the table {table}, and writes are durable")),
         Err(error) if error.kind() == ErrorKind::Misconfigured => {
             Finding::note("tokens", format!("there are no fencing tokens: {error}")).advice(tokens::advice(&table))
         }

@@ -93,7 +93,11 @@ pub(crate) fn inspection(target: &Target, physical: String, found: LockState) ->
 
 /// Ends the session that holds a lock, and returns the holder with the number of other locks that it lost. With `shown`,
 /// ends only one of those holders, and returns it as it was shown.
-pub(crate) async fn end_holder(session: &mut MySqlSession, name: &LockName, shown: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
+pub(crate) async fn end_holder(
+    session: &mut MySqlSession,
+    name: &LockName,
+    shown: Option<Vec<Holder>>,
+) -> Result<Vec<Holder>> {
     let found = find(session, name).await?;
     let (Some(id), Some(mut holder)) = (found.id, found.holder) else { return Ok(Vec::new()) };
     if shown.as_ref().is_some_and(|shown| !holder.is_among(shown)) {

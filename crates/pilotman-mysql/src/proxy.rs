@@ -23,7 +23,9 @@ impl MySqlSession {
         self.identity.is_shared = true;
         self.mark_lost();
         Error::misconfigured("the proxy doesn't keep each connection on its own session, as proxy=session requires")
-            .with_advice("turn off multiplexing and read-write splitting for this user, or connect to the server itself")
+            .with_advice(
+                "turn off multiplexing and read-write splitting for this user, or connect to the server itself",
+            )
             .no_effect(false)
     }
 }

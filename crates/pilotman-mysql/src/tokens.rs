@@ -71,8 +71,9 @@ pub(crate) async fn check(session: &mut MySqlSession) -> mysql_async::Result<boo
         return session.rows("DEALLOCATE PREPARE pilotman").await.map(|_| true);
     }
     let name = session.mysql().token_table.as_str();
-    let (database, name) =
-        name.split_once('.').map_or(("DATABASE()".to_owned(), name), |(database, name)| (format!("'{database}'"), name));
+    let (database, name) = name
+        .split_once('.')
+        .map_or(("DATABASE()".to_owned(), name), |(database, name)| (format!("'{database}'"), name));
     let sql = format!(
         "SELECT TRANSACTIONS FROM information_schema.TABLES JOIN information_schema.ENGINES USING (ENGINE) \
          WHERE TABLE_SCHEMA={database} AND TABLE_NAME='{name}'"

@@ -68,7 +68,9 @@ impl PostgresBackend {
 
     async fn end_holders(&self, target: &Target, shown: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
         let locks = inspect::filter_by_primitive(inspect::locks(target, |target| self.key(target))?, target.primitive);
-        self.sessions.visit(move |session| Box::pin(async move { inspect::end_holders(session, &locks, shown).await })).await
+        self.sessions
+            .visit(move |session| Box::pin(async move { inspect::end_holders(session, &locks, shown).await }))
+            .await
     }
 }
 

@@ -181,7 +181,8 @@ impl Connector {
         let user = config.get_user().unwrap_or_default().to_owned();
         let work = async {
             config.connect_raw(stream, NoTls).await.map_err(|error| {
-                let is_refused = error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION) || failure::is_tls_alert(&error);
+                let is_refused = error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+                    || failure::is_tls_alert(&error);
                 (failure::connect_error(&host.to_string(), &user, error), is_refused)
             })
         };

@@ -246,7 +246,11 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
 
 /// Ends the sessions that hold these locks, and reports their other locks. One statement finds and ends each holder, so
 /// later holders keep the lock. With `shown`, ends only those holders, and returns them as they were shown.
-pub(crate) async fn end_holders(session: &mut PostgresSession, locks: &[Lock], shown: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
+pub(crate) async fn end_holders(
+    session: &mut PostgresSession,
+    locks: &[Lock],
+    shown: Option<Vec<Holder>>,
+) -> Result<Vec<Holder>> {
     let mut is_shown = "true".to_owned();
     if let Some(shown) = &shown {
         let found = find(session, locks).await?.into_iter().filter(|found| found.holder().is_among(shown));

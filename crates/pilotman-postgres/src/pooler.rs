@@ -38,8 +38,7 @@ impl PostgresSession {
     /// A block that commits must be the only statement of its request. So the check follows in a comment, which
     /// `pg_stat_statements` ignores.
     pub(crate) fn checked_block(&self, rows: &str, block: impl FnOnce(&str) -> String) -> String {
-        const RUN_COMMENT: &str =
-            "execute pg_catalog.substr((pg_catalog.string_to_array(pg_catalog.current_query(),pg_catalog.chr(10)))[2],3);";
+        const RUN_COMMENT: &str = "execute pg_catalog.substr((pg_catalog.string_to_array(pg_catalog.current_query(),pg_catalog.chr(10)))[2],3);";
         match self.check_statement(Some(rows)) {
             check if check.is_empty() => block(""),
             check => format!("{};\n--{check}", block(RUN_COMMENT)),

@@ -131,10 +131,7 @@ impl PostgresSession {
         })?;
         let Ok(number) = u64::try_from(number) else {
             self.sequence().tokens.record_gap();
-            tracing::warn!(
-                lock.backend = "postgres",
-                "the fencing token sequence was dropped; creating it again"
-            );
+            tracing::warn!(lock.backend = "postgres", "the fencing token sequence was dropped; creating it again");
             self.recreate_sequence().await?;
             return self.raise(floor).await;
         };

@@ -54,9 +54,7 @@ where
         };
         match ended {
             Some(Ok((_, Ok(found)))) => return Some(Ok(found)),
-            Some(Ok((nth, Err(error))))
-                if failed.as_ref().is_none_or(|(before, _)| (rank(&error), nth) < *before) =>
-            {
+            Some(Ok((nth, Err(error)))) if failed.as_ref().is_none_or(|(before, _)| (rank(&error), nth) < *before) => {
                 failed = Some(((rank(&error), nth), error));
             }
             // The task's runtime has ended.

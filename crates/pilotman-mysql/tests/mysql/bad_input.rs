@@ -12,7 +12,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::{
-    SqlSession, TIMEOUT, assert_error, is_timeout, locks, locks_with, mariadb, mysql, options, server_ports, unique, with_timeout,
+    SqlSession, TIMEOUT, assert_error, is_timeout, locks, locks_with, mariadb, mysql, options, server_ports, unique,
+    with_timeout,
 };
 
 async fn expect_connect_error(mysql: MySql) -> Error {

@@ -144,4 +144,3 @@ pub(crate) fn assert_error(error: &Error, kind: ErrorKind, text: &str) {
     assert_eq!(error.kind(), kind, "{error}");
     assert!(error.to_string().contains(text), "{error}");
 }
-

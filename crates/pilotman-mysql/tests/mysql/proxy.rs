@@ -24,7 +24,8 @@ where
     tokio::spawn(async move {
         loop {
             let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
-            let (mut from_server, mut to_server) = TcpStream::connect(("127.0.0.1", server)).await.unwrap().into_split();
+            let (mut from_server, mut to_server) =
+                TcpStream::connect(("127.0.0.1", server)).await.unwrap().into_split();
             tokio::spawn(async move { tokio::io::copy(&mut from_server, &mut to_client).await });
             let rewrite = rewrite.clone();
             tokio::spawn(async move {

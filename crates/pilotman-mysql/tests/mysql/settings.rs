@@ -24,7 +24,8 @@ async fn waiter_with_an_at_sign_in_its_user_name_keeps_its_session() {
         sessions.heartbeat = Duration::from_secs(2);
         let mutex = locks_with(options(port).user(&user).password("x").sessions(sessions)).mutex(&name);
         let wait = tokio::spawn(async move { mutex.acquire().await });
-        let sql = format!("SELECT MAX(TIME) FROM information_schema.PROCESSLIST WHERE USER='{user}' AND STATE='User lock'");
+        let sql =
+            format!("SELECT MAX(TIME) FROM information_schema.PROCESSLIST WHERE USER='{user}' AND STATE='User lock'");
         until("one statement waits for 5 s", async || admin.number(&sql).await >= 5).await;
         wait.abort();
     }

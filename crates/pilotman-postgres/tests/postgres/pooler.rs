@@ -168,8 +168,10 @@ async fn session_checks_share_their_entries_in_the_statistics() {
         let guard = mutex.try_acquire().await.unwrap().unwrap();
         let next = clients[(nth + 1) % clients.len()].mutex(guard.name());
         let wait = tokio::spawn(async move { next.acquire().await.unwrap().release().await.unwrap() });
-        eventually("it waits", || async { server.sql("select 1 from pg_locks where not granted").unwrap().contains('1') })
-            .await;
+        eventually("it waits", || async {
+            server.sql("select 1 from pg_locks where not granted").unwrap().contains('1')
+        })
+        .await;
         guard.release().await.unwrap();
         wait.await.unwrap();
     }
@@ -192,7 +194,8 @@ async fn wait_is_refused_if_its_session_already_has_the_lock() {
     value(&admin, "select pg_advisory_lock(255)").await;
     let mutex = locks(at(pool.port()).trust_pooler(true)).mutex("00000000000000ff");
     let wait = tokio::spawn(async move { mutex.acquire().await });
-    eventually("it waits", || async { value(&admin, "select 1 from pg_locks where not granted").await.is_some() }).await;
+    eventually("it waits", || async { value(&admin, "select 1 from pg_locks where not granted").await.is_some() })
+        .await;
     drop(admin);
     assert_error(&wait.await.unwrap().unwrap_err(), ErrorKind::Misconfigured, &["several clients"]);
 }
