@@ -92,7 +92,7 @@ impl Backend for MySqlBackend {
         capabilities.physical_names = true;
         capabilities.unverified = Some(
             "Galera, Group Replication, TiDB, Vitess, Aurora, ProxySQL and MaxScale: nothing was tried there. Tried: \
-             MariaDB 10.11 and MySQL 9.7.",
+             MariaDB 10.11, MySQL 5.7 and MySQL 9.",
         );
         capabilities
     }

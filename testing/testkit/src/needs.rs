@@ -200,7 +200,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         programs: &[],
         further_programs: &[],
         servers: if cfg!(target_os = "linux") { &["mariadb"] } else { &[] },
-        further_servers: if cfg!(target_os = "linux") { &["mysql"] } else { &[] },
+        further_servers: if cfg!(target_os = "linux") { &["mysql", "mysql-oldest"] } else { &[] },
     },
     BackendNeeds {
         backend: "zookeeper",

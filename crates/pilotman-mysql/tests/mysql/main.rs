@@ -18,4 +18,5 @@ mod regressions;
 mod settings;
 mod tls;
 mod tokens;
+mod versions;
 mod waits;

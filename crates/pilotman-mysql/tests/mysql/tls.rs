@@ -124,3 +124,24 @@ async fn server_without_tls_is_asked_for_it_once() {
     }
     assert_eq!(server.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'").unwrap().trim(), "Aborted_connects\t1");
 }
+
+/// MySQL 5.7.20 needs an RSA key, and then offers only TLS versions that the backend refuses.
+#[tokio::test]
+#[ignore = "long: starts its own server"]
+async fn default_mode_connects_to_a_server_with_an_rsa_key() {
+    let mut server = Server::start(*flavours().last().unwrap(), &[]).unwrap();
+    for command in ["genrsa -traditional -out server.key", "req -x509 -key server.key -subj /CN=db -out server.pem"] {
+        let output = Command::new("openssl").args(command.split(' ')).current_dir(server.directory()).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    let files = server.certificates().unwrap();
+    fs::copy(files.server, files.ca).unwrap();
+    server.terminate().unwrap();
+    server.restart().unwrap();
+    locks(server.port()).check().await.unwrap();
+    let required = locks_with(options(server.port()).tls(TlsMode::Require)).check().await;
+    match server.sql("SELECT @@tls_version").unwrap().contains("TLSv1.2") {
+        true => required.unwrap(),
+        false => assert_error(&required.unwrap_err(), ErrorKind::Misconfigured, "TLS 1.2"),
+    }
+}

@@ -63,6 +63,8 @@ pub const SERVERS: &[ServerKind] = &[
     #[cfg(unix)]
     mysql::MYSQL,
     #[cfg(unix)]
+    mysql::OLDEST,
+    #[cfg(unix)]
     zookeeper::ONE,
     #[cfg(unix)]
     zookeeper::THREE,

@@ -30,9 +30,14 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    pub(super) fn new(flavour: Flavour, find: impl Fn(&Program) -> io::Result<PathBuf>) -> io::Result<Self> {
+    pub(super) fn new(
+        flavour: Flavour,
+        is_oldest: bool,
+        find: impl Fn(&Program) -> io::Result<PathBuf>,
+    ) -> io::Result<Self> {
         let (server, client, install) = match flavour {
             Flavour::MariaDb => (MARIADBD, MARIADB_CLIENT, Some(MARIADB_INSTALL)),
+            Flavour::MySql if is_oldest => (super::OLDEST_MYSQLD, super::OLDEST_CLIENT, None),
             Flavour::MySql => (MYSQLD, MYSQL_CLIENT, None),
         };
         let install = install.map(|program| find(&program)).transpose()?;
@@ -51,7 +56,7 @@ impl Programs {
             }
             None => {
                 let mut command = self.server(directory);
-                command.args(["--initialize-insecure", "--innodb-redo-log-capacity=8M"]);
+                command.args(["--initialize-insecure", "--loose-innodb-redo-log-capacity=8M"]);
                 command
             }
         };
@@ -76,6 +81,8 @@ impl Programs {
         if self.flavour == Flavour::MySql {
             // Otherwise MySQL requires a system directory to exist.
             command.arg("--secure-file-priv=");
+            // MySQL 5.7 from conda-forge doesn't find its messages, including the one that says it is ready.
+            command.arg("--lc-messages-dir").arg(self.server.with_file_name("../share/mysql"));
         }
         command
     }

@@ -24,6 +24,8 @@ pub const DATABASE: &str = "locks";
 pub const ADMIN: &str = "root";
 /// The password of [`ADMIN`].
 pub const ADMIN_PASSWORD: &str = "pw-admin";
+/// Set to `mysql-oldest`, this variable makes [`MySql`] start that release for [`Flavour::MySql`].
+pub const RELEASE_VARIABLE: &str = "PILOTMAN_TEST_MYSQL_RELEASE";
 
 const MARIADBD: Program =
     Program { command: "mariadbd", package: Package::Debian("mariadb-server-core"), also_in: &["/usr/sbin"] };
@@ -34,22 +36,30 @@ const MARIADB_CLIENT: Program =
 /// No release of Debian contains MySQL.
 const MYSQLD: Program = Program::of_conda("mysql=9", "mysql-9/bin/mysqld");
 const MYSQL_CLIENT: Program = Program::of_conda("mysql=9", "mysql-9/bin/mysql");
+const OLDEST_MYSQLD: Program = Program::of_conda("mysql=5.7", "mysql-5.7/bin/mysqld");
+const OLDEST_CLIENT: Program = Program::of_conda("mysql=5.7", "mysql-5.7/bin/mysql");
 
 pub(super) const MARIADB: ServerKind = ServerKind {
     name: "mariadb",
     about: "MariaDB 10.11, one server",
     programs: &[MARIADBD, MARIADB_INSTALL, MARIADB_CLIENT],
-    start: |scratch| start_one(scratch, Flavour::MariaDb),
+    start: |scratch| start_one(scratch, Flavour::MariaDb, false),
 };
 pub(super) const MYSQL: ServerKind = ServerKind {
     name: "mysql",
     about: "MySQL 9, one server",
     programs: &[MYSQLD, MYSQL_CLIENT],
-    start: |scratch| start_one(scratch, Flavour::MySql),
+    start: |scratch| start_one(scratch, Flavour::MySql, false),
+};
+pub(super) const OLDEST: ServerKind = ServerKind {
+    name: "mysql-oldest",
+    about: "MySQL 5.7, one server",
+    programs: &[OLDEST_MYSQLD, OLDEST_CLIENT],
+    start: |scratch| start_one(scratch, Flavour::MySql, true),
 };
 
-fn start_one(scratch: &Scratch, flavour: Flavour) -> io::Result<Started> {
-    let programs = Programs::new(flavour, |program| scratch.program(program))?;
+fn start_one(scratch: &Scratch, flavour: Flavour, is_oldest: bool) -> io::Result<Started> {
+    let programs = Programs::new(flavour, is_oldest, |program| scratch.program(program))?;
     let server = MySql::launch(programs, Encryption::Offered, &[], scratch.path(), None)?;
     Ok(Started { urls: vec![server.url()], processes: vec![server.into_process()] })
 }

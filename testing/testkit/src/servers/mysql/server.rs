@@ -61,7 +61,8 @@ impl MySql {
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start_with(flavour: Flavour, encryption: Encryption, extra: &[&str]) -> io::Result<Self> {
         let home = servers::home("mysql")?;
-        let programs = Programs::new(flavour, servers::program)?;
+        let is_oldest = std::env::var(super::RELEASE_VARIABLE).is_ok_and(|release| release == super::OLDEST.name);
+        let programs = Programs::new(flavour, is_oldest, servers::program)?;
         Self::launch(programs, encryption, extra, home.path(), Some(home.clone()))
     }
 
@@ -254,8 +255,8 @@ fn run(
     ]);
     match programs.flavour {
         Flavour::MariaDb => command.arg("--innodb-log-file-size=8M"),
-        // The X plugin would listen on a second, fixed port.
-        Flavour::MySql => command.args(["--mysqlx=OFF", "--innodb-redo-log-capacity=8M"]),
+        // The X plugin would listen on a second, fixed port. MySQL 5.7 has neither option.
+        Flavour::MySql => command.args(["--loose-mysqlx=OFF", "--loose-innodb-redo-log-capacity=8M"]),
     };
     if encryption == Encryption::Off {
         command.arg(match programs.flavour {

@@ -1,0 +1,20 @@
+//! Reruns the version-sensitive tests on MySQL 5.7.
+
+use std::process::Command;
+
+use pilotman_testkit::servers::is_skipped;
+use pilotman_testkit::servers::mysql::RELEASE_VARIABLE;
+
+#[test]
+#[ignore = "long: repeats tests on one more server"]
+fn oldest_release_behaves_alike() {
+    if is_skipped("mysql-oldest") {
+        return;
+    }
+    let mut tests = Command::new(std::env::current_exe().unwrap());
+    tests.args(["fence::", "names::", "prepared::", "settings::", "tokens::", "waits::"]);
+    tests.args(["doctor_finds_no_problem", "proxy_is_refused", "default_mode_connects", "--include-ignored"]);
+    // That test grants `CONNECTION_ADMIN`, which came with MySQL 8.
+    tests.args(["--skip", "documented_privileges"]).env(RELEASE_VARIABLE, "mysql-oldest");
+    assert!(tests.status().unwrap().success());
+}
