@@ -15,12 +15,14 @@ pub enum Package {
     /// A conda-forge package with a version prefix: `redis-server=8`. Each one has its own directory in the
     /// build directory.
     Conda(&'static str),
+    /// A server that `servers/zookeeper/install.sh` unpacks. Its directory is beside those of conda-forge.
+    ZooKeeper(&'static str),
 }
 
 impl fmt::Display for Package {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Debian(name) | Self::Npm(name) | Self::Conda(name) => f.write_str(name),
+            Self::Debian(name) | Self::Npm(name) | Self::Conda(name) | Self::ZooKeeper(name) => f.write_str(name),
         }
     }
 }
@@ -208,13 +210,17 @@ pub const BACKENDS: &[BackendNeeds] = &[
         programs: &[],
         further_programs: if cfg!(target_os = "linux") { &[JDK, CURATOR, NSS_WRAPPER] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["zookeeper"] } else { &[] },
-        further_servers: if cfg!(target_os = "linux") { &["zookeeper-ensemble"] } else { &[] },
+        further_servers: if cfg!(target_os = "linux") {
+            &["zookeeper-ensemble", "zookeeper-oldest", "zookeeper-newest"]
+        } else {
+            &[]
+        },
     },
     BackendNeeds {
         backend: "azure",
         crates: &["pilotman-azure", "pilotman", "pilotman-cli"],
         programs: &[],
-        further_programs: &[],
+        further_programs: if cfg!(target_os = "linux") { &[NSS_WRAPPER] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["azurite"] } else { &[] },
         further_servers: &[],
     },

@@ -69,6 +69,10 @@ pub const SERVERS: &[ServerKind] = &[
     #[cfg(unix)]
     zookeeper::THREE,
     #[cfg(unix)]
+    zookeeper::OLDEST,
+    #[cfg(unix)]
+    zookeeper::NEWEST,
+    #[cfg(unix)]
     azurite::ONE,
 ];
 

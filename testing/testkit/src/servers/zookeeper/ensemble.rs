@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::java;
 use super::server::{Setup, ZooKeeper};
 use super::words::Mode;
+use super::{Java, java, selected};
 use crate::net;
 use crate::servers;
 
@@ -54,7 +54,7 @@ impl Ensemble {
     ///
     /// Fails if ZooKeeper is not installed, or the members elect no leader.
     pub fn start_configured(lines: &[&str], mut quorum_port: impl FnMut(usize, usize, u16) -> u16) -> io::Result<Self> {
-        let java = java(servers::program)?;
+        let java = java(&selected(), servers::program)?;
         let mut last = None;
         for _ in 0..MAX_TRIES {
             let home = servers::home("zookeeper")?;
@@ -97,7 +97,7 @@ impl Ensemble {
 
 /// Starts three servers with their files in `home`. Fails if another process took a port in between.
 pub(super) fn launch(
-    java: &Path,
+    java: &Java,
     home: &Path,
     extra_lines: &[&str],
     quorum_port: &mut impl FnMut(usize, usize, u16) -> u16,
@@ -117,7 +117,7 @@ pub(super) fn launch(
             let quorum = if other == own { ports[3 + other] } else { quorum_port(own, other, ports[3 + other]) };
             lines.push(format!("server.{}=127.0.0.1:{quorum}:{}", other + 1, ports[6 + other]));
         }
-        let setup = Setup { java: java.to_owned(), directory, port: ports[own], secure_port: None, lines };
+        let setup = Setup { java: java.clone(), directory, port: ports[own], secure_port: None, lines };
         members.push((setup.spawn()?, setup));
     }
     let ready = |setup: &Setup| setup.is_up() && super::words::mode(setup.port).is_some();

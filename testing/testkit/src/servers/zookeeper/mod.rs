@@ -1,5 +1,5 @@
 //! Starts Debian's ZooKeeper 3.8, standalone or as an ensemble of three. Most tests share servers; fault tests start
-//! their own.
+//! their own. The full tier also runs the oldest and the newest version.
 
 mod ensemble;
 mod server;
@@ -12,7 +12,7 @@ pub use ensemble::Ensemble;
 pub use server::{SASL_PASSWORD, SASL_USER, Security, ZooKeeper};
 pub use words::{Mode, ask};
 
-use super::{ServerKind, Started};
+use super::{Scratch, ServerKind, Started};
 use crate::needs::{Package, Program};
 
 const JAVA: Program =
@@ -24,14 +24,39 @@ const SERVER: Program =
 const CLASSES: &str = "/usr/share/java/zookeeper.jar";
 const MORE_CLASSES: [&str; 2] = ["/usr/share/java/slf4j-simple.jar", "/usr/share/java/netty-codec.jar"];
 
+const OLDEST_JAR: Program = Program {
+    command: "zookeeper-oldest/zookeeper.jar",
+    package: Package::ZooKeeper("zookeeper-oldest"),
+    also_in: &[],
+};
+const NEWEST_JAR: Program = Program {
+    command: "zookeeper-newest/zookeeper.jar",
+    package: Package::ZooKeeper("zookeeper-newest"),
+    also_in: &[],
+};
+
+/// The environment variable that selects another version for all tests: `zookeeper-oldest` or `zookeeper-newest`.
+pub const VERSION_VARIABLE: &str = "PILOTMAN_TEST_ZOOKEEPER";
+
 pub(super) const ONE: ServerKind = ServerKind {
     name: "zookeeper",
     about: "ZooKeeper 3.8, one server",
     programs: &[JAVA, SERVER],
-    start: |scratch| {
-        let server = ZooKeeper::launch(java(|program| scratch.program(program))?, &[], Security::Open, scratch.path())?;
-        Ok(Started { urls: vec![server.url()], processes: vec![server.into_process()] })
-    },
+    start: |scratch| start(scratch, &selected()),
+};
+
+pub(super) const OLDEST: ServerKind = ServerKind {
+    name: "zookeeper-oldest",
+    about: "ZooKeeper 3.5, one server",
+    programs: &[JAVA, SERVER, OLDEST_JAR],
+    start: |scratch| start(scratch, "zookeeper-oldest"),
+};
+
+pub(super) const NEWEST: ServerKind = ServerKind {
+    name: "zookeeper-newest",
+    about: "ZooKeeper of Debian unstable, one server",
+    programs: &[JAVA, SERVER, NEWEST_JAR],
+    start: |scratch| start(scratch, "zookeeper-newest"),
 };
 
 pub(super) const THREE: ServerKind = ServerKind {
@@ -39,26 +64,39 @@ pub(super) const THREE: ServerKind = ServerKind {
     about: "ZooKeeper 3.8, an ensemble of three",
     programs: &[JAVA, SERVER],
     start: |scratch| {
-        let members =
-            ensemble::launch(&java(|program| scratch.program(program))?, scratch.path(), &[], &mut |_, _, port| port)?;
+        let members = ensemble::launch(
+            &java(&selected(), |program| scratch.program(program))?,
+            scratch.path(),
+            &[],
+            &mut |_, _, port| port,
+        )?;
         let addresses: Vec<String> = members.iter().map(ZooKeeper::address).collect();
         let processes = members.into_iter().map(ZooKeeper::into_process).collect();
         Ok(Started { urls: vec![format!("zookeeper://{}", addresses.join(","))], processes })
     },
 };
 
-/// Returns the class path.
-fn class_path() -> String {
-    let mut path = CLASSES.to_owned();
-    for jar in MORE_CLASSES {
-        path.push(':');
-        path.push_str(jar);
-    }
-    path
+/// Returns the name of the server whose version the tests use.
+pub fn selected() -> String {
+    std::env::var(VERSION_VARIABLE).unwrap_or_else(|_| "zookeeper".to_owned())
 }
 
-/// Returns the path of `java`, after checking that ZooKeeper is installed.
-fn java(find: impl Fn(&Program) -> io::Result<PathBuf>) -> io::Result<PathBuf> {
+fn start(scratch: &Scratch, name: &str) -> io::Result<Started> {
+    let server =
+        ZooKeeper::launch(java(name, |program| scratch.program(program))?, &[], Security::Open, scratch.path())?;
+    Ok(Started { urls: vec![server.url()], processes: vec![server.into_process()] })
+}
+
+/// How to run one version of ZooKeeper.
+#[derive(Debug, Clone)]
+struct Java {
+    program: PathBuf,
+    class_path: String,
+    main_class: String,
+}
+
+/// Returns how to run the server with this name, after checking that it is installed.
+fn java(name: &str, find: impl Fn(&Program) -> io::Result<PathBuf>) -> io::Result<Java> {
     find(&SERVER)?;
     if !Path::new(CLASSES).exists() {
         return Err(io::Error::new(
@@ -66,5 +104,21 @@ fn java(find: impl Fn(&Program) -> io::Result<PathBuf>) -> io::Result<PathBuf> {
             format!("{CLASSES} is missing; install the package zookeeper"),
         ));
     }
-    find(&JAVA)
+    let (jars, prefix) = match name {
+        "zookeeper" => (CLASSES.to_owned(), ""),
+        "zookeeper-oldest" => {
+            (format!("{}:{CLASSES}", find(&OLDEST_JAR)?.display()), "org.apache.flink.shaded.zookeeper3.")
+        }
+        "zookeeper-newest" => {
+            let jar = find(&NEWEST_JAR)?;
+            // The manifest names the system's older JAR of the protocol, so the right one must come first.
+            (format!("{}:{}:{CLASSES}", jar.with_file_name("zookeeper-jute.jar").display(), jar.display()), "")
+        }
+        _ => return Err(io::Error::other(format!("{VERSION_VARIABLE} names the unknown server {name}"))),
+    };
+    Ok(Java {
+        program: find(&JAVA)?,
+        class_path: format!("{jars}:{}", MORE_CLASSES.join(":")),
+        main_class: format!("{prefix}org.apache.zookeeper.server.quorum.QuorumPeerMain"),
+    })
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use super::java;
 use super::words::{self, Mode};
+use super::{Java, java, selected};
 use crate::certificates::Certificates;
 use crate::process::Process;
 use crate::servers::port;
@@ -60,7 +60,7 @@ pub struct ZooKeeper {
 /// The configuration used to start and restart a server.
 #[derive(Debug, Clone)]
 pub(super) struct Setup {
-    pub(super) java: PathBuf,
+    pub(super) java: Java,
     pub(super) directory: PathBuf,
     pub(super) port: u16,
     pub(super) secure_port: Option<u16>,
@@ -85,13 +85,13 @@ impl ZooKeeper {
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start_with(security: Security, lines: &[&str]) -> io::Result<Self> {
         let home = servers::home("zookeeper")?;
-        let mut server = Self::launch(java(servers::program)?, lines, security, home.path())?;
+        let mut server = Self::launch(java(&selected(), servers::program)?, lines, security, home.path())?;
         server._home = Some(home);
         Ok(server)
     }
 
     /// Starts a server with its files in `directory`, on free ports.
-    pub(super) fn launch(java: PathBuf, lines: &[&str], security: Security, directory: &Path) -> io::Result<Self> {
+    pub(super) fn launch(java: Java, lines: &[&str], security: Security, directory: &Path) -> io::Result<Self> {
         user::make_directory(directory)?;
         let mut all = match security {
             Security::Open => Vec::new(),
@@ -233,7 +233,7 @@ impl Setup {
         }
         let file = self.directory.join("zoo.cfg");
         user::write_secret(&file, &text)?;
-        let mut command = Command::new(&self.java);
+        let mut command = Command::new(&self.java.program);
         user::drop_privileges(&mut command, &self.directory);
         command.args([
             "-Xmx96m",
@@ -245,7 +245,7 @@ impl Setup {
             "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
             "-cp",
         ]);
-        command.arg(super::class_path());
+        command.arg(&self.java.class_path);
         let jaas = self.directory.join(JAAS);
         if jaas.exists() {
             command.arg(format!("-Djava.security.auth.login.config={}", jaas.display()));
@@ -254,7 +254,7 @@ impl Setup {
             "-Djava.net.preferIPv4Stack=true",
             "-Dzookeeper.jmx.log4j.disable=true",
             "-Djava.security.egd=file:/dev/urandom",
-            "org.apache.zookeeper.server.quorum.QuorumPeerMain",
+            &self.java.main_class,
         ]);
         command.arg(&file);
         Process::spawn("zookeeper", command, &self.directory.join("log"))
