@@ -162,6 +162,66 @@ async fn existing_container_works_without_permission_to_create() {
     locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
 }
 
+/// Returns a service SAS, which covers the blobs of a container but not the container itself. Its signature has an
+/// unencoded plus, as some tools write it.
+fn container_sas(container: &str) -> String {
+    let sign = |year| {
+        let end = format!("{year}-01-01T00:00:00Z");
+        let text = format!("rwd\n\n{end}\n/blob/{ACCOUNT}/{container}\n\n\n\n2019-12-12\nc\n\n\n\n\n\n");
+        let signature = pilotman_azure::azure_core::hmac::hmac_sha256(&text, &KEY.into()).unwrap();
+        format!("sv=2019-12-12&sr=c&sp=rwd&se={end}&sig={signature}")
+    };
+    (2100..2200).map(sign).find(|sas| sas.contains('+')).unwrap()
+}
+
+#[tokio::test]
+async fn container_sas_works_with_create_container() {
+    let endpoint = azurite();
+    let (_, name) = new_container(&endpoint, "service").await;
+    let locks = locks_with(options(&endpoint, &name).sas(container_sas(&name).replace('+', "%2B")).unwrap());
+    locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
+}
+
+#[tokio::test]
+async fn secrets_work_with_quotes_and_unencoded_plus() {
+    let endpoint = azurite();
+    let (_, name) = new_container(&endpoint, "saved").await;
+    let (azure, sas) = (|| key_options(&endpoint, &name), container_sas(&name));
+    for azure in [
+        azure().sas(&sas),
+        azure().sas(format!("\"{sas}\"\n")),
+        azure().account_key(format!("\"{KEY}\"\n")),
+        AzureBlob::connection_string(&format!("\"BlobEndpoint={endpoint};AccountKey={KEY}\""), &name),
+    ] {
+        locks_with(azure.unwrap()).check().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn secret_in_connection_string_file_can_change() {
+    let endpoint = azurite();
+    let (_, name) = new_container(&endpoint, "rotated").await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let save = |secret: &str| std::fs::write(&file, format!("BlobEndpoint={endpoint};{secret}")).unwrap();
+    let url = format!("azblob://{name}?connection-string-file={}", file.path().display());
+    let sas = account_sas("rwd", Duration::from_secs(3600));
+    for (part, old, new) in [("AccountKey", "b2xk", KEY), ("SharedAccessSignature", "sv=1&sig=old", &sas)] {
+        save(&format!("{part}={old}"));
+        let locks = locks_with(AzureBlob::from_url(&url).unwrap());
+        locks.check().await.unwrap_err();
+        save(&format!("{part}={new}"));
+        locks.check().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn doctor_needs_no_delete_permission_for_kept_blobs() {
+    let endpoint = azurite();
+    let (_, name) = new_container(&endpoint, "advice").await;
+    let found = locks_with(sas_options(&endpoint, &name, "rw").keep_blobs(true)).diagnose().await.unwrap();
+    assert_eq!(finding(&found, "rights").severity, Severity::Fine);
+}
+
 fn finding<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
     findings.iter().find(|finding| finding.about == about).unwrap_or_else(|| panic!("{about}: {findings:?}"))
 }
@@ -265,7 +325,7 @@ async fn no_secret_is_logged() {
 
 /// Each actionable finding, what triggers it, and what clears it. They are tested here on Azurite, or in unit tests
 /// with documented Azure responses.
-const FINDINGS: [(&str, &str, &str); 12] = [
+const FINDINGS: [(&str, &str, &str); 13] = [
     ("access", "the account's key", "a SAS"),
     ("client", "a client that the program supplies", "an endpoint"),
     ("clock", "a response with another time", "one with the local time"),
@@ -277,6 +337,7 @@ const FINDINGS: [(&str, &str, &str); 12] = [
     ("rights", "a SAS without d, or without w", "rwdl"),
     ("sas", "one that expires soon, has expired, is not valid yet, or is for one blob", "one for a year"),
     ("soft delete", "a retention policy of the account", "keep-blobs=true, or none"),
+    ("tokens", "a counter that was deleted while in use", "one that is intact"),
     ("transport", "http", "https"),
 ];
 

@@ -158,3 +158,12 @@ async fn queries_of_silent_service_time_out() {
         assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("did not respond"), "{error}");
     }
 }
+
+#[tokio::test]
+async fn https_to_a_plain_port_is_misconfigured() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = pilotman_testkit::certificates::Certificates::make(directory.path()).unwrap();
+    let azure = key_options(&azurite().replace("http:", "https:"), "locks").ca(std::fs::read(files.ca).unwrap());
+    let error = locks_with(azure).check().await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains("TLS"), "{error}");
+}

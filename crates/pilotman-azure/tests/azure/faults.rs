@@ -9,6 +9,8 @@ use pilotman_core::clock::ManualClock;
 use pilotman_core::{ErrorKind, HoldState, LossReason, Release};
 use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::azurite::{Azurite, Mode};
+use pilotman_testkit::{needs, servers};
+use tokio::net::{TcpSocket, TcpStream};
 
 use crate::common::{
     azurite, clock, key_options, lease_state, locks, locks_with, locks_with_clock, new_container, options, wait_until,
@@ -264,4 +266,50 @@ async fn denied_release_is_retried() {
         assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
         with_timeout("a close ends", locks.close()).await;
     }
+}
+
+#[tokio::test]
+async fn force_release_recognizes_its_success_after_lost_response() {
+    let endpoint = azurite();
+    let (_, name) = new_container(&endpoint, "forced").await;
+    let (proxy, holder) = (proxy_before(&endpoint), locks(&endpoint, &name));
+    let _guard = holder.mutex("a").acquire().await.unwrap();
+    proxy.lose_reply("x-ms-lease-action: break", 0);
+    let admin = locks(&with_port(&endpoint, proxy.port()), &name);
+    assert_eq!(admin.force_release("a", pilotman_core::Primitive::Mutex).await.unwrap().len(), 1);
+    assert!(proxy.wait_lost_replies(1, Duration::from_secs(10)));
+}
+
+/// Runs itself in a child process, in which `localhost` has two loopback addresses.
+#[tokio::test]
+#[ignore = "long: it waits for a silent address in another process"]
+async fn second_address_is_used_if_the_first_is_silent() {
+    const PLACE: &str = "PILOTMAN_TWO_ADDRESSES";
+    if let Ok(place) = std::env::var(PLACE) {
+        let first = tokio::net::lookup_host("localhost:1").await.unwrap().next().unwrap();
+        assert_eq!(first.ip().to_string(), "127.0.0.2");
+        let (endpoint, name) = place.split_once(' ').unwrap();
+        let locks = locks_with(key_options(endpoint, name));
+        locks.mutex("a").try_acquire().await.unwrap().unwrap().release().await.unwrap();
+        return;
+    }
+    let endpoint = azurite();
+    let (_, name) = new_container(&endpoint, "addresses").await;
+    // A listener with a full backlog drops new connections silently.
+    let (socket, address) = (TcpSocket::new_v4().unwrap(), ([127, 0, 0, 2], port_of(&endpoint)).into());
+    socket.bind(address).unwrap();
+    let (_listener, mut backlog) = (socket.listen(0).unwrap(), Vec::new());
+    while let Ok(stream) = tokio::time::timeout(Duration::from_millis(250), TcpStream::connect(address)).await {
+        backlog.push(stream.unwrap());
+    }
+    let hosts = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&hosts, "127.0.0.2 localhost\n127.0.0.1 localhost\n").unwrap();
+    let child = std::process::Command::new(std::env::current_exe().unwrap())
+        .args(["--ignored", "second_address_is_used_if_the_first_is_silent"])
+        .env("LD_PRELOAD", servers::program(&needs::NSS_WRAPPER).unwrap())
+        .env("NSS_WRAPPER_HOSTS", hosts.path())
+        .env(PLACE, format!("{} {name}", endpoint.replace("127.0.0.1", "localhost")))
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&child.stdout).contains("ok. 1 passed"), "{child:?}");
 }

@@ -177,6 +177,7 @@ async fn number_of_requests_matches_the_documentation() {
     let counter = Counter::default();
     let client = || counter.client(crate::common::sdk(&endpoint, &name).url().clone(), None);
     let (locks, kept) = (locks_with(client()), locks_with(client().keep_blobs(true)));
+    let other = locks_with(client().keep_blobs(true));
     container.blob_client("there").upload(RequestContent::from(b"x".to_vec()), None).await.unwrap();
     kept.mutex("kept").acquire().await.unwrap().release().await.unwrap();
     counter.take_count();
@@ -186,6 +187,8 @@ async fn number_of_requests_matches_the_documentation() {
         (&locks, "there", false, 4),
         (&locks, "there", false, 2),
         (&kept, "kept", false, 2),
+        (&other, "kept", false, 4),
+        (&other, "kept", false, 2),
         (&kept, "kept", true, 4),
         (&kept, "kept", true, 3),
         (&locks, "fenced", true, 5),
@@ -215,4 +218,42 @@ async fn force_release_spares_holder_that_was_not_shown() {
     let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
     assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap().len(), 1);
     assert_eq!(second.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
+}
+
+#[tokio::test]
+async fn force_release_spares_later_holder_of_blob_that_stays() {
+    let endpoint = azurite();
+    let (_container, name) = new_container(&endpoint, "stays").await;
+    for lock in ["kept", "counter", "abandoned"] {
+        let [one, other, admin] =
+            [(); 3].map(|()| locks_with(key_options(&endpoint, &name).keep_blobs(lock == "kept")));
+        if lock == "counter" {
+            other.mutex(lock).fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
+        }
+        let first = one.mutex(lock).acquire().await.unwrap();
+        let shown = admin.inspect(lock, Primitive::Mutex).await.unwrap().holders;
+        if lock == "abandoned" {
+            assert_eq!(admin.force_release_of(lock, Primitive::Mutex, &shown).await.unwrap(), shown);
+        }
+        first.release().await.unwrap();
+        let second = other.mutex(lock).acquire().await.unwrap();
+        assert_eq!(admin.force_release_of(lock, Primitive::Mutex, &shown).await.unwrap(), [], "{lock}");
+        assert_eq!(second.release().await.unwrap(), Release::Released, "{lock}");
+    }
+}
+
+#[tokio::test]
+async fn foreign_blob_is_not_written_and_its_holder_is_shown_as_uncertain() {
+    use pilotman_azure::azure_storage_blob::models::BlobClientGetPropertiesResultHeaders;
+    let endpoint = azurite();
+    let (container, name) = new_container(&endpoint, "foreign").await;
+    let (locks, blob) = (locks_with(key_options(&endpoint, &name)), container.blob_client("a"));
+    for content in ["", "data"] {
+        let etag = blob.upload(RequestContent::from(content.as_bytes().to_vec()), None).await.unwrap().etag;
+        let guard = locks.mutex("a").acquire().await.unwrap();
+        let shown = locks.inspect("a", Primitive::Mutex).await.unwrap().holders;
+        assert!(shown[0].owner.contains("a later holder would look the same"), "{shown:?}");
+        guard.release().await.unwrap();
+        assert_eq!(blob.get_properties(None).await.unwrap().etag().unwrap(), etag);
+    }
 }

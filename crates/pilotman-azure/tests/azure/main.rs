@@ -9,6 +9,7 @@ mod faults;
 mod fence;
 mod front;
 mod leases;
+mod middlebox;
 mod physical;
 #[path = "../shared/mod.rs"]
 mod shared;

@@ -3,9 +3,10 @@
 use pilotman_azure::azure_storage_blob::models::{
     BlobClientGetPropertiesResultHeaders, BlobClientSetMetadataOptions, LeaseState,
 };
-use pilotman_core::ErrorKind;
+use pilotman_core::{ErrorKind, Locks};
+use pilotman_testkit::servers::azurite::{Azurite, Mode};
 
-use crate::common::{azurite, key_options, lease_state, locks_with, new_container};
+use crate::common::{azurite, key_options, lease_state, locks, locks_with, new_container};
 
 #[tokio::test]
 async fn blob_with_counter_is_not_deleted() {
@@ -23,9 +24,8 @@ async fn blob_with_counter_is_not_deleted() {
         // A holder without a token doesn't change the counter.
         other.mutex("a").acquire().await.unwrap().release().await.unwrap();
     }
-    assert_eq!(last, 3);
     let inspection = one.inspect("a", pilotman_core::Primitive::Mutex).await.unwrap();
-    assert_eq!(inspection.token, Some(3));
+    assert_eq!(inspection.token, Some(last));
 }
 
 #[tokio::test]
@@ -95,4 +95,42 @@ async fn invalid_counter_is_an_error() {
             "the lease is released before the error is returned"
         );
     }
+}
+
+async fn token(locks: &Locks) -> u64 {
+    let guard = locks.mutex("a").fenced().unwrap().acquire().await.unwrap();
+    let token = guard.token();
+    guard.release().await.unwrap();
+    token
+}
+
+#[tokio::test]
+#[ignore = "long: it restarts a server"]
+async fn tokens_increase_after_server_is_killed_and_loses_its_data() {
+    let mut server = Azurite::start(Mode::Plain).unwrap();
+    let before = token(&locks(&server.endpoint(), "locks")).await;
+    server.kill().unwrap();
+    server.restart().unwrap();
+    assert!(token(&locks(&server.endpoint(), "locks")).await > before);
+}
+
+#[tokio::test]
+async fn tokens_increase_after_counter_is_deleted_or_rolled_back() {
+    let endpoint = azurite();
+    let (container, name) = new_container(&endpoint, "back").await;
+    let (blob, ours) = (container.blob_client("a"), locks(&endpoint, &name));
+    let set = async |value: u64| {
+        blob.set_metadata(&[("pilotman_token".to_owned(), value.to_string())].into(), None).await.unwrap();
+    };
+    let is_reported = async || ours.diagnose().await.unwrap().iter().any(|finding| finding.about == "tokens");
+    let first = token(&ours).await;
+    set(0).await;
+    assert!(token(&locks(&endpoint, &name)).await > first);
+    // The clock is no help if the counter was ahead of it.
+    set(first * 2).await;
+    let ahead = token(&ours).await;
+    assert!(!is_reported().await);
+    blob.delete(None).await.unwrap();
+    assert!(token(&ours).await > ahead);
+    assert!(is_reported().await);
 }

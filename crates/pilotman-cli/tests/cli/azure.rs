@@ -21,7 +21,8 @@ fn credentials_are_read_from_environment() {
     let url = format!("azblob://{container}?create-container=true&lease=15s");
     let output =
         run(&url, &["run", "--token", "nightly", "--", "sh", "-c", "echo $PILOTMAN_TOKEN $PILOTMAN_BACKEND_KIND"]);
-    assert_eq!(out(&output).trim(), "1 azure", "{output:?}");
+    let token = out(&output).trim().strip_suffix(" azure").and_then(|token| token.parse::<u64>().ok());
+    assert!(token > Some(1_700_000_000_000_000), "tokens start at the time in microseconds: {output:?}");
     assert!(err(&output).is_empty(), "a secret in the environment is not warned about: {output:?}");
     assert_eq!(out(&run(&url, &["name", "a."])).trim().len(), 92, "a mapped name");
     let output = run(&url, &["list"]);

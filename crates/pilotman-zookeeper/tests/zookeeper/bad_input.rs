@@ -111,9 +111,13 @@ async fn tls_needs_a_trusted_certificate() {
     let error = acquire_error(&locks_with(secure("localhost").tls())).await;
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("UnknownIssuer") && error.to_string().contains("ca-file"), "{error}");
-    // The client sends plain text to the TLS port.
-    let error = acquire_error(&locks_with(options(server.secure_port().unwrap()).connect_timeout(ms(1500)))).await;
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    // The scheme doesn't match the port.
+    for (zookeeper, advice) in
+        [(secure("localhost"), "zookeeper+tls://"), (options(server.port()).ca(&ca), "secureClientPort")]
+    {
+        let error = acquire_error(&locks_with(zookeeper)).await;
+        assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains(advice), "{error}");
+    }
     locks.close().await;
     plain.close().await;
 }

@@ -18,7 +18,7 @@ pub(crate) const fn ms(millis: u64) -> Duration {
 
 /// The port of the server that all tests share.
 pub(crate) fn zookeeper() -> u16 {
-    shared("zookeeper").unwrap().ports()[0]
+    shared(&pilotman_testkit::servers::zookeeper::selected()).unwrap().ports()[0]
 }
 
 /// Returns a unique name.

@@ -4,8 +4,9 @@ use std::fs;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::join_all;
 use pilotman_core::{ErrorKind, HoldState, Release};
-use pilotman_testkit::proxy::{Cut, Proxy};
+use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::zookeeper::{SASL_PASSWORD, SASL_USER, Security, ZooKeeper as Server};
 use pilotman_testkit::{needs, servers};
 use pilotman_zookeeper::{AccessControl, ZooKeeper};
@@ -15,7 +16,7 @@ use rcgen::{
 };
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::common::{eventually, locks_with, ms, options, unique};
+use crate::common::{eventually, locks_with, ms, options, unique, zookeeper};
 
 async fn assert_works(zookeeper: ZooKeeper) {
     let locks = locks_with(zookeeper);
@@ -156,4 +157,35 @@ async fn password_is_read_for_each_session() {
     assert_eq!(locks.check().await.unwrap_err().kind(), ErrorKind::Misconfigured);
     *password.lock().unwrap() = SASL_PASSWORD;
     locks.check().await.unwrap();
+}
+
+/// Returns a proxy, and options that list it and its server as two members.
+fn two_members() -> (Proxy, ZooKeeper) {
+    let proxy = Proxy::before(zookeeper()).unwrap();
+    let hosts = [proxy.port(), zookeeper()].map(|port| format!("127.0.0.1:{port}"));
+    (proxy, ZooKeeper::hosts(hosts).unwrap())
+}
+
+/// The driver picks members at random, so this needs many clients.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: clients wait for a silent member"]
+async fn silent_member_does_not_use_up_the_connect_timeout() {
+    let (silent, zookeeper) = two_members();
+    silent.requests(Flow::Hold);
+    let zookeeper = zookeeper.session_timeout(ms(60_000)).connect_timeout(ms(11_000));
+    join_all((0..8).map(|_| assert_works(zookeeper.clone()))).await;
+}
+
+/// The driver may try the same member again before it moves on.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it holds locks for a session timeout"]
+async fn holds_survive_a_member_that_falls_silent() {
+    let (silent, zookeeper) = two_members();
+    let clients: Vec<_> = (0..24).map(|_| locks_with(zookeeper.clone())).collect();
+    let guards = join_all(clients.iter().map(async |locks| locks.mutex(unique("m")).acquire().await.unwrap())).await;
+    // A new session has more time left than one that lives on heartbeats.
+    tokio::time::sleep(ms(4500)).await;
+    silent.requests(Flow::Hold);
+    tokio::time::sleep(ms(10_000)).await;
+    assert_eq!(guards.iter().filter(|guard| guard.state() == HoldState::Lost).count(), 0);
 }

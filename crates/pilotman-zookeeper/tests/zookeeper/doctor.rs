@@ -75,6 +75,26 @@ async fn documented_permissions_suffice() {
         guard.release().await.unwrap();
     }
     locks.close().await;
+    locks_with(options(port).digest("me", "hunter2").chroot(format!("/{name}")).unwrap()).check().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_permission_is_checked() {
+    let (port, client) = (zookeeper(), client(zookeeper()).await);
+    for (directory, nodes, severity, text) in [
+        (Permission::ALL, "cdw", Severity::Problem, "may not read"),
+        (Permission::ALL, "cdr", Severity::Warning, "may not write"),
+        (Permission::ALL, "crw", Severity::Problem, "may not delete"),
+        (Permission::CREATE, "cdrw", Severity::Warning, "empty node"),
+    ] {
+        let (path, acl) = (format!("/{}", unique("each")), [Acl::new(directory, AuthId::anyone())]);
+        client.create(&path, b"", &CreateMode::Persistent.with_acls(Acls::new(&acl))).await.unwrap();
+        let acl = AccessControl::parse_list(&format!("world:anyone:{nodes}")).unwrap();
+        let findings = locks_with(options(port).directory(path).unwrap().acl(acl).unwrap()).diagnose().await.unwrap();
+        let rights = find(&findings, "rights");
+        assert!(rights.severity == severity && rights.what.contains(text), "{nodes}: {rights}");
+        assert_eq!(find(&findings, "access").severity == Severity::Note, nodes.contains('d'), "{nodes}");
+    }
 }
 
 /// Access control lists don't apply to the superuser.

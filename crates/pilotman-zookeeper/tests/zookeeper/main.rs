@@ -18,6 +18,8 @@ mod old;
 mod others;
 mod physical;
 mod renewals;
+mod reused_names;
 mod stopped;
 mod sweep;
 mod tokens;
+mod versions;

@@ -1,9 +1,10 @@
 //! Tests coexistence with other clients' nodes: Curator-style locks and plain data.
 
 use pilotman_core::{ErrorKind, Primitive};
+use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::zookeeper::ask;
-use pilotman_zookeeper::Layout;
-use pilotman_zookeeper::zookeeper_client::{Acls, CreateMode, LockOptions, LockPrefix};
+use pilotman_zookeeper::zookeeper_client::{Acl, Acls, AuthId, CreateMode, LockOptions, LockPrefix, Permission};
+use pilotman_zookeeper::{AccessControl, Layout};
 
 use crate::common::{
     children, client, create_node, eventually, locks, locks_with, ms, options, unique, wait_for_grant, wait_for_queue,
@@ -109,4 +110,89 @@ async fn force_release_spares_a_later_holder() {
     second.lost().await;
     locks.close().await;
     admin.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_with_data_outlives_a_lock_of_its_name() {
+    let (client, locks, name) = (client(zookeeper()).await, locks(zookeeper()), unique("config"));
+    let path = format!("/{name}");
+    client.create(&path, b"settings", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
+    locks.mutex(&name).acquire().await.unwrap().release().await.unwrap();
+    locks.close().await;
+    assert_eq!(client.get_data(&path).await.unwrap().0, b"settings");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_named_like_a_permit_is_an_error() {
+    let (client, locks, name) = (client(zookeeper()).await, locks(zookeeper()), unique("permit"));
+    create_node(&client, &format!("/{name}")).await;
+    create_node(&client, &format!("/{name}/semaphore-0000000000")).await;
+    let semaphore = locks.semaphore(&name, 1);
+    for error in [semaphore.try_acquire().await.unwrap_err(), semaphore.acquire_timeout(ms(20_000)).await.unwrap_err()]
+    {
+        assert!(error.to_string().contains("not a lock"), "{error}");
+    }
+    wait_for_queue(&client, &format!("/{name}"), 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreadable_data_is_not_shown_as_a_lock() {
+    let (client, locks, name) = (client(zookeeper()).await, locks(zookeeper()), unique("hidden"));
+    let (node, acl) = (format!("/{name}/lock-0000000000"), [Acl::new(Permission::WRITE, AuthId::anyone())]);
+    create_node(&client, &format!("/{name}")).await;
+    client.create(&node, b"x", &CreateMode::Persistent.with_acls(Acls::new(&acl))).await.unwrap();
+    let holders = locks.inspect(&name, Primitive::Mutex).await.unwrap().holders;
+    match client.check_stat(&node).await {
+        Ok(_) => assert_eq!(holders, []),
+        // Newer servers hide that the node is persistent.
+        Err(_) => assert!(holders[0].owner.contains("may not be a lock"), "{holders:?}"),
+    }
+}
+
+/// Since 3.8.4 and 3.9.2, `exists` needs the read permission.
+#[tokio::test(flavor = "multi_thread")]
+async fn waiter_gets_lock_after_unreadable_holder() {
+    let (port, name) = (zookeeper(), unique("private"));
+    let (client, path) = (client(port).await, format!("/{name}"));
+    create_node(&client, &path).await;
+    let private = locks_with(options(port).digest("me", "hunter2").acl([AccessControl::creator()]).unwrap());
+    let (guard, others) = (private.mutex(&name).acquire().await.unwrap(), locks(port));
+    others.check().await.unwrap();
+    assert!(others.mutex(&name).try_acquire_for(ms(900)).await.unwrap().is_none());
+    wait_for_queue(&client, &path, 1).await;
+    let waiting = waiter(&others.mutex(&name));
+    wait_for_queue(&client, &path, 2).await;
+    guard.release().await.unwrap();
+    wait_for_grant(waiting).await.0.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: a waiter waits for more than a second"]
+async fn holder_is_shown_since_its_grant_and_not_its_wait() {
+    let (ours, others, name) = (locks(zookeeper()), locks(zookeeper()), unique("since"));
+    let guard = others.mutex(&name).acquire().await.unwrap();
+    let waiting = waiter(&ours.mutex(&name));
+    wait_for_queue(&client(zookeeper()).await, &format!("/{name}"), 2).await;
+    tokio::time::sleep(ms(10)).await;
+    let during_wait = std::time::SystemTime::now();
+    tokio::time::sleep(ms(1100)).await;
+    guard.release().await.unwrap();
+    let _guard = wait_for_grant(waiting).await;
+    assert!(ours.inspect(&name, Primitive::Mutex).await.unwrap().holders[0].since > Some(during_wait));
+}
+
+/// With `znode.container.maxNeverUsedIntervalMs`, the servers delete containers that never had a child.
+#[tokio::test(flavor = "multi_thread")]
+async fn records_are_not_containers() {
+    const CREATE_CONTAINER: u32 = 19;
+    let (proxy, name) = (Proxy::before(zookeeper()).unwrap(), unique("job"));
+    let path = format!("/pilotman-records/job%2F{name}");
+    // Only the request shows the type of a node.
+    let length = u32::try_from(path.len()).unwrap();
+    proxy.lose_reply([&CREATE_CONTAINER.to_be_bytes(), &length.to_be_bytes(), path.as_bytes()].concat(), 0);
+    let locks = locks_with(options(proxy.port()).layout(Layout::Curator));
+let outcome =     locks.mutex(&name).job().at_least(ms(60_000)).run(async |_| Ok::<_, std::io::Error>(())).await.unwrap();
+assert!(!outcome.is_skipped());
+    assert!(client(zookeeper()).await.check_stat(&path).await.unwrap().is_some());
+    assert_eq!(proxy.lost_replies(), 0);
 }

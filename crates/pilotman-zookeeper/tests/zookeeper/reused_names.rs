@@ -1,0 +1,66 @@
+//! Sequence numbers restart when the node of a lock is recreated, so a later holder can get an earlier holder's path.
+
+use pilotman_core::{Guard, HoldState, Locks, LossReason, Primitive, Release};
+use pilotman_testkit::proxy::{Cut, Flow, Proxy};
+
+use crate::common::{children, client, eventually, locks, locks_with, ms, options, unique, wait_for_queue, zookeeper};
+
+/// Recreates the empty node of a lock, and returns a holder with the first sequence number.
+async fn successor(others: &Locks, name: &str) -> Guard {
+    let (client, path) = (client(zookeeper()).await, format!("/{name}"));
+    wait_for_queue(&client, &path, 0).await;
+    client.delete(&path, None).await.unwrap();
+    let guard = others.mutex(name).acquire().await.unwrap();
+    assert_eq!(children(&client, &path).await, ["lock-0000000000"]);
+    guard
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_release_spares_successor_with_same_path() {
+    let (ours, others, name) = (locks(zookeeper()), locks(zookeeper()), unique("late"));
+    let first = ours.mutex(&name).acquire().await.unwrap();
+    tokio::time::sleep(ms(50)).await;
+    others.force_release(&name, Primitive::Mutex).await.unwrap();
+    let second = successor(&others, &name).await;
+    assert_eq!(first.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
+    assert_eq!(second.release().await.unwrap(), Release::Released);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it waits for a renewal"]
+async fn loss_is_reported_although_successor_has_same_path() {
+    let (ours, others) = (locks(zookeeper()), locks(zookeeper()));
+    for is_watched in [false, true] {
+        let name = unique("loss");
+        let first = ours.mutex(&name).acquire().await.unwrap();
+        others.force_release(&name, Primitive::Mutex).await.unwrap();
+        let second = successor(&others, &name).await;
+        let renewals = first.renewals();
+        let _watch = is_watched.then(|| tokio::spawn(first.lost()));
+        eventually("the loss is reported", || async {
+            assert!(first.renewals() <= renewals + 1, "the successor's node renews the hold");
+            first.state() == HoldState::Lost
+        })
+        .await;
+        first.release().await.unwrap();
+        assert_eq!(second.release().await.unwrap(), Release::Released);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_release_spares_successor_with_same_path() {
+    let (proxy, others, name) = (Proxy::before(zookeeper()).unwrap(), locks(zookeeper()), unique("repeated"));
+    let ours = locks_with(options(proxy.port()).session_timeout(ms(40_000)));
+    let first = ours.mutex(&name).acquire().await.unwrap();
+    proxy.replies(Flow::Hold);
+    let release = tokio::spawn(first.release());
+    // On a busy machine, the release reads the node first and gets no further.
+    others.force_release(&name, Primitive::Mutex).await.unwrap();
+    let second = successor(&others, &name).await;
+    proxy.cut(Cut::Reset);
+    proxy.pass().unwrap();
+    // If the release times out, it continues in the background until the close.
+    let _ = release.await.unwrap();
+    ours.close().await;
+    assert_eq!(second.release().await.unwrap(), Release::Released);
+}

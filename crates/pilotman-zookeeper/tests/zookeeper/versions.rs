@@ -1,0 +1,55 @@
+//! Repeats the tests that depend on the server's version, on the oldest and the newest one.
+
+use std::process::Command;
+
+use pilotman_testkit::servers::shared_or_skip;
+use pilotman_testkit::servers::zookeeper::{VERSION_VARIABLE, ask};
+
+/// Filters for the tests that run on both versions.
+const TESTS: [&str; 13] = [
+    "curator_semaphore::",
+    "dotnet::",
+    "lost_replies::",
+    "numbers::",
+    "others::",
+    "reused_names::",
+    "tokens::",
+    "doctor::a_single_open_server",
+    "doctor::documented_permissions",
+    "doctor::each_permission",
+    "doctor::missing_rights",
+    "bad_input::missing_chroot",
+    "faults::hold_survives",
+];
+
+fn run(name: &str, is_version: fn(&str) -> bool, more: &[&str]) {
+    let Some(server) = shared_or_skip(name) else { return };
+    let version = ask(server.ports()[0], "srvr").unwrap();
+    assert!(is_version(&version), "{version}");
+    let child = Command::new(std::env::current_exe().unwrap())
+        .env(VERSION_VARIABLE, name)
+        .args(TESTS)
+        .args(more)
+        .output()
+        .unwrap();
+    let output = String::from_utf8_lossy(&child.stdout);
+    assert!(child.status.success(), "{output}");
+    for filter in TESTS.iter().chain(more) {
+        assert!(output.contains(filter), "no test matches {filter}");
+    }
+    println!("{version}{output}");
+}
+
+#[test]
+#[ignore = "long: it repeats other tests"]
+fn oldest_server_works() {
+    run("zookeeper-oldest", |version| version.contains("version: 3.5."), &[]);
+}
+
+#[test]
+#[ignore = "long: it repeats other tests"]
+fn newest_server_works() {
+    // The test kit's settings for TLS and SASL name classes that the oldest server's package has renamed.
+    let more = ["bad_input::tls_needs", "bad_input::sasl_needs", "doctor::the_superuser"];
+    run("zookeeper-newest", |version| version.contains("version: ") && !version.contains("version: 3.8."), &more);
+}
