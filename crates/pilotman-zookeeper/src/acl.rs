@@ -103,6 +103,11 @@ impl AccessControl {
         entries.iter().map(|entry| Self::parse(entry)).collect()
     }
 
+    /// Returns whether the entry lets any client delete nodes, or grant itself that permission.
+    pub(crate) fn lets_anyone_delete(&self) -> bool {
+        self.scheme == "world" && self.permissions.iter().any(|letter| matches!(letter, 'd' | 'a'))
+    }
+
     /// Converts the entry to the driver's type.
     pub(crate) fn to_acl(&self) -> Acl {
         let granted = LETTERS.iter().filter(|(letter, _)| self.permissions.contains(letter));

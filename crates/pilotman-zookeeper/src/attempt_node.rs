@@ -1,23 +1,26 @@
 //! Creates and deletes the node of an attempt, even if replies get lost.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join;
 use pilotman_core::backend::AttemptId;
 use pilotman_core::{Error, LossReason, Result};
-use zookeeper_client::{CreateMode, Error as DriverError};
+use zookeeper_client::{CreateMode, Error as DriverError, Stat};
 
 use crate::node_state::NodeState;
 use crate::session::Session;
 use crate::zk_lock::ZkLock;
 use crate::{failure, layout, parents, path, reads};
 
+/// A node that was seen this recently is deleted without another check, which would leave a similar gap.
+const RECENT: Duration = Duration::from_millis(20);
+
 /// The children of a lock's node.
 #[derive(Debug)]
 pub(crate) struct Listing {
     pub(crate) children: Vec<String>,
-    /// The last transaction that added or removed a child.
-    pub(crate) changed: i64,
+    pub(crate) parent: Stat,
 }
 
 /// A newly created node.
@@ -69,9 +72,10 @@ impl AttemptNode {
     pub(crate) async fn create(self: &Arc<Self>) -> Result<Option<NewNode>> {
         let node = self.clone();
         let created = tokio::spawn(async move {
+            node.state.set_seen(node.session.now());
             let created = node.create_node().await;
-            let path = created.as_ref().ok().and_then(|created| Some(created.as_ref()?.path.clone()));
-            let is_abandoned = node.state.end_creation(path);
+            let new = created.as_ref().ok().and_then(Option::as_ref);
+            let is_abandoned = node.state.end_creation(new.map(|new| (new.path.clone(), new.zxid)));
             if !matches!(created, Ok(Some(_))) {
                 node.session.unregister(&node.state);
             } else if is_abandoned {
@@ -102,7 +106,7 @@ impl AttemptNode {
             let listed = client.get_children(&lock.queue_path);
             let error = match join(created, listed).await {
                 (Ok((stat, number)), listed) => {
-                    let listing = listed.ok().map(|(children, stat)| Listing { children, changed: stat.pzxid });
+                    let listing = listed.ok().map(|(children, parent)| Listing { children, parent });
                     return Ok(Some(NewNode { path: format!("{prefix}{number}"), zxid: stat.czxid, listing }));
                 }
                 (Err(error), _) => error,
@@ -116,7 +120,8 @@ impl AttemptNode {
                     .with_advice("create it, or turn off assume-path-exists"));
                 }
                 DriverError::NoNode => {
-                    parents::create(client, &lock.queue_path, node_options, &mut new_parents).await?;
+                    let options = node_options.layout.parent_mode().with_acls(node_options.acls());
+                    parents::create(client, &lock.queue_path, &options, &mut new_parents).await?;
                 }
                 DriverError::NodeExists => return Ok(None),
                 error if failure::ends_session(&error) => return Err(failure::lost_session()),
@@ -190,9 +195,8 @@ impl AttemptNode {
 
     async fn delete(&self, path: &str) -> Result<Deletion> {
         loop {
-            // If this future is dropped, the next caller must know that a deletion was sent.
-            let is_retry = self.state.set_deleting(true);
-            match self.session.client.delete(path, None).await {
+            let is_retry = self.state.is_deleting();
+            match self.delete_if_own(path, is_retry).await {
                 Ok(()) => return Ok(Deletion::Done),
                 Err(DriverError::NoNode) if is_retry => return Ok(Deletion::Done),
                 Err(DriverError::NoNode) => return Ok(Deletion::Missing),
@@ -205,6 +209,31 @@ impl AttemptNode {
                 }
             }
         }
+    }
+
+    /// Sends one deletion. Fails with `NoNode` if the path now belongs to a later holder. The server can't make a
+    /// deletion depend on the owner, so this reads the node first.
+    async fn delete_if_own(&self, path: &str, is_retry: bool) -> std::result::Result<(), DriverError> {
+        let client = &self.session.client;
+        if is_retry {
+            // The session may have moved to a member that hasn't applied the first deletion yet.
+            client.sync(path).await?;
+        }
+        if is_retry || self.state.loss().is_some() || !self.state.was_seen_since(self.session.now().before(RECENT)) {
+            match client.check_stat(path).await {
+                Ok(Some(stat)) if self.state.is_same_node(&stat) => {}
+                Ok(_) => return Err(DriverError::NoNode),
+                Err(DriverError::NoAuth) if self.state.loss() == Some(LossReason::Gone) => {
+                    return Err(DriverError::NoNode);
+                }
+                // A client that may not read its own nodes must still release them.
+                Err(DriverError::NoAuth) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        // If this future is dropped, the next caller must know that a deletion was sent.
+        self.state.set_deleting(true);
+        client.delete(path, None).await
     }
 
     /// Deletes the node, and logs a failure.

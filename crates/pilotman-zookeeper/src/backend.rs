@@ -102,8 +102,7 @@ impl Backend for ZooKeeperBackend {
         self.sessions.start(environment);
     }
 
-    fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
-        let _ = options;
+    fn prepare(&self, target: &Target, _: &LockOptions) -> Result<Prepared> {
         Ok(Arc::new(self.lock(target)?))
     }
 

@@ -4,22 +4,26 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_all};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use pilotman_core::backend::{Environment, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::{Error, ErrorKind, Result};
 use zookeeper_client::{Client, Connector, Error as DriverError};
 
+use crate::host::Host;
 use crate::options::ZooKeeper;
 use crate::session::Session;
 use crate::tls::Rules;
 use crate::tunnel::Tunnel;
-use crate::{failure, parents, reads, sasl, tasks, tcp, tls};
+use crate::{failure, four_letter, parents, reads, sasl, tasks, tcp, tls};
 
 /// The pause between attempts to connect.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The driver disconnects from a member that is silent for `session_timeout / SILENCE_DIVISOR`.
-const SILENCE_DIVISOR: u32 = 3;
+/// How long an attempt to connect runs before another one starts beside it.
+const HEAD_START: Duration = Duration::from_millis(400);
+/// The maximum number of concurrent attempts. By default, a member accepts 60 connections from one address.
+const MAX_ATTEMPTS: u32 = 20;
 
 /// Opens a session within the connect timeout.
 pub(crate) async fn open(zookeeper: &ZooKeeper, environment: &Environment) -> Result<Arc<Session>> {
@@ -60,17 +64,15 @@ async fn open_unbounded(zookeeper: &ZooKeeper, environment: &Environment) -> Res
             }
         }
         let (cluster, opened) = (cluster(zookeeper, &addresses), clock.now());
-        let connecting = async {
-            match zookeeper.tls.is_some() {
-                true => connector.secure_connect(&cluster).await,
-                false => connector.connect(&cluster).await,
-            }
-        };
-        match tasks::on_this_runtime(connecting).await {
+        match tasks::on_this_runtime(connect(zookeeper, &connector, &cluster, clock)).await {
             Ok(client) => return init_session(zookeeper, environment, client, tunnel, opened).await,
             Err(DriverError::AuthFailed) => {
+                let advice = match zookeeper.sasl {
+                    Some(_) => "check the credentials; ZooKeeper 3.9 may also need fips-mode=false for DIGEST-MD5",
+                    None => "check the credentials, and that the servers support the scheme",
+                };
                 return Err(Error::misconfigured("ZooKeeper rejected the authentication")
-                    .with_advice("check the credentials, and that the servers support the scheme")
+                    .with_advice(advice)
                     .no_effect(true));
             }
             Err(DriverError::BadArguments(why)) => {
@@ -80,7 +82,11 @@ async fn open_unbounded(zookeeper: &ZooKeeper, environment: &Environment) -> Res
                 tracing::debug!(%error, "no member of the ensemble opened a session");
                 match probe(zookeeper, rules, clock).await {
                     // The tunnel may accept a certificate that the driver rejects.
-                    Err(error) if error.kind() == ErrorKind::Misconfigured && rules == Rules::Driver => {
+                    Err(error)
+                        if error.kind() == ErrorKind::Misconfigured
+                            && zookeeper.tls.is_some()
+                            && rules == Rules::Driver =>
+                    {
                         rules = Rules::Tunnel
                     }
                     probed => probed?,
@@ -89,6 +95,27 @@ async fn open_unbounded(zookeeper: &ZooKeeper, environment: &Environment) -> Res
         }
         Sleep::new(environment.clock.clone(), RETRY_PAUSE).await;
     }
+}
+
+/// Returns the first result of staggered attempts. The driver tries the members one by one in random order, so one
+/// silent member could use up the connect timeout of a single attempt.
+async fn connect(
+    zookeeper: &ZooKeeper,
+    connector: &Connector,
+    cluster: &str,
+    clock: &Arc<dyn Clock>,
+) -> Result<Client, DriverError> {
+    let count = if zookeeper.hosts.len() > 1 { MAX_ATTEMPTS } else { 1 };
+    let attempts = (0..count).map(|earlier| {
+        Box::pin(async move {
+            Sleep::new(clock.clone(), HEAD_START * earlier).await;
+            match zookeeper.tls.is_some() {
+                true => connector.clone().secure_connect(cluster).await,
+                false => connector.clone().connect(cluster).await,
+            }
+        })
+    });
+    select_all(attempts).await.0
 }
 
 /// Returns the driver's connection string. An address replaces the host at the same index.
@@ -102,10 +129,11 @@ fn cluster(zookeeper: &ZooKeeper, addresses: &[Option<SocketAddr>]) -> String {
 
 fn connector(zookeeper: &ZooKeeper) -> Result<Connector> {
     let timeout = zookeeper.session_timeout;
-    let mut connector = Client::connector()
-        .with_session_timeout(timeout)
-        .with_connection_timeout(timeout / SILENCE_DIVISOR)
-        .with_fail_eagerly();
+    // The driver may try a silent member a second time before it moves on. Both waits must fit into the half of the
+    // timeout that a hold has left.
+    let silence = timeout / if zookeeper.hosts.len() > 1 { 5 } else { 3 };
+    let mut connector =
+        Client::connector().with_session_timeout(timeout).with_connection_timeout(silence).with_fail_eagerly();
     for (scheme, secret) in &zookeeper.auth {
         connector = connector.with_auth(scheme, &secret.read()?);
     }
@@ -117,28 +145,47 @@ fn connector(zookeeper: &ZooKeeper) -> Result<Connector> {
 
 /// Fails if a retry can't help, because each member is unreachable or fails the TLS handshake.
 async fn probe(zookeeper: &ZooKeeper, rules: Rules, clock: &Arc<dyn Clock>) -> Result<()> {
-    let probes = zookeeper.hosts.iter().map(|host| async move {
-        match (tcp::connect(clock, host).await, &zookeeper.tls) {
-            (Ok(stream), Some(options)) => Ok(tls::probe(options, rules, host, stream, clock)
-                .await
-                .err()
-                .filter(|error| error.kind() == ErrorKind::Misconfigured)),
-            (Ok(_), None) => Ok(None),
-            (Err(error), _) => Err(format!("{host}: {error}")),
+    let mut probes: FuturesUnordered<_> =
+        zookeeper.hosts.iter().map(|host| probe_member(zookeeper, rules, host, clock)).collect();
+    let (mut refusal, mut why) = (None, Vec::new());
+    while let Some(answer) = probes.next().await {
+        match answer {
+            // One usable member is enough, and another one may never answer.
+            Ok(None) => return Ok(()),
+            Ok(error) => refusal = error,
+            Err(reason) => why.push(reason),
         }
-    });
-    let answers = join_all(probes).await;
-    // One usable member is enough.
-    if answers.iter().any(|answer| matches!(answer, Ok(None))) {
-        return Ok(());
     }
-    if let Some(refusal) = answers.iter().find_map(|answer| answer.as_ref().ok()?.clone()) {
+    if let Some(refusal) = refusal {
         return Err(refusal);
     }
-    let why: Vec<String> = answers.into_iter().filter_map(std::result::Result::err).collect();
     Err(Error::unavailable(format!("no member of the ZooKeeper ensemble can be reached ({})", why.join("; ")))
         .with_advice("check the hosts and ports, and that the servers are running")
         .no_effect(true))
+}
+
+/// Returns the configuration error that makes a member unusable, if any. Fails if the member is unreachable.
+async fn probe_member(
+    zookeeper: &ZooKeeper,
+    rules: Rules,
+    host: &Host,
+    clock: &Arc<dyn Clock>,
+) -> Result<Option<Error>, String> {
+    let stream = tcp::connect(clock, host).await.map_err(|error| format!("{host}: {error}"))?;
+    // One port can serve both protocols. The newline completes the five bytes by which the server tells them apart.
+    let plain_reply = async || four_letter::query(clock, host, "srvr\n").await.unwrap_or_default().to_lowercase();
+    let error = match &zookeeper.tls {
+        Some(options) => match tls::probe(options, rules, host, stream, clock).await {
+            Err(error) if error.kind() == ErrorKind::Misconfigured => Some(error),
+            Err(_) => plain_reply().await.starts_with("zookeeper version").then(|| {
+                Error::misconfigured(format!("{host} doesn't use TLS")).with_advice("use the server's secureClientPort")
+            }),
+            Ok(()) => None,
+        },
+        None => (!plain_reply().await.contains("zookeeper") && tls::is_offered(host, stream, clock).await)
+            .then(|| Error::misconfigured(format!("{host} requires TLS")).with_advice("use zookeeper+tls://")),
+    };
+    Ok(error.map(|error| error.no_effect(true)))
 }
 
 /// Checks the timeout and the chroot of a new session.
@@ -159,12 +206,17 @@ async fn init_session(
     }
     // ZooKeeper 3.5 closes the connection on this request. Find that out before there are holds.
     let root = reads::multi_read(&client, &["/".to_owned()]).await;
-    let lacks_multi_read = matches!(root, Err(DriverError::Unimplemented));
-    if zookeeper.chroot.is_some() {
+    let lacks_multi_read = root.is_err();
+    // This also waits for the new connection, so that the caller's first request doesn't fail.
+    if lacks_multi_read || zookeeper.chroot.is_some() {
         while let Err(error) = client.check_stat("/").await.and_then(|root| root.ok_or(DriverError::NoNode)) {
             match error {
                 DriverError::NoNode => return Err(parents::no_chroot()),
-                DriverError::ConnectionLoss => Sleep::new(environment.clock.clone(), RETRY_PAUSE).await,
+                // The node exists, and locks don't need to read it.
+                DriverError::NoAuth => break,
+                DriverError::ConnectionLoss | DriverError::Custom(_) => {
+                    Sleep::new(environment.clock.clone(), RETRY_PAUSE).await
+                }
                 error => return Err(failure::map_request_error(error, "/").no_effect(true)),
             }
         }

@@ -53,6 +53,8 @@ async fn check_members(hosts: &[Host], clock: &Arc<dyn Clock>, findings: &mut Ve
         let version = answer.as_deref().and_then(|answer| four_letter::value(answer, "Zookeeper version"));
         findings.push(
             match mode {
+                Some("read-only") => Finding::warning("members", "the member is read-only, so it can't serve locks")
+                    .advice("check its connections to the other members"),
                 Some(mode) => {
                     modes.push(mode.to_owned());
                     let version = version.and_then(|version| version.split(['-', ',']).next()).unwrap_or("unknown");
@@ -148,7 +150,7 @@ async fn check_permissions(zookeeper: &ZooKeeper, client: &Client, findings: &mu
     let (mut missing, mut at) = (vec![lock.as_str()], zookeeper.directory.as_str());
     while let Some(above) = path::parent(at) {
         match client.check_stat(at).await {
-            Ok(Some(_)) => break,
+            Ok(Some(_)) | Err(DriverError::NoAuth) => break,
             Ok(None) => missing.push(std::mem::replace(&mut at, above)),
             Err(error) => {
                 findings.push(Finding::note("rights", format!("can't check the permissions: {error}")));
@@ -160,9 +162,17 @@ async fn check_permissions(zookeeper: &ZooKeeper, client: &Client, findings: &mu
     let shown = failure::shown(at);
     findings.push(match tried {
         Ok(()) => Finding::fine("rights", format!("this client may create and delete locks at {shown}")),
+        Err(("write", DriverError::NoAuth)) => {
+            Finding::warning("rights", "this client may not write its nodes, which permits, readers and hand-offs need")
+                .advice("add the permission w to the option acl")
+        }
+        Err(("clean up", DriverError::NoAuth)) => {
+            Finding::warning("rights", format!("this client may not delete the empty node of a lock from {shown}"))
+                .advice("grant the permission d on that node")
+        }
         Err((what, DriverError::NoAuth)) => {
             Finding::problem("rights", format!("at {shown} this client may not {what} nodes"))
-                .advice("change the access control list of that node, or authenticate as another user")
+                .advice("check the access control list of that node and the option acl, or use another user")
         }
         Err((_, DriverError::SessionExpired)) if client.check_stat("/").await.is_ok() => {
             Finding::problem("rights", failure::local_session().to_string())
@@ -189,17 +199,18 @@ async fn try_lock(
             writer.add_create(path, b"", &CreateMode::Persistent.with_acls(Acls::new(&acl)))?;
         }
         writer.add_create(&hold, b"", &CreateMode::Ephemeral.with_acls(Acls::new(&acl)))?;
+        writer.add_check_version(lock, -1)?;
         writer.add_delete(&hold, None)?;
+        writer.add_set_data(lock, b"", None)?;
         writer.add_delete(lock, None)?;
         // The root never has this version.
         writer.add_check_version("/", i32::MAX)
     };
     add_operations().map_err(|error| ("create", error))?;
-    let creations = missing.len() + 1;
+    let mut steps = std::iter::repeat_n("create", missing.len() + 1).chain(["read", "delete", "write", "clean up"]);
     match writer.commit().await {
-        Err(MultiWriteError::OperationFailed { index, .. }) if index == creations + 2 => Ok(()),
         Err(MultiWriteError::OperationFailed { index, source }) => {
-            Err((if index < creations { "create" } else { "delete" }, source))
+            steps.nth(index).map_or(Ok(()), |step| Err((step, source)))
         }
         Err(MultiWriteError::RequestFailed { source }) => Err(("create", source)),
         Ok(_) => Ok(()),
@@ -208,7 +219,7 @@ async fn try_lock(
 
 /// Checks whether any client may delete the nodes of locks.
 fn check_access(zookeeper: &ZooKeeper) -> Finding {
-    match zookeeper.acl.contains(&AccessControl::everybody()) {
+    match zookeeper.acl.iter().any(AccessControl::lets_anyone_delete) {
         true => Finding::note("access", "any client of the servers may delete the nodes of locks")
             .advice("authenticate, and give locks an access control list (auth::cdrwa) that their users share"),
         false => Finding::fine("access", "an access control list protects the nodes of locks"),

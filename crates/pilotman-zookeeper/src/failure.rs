@@ -43,14 +43,18 @@ pub(crate) fn lost_session() -> Error {
     Error::lost(LossReason::SessionEnded)
 }
 
+/// Converts [`lost_session`] to `Unavailable`, for a caller that doesn't retry.
+pub(crate) fn final_error(error: Error) -> Error {
+    if is_session_end(&error) { session_ended() } else { error }
+}
+
 /// Converts the error from a failed request on `path`.
 pub(crate) fn map_request_error(error: DriverError, path: &str) -> Error {
     let path = shown(path);
     match error {
         DriverError::NoAuth => {
-            Error::misconfigured(format!("ZooKeeper does not allow this operation on the node {path}")).with_advice(
-                "authenticate as a user with create, read and delete permissions, or change the access control list",
-            )
+            Error::misconfigured(format!("ZooKeeper does not allow this operation on the node {path}"))
+                .with_advice("authenticate as a user with the permissions cdrw, or change the access control list")
         }
         DriverError::InvalidAcl => Error::misconfigured("ZooKeeper rejected the access control list")
             .with_advice("use schemes and ids that the servers know, and authenticate for the scheme auth"),

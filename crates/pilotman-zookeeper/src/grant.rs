@@ -53,6 +53,14 @@ pub(crate) async fn next_token(node: &AttemptNode) -> Result<u64> {
     u64::try_from(zxid).map_err(|_| Error::unavailable("the server returned no transaction number").no_effect(false))
 }
 
+/// Updates the time that `status` shows for an exclusive hold. Otherwise it would show when the wait began.
+pub(crate) fn record_grant_time(node: &AttemptNode) {
+    if let (Kind::Mutex | Kind::Write, Some(path)) = (node.state.lock.kind, node.state.path()) {
+        // The driver sends the request at once. It is only for display, so the grant doesn't depend on the reply.
+        drop(node.session.client.set_data(&path, &data(node), None));
+    }
+}
+
 fn data(node: &AttemptNode) -> Vec<u8> {
     let node_options = &node.state.lock.node_options;
     match (node.state.lock.kind, node_options.layout) {
@@ -66,8 +74,8 @@ async fn write(node: &AttemptNode, data: Vec<u8>) -> Result<i64> {
     let path = node.state.path().ok_or_else(node_deleted)?;
     loop {
         match node.session.client.set_data(&path, &data, None).await {
-            Ok(stat) => return Ok(stat.mzxid),
-            Err(DriverError::NoNode) => {
+            Ok(stat) if node.state.is_same_node(&stat) => return Ok(stat.mzxid),
+            Ok(_) | Err(DriverError::NoNode) => {
                 node.state.set_gone();
                 return Err(node_deleted());
             }

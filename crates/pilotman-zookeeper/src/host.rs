@@ -30,26 +30,10 @@ impl Host {
             Error::misconfigured(format!("a ZooKeeper host {why}"))
                 .with_advice("use a form such as zk1.example, zk1.example:2181 or [::1]:2181")
         };
-        let port = |text: &str| match text.parse() {
-            Ok(0) | Err(_) => Err(bad("has an invalid port")),
-            Ok(port) => Ok(port),
-        };
-        let (name, number) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            Some((name, "")) => (name, PORT),
-            Some((name, rest)) => (
-                name,
-                port(rest.strip_prefix(':').ok_or_else(|| bad("has unexpected text after its closing bracket"))?)?,
-            ),
-            None if text.matches(':').count() > 1 => (text, PORT),
-            None => match text.split_once(':') {
-                Some((name, number)) => (name, port(number)?),
-                None => (text, PORT),
-            },
-        };
-        let is_invalid = |c: char| c.is_whitespace() || c.is_control() || "/@?#,[]".contains(c);
-        match name.is_empty() || name.contains(is_invalid) {
-            true => Err(bad("has an invalid name")),
-            false => Ok(Self { name: name.to_owned(), port: number }),
+        match pilotman_session::host_and_port(text, PORT).map_err(bad)? {
+            // These characters have a meaning in the driver's connection string.
+            (name, _) if name.contains([',', '[', ']']) => Err(bad("is not a valid host name")),
+            (name, port) => Ok(Self { name: name.to_owned(), port }),
         }
     }
 }

@@ -71,13 +71,23 @@ async fn read_queue(
     let paths: Vec<String> = siblings.iter().map(|sibling| path::child(directory, &sibling.name)).collect();
     let read = reads::read(session, &paths).await.map_err(|error| request_error(error, directory))?;
     let mut nodes: Vec<(Sibling, Content)> = Vec::with_capacity(siblings.len());
-    for (sibling, node) in siblings.into_iter().zip(read) {
+    for ((sibling, node), path) in siblings.into_iter().zip(read).zip(&paths) {
+        // Before 3.8.4 and 3.9.2, the metadata of a node needs no permission.
+        let node = match node {
+            Err(DriverError::NoAuth) => session
+                .client
+                .check_stat(path)
+                .await
+                .and_then(|stat| Ok((Vec::new(), stat.ok_or(DriverError::NoNode)?))),
+            node => node,
+        };
         match node {
             // A persistent node is data, which must not be shown or deleted.
             Ok((_, stat)) if !layout::is_ephemeral(&stat) => {}
             Ok(content) => nodes.push((sibling, Some(content))),
             Err(DriverError::NoNode) => {}
-            Err(_) => nodes.push((sibling, None)),
+            Err(DriverError::NoAuth) => nodes.push((sibling, None)),
+            Err(error) => return Err(request_error(error, path)),
         }
     }
     if !is_sorted {
@@ -110,11 +120,11 @@ async fn children(session: &Session, path: &str) -> Result<Vec<String>> {
 fn holder(sibling: &Sibling, read: &Content) -> Holder {
     let mut holder = Holder::default();
     holder.primitive = Some(sibling.kind.as_str());
-    holder.owner = "a node that can't be read".to_owned();
+    holder.owner = format!("the unreadable node number {}, which may not be a lock", sibling.number);
     if let Some((data, stat)) = read {
         let content = if data == ACQUIRED { None } else { attempt_node::owner(data) };
         holder.owner = content.unwrap_or_else(|| format!("session 0x{:x}", stat.ephemeral_owner));
-        // Local hand-offs and most shared grants write to the node, so use the time of the last change.
+        // Local hand-offs, long waits and most shared grants write to the node, so use its last change.
         let since = u64::try_from(stat.mtime).ok().map(Duration::from_millis);
         holder.since = since.and_then(|since| SystemTime::UNIX_EPOCH.checked_add(since));
     }

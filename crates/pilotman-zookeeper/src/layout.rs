@@ -2,7 +2,7 @@
 
 use pilotman_core::Primitive;
 use pilotman_core::backend::AttemptId;
-use zookeeper_client::Stat;
+use zookeeper_client::{CreateMode, Stat};
 
 use crate::sequence;
 
@@ -71,6 +71,14 @@ impl Layout {
     /// Returns whether the attempt id is stored in the node's name rather than in its data.
     pub(crate) fn has_attempt_id_in_name(self) -> bool {
         self == Self::Curator
+    }
+
+    /// Returns how to create the node of a lock and its ancestors.
+    pub(crate) fn parent_mode(self) -> CreateMode {
+        match self {
+            Self::Curator => CreateMode::Container,
+            Self::DotNet => CreateMode::Persistent,
+        }
     }
 
     /// Returns the text before the sequence number.

@@ -7,6 +7,7 @@ use pilotman_core::LossReason;
 use pilotman_core::backend::AttemptId;
 use pilotman_core::clock::Time;
 use tokio::sync::Notify;
+use zookeeper_client::Stat;
 
 use crate::sync::lock;
 use crate::zk_lock::ZkLock;
@@ -23,6 +24,10 @@ pub(crate) struct NodeState {
 #[derive(Debug, Default)]
 struct State {
     path: Option<String>,
+    /// The transaction that created the node.
+    zxid: i64,
+    /// When the node was last known to exist.
+    seen_at: Option<Time>,
     is_creating: bool,
     /// The node must be deleted.
     is_abandoned: bool,
@@ -48,10 +53,12 @@ impl NodeState {
     }
 
     /// Records the result of the creation. Returns whether the node was abandoned meanwhile.
-    pub(crate) fn end_creation(&self, path: Option<String>) -> bool {
+    pub(crate) fn end_creation(&self, created: Option<(String, i64)>) -> bool {
         let mut state = lock(&self.state);
         state.is_creating = false;
-        state.path = path;
+        if let Some((path, zxid)) = created {
+            (state.path, state.zxid) = (Some(path), zxid);
+        }
         let is_abandoned = state.is_abandoned;
         drop(state);
         self.creation_ended.notify_waiters();
@@ -74,14 +81,33 @@ impl NodeState {
         }
     }
 
-    /// Records whether a deletion has an unknown outcome, and returns the previous value.
-    pub(crate) fn set_deleting(&self, is_deleting: bool) -> bool {
-        std::mem::replace(&mut lock(&self.state).is_deleting, is_deleting)
+    /// Records whether a deletion has an unknown outcome.
+    pub(crate) fn set_deleting(&self, is_deleting: bool) {
+        lock(&self.state).is_deleting = is_deleting;
     }
 
     /// Returns the path, once the node exists.
     pub(crate) fn path(&self) -> Option<String> {
         lock(&self.state).path.clone()
+    }
+
+    /// Returns whether `stat` describes this node. The path is no proof: sequence numbers restart when the parent is
+    /// recreated, so a later holder can have the same path.
+    pub(crate) fn is_same_node(&self, stat: &Stat) -> bool {
+        lock(&self.state).zxid == stat.czxid
+    }
+
+    /// Records that a request sent at this time found the node.
+    pub(crate) fn set_seen(&self, sent: Time) {
+        lock(&self.state).seen_at = Some(sent);
+    }
+
+    pub(crate) fn was_seen_since(&self, time: Time) -> bool {
+        lock(&self.state).seen_at >= Some(time)
+    }
+
+    pub(crate) fn is_deleting(&self) -> bool {
+        lock(&self.state).is_deleting
     }
 
     /// Marks the node as a hold.

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use zookeeper_client::EventType;
+use zookeeper_client::{Error as DriverError, EventType};
 
 use crate::attempt_node::AttemptNode;
 use crate::failure;
@@ -24,9 +24,8 @@ async fn watch(observed: Weak<AttemptNode>, path: String) {
         if node.session.has_ended() {
             return;
         }
-        match node.session.client.check_and_watch_stat(&path).await {
-            Ok((None, _)) => return node.session.report_gone(&node.state),
-            Ok((Some(_), watcher)) => {
+        match node.session.client.get_and_watch_data(&path).await {
+            Ok((_, stat, watcher)) if node.state.is_same_node(&stat) => {
                 drop(node);
                 if watcher.changed().await.event_type == EventType::NodeDeleted {
                     if let Some(node) = observed.upgrade() {
@@ -35,6 +34,7 @@ async fn watch(observed: Weak<AttemptNode>, path: String) {
                     return;
                 }
             }
+            Ok(_) | Err(DriverError::NoNode) => return node.session.report_gone(&node.state),
             Err(error) if failure::is_uncertain(&error) => node.session.pause().await,
             Err(error) => {
                 tracing::warn!(%error, "can't watch the node of a hold; renewals check it instead");

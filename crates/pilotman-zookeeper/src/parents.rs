@@ -8,11 +8,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
-use zookeeper_client::{Client, CreateMode, Error as DriverError};
+use zookeeper_client::{Client, CreateOptions, Error as DriverError};
 
-use crate::layout::Layout;
 use crate::sync::lock;
-use crate::zk_lock::NodeOptions;
 use crate::{failure, path};
 
 /// How long a lock's node stays after its last use, so that the next acquire needn't recreate it.
@@ -24,16 +22,12 @@ const BATCH: usize = 512;
 pub(crate) async fn create(
     client: &Client,
     lock_path: &str,
-    node_options: &NodeOptions,
+    options: &CreateOptions<'_>,
     created: &mut Vec<String>,
 ) -> Result<()> {
-    let mode = match node_options.layout {
-        Layout::Curator => CreateMode::Container,
-        Layout::DotNet => CreateMode::Persistent,
-    };
     let mut missing = vec![lock_path];
     while let Some(next) = missing.last().copied() {
-        match client.create(next, b"", &mode.with_acls(node_options.acls())).await {
+        match client.create(next, b"", options).await {
             Ok(_) => {
                 created.push(next.to_owned());
                 missing.pop();
@@ -65,6 +59,16 @@ pub(crate) async fn undo(client: &Client, created: &[String]) {
         if let Err(error) = client.delete(path, None).await {
             tracing::debug!(%error, "can't delete a parent node of a failed attempt");
         }
+    }
+}
+
+/// Deletes a node that has no children and never had data. Another program may keep data under the name of a lock.
+async fn delete_if_empty(client: &Client, path: &str) -> std::result::Result<(), DriverError> {
+    match client.check_stat(path).await? {
+        Some(stat) if (stat.data_length, stat.version, stat.num_children) == (0, 0, 0) => {
+            client.delete(path, Some(0)).await
+        }
+        _ => Ok(()),
     }
 }
 
@@ -104,10 +108,11 @@ impl Parents {
     pub(crate) async fn remove(&self, client: &Client, now: Option<Time>, is_used: impl Fn(&str) -> bool) {
         let due: Vec<String> = self.take(now).into_iter().filter(|path| !is_used(path)).collect();
         for batch in due.chunks(BATCH) {
-            for (path, deleted) in batch.iter().zip(join_all(batch.iter().map(|path| client.delete(path, None))).await)
+            for (path, deleted) in
+                batch.iter().zip(join_all(batch.iter().map(|path| delete_if_empty(client, path))).await)
             {
                 match deleted {
-                    Ok(()) | Err(DriverError::NotEmpty | DriverError::NoNode) => {}
+                    Ok(()) | Err(DriverError::NotEmpty | DriverError::BadVersion | DriverError::NoNode) => {}
                     Err(error) => tracing::debug!(%error, path, "can't delete the empty node of a lock"),
                 }
             }

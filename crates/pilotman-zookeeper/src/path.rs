@@ -29,7 +29,7 @@ pub(crate) fn checked(path: String, what: &str) -> Result<String> {
     match check(&path) {
         Ok(()) => Ok(path),
         Err(why) => {
-            Err(Error::misconfigured(format!("the {what} of ZooKeeper {why}"))
+            Err(Error::misconfigured(format!("the ZooKeeper {what} {why}"))
                 .with_advice("use a form such as /app/locks"))
         }
     }

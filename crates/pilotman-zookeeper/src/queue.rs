@@ -36,15 +36,16 @@ pub(crate) enum QueuePosition {
     /// Waiting for the waiter `name` to get a permit or leave.
     BehindWaiter { name: String },
     /// First in line for a permit, and waiting for any holder to leave.
-    First,
+    First { oldest: Option<String> },
 }
 
 impl QueuePosition {
-    /// Returns the node to wait for.
+    /// Returns a node that blocks this one.
     pub(crate) fn behind(&self) -> Option<&str> {
         match self {
             Self::Behind { name } | Self::BehindWaiter { name } => Some(name),
-            Self::Holder | Self::Missing | Self::First => None,
+            Self::First { oldest } => oldest.as_deref(),
+            Self::Holder | Self::Missing => None,
         }
     }
 }
@@ -64,9 +65,8 @@ pub(crate) fn position(queue: &[Sibling], own: &str, permits: usize) -> QueuePos
         },
         Kind::Permit => match before {
             _ if at < permits => QueuePosition::Holder,
-            _ if at == permits => QueuePosition::First,
-            [.., last] => QueuePosition::BehindWaiter { name: last.name.clone() },
-            [] => QueuePosition::First,
+            [.., last] if at > permits => QueuePosition::BehindWaiter { name: last.name.clone() },
+            _ => QueuePosition::First { oldest: before.first().map(|first| first.name.clone()) },
         },
     }
 }
@@ -131,7 +131,7 @@ mod tests {
         let names = ["semaphore-0000000001", "semaphore-0000000002", "semaphore-0000000003", "semaphore-0000000004"];
         let queue = sorted_queue(&names, Kind::Permit);
         assert_eq!(position(&queue, names[1], 2), QueuePosition::Holder);
-        assert_eq!(position(&queue, names[2], 2), QueuePosition::First);
+        assert_eq!(position(&queue, names[2], 2), QueuePosition::First { oldest: Some(names[0].to_owned()) });
         assert_eq!(position(&queue, names[3], 2), QueuePosition::BehindWaiter { name: names[2].to_owned() });
         assert_eq!(holders(&queue, 2), 2);
         assert_eq!(holders(&queue, 9), 4);

@@ -1,6 +1,6 @@
 //! Tracks the position of a node in its queue. A waiter watches only its predecessor.
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join};
 use pilotman_core::Result;
 use zookeeper_client::{Error as DriverError, EventType, OneshotWatcher};
 
@@ -57,9 +57,16 @@ impl<'a> QueueEntry<'a> {
                 QueuePosition::BehindWaiter { name } if state.lock.gate.is_none() => {
                     self.wait_until_marked(&name).await?
                 }
-                QueuePosition::BehindWaiter { .. } | QueuePosition::First => self.wait_for_change().await?,
+                QueuePosition::BehindWaiter { .. } => self.wait_for_change().await?,
+                QueuePosition::First { oldest } => self.wait_behind(oldest.as_deref()).await?,
             }
         }
+    }
+
+    /// Waits for any change, unless the sibling `name` is persistent. The check adds no round trip.
+    async fn wait_behind(&self, name: Option<&str>) -> Result<()> {
+        let waited = try_join(self.reject_if_persistent(name), self.wait_for_change()).await;
+        waited.map(drop).map_err(|error| error.no_effect(false))
     }
 
     fn sibling(&self, name: &str) -> String {
@@ -70,12 +77,14 @@ impl<'a> QueueEntry<'a> {
     pub(crate) async fn check(&mut self) -> Result<(QueuePosition, GrantSource)> {
         let (listing, source) = match self.first_listing.take() {
             Some(listing) => {
-                let source = GrantSource::FirstListing { created: self.zxid, changed: listing.changed };
+                let source = GrantSource::FirstListing { created: self.zxid, changed: listing.parent.pzxid };
                 (listing, source)
             }
             None => {
+                let sent = self.node.session.now();
                 let listing = self.list().await?;
-                let source = GrantSource::LaterListing { changed: listing.changed };
+                self.node.state.set_seen(sent);
+                let source = GrantSource::LaterListing { changed: listing.parent.pzxid };
                 (listing, source)
             }
         };
@@ -99,8 +108,9 @@ impl<'a> QueueEntry<'a> {
     async fn list(&self) -> Result<Listing> {
         loop {
             match self.node.session.client.get_children(&self.node.state.lock.queue_path).await {
-                Ok((children, stat)) => return Ok(Listing { children, changed: stat.pzxid }),
-                Err(DriverError::NoNode) => {
+                Ok((children, parent)) if parent.czxid < self.zxid => return Ok(Listing { children, parent }),
+                // In a recreated parent, a child with the same name belongs to another client.
+                Ok(_) | Err(DriverError::NoNode) => {
                     self.node.state.set_gone();
                     return Err(node_deleted());
                 }
@@ -117,7 +127,6 @@ impl<'a> QueueEntry<'a> {
     async fn sort_by_age(&self, queue: Vec<Sibling>) -> Result<Vec<Sibling>> {
         let client = &self.node.session.client;
         let paths: Vec<String> = queue.iter().map(|sibling| self.sibling(&sibling.name)).collect();
-        // Reading a node's metadata needs no permission, unlike reading its data.
         let ages: Vec<_> = loop {
             let stats = join_all(paths.iter().map(|path| client.check_stat(path))).await;
             match stats.into_iter().collect::<std::result::Result<_, _>>() {
@@ -144,17 +153,19 @@ impl<'a> QueueEntry<'a> {
     async fn wait_until_deleted(&self, name: &str) -> Result<()> {
         let path = self.sibling(name);
         loop {
-            match self.node.session.client.check_and_watch_stat(&path).await {
-                Ok((None, _)) => return Ok(()),
-                Ok((Some(stat), _)) if !layout::is_ephemeral(&stat) => {
+            // Some servers accept an `exists` watch on an unreadable node, and never send its event.
+            match self.node.session.client.get_and_watch_data(&path).await {
+                Err(DriverError::NoNode) => return Ok(()),
+                Ok((_, stat, _)) if !layout::is_ephemeral(&stat) => {
                     self.node.remove().await?;
                     return Err(failure::not_a_lock(&path));
                 }
-                Ok((Some(_), watcher)) => match self.event(watcher).await? {
+                Ok((_, _, watcher)) => match self.event(watcher).await? {
                     EventType::NodeDeleted => return Ok(()),
                     // Its holder wrote to it, or the connection was interrupted.
                     _ => continue,
                 },
+                Err(DriverError::NoAuth) => return self.wait_behind(Some(name)).await,
                 Err(error) => self.pause_or_fail(error).await?,
             }
         }

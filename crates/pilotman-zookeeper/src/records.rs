@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
 use pilotman_core::{Error, Primitive, Result, Target};
-use zookeeper_client::{Client, Error as DriverError};
+use zookeeper_client::{Client, CreateMode, Error as DriverError};
 
 use crate::backend::ZooKeeperBackend;
 use crate::{failure, parents, path};
@@ -43,12 +43,18 @@ impl ZooKeeperBackend {
         Ok(path::child(DIRECTORY, &format!("{}{name}", key.kind.as_str())))
     }
 
+    /// Creates an empty node. It is persistent in every layout, because servers can be set to delete unused containers.
+    async fn create_record(&self, client: &Client, node: &str) -> Result<()> {
+        let options = CreateMode::Persistent.with_acls(self.node_options.acls());
+        parents::create(client, node, &options, &mut Vec::new()).await.map_err(failure::final_error)
+    }
+
     /// Overwrites a node, and returns the server's timestamp for the write.
     async fn touch(&self, client: &Client, node: &str) -> Result<i64> {
         for _ in 0..MAX_ATTEMPTS {
             match client.set_data(node, b"", None).await {
                 Ok(stat) => return Ok(stat.mtime),
-                Err(DriverError::NoNode) => parents::create(client, node, &self.node_options, &mut Vec::new()).await?,
+                Err(DriverError::NoNode) => self.create_record(client, node).await?,
                 Err(error) => return Err(failure::map_request_error(error, node)),
             }
         }
@@ -85,7 +91,7 @@ impl ZooKeeperBackend {
             let (data, stat) = match client.get_data(&node).await {
                 Ok(found) => found,
                 Err(DriverError::NoNode) => {
-                    parents::create(client, &node, &self.node_options, &mut Vec::new()).await?;
+                    self.create_record(client, &node).await?;
                     continue;
                 }
                 Err(error) => return Err(failure::map_request_error(error, &node)),

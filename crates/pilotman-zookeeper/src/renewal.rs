@@ -34,7 +34,10 @@ pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
                 to_read
                     .iter()
                     .zip(nodes)
-                    .filter(|(_, node)| matches!(node, Err(DriverError::NoNode)))
+                    .filter(|(node, read)| match read {
+                        Ok((_, stat)) => !node.state.is_same_node(stat),
+                        Err(error) => *error == DriverError::NoNode,
+                    })
                     .map(|(node, _)| node.state.id),
             ),
             Err(error) => failed = Some(failure::map_request_error(error, &first.state.lock.path)),

@@ -336,7 +336,7 @@ impl fmt::Debug for Session {
         f.debug_struct("Session")
             .field("timeout", &self.timeout())
             .field("ended", &self.has_ended())
-            .field("troubled", &self.is_at_risk())
+            .field("at_risk", &self.is_at_risk())
             .finish_non_exhaustive()
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use pilotman_core::backend::{OPERATION_LIMIT, within};
 use pilotman_core::clock::Clock;
-use pilotman_core::{Error, Result};
+use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::{CertificateCheck, install_crypto_provider};
 use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::CertificateRevocationListDer;
@@ -125,6 +125,20 @@ pub(crate) async fn probe(
     match within(clock, ALERT_TIMEOUT, stream.read_u8()).await {
         Some(Err(error)) => Err(explain(error, host)),
         _ => Ok(()),
+    }
+}
+
+/// Returns whether the server answers a TLS handshake. No data is sent, so its certificate doesn't matter.
+pub(crate) async fn is_offered(host: &Host, stream: TcpStream, clock: &Arc<dyn Clock>) -> bool {
+    let tls = Tls::default();
+    let handshake = async {
+        let config = tls.certificates.config(CertificateCheck::Nothing, rustls::DEFAULT_VERSIONS).ok()?;
+        Some(TlsConnector::from(Arc::new(config)).connect(tls.name_of(host).ok()?, stream).await)
+    };
+    match within(clock, OPERATION_LIMIT, handshake).await.flatten() {
+        Some(Ok(_)) => true,
+        Some(Err(error)) => explain(error, host).kind() == ErrorKind::Misconfigured,
+        None => false,
     }
 }
 

@@ -73,7 +73,7 @@ fn read(address: &mut Address) -> Result<ZooKeeper> {
     let hosts = address.hosts()?;
     if hosts == [""] {
         return Err(Error::misconfigured("this zookeeper:// URL names no host")
-            .with_advice("write it as in zookeeper://zk1,zk2,zk3/app"));
+            .with_advice("use a URL such as zookeeper://zk1,zk2,zk3/app"));
     }
     let mut zookeeper = ZooKeeper::hosts(hosts)?;
     let segments = address.segments()?;
@@ -101,12 +101,12 @@ fn read(address: &mut Address) -> Result<ZooKeeper> {
         }
         (None, None) if is_sasl => {
             return Err(Error::misconfigured("SASL needs a user and a password")
-                .with_advice("write them as in zookeeper://user:password@zk1,zk2?auth=sasl-digest-md5"));
+                .with_advice("use a URL such as zookeeper://user:password@zk1,zk2?auth=sasl-digest-md5"));
         }
         (None, None) => {}
         _ => {
             return Err(Error::misconfigured("user and password belong together; one of them is missing")
-                .with_advice("write them as in zookeeper://user:password@zk1,zk2, or the password as an option"));
+                .with_advice("use a URL such as zookeeper://user:password@zk1,zk2, or set password-file"));
         }
     }
     if let Some(directory) = query.take(DIRECTORY) {

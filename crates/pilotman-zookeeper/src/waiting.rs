@@ -11,12 +11,12 @@ use std::time::Duration;
 use futures_util::future::join;
 use pilotman_core::backend::{Attempt, Grant, Outcome};
 use pilotman_core::clock::Sleep;
-use pilotman_core::{Error, LossReason, Result};
+use pilotman_core::{LossReason, Result};
 use zookeeper_client::Error as DriverError;
 
 use crate::attempt_node::AttemptNode;
-use crate::failure;
-use crate::grant::{GrantSource, grant, node_deleted};
+use crate::failure::{self, final_error};
+use crate::grant::{GrantSource, grant, node_deleted, record_grant_time};
 use crate::queue::QueuePosition;
 use crate::queue_entry::QueueEntry;
 use crate::session_manager::SessionManager;
@@ -24,6 +24,8 @@ use crate::zk_lock::ZkLock;
 
 /// The pause before a waiter creates another node.
 const REQUEUE_PAUSE: Duration = Duration::from_millis(100);
+/// After a wait of this length, the holder records the time of its grant.
+const LONG_WAIT: Duration = Duration::from_secs(1);
 
 fn lock_of(attempt: &Attempt) -> &Arc<ZkLock> {
     attempt.spec.prepared::<Arc<ZkLock>>()
@@ -67,11 +69,6 @@ async fn gate_waiters(node: &AttemptNode) -> Result<Vec<String>> {
     }
 }
 
-/// Converts the internal session-ended error to `Unavailable`, for a caller that doesn't retry.
-fn final_error(error: Error) -> Error {
-    if failure::is_session_end(&error) { failure::session_ended() } else { error }
-}
-
 /// Waits for the lock. If the session ends or the node is deleted, the wait continues at the end of the queue.
 pub(crate) async fn wait(sessions: &Arc<SessionManager>, attempt: &Attempt) -> Result<Grant> {
     let lock = lock_of(attempt);
@@ -112,7 +109,11 @@ async fn wait_behind_gate(gate: &Arc<AttemptNode>, attempt: &Attempt) -> Result<
 
 /// Waits for a lock without a gate. Returns `None` if the wait must start again.
 async fn wait_for_grant(node: &Arc<AttemptNode>, attempt: &Attempt) -> Result<Option<Grant>> {
+    let start = node.session.now();
     let Some(source) = wait_in_queue(node).await? else { return Ok(None) };
+    if node.session.now().since(start) >= LONG_WAIT {
+        record_grant_time(node);
+    }
     unless_deleted(node, grant(node, attempt, source).await)
 }
 

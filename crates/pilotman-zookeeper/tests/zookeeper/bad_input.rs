@@ -144,7 +144,7 @@ async fn hold_survives_replaced_authority() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sasl_needs_the_right_password() {
-    let server = Server::start_with(Security::Sasl, &[]).unwrap();
+    let server = Server::start_with(Security::Sasl, &["fips-mode=false"]).unwrap();
     let as_user = |password: &str| options(server.port()).sasl_digest_md5(SASL_USER, password);
     let own = AccessControl::parse(&format!("sasl:{SASL_USER}:cdrwa")).unwrap();
     let locks = locks_with(as_user(SASL_PASSWORD).acl([own]).unwrap());

@@ -148,7 +148,7 @@ async fn second_address_is_used_if_the_first_is_silent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn password_is_read_for_each_session() {
-    let server = Server::start_with(Security::Sasl, &[]).unwrap();
+    let server = Server::start_with(Security::Sasl, &["fips-mode=false"]).unwrap();
     let password = Arc::new(Mutex::new("outdated"));
     let source = password.clone();
     let locks = locks_with(

@@ -152,6 +152,24 @@ async fn a_member_that_does_not_answer_is_a_warning() {
     assert!(with_severity(Severity::Fine).unwrap().to_string().contains(&port.to_string()), "{findings:#?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn read_only_member_is_a_warning() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let member = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let hosts = [member.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", zookeeper())];
+    // Such a member answers commands, and closes the connections of clients that want to write.
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = member.accept().await {
+            if stream.read_u32().await.is_ok_and(|word| &word.to_be_bytes() == b"srvr") {
+                stream.write_all(b"Mode: read-only\n").await.unwrap();
+            }
+        }
+    });
+    let findings = locks_with(pilotman_zookeeper::ZooKeeper::hosts(hosts).unwrap()).diagnose().await.unwrap();
+    let finding = find(&findings, "members");
+    assert!(finding.severity == Severity::Warning && finding.what.contains("read-only"), "{finding}");
+}
+
 /// Each finding, the setup that triggers it, and the setup that clears it. Some are tested in `ensemble` and
 /// `bad_input`.
 const TESTED: [(&str, &str, &str); 8] = [

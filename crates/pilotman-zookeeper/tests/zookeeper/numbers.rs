@@ -5,7 +5,7 @@ use std::path::Path;
 
 use futures_util::future::select_all;
 use pilotman_core::Locks;
-use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
+use pilotman_testkit::servers::zookeeper::{ZooKeeper as Server, selected};
 use pilotman_zookeeper::Layout;
 
 use crate::common::{LONG, children, client, locks_with, options, waiter};
@@ -78,7 +78,9 @@ async fn locks_work_when_their_numbers_are_used_up() {
         take_turns(&contenders, name).await;
         let guard = contenders[0].mutex(name).acquire().await.unwrap();
         let nodes = children(&client, &format!("/{name}")).await;
-        assert!(nodes.iter().any(|node| node.ends_with("2147483647")), "{nodes:?}");
+        // ZooKeeper 3.5 continues with negative numbers.
+        let number = if selected() == "zookeeper-oldest" { "--21474836" } else { "2147483647" };
+        assert!(nodes.iter().any(|node| node.contains(number)), "{nodes:?}");
         guard.release().await.unwrap();
     }
 }

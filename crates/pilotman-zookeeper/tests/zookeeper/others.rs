@@ -149,7 +149,7 @@ async fn unreadable_data_is_not_shown_as_a_lock() {
     }
 }
 
-/// Since 3.8.4 and 3.9.2, `exists` needs the read permission.
+/// Since 3.8.4 and 3.9.2, `exists` needs the read permission. Debian's 3.8.0 allows it, but sends no event.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiter_gets_lock_after_unreadable_holder() {
     let (port, name) = (zookeeper(), unique("private"));
@@ -191,8 +191,9 @@ async fn records_are_not_containers() {
     let length = u32::try_from(path.len()).unwrap();
     proxy.lose_reply([&CREATE_CONTAINER.to_be_bytes(), &length.to_be_bytes(), path.as_bytes()].concat(), 0);
     let locks = locks_with(options(proxy.port()).layout(Layout::Curator));
-let outcome =     locks.mutex(&name).job().at_least(ms(60_000)).run(async |_| Ok::<_, std::io::Error>(())).await.unwrap();
-assert!(!outcome.is_skipped());
+    let outcome =
+        locks.mutex(&name).job().at_least(ms(60_000)).run(async |_| Ok::<_, std::io::Error>(())).await.unwrap();
+    assert!(!outcome.is_skipped());
     assert!(client(zookeeper()).await.check_stat(&path).await.unwrap().is_some());
     assert_eq!(proxy.lost_replies(), 0);
 }
