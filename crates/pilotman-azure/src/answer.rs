@@ -6,7 +6,7 @@ use std::fmt;
 use azure_core::Error as SdkError;
 use azure_core::error::ErrorKind as SdkKind;
 use azure_core::http::headers::{ERROR_CODE, HeaderName, Headers};
-use azure_core::http::{Response, StatusCode};
+use azure_core::http::{Etag, Response, StatusCode};
 
 /// The service sends this header with every response.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-request-id");
@@ -48,6 +48,11 @@ pub(crate) fn require_lease<T, F>(id: &str, answer: Answer<Response<T, F>>) -> A
         Some(named) if named.eq_ignore_ascii_case(id) => Ok(answer),
         _ => Err(not_from_service(answer.status())),
     }
+}
+
+/// Returns the ETag of an upload. The SDK hides the other headers that would identify the service.
+pub(crate) fn require_upload(etag: Answer<Option<Etag>>) -> Answer<String> {
+    etag.map_err(check_error)?.map(String::from).ok_or_else(|| not_from_service(StatusCode::Created))
 }
 
 /// Converts an error response that didn't come from the service to [`NotFromService`].

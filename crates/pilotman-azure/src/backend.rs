@@ -140,8 +140,8 @@ impl Backend for AzureBackend {
         let mut capabilities = Capabilities::default();
         capabilities.mutex = true;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope = "As long as the blob exists. After a failover to another region, tokens continue \
-                                      from the last replicated state.";
+        capabilities.fencing_scope =
+            "Deleted blobs and failovers to another region, unless the service's clock goes back.";
         capabilities.waiting = Waiting::Poll;
         let default = self.store.options.lease;
         capabilities.lease = Some(LeaseBounds::new(Self::SHORTEST_LEASE, Self::LONGEST_LEASE, default));
@@ -155,7 +155,7 @@ impl Backend for AzureBackend {
         capabilities.physical_names = true;
         capabilities.records = self.store.container().is_some();
         capabilities.unverified = Some(
-            "Azure itself, including soft delete, immutability policies, failovers and the tokens of Entra ID. \
+            "Azure itself, including soft delete, immutability policies, failovers and Entra ID tokens. \
              Tested only with Azurite 3.35.",
         );
         capabilities

@@ -174,7 +174,7 @@ impl RequestGuard {
             }
             Err(error) => {
                 let error_text = failure::printable(&error.to_string());
-                tracing::warn!(error = %error_text, lock.backend = "azure", "can't refresh the token of Entra ID yet");
+                tracing::warn!(error = %error_text, lock.backend = "azure", "can't refresh the Entra ID token yet");
                 state.failed = Some(error.clone());
             }
         }

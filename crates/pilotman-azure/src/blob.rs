@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use azure_core::Bytes;
 use azure_core::http::headers::{ETAG, HeaderName, Headers};
-use azure_core::http::{Etag, RequestContent, StatusCode};
+use azure_core::http::{Etag, RequestContent};
 use azure_core::time::parse_rfc7231;
 use azure_storage_blob::BlobClient;
 use azure_storage_blob::models::{
@@ -37,6 +37,8 @@ pub(crate) struct Properties {
     pub(crate) size: u64,
     pub(crate) lease: Option<LeaseState>,
     pub(crate) is_infinite: bool,
+    /// Whether this client wrote this version of the blob.
+    pub(crate) is_own: bool,
     /// When the blob last changed, and when the service responded, in seconds since 1970.
     pub(crate) modified: u64,
     pub(crate) now: u64,
@@ -56,17 +58,25 @@ impl Properties {
 
     /// Returns whether the metadata identifies the blob as a lock.
     pub(crate) fn is_lock(&self) -> bool {
-        is_lock(&self.metadata)
+        self.metadata
+            .keys()
+            .any(|name| name.eq_ignore_ascii_case(MARK) || name.to_ascii_lowercase().starts_with(PREFIX))
+    }
+
+    /// Returns whether holders write their names to the blob. They don't change the blobs of other programs.
+    pub(crate) fn records_owner(&self) -> bool {
+        self.size == 0 && self.is_lock()
+    }
+
+    /// Sets or removes a metadata entry.
+    pub(crate) fn set(&mut self, name: &str, value: Option<String>) {
+        self.metadata.retain(|given, _| !given.eq_ignore_ascii_case(name));
+        self.metadata.extend(value.map(|value| (name.to_owned(), value)));
     }
 
     pub(crate) fn is_leased(&self) -> bool {
         matches!(self.lease, Some(LeaseState::Leased | LeaseState::Breaking))
     }
-}
-
-/// Returns whether `metadata` belongs to a lock blob.
-pub(crate) fn is_lock(metadata: &Metadata) -> bool {
-    metadata.keys().any(|name| name.eq_ignore_ascii_case(MARK) || name.to_ascii_lowercase().starts_with(PREFIX))
 }
 
 /// The blob that represents one lock.
@@ -94,11 +104,11 @@ impl Blob {
         Self { client, name }
     }
 
-    /// Acquires the lease, and returns the ETag of the blob. Restarts the lease if this id has it already.
-    pub(crate) async fn acquire(&self, id: &str, lease: Option<Duration>) -> Answer<String> {
+    /// Acquires the lease, or restarts it if this id has it. Returns the blob's ETag and the service's time in seconds.
+    pub(crate) async fn acquire(&self, id: &str, lease: Option<Duration>) -> Answer<(String, u64)> {
         let options = BlobClientAcquireLeaseOptions { proposed_lease_id: Some(id.to_owned()), ..Default::default() };
         let answer = require_lease(id, self.client.acquire_lease(seconds(lease), Some(options)).await)?;
-        Ok(etag_of(answer.headers()))
+        Ok((etag_of(answer.headers()), header_time(answer.headers(), "date")))
     }
 
     /// Creates an empty blob, and fails if it exists.
@@ -109,11 +119,8 @@ impl Blob {
             ..Default::default()
         };
         let created = self.client.upload(RequestContent::from(Bytes::new().to_vec()), Some(options)).await;
-        // The client doesn't return all headers of this response, but a created blob has an ETag.
-        let etag =
-            created.map_err(answer::check_error)?.etag.ok_or_else(|| answer::not_from_service(StatusCode::Created))?;
-        let etag = String::from(etag);
-        Ok(Properties { etag, metadata, ..Properties::default() })
+        let etag = answer::require_upload(created.map(|created| created.etag))?;
+        Ok(Properties { etag, metadata, is_own: true, ..Properties::default() })
     }
 
     /// Reads the properties of the blob.
@@ -125,6 +132,7 @@ impl Blob {
             size: found.content_length()?.unwrap_or(0),
             lease: found.lease_state()?,
             is_infinite: found.duration()? == Some(LeaseDuration::Infinite),
+            is_own: false,
             modified: header_time(found.headers(), "last-modified"),
             now: header_time(found.headers(), "date"),
         })

@@ -1,5 +1,6 @@
 //! Parses storage account connection strings.
 
+use pilotman_core::address::unquote;
 use pilotman_core::{Error, Result};
 
 /// The environment variable that Azure's own tools read.
@@ -23,7 +24,7 @@ impl ConnectionString {
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let mut parsed = Self::default();
         let mut seen = Vec::new();
-        for part in text.split(';').map(str::trim).filter(|part| !part.is_empty()) {
+        for part in unquote(text).split(';').map(str::trim).filter(|part| !part.is_empty()) {
             let Some((name, value)) = part.split_once('=') else {
                 return Err(invalid("has a part that is not Name=value"));
             };

@@ -1,6 +1,7 @@
 //! Checks that a container is configured safely for locks. Changes nothing: to test permissions, it sends requests for
 //! a blob that doesn't exist.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use azure_core::http::headers::{HeaderName, Headers};
@@ -46,11 +47,15 @@ pub(crate) async fn diagnose(store: &Store) -> Result<Vec<Finding>> {
     findings.push(check_permissions(store).await?);
     findings.extend(check_listing(store).await);
     findings.push(check_lease_expiry(store));
-    findings.push(Finding::note(
-        "failover",
-        "after a failover of the account to another region, leases may be lost, and tokens continue from the last \
-         replicated state",
-    ));
+    if store.has_lost_tokens.load(Ordering::Relaxed) {
+        findings.push(
+            Finding::warning("tokens", "a fencing token counter went back; tokens continue from the service's clock")
+                .advice(
+                    "find the cause, such as a lifecycle rule, an upload that replaced the metadata, or a failover",
+                ),
+        );
+    }
+    findings.push(Finding::note("failover", "leases may be lost if the account fails over to another region"));
     Ok(findings)
 }
 
@@ -74,7 +79,7 @@ fn check_credential(store: &Store) -> Vec<Finding> {
             Finding::note("access", "the account key gives full access to the account")
                 .advice("use a SAS for the container, or Entra ID"),
         ],
-        Access::Identity(_) => vec![Finding::fine("access", "tokens of Entra ID are refreshed automatically")],
+        Access::Identity(_) => vec![Finding::fine("access", "Entra ID tokens are refreshed automatically")],
         Access::None => Vec::new(),
     }
 }
@@ -150,7 +155,7 @@ fn immutability(headers: &Headers) -> Finding {
             "the container has {what}, which keeps locks from deleting their blobs and from counting fencing tokens"
         ),
     )
-    .advice("use a container without")
+    .advice("use a container without policies and legal holds")
 }
 
 fn clock(headers: &Headers, is_signed: bool) -> Finding {
@@ -228,6 +233,7 @@ async fn check_permissions(store: &Store) -> Result<Finding> {
     }
     Ok(match denied.as_slice() {
         [] => Finding::fine("rights", "blobs can be read, written, leased and deleted"),
+        ["delete blobs"] if store.keeps_blobs() => Finding::fine("rights", "blobs can be read, written and leased"),
         ["delete blobs"] => Finding::warning("rights", "blobs can't be deleted, so each lock leaves one")
             .advice("grant the permission to delete, or keep the blobs (keep-blobs=true)"),
         denied => Finding::problem("rights", format!("this program has no permission to {}", denied.join(", ")))
@@ -246,7 +252,7 @@ async fn check_listing(store: &Store) -> Option<Finding> {
     let mut pages = store.container()?.list_blobs(Some(options)).ok()?.into_pages();
     match pages.try_next().await {
         Ok(_) => Some(Finding::fine("list", "blobs can be listed")),
-        Err(_) => Some(Finding::note("list", "no permission to list blobs, so locks can't be listed")),
+        Err(error) => Some(Finding::note("list", failure::error("locks can't be listed", &error).to_string())),
     }
 }
 

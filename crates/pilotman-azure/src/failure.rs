@@ -79,7 +79,7 @@ pub(crate) fn is_transient(error: &SdkError) -> bool {
         SdkKind::HttpResponse { status, .. } => {
             matches!(u16::from(*status), 408 | 429 | 500 | 502 | 503 | 504)
         }
-        SdkKind::Connection => certificate_problem(error).is_none(),
+        SdkKind::Connection => tls_problem(error).is_none(),
         SdkKind::Io => true,
         _ => false,
     }
@@ -117,23 +117,20 @@ pub(crate) fn error(what: &str, error: &SdkError) -> Error {
         SdkKind::HttpResponse { status, .. } => {
             response_error(what, *status, service_error(error).map_or("", |response| response.code))
         }
-        SdkKind::Connection => match certificate_problem(error) {
-            Some(why) => Error::misconfigured(format!("{what}: the certificate of the service is not trusted: {why}"))
-                .with_advice(
-                    "set its certificate authority (ca-file), and connect with the host name in the certificate",
-                ),
+        SdkKind::Connection => match tls_problem(error) {
+            Some((why, advice)) => Error::misconfigured(format!("{what}: {why}")).with_advice(advice),
             None => Error::unavailable(format!("{what}: the service is unreachable{}", cause(error))).no_effect(true),
         },
         SdkKind::Io if is_foreign(error) => Error::unavailable(format!("{what}{}", cause(error)))
-            .with_advice("check the way to the service for a proxy, a gateway or a login page"),
+            .with_advice("check whether a proxy, gateway or login page intercepts the requests"),
         SdkKind::Io => Error::unavailable(format!("{what}: the connection failed{}", cause(error))),
         SdkKind::Credential if is_temporary(error) => {
             let why = printable(&error.to_string());
             // The token is requested before anything is sent.
-            Error::unavailable(format!("{what}: can't get a token of Entra ID at the moment: {why}")).no_effect(true)
+            Error::unavailable(format!("{what}: can't get an Entra ID token at the moment: {why}")).no_effect(true)
         }
         SdkKind::Credential => {
-            Error::misconfigured(format!("{what}: can't get a token of Entra ID: {}", printable(&error.to_string())))
+            Error::misconfigured(format!("{what}: can't get an Entra ID token: {}", printable(&error.to_string())))
                 .with_advice("check that this machine or its user has an identity with access to the container")
         }
         _ => Error::unavailable(format!("{what}: the response is invalid{}", cause(error))).retryable(false),
@@ -151,7 +148,7 @@ fn response_error(what: &str, status: StatusCode, code: &str) -> Error {
             .with_advice("wait for half a minute, or use another container"),
         (_, "AuthorizationPermissionMismatch" | "InsufficientAccountPermissions" | "AuthorizationResourceTypeMismatch") => {
             Error::misconfigured(text("the SAS or identity lacks the permission"))
-                .with_advice("grant read, write and delete on the blobs")
+                .with_advice("grant read, write, delete and list on the blobs")
         }
         (_, "AuthorizationProtocolMismatch" | "AccountRequiresHttps") => {
             Error::misconfigured(text("the service requires TLS")).with_advice("use an endpoint with https://")
@@ -168,6 +165,10 @@ fn response_error(what: &str, status: StatusCode, code: &str) -> Error {
             Error::misconfigured(text("a policy protects the blob from changes"))
                 .with_advice("use a container without immutability policies and legal holds")
         }
+        (400, "InvalidHeaderValue") => Error::misconfigured(text("the service rejects a header, probably the API version"))
+            .with_advice("update the emulator, or start Azurite with --skipApiVersionCheck"),
+        (400 | 405, _) | (409, "BlobArchived") => Error::misconfigured(text("the service doesn't support this request"))
+            .with_advice("check that the endpoint is a blob endpoint, and that the blob is not archived"),
         (503, _) | (429, _) => Error::unavailable(text("the service is busy")),
         (408 | 500..=599, _) => Error::unavailable(text("the service failed")),
         _ => Error::unavailable(text("the service rejects the request")).retryable(false),
@@ -193,20 +194,27 @@ fn innermost(error: &SdkError) -> Option<String> {
     }
 }
 
-/// Returns why the certificate was rejected, if that caused the error.
-fn certificate_problem(error: &SdkError) -> Option<String> {
-    error.get_ref().and_then(|inner| find_certificate_error(inner)).map(|why| printable(&why))
+/// Returns the cause and the advice for a TLS failure that a retry can't fix.
+fn tls_problem(error: &SdkError) -> Option<(String, &'static str)> {
+    match find_tls_error(error.get_ref()?)? {
+        rustls::Error::InvalidCertificate(why) => Some((
+            format!("the certificate of the service is not trusted: {}", printable(&why.to_string())),
+            "set its certificate authority (ca-file), and connect with the host name in the certificate",
+        )),
+        rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
+            Some(("the endpoint doesn't use TLS".to_owned(), "check its scheme and port"))
+        }
+        _ => None,
+    }
 }
 
-fn find_certificate_error(error: &(dyn StdError + 'static)) -> Option<String> {
-    if let Some(rustls::Error::InvalidCertificate(why)) = error.downcast_ref() {
-        return Some(why.to_string());
+fn find_tls_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a rustls::Error> {
+    if let Some(found) = error.downcast_ref() {
+        return Some(found);
     }
     // `source` skips the error that an `io::Error` wraps.
     let wrapped = error.downcast_ref::<std::io::Error>().and_then(|io| io.get_ref());
-    wrapped
-        .and_then(|wrapped| find_certificate_error(wrapped))
-        .or_else(|| error.source().and_then(find_certificate_error))
+    wrapped.and_then(|wrapped| find_tls_error(wrapped)).or_else(|| error.source().and_then(find_tls_error))
 }
 
 /// Truncates external text and escapes its control characters.

@@ -24,7 +24,7 @@ use azure_storage_blob::BlobClient;
 use azure_storage_blob::models::{BlobClientGetPropertiesResultHeaders, BlobClientUploadOptions};
 use pilotman_core::{Error, Fence, Result};
 
-use crate::answer::{check_error, require_service};
+use crate::answer::{require_service, require_upload};
 use crate::failure;
 
 /// The metadata key that stores the newest fences, separated by spaces.
@@ -93,7 +93,7 @@ async fn try_upload(
         metadata.insert(FENCED_BY.to_owned(), add_fence(&fences, fence)?);
         options.metadata = Some(metadata);
 
-        match blob.upload(content.clone().into(), Some(options)).await.map_err(check_error) {
+        match require_upload(blob.upload(content.clone().into(), Some(options)).await.map(|uploaded| uploaded.etag)) {
             Ok(_) => return Ok(()),
             Err(error) if failure::is_changed(&error) || failure::has_code(&error, &["BlobAlreadyExists"]) => {
                 if is_conditional {
@@ -111,8 +111,8 @@ async fn try_upload(
 /// Returns the new metadata with this fence. Fails if the fence is older than the one that last wrote the blob.
 fn add_fence(fences: &str, fence: &Fence) -> Result<String> {
     let invalid = |_| {
-        Error::misconfigured(format!("the metadata {FENCED_BY} of the blob contain something other than fences"))
-            .with_advice("remove them when no earlier holder can write any more")
+        Error::misconfigured(format!("the blob's metadata entry {FENCED_BY} is not a list of fences"))
+            .with_advice("remove it when no earlier holder can write any more")
     };
     let mut fences = fences.split_whitespace().map(str::parse).collect::<Result<Vec<Fence>>>().map_err(invalid)?;
     let is_same_lock = |known: &Fence| known.lock() == fence.lock() && known.source() == fence.source();

@@ -7,7 +7,7 @@ use azure_core::time::{OffsetDateTime, to_rfc3339};
 use pilotman_core::Result;
 use pilotman_core::backend::AttemptId;
 
-use crate::blob::{Blob, MARK, Metadata, OWNER, Properties, TOKEN};
+use crate::blob::{Answer, Blob, MARK, Metadata, OWNER, Properties, TOKEN};
 use crate::failure;
 use crate::retry::{RetryResult, retry};
 use crate::store::Store;
@@ -27,12 +27,45 @@ pub(crate) struct Acquired {
 pub(crate) struct BlobLease {
     /// The properties of the blob, if known. Only the holder of the lease can change them.
     properties: Mutex<Option<Properties>>,
+    /// When the service granted the lease, in seconds since 1970 by its clock.
+    pub(crate) granted: u64,
 }
 
 impl BlobLease {
     pub(crate) fn properties(&self) -> MutexGuard<'_, Option<Properties>> {
         // No panic can leave the properties half changed.
         self.properties.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes the metadata of `properties` under the lease, with this process as the owner.
+    pub(crate) async fn write(&self, store: &Store, blob: &Blob, id: &str, mut properties: Properties) -> Answer<()> {
+        // After a failure, the ETag is unknown.
+        *self.properties() = None;
+        properties.set(OWNER, Some(store.owner()));
+        let etag =
+            retry(store.environment(), || blob.write(Some(id), &properties.etag, &properties.metadata)).await.answer?;
+        self.remember(store, blob, Properties { etag, is_own: true, ..properties });
+        Ok(())
+    }
+
+    /// Writes this process's name to a blob that another client wrote last. A lease leaves no trace, so without the new
+    /// ETag a force release couldn't tell this holder from the previous one.
+    async fn record_owner(&self, store: &Store, blob: &Blob, id: &str) -> Answer<()> {
+        let known = self.properties().clone();
+        let properties = match known {
+            Some(properties) => properties,
+            None => retry(store.environment(), || blob.properties()).await.answer?,
+        };
+        if properties.records_owner() && !properties.is_own {
+            return self.write(store, blob, id, properties).await;
+        }
+        self.remember(store, blob, properties);
+        Ok(())
+    }
+
+    fn remember(&self, store: &Store, blob: &Blob, properties: Properties) {
+        store.cache_properties(&blob.name, &properties);
+        *self.properties() = Some(properties);
     }
 }
 
@@ -66,12 +99,21 @@ pub(crate) async fn take(store: &Store, blob: &Blob, id: &str, request: LeaseReq
     loop {
         let RetryResult { answer, is_uncertain } = retry(environment, || blob.acquire(id, request.lease)).await;
         match answer {
-            Ok(etag) => {
+            Ok((etag, granted)) => {
                 let properties = created
                     .or_else(|| store.cached_properties(&blob.name))
                     .filter(|properties: &Properties| !etag.is_empty() && properties.etag == etag);
-                let lease = BlobLease { properties: Mutex::new(properties) };
+                let lease = BlobLease { properties: Mutex::new(properties), granted };
                 if !request.token {
+                    match lease.record_owner(store, blob, id).await {
+                        Ok(()) => {}
+                        Err(error) if failure::is_lease_lost(&error) => return Ok(None),
+                        // The lease is valid without the name, and a policy may forbid writes.
+                        Err(error) => {
+                            let error = store.failed("can't write the holder's name to the blob", &error);
+                            tracing::warn!(%error, lock.backend = "azure", "the lock may show its previous holder");
+                        }
+                    }
                     return Ok(Some(Acquired { token: None, lease }));
                 }
                 return match tokens::next(store, blob, id, &lease).await {

@@ -4,13 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use azure_core::http::{HttpClient, Url};
+use futures_util::future::select_ok;
 use pilotman_core::{Error, Result};
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use tokio::net::{TcpStream, lookup_host};
 
 use crate::options::Source;
 use crate::tls;
 
 /// How long an unused connection stays open. Firewalls and proxies drop idle connections silently after a few minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The delay between connection attempts to successive addresses.
+const HEAD_START: Duration = Duration::from_millis(250);
 
 /// Returns a client for this endpoint.
 pub(crate) fn client(
@@ -21,6 +26,7 @@ pub(crate) fn client(
     let mut builder = reqwest::Client::builder()
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(connect_timeout)
+        .dns_resolver(Arc::new(ReachableFirst(endpoint.clone())))
         .pool_idle_timeout(IDLE_TIMEOUT)
         .tls_backend_preconfigured(tls::config(endpoint, ca)?);
     if is_loopback(endpoint) {
@@ -31,6 +37,33 @@ pub(crate) fn client(
         Error::misconfigured("can't create an HTTP client").with_source(error.without_url())
     })?;
     Ok(Arc::new(client))
+}
+
+/// Resolves the endpoint's host, and puts an address that accepts connections first. The HTTP client alone waits for a
+/// silent address longer than a renewal may take.
+struct ReachableFirst(Url);
+
+impl Resolve for ReachableFirst {
+    fn resolve(&self, name: Name) -> Resolving {
+        // Any other name is that of a proxy, whose port is unknown here.
+        let port = self.0.port_or_known_default().filter(|_| self.0.host_str() == Some(name.as_str()));
+        Box::pin(async move {
+            let mut addresses: Vec<_> = lookup_host((name.as_str(), port.unwrap_or(0))).await?.collect();
+            // The client itself races IPv4 against IPv6.
+            let ipv4 = addresses.iter().filter(|address| address.is_ipv4()).count();
+            if port.is_some() && ipv4.max(addresses.len() - ipv4) > 1 {
+                let attempts = addresses.clone().into_iter().zip(0..).map(|(address, earlier)| {
+                    Box::pin(async move {
+                        tokio::time::sleep(HEAD_START * earlier).await;
+                        TcpStream::connect(address).await.map(|_| address)
+                    })
+                });
+                let (reachable, _) = select_ok(attempts).await?;
+                addresses.sort_by_key(|address| *address != reachable);
+            }
+            Ok(Box::new(addresses.into_iter()) as Addrs)
+        })
+    }
 }
 
 fn is_loopback(endpoint: &Url) -> bool {

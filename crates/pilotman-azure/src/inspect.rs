@@ -11,7 +11,7 @@ use crate::answer::{check_error, require_service};
 use crate::blob::{Blob, OWNER, Properties};
 use crate::failure;
 use crate::retry::retry;
-use crate::store::Store;
+use crate::store::{CHECK_BLOB, Store};
 use crate::tokens;
 
 /// Checks that the container is reachable and usable.
@@ -20,7 +20,7 @@ pub(crate) async fn check(store: &Store) -> Result<()> {
         store.prepare().await?;
     }
     // Query a nonexistent blob. Any credential that can lock may do that, but not all may read container properties.
-    let name = store.single_blob_name().unwrap_or("pilotman-check").to_owned();
+    let name = store.single_blob_name().unwrap_or(CHECK_BLOB).to_owned();
     let answer = match store.blob_by_raw_name(name.clone()) {
         Some(blob) => retry(store.environment(), || blob.properties()).await.answer,
         None => store.blob(&name)?.properties().await,
@@ -78,18 +78,19 @@ fn holder(properties: &Properties) -> Holder {
     let mut holder = Holder::default();
     let lease = if properties.is_infinite { "a lease without an end" } else { "a lease" };
     holder.owner = match properties.value(OWNER) {
-        // A holder without a token leaves no trace in the blob.
+        // Other libraries and earlier releases lease a blob without writing their name.
         Some(owner) => format!("{lease}; the blob was last written by {}", failure::printable(owner)),
         None if properties.size > 0 && !properties.is_lock() => {
             format!("{lease} on a blob with data, which may not be a lock; Azure doesn't report the holder")
         }
         None => format!("{lease}; Azure doesn't report the holder"),
     };
-    // The ETag distinguishes holds that recreate or write the blob. Omit it for blobs with data, where it can also
-    // change during a hold.
-    if properties.size == 0 && !properties.etag.is_empty() {
-        holder.owner += &format!("; ETag {}", failure::printable(properties.etag.trim_matches('"')));
-    }
+    // The ETag tells holders apart. On any other blob, it changes with the content and not with the holder.
+    holder.owner += &match (properties.records_owner(), tokens::last(properties)) {
+        (true, _) => format!("; ETag {}", failure::printable(properties.etag.trim_matches('"'))),
+        (false, Some(token)) => format!("; last token {token}; a later holder without a token would look the same"),
+        (false, None) => "; a later holder would look the same".to_owned(),
+    };
     holder.primitive = Some("mutex");
     holder
 }
@@ -133,18 +134,19 @@ fn inspect_item(store: &Store, item: BlobItem) -> Option<Inspection> {
 /// Breaks a lock's lease and returns its holder. Does nothing if the blob is recreated meanwhile, or if `shown` is
 /// given and doesn't include the current holder.
 pub(crate) async fn force_release(store: &Store, blob: &Blob, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
-    let Some(properties) = properties(store, blob).await?.filter(Properties::is_leased) else { return Ok(Vec::new()) };
-    if shown.is_some_and(|shown| !holder(&properties).is_among(shown)) {
+    let Some(before) = properties(store, blob).await?.filter(Properties::is_leased) else { return Ok(Vec::new()) };
+    let target = holder(&before);
+    if shown.is_some_and(|shown| !target.is_among(shown)) {
         return Ok(Vec::new());
     }
-    let broken = retry(store.environment(), || blob.break_lease(&properties.etag)).await;
-    match broken.answer {
-        Ok(()) => Ok(vec![holder(&properties)]),
-        Err(error) if failure::is_changed(&error) || failure::is_missing_blob(&error) => Ok(Vec::new()),
-        // The lease has ended by itself, or an earlier try has broken it.
-        Err(error) if failure::is_lease_lost(&error) => {
-            Ok(if broken.is_uncertain { vec![holder(&properties)] } else { Vec::new() })
-        }
-        Err(error) => Err(store.failed("can't break the lease", &error)),
+    // Never repeat this request: it names no lease, so it could break the next holder's.
+    let Err(error) = blob.break_lease(&before.etag).await else { return Ok(vec![target]) };
+    if failure::is_changed(&error) || failure::is_missing_blob(&error) || failure::is_lease_lost(&error) {
+        return Ok(Vec::new());
+    }
+    let has_ended = |now: Option<Properties>| now.is_none_or(|now| !now.is_leased() || holder(&now) != target);
+    match failure::is_transient(&error) && properties(store, blob).await.is_ok_and(has_ended) {
+        true => Ok(vec![target]),
+        false => Err(store.failed("can't break the lease", &error)),
     }
 }

@@ -8,6 +8,7 @@ use azure_core::base64;
 use azure_core::credentials::{Secret, TokenCredential};
 use azure_core::http::Url;
 use azure_storage_blob::{BlobClient, BlobContainerClient};
+use pilotman_core::address::unquote;
 use pilotman_core::{Error, NameRule, Result};
 
 use crate::connection_string::ConnectionString;
@@ -181,6 +182,9 @@ impl AzureBlob {
     /// Uses an existing client, with its own credential, transport and retries. By default, the SDK retries for up to a
     /// minute, but this crate cancels each request after the operation timeout: 2 s, or a sixth of the lease if
     /// that is less.
+    ///
+    /// Give the client `RetryOptions::none()`. The SDK hides its retries, so after a lost response a release can report
+    /// a lost hold, and a force release can break the next lease on a blob with data.
     pub fn container_client(client: BlobContainerClient) -> Self {
         Self::with_location(BlobLocation::Container(Arc::new(client)))
     }
@@ -354,8 +358,8 @@ impl AzureBlob {
 }
 
 fn read_key(key: &str) -> Result<Secret> {
-    match base64::decode(key.trim()) {
-        Ok(bytes) if !bytes.is_empty() => Ok(Secret::new(key.trim().to_owned())),
+    match base64::decode(unquote(key)) {
+        Ok(bytes) if !bytes.is_empty() => Ok(Secret::new(unquote(key).to_owned())),
         _ => Err(bad("the account key is not in base 64").with_advice("copy it from the access keys of the account")),
     }
 }

@@ -62,23 +62,24 @@ impl AzureBackend {
     }
 
     async fn write_record(&self, key: &RecordKey, record: &NewRecord) -> Result<bool> {
-        let blob = self.record(key)?;
+        let (blob, environment) = (self.record(key)?, self.store.environment());
         for _ in 0..MAX_TRIES {
             let written = match self.read_properties(&blob).await? {
-                None => blob.create(Content::metadata(record, 0)).await.map(drop),
+                None => retry(environment, || blob.create(Content::metadata(record, 0))).await.answer.map(drop),
                 Some(properties) => {
                     let before = Content::parse(&properties).ok_or_else(|| not_a_record(&blob))?;
                     if before.version > record.version {
                         return Ok(false);
                     }
                     let since = if before.version.token == record.version.token { before.since } else { 0 };
-                    blob.write(None, &properties.etag, &Content::metadata(record, since)).await.map(drop)
+                    let metadata = Content::metadata(record, since);
+                    retry(environment, || blob.write(None, &properties.etag, &metadata)).await.answer.map(drop)
                 }
             };
             match written {
                 Ok(()) => return Ok(true),
                 // Another write was faster, perhaps an earlier try of this one whose response was lost.
-                Err(error) if failure::is_transient(&error) || is_race(&error) => {}
+                Err(error) if is_race(&error) => {}
                 Err(error) => return Err(self.store.failed("can't write the record", &error)),
             }
         }
@@ -87,7 +88,7 @@ impl AzureBackend {
 }
 
 fn is_race(error: &azure_core::Error) -> bool {
-    failure::service_error(error).is_some_and(|response| matches!(response.status, 404 | 409 | 412))
+    failure::is_changed(error) || failure::has_code(error, &["BlobAlreadyExists", "BlobNotFound"])
 }
 
 fn not_a_record(blob: &Blob) -> Error {

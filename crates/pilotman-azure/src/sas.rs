@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use azure_core::http::policies::{Policy, PolicyResult};
 use azure_core::http::{Context, Request, Url};
 use azure_core::time::{OffsetDateTime, parse_rfc3339};
+use pilotman_core::address::unquote;
 use pilotman_core::{Error, Result};
 
 use crate::failure;
@@ -20,7 +21,9 @@ pub(crate) struct Sas {
 impl Sas {
     /// Parses a signature, with or without its question mark.
     pub(crate) fn parse(text: &str) -> Result<Self> {
-        let query = text.trim().trim_start_matches('?').to_owned();
+        // Some tools leave a plus unencoded, which the service would read as a space.
+        let encode = |part: &str| if part.starts_with("sig=") { part.replace('+', "%2B") } else { part.to_owned() };
+        let query = unquote(text).trim_start_matches('?').split('&').map(encode).collect::<Vec<_>>().join("&");
         let parsed = Self { query };
         match parsed.value("sig").is_some_and(|signature| !signature.is_empty()) && parsed.value("sv").is_some() {
             true => Ok(parsed),
@@ -38,7 +41,7 @@ impl Sas {
 
     fn value(&self, name: &str) -> Option<String> {
         let mut url = Url::parse("https://sas.invalid/").ok()?;
-        // The signature is percent-encoded, but some tools leave a plus unencoded.
+        // A time can have an offset with a plus.
         url.set_query(Some(&self.query.replace('+', "%2B")));
         url.query_pairs().find(|(given, _)| given == name).map(|(_, value)| value.into_owned())
     }

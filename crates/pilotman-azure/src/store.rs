@@ -25,6 +25,8 @@ use crate::sas::Signer;
 use crate::shared_key::SharedKey;
 use crate::{failure, http};
 
+/// A blob that is queried to check the container. It need not exist.
+pub(crate) const CHECK_BLOB: &str = "pilotman-check";
 /// The number of blobs whose properties are cached.
 const MAX_CACHED: usize = 1000;
 /// How long to suspend deletions after one is denied. An administrator may grant the permission while the program runs.
@@ -40,6 +42,8 @@ pub(crate) struct Store {
     bearer: Option<Arc<Bearer>>,
     /// Whether the initial setup is done.
     is_ready: AtomicBool,
+    /// Whether a token counter went back while this client used it.
+    pub(crate) has_lost_tokens: AtomicBool,
     /// When to try deletions again, after one was denied.
     no_deletes_until: Mutex<Option<Time>>,
     cached_properties: Mutex<HashMap<String, Properties>>,
@@ -86,6 +90,7 @@ impl Store {
             environment: OnceLock::new(),
             bearer,
             is_ready: AtomicBool::new(!options.needs_preparation()),
+            has_lost_tokens: AtomicBool::new(false),
             no_deletes_until: Mutex::default(),
             cached_properties: Mutex::default(),
             options,
@@ -267,8 +272,10 @@ impl Store {
             Err(error) if failure::has_code(&error, &["ContainerAlreadyExists"]) => Ok(()),
             // Without the permission to create a container, an existing one may still be usable.
             Err(error) if failure::service_error(&error).is_some_and(|response| response.status == 403) => {
-                match require_service(container.get_properties(None).await) {
+                // A SAS for the container can't read the container's properties, so query a blob.
+                match require_service(container.blob_client(CHECK_BLOB).get_properties(None).await) {
                     Ok(_) => Ok(()),
+                    Err(missing) if failure::is_missing_blob(&missing) => Ok(()),
                     Err(_) => Err(failure::error("can't create the container", &error)),
                 }
             }

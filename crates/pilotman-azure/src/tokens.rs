@@ -1,15 +1,22 @@
 //! Issues fencing tokens from a counter in the blob's metadata, which is written under the lease.
+//!
+//! A deletion, an upload or a failover can remove the counter or roll it back. So it follows the service's clock, in
+//! microseconds since 1970.
 
+use std::sync::atomic::Ordering;
+
+use azure_core::time::OffsetDateTime;
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
 
-use crate::blob::{Blob, MARK, OWNER, Properties, TOKEN};
+use crate::blob::{Blob, MARK, Properties, TOKEN};
 use crate::failure;
 use crate::hold::BlobLease;
-use crate::retry::{RetryResult, retry};
+use crate::retry::retry;
 use crate::store::Store;
 
 /// The maximum number of tries when the holder concurrently writes the blob under the same lease.
 const MAX_TRIES: u32 = 3;
+const MICROS_PER_SECOND: u64 = 1_000_000;
 
 /// Returns the next token of a held lease. Takes one request, or two if the properties of the blob are unknown.
 pub(crate) async fn next(store: &Store, blob: &Blob, id: &str, lease: &BlobLease) -> Result<u64> {
@@ -19,24 +26,22 @@ pub(crate) async fn next(store: &Store, blob: &Blob, id: &str, lease: &BlobLease
             Some(properties) => properties,
             None => properties(store, blob).await?,
         };
-        let token = next_value(&properties)?;
-        let is_other = |name: &String| ![MARK, TOKEN, OWNER].iter().any(|ours| name.eq_ignore_ascii_case(ours));
-        properties.metadata.retain(|name, _| is_other(name));
-        properties.metadata.insert(TOKEN.to_owned(), token.to_string());
-        properties.metadata.insert(OWNER.to_owned(), store.owner());
-        let RetryResult { answer, is_uncertain } =
-            retry(store.environment(), || blob.write(Some(id), &properties.etag, &properties.metadata)).await;
-        match answer {
-            Ok(etag) => {
-                let properties = Properties { etag, ..properties };
-                store.cache_properties(&blob.name, &properties);
-                *lease.properties() = Some(properties);
-                return Ok(token);
-            }
+        let mut token = next_value(&properties)?;
+        if let Some(seen) = store.cached_properties(&blob.name).as_ref().and_then(last).filter(|seen| *seen >= token) {
+            tracing::warn!(seen, lock.backend = "azure", "the fencing token counter went back; raising it");
+            store.has_lost_tokens.store(true, Ordering::Relaxed);
+            token = seen.saturating_add(1);
+        }
+        let local = u64::try_from(OffsetDateTime::now_utc().unix_timestamp_nanos() / 1000).unwrap_or(0);
+        let token = raise_to_clock(token, lease.granted, local);
+        properties.set(MARK, None);
+        properties.set(TOKEN, Some(token.to_string()));
+        match lease.write(store, blob, id, properties).await {
+            Ok(()) => return Ok(token),
             Err(error) if failure::is_lease_lost(&error) => return Err(Error::lost(LossReason::Gone)),
             // An earlier try or the holder changed the blob. Retrying may skip a token that was never issued.
             Err(error) if failure::is_changed(&error) => {
-                tracing::trace!(is_uncertain, "the blob was changed under the lease")
+                tracing::trace!("the blob was changed under the lease")
             }
             Err(error) => return Err(store.failed("can't write the fencing token", &error)),
         }
@@ -52,13 +57,20 @@ async fn properties(store: &Store, blob: &Blob) -> Result<Properties> {
     }
 }
 
+/// Raises a token that is behind the service's clock. The service reports whole seconds, so the local clock supplies
+/// the fraction.
+fn raise_to_clock(token: u64, service_seconds: u64, local_micros: u64) -> u64 {
+    let second = service_seconds * MICROS_PER_SECOND;
+    if token > second { token } else { local_micros.clamp(second, second + MICROS_PER_SECOND - 1) }
+}
+
 /// Returns the counter plus one.
 fn next_value(properties: &Properties) -> Result<u64> {
     let Some(text) = properties.value(TOKEN) else { return Ok(1) };
     let last: Option<u64> = text.parse().ok();
     last.and_then(|last| last.checked_add(1)).ok_or_else(|| {
-        Error::new(ErrorKind::Misconfigured, format!("the metadata {TOKEN} of the blob are not a valid counter"))
-            .with_advice("set them to a number above all tokens that were issued, and find out what changed them")
+        Error::new(ErrorKind::Misconfigured, format!("the blob's metadata entry {TOKEN} is not a valid counter"))
+            .with_advice("set it to a number above all issued tokens, and find out what changed it")
     })
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use pilotman_core::address::{Address, Query, UrlFormat, secret, tls};
 use pilotman_core::{Error, Result};
 
+use crate::connection_string::ConnectionString;
 use crate::{AzureBackend, AzureBlob};
 
 /// The forms and options of `azblob://` URLs.
@@ -27,7 +28,7 @@ pilotman_core::url_options! {
     /// The URL of the account in another cloud, on a custom domain or in an emulator, such as
     /// `https://contoso.blob.core.usgovcloudapi.net`.
     ENDPOINT = "endpoint";
-    /// A connection string, or the variable or file that contains it. It is read once.
+    /// A connection string, or the variable or file that contains it. Its key or signature is read for each request.
     CONNECTION_STRING = "connection-string" | "connection-string-env" | "connection-string-file";
     /// Uses Azurite on its default port, with its default key.
     EMULATOR = "emulator", default "`false`";
@@ -72,12 +73,12 @@ fn read(address: &mut Address) -> Result<AzureBlob> {
     }
     if address.url.port().is_some() || address.username()?.is_some() || address.password()?.is_some() {
         return Err(Error::misconfigured("this azblob:// URL has a port, a user or a password")
-            .with_advice("write it as in azblob://locks?account=contoso, and name another server with endpoint=…"));
+            .with_advice("use a URL such as azblob://locks?account=contoso, and name another server with endpoint=…"));
     }
     let container = address.hosts()?.pop().unwrap_or_default();
     if container.is_empty() {
         return Err(Error::misconfigured("this azblob:// URL names no container")
-            .with_advice("write it as in azblob://locks?account=contoso"));
+            .with_advice("use a URL such as azblob://locks?account=contoso"));
     }
     let query = &mut address.query;
     let advice = "leave it out, and name the host of the certificate in endpoint=…";
@@ -116,10 +117,10 @@ fn read(address: &mut Address) -> Result<AzureBlob> {
 /// Takes the options that locate the container.
 fn location(container: &str, query: &mut Query) -> Result<AzureBlob> {
     let (account, endpoint) = (query.take(ACCOUNT), query.take(ENDPOINT));
-    let connection_string = secret::take(query, CONNECTION_STRING, None)?;
+    let connection_string = secret::find(query, CONNECTION_STRING, None)?;
     let emulator = query.take_bool(EMULATOR)?.unwrap_or(false);
     match (connection_string, endpoint, account, emulator) {
-        (Some(text), None, None, false) => AzureBlob::connection_string(&text, container),
+        (Some(source), None, None, false) => from_connection_string(source, container),
         (None, Some(endpoint), account, false) => {
             let azure = AzureBlob::endpoint(&endpoint, container)?;
             Ok(match account {
@@ -134,6 +135,23 @@ fn location(container: &str, query: &mut Query) -> Result<AzureBlob> {
             "give one of account, endpoint, connection-string and emulator (account and endpoint go together)",
         )),
     }
+}
+
+/// Reads the location once, and the key or signature for each request.
+fn from_connection_string(source: secret::Secret, container: &str) -> Result<AzureBlob> {
+    let text = source.read()?;
+    let azure = AzureBlob::connection_string(&text, container)?;
+    let current = move || ConnectionString::parse(&source.read()?);
+    let missing = |part| Error::misconfigured(format!("the connection string no longer contains {part}"));
+    Ok(match ConnectionString::parse(&text)? {
+        ConnectionString { emulator: false, key: Some(_), .. } => {
+            azure.account_key_from(move || current()?.key.ok_or_else(|| missing("AccountKey")))
+        }
+        ConnectionString { emulator: false, sas: Some(_), .. } => {
+            azure.sas_from(move || current()?.sas.ok_or_else(|| missing("SharedAccessSignature")))
+        }
+        _ => azure,
+    })
 }
 
 /// Takes the account key, the signature or `auth=entra`.
