@@ -16,6 +16,7 @@ mod prototypes;
 mod proxy;
 mod regressions;
 mod settings;
+mod stopped;
 mod tls;
 mod tokens;
 mod versions;

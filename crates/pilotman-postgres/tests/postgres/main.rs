@@ -14,6 +14,7 @@ mod physical;
 mod pooler;
 mod regressions;
 mod sessions;
+mod stopped;
 mod tokens;
 mod user_connection;
 mod versions;

@@ -6,7 +6,7 @@ use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::postgres::RELEASE_VARIABLE;
 
 #[test]
-#[ignore = "long: repeats six modules on two more servers"]
+#[ignore = "long: repeats seven modules on two more servers"]
 fn oldest_and_newest_release_behave_alike() {
     for release in ["postgres-oldest", "postgres-newest"].into_iter().filter(|release| !is_skipped(release)) {
         let mut tests = Command::new(std::env::current_exe().unwrap());
@@ -15,6 +15,7 @@ fn oldest_and_newest_release_behave_alike() {
             "doctor::",
             "pooler::",
             "sessions::",
+            "stopped::",
             "tokens::",
             "waiting::",
             "--include-ignored",

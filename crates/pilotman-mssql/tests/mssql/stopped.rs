@@ -1,0 +1,82 @@
+//! Tests waiters that stop running. To the server, a client behind a stalled proxy looks like a stopped process.
+
+use std::time::Duration;
+
+use pilotman_core::Guard;
+use pilotman_mssql::{MsSql, TlsMode};
+use pilotman_testkit::proxy::{Flow, Proxy};
+use pilotman_testkit_mssql::{Fault, SqlError, StandIn};
+use tokio::task::JoinHandle;
+
+use crate::common::{
+    assert_no_locks, has_holders_and_waiters, heartbeat, locks, locks_with, options, server, until, with_timeout,
+};
+
+const HEARTBEAT: Duration = Duration::from_secs(2);
+/// A name that a T-SQL string literal would change.
+const NAME: &str = "é'\\\n😀";
+
+/// Starts a wait behind its own proxy, and returns when the waiter is in the server's queue.
+async fn queue(server: &StandIn, tls: TlsMode) -> (Proxy, JoinHandle<Guard>) {
+    let (proxy, (user, password)) = (Proxy::start(server.address()).unwrap(), server.credentials());
+    let mssql = MsSql::host(format!("127.0.0.1:{}", proxy.port())).unwrap().login(user, password);
+    let mutex = locks_with(mssql.database(server.database()).tls(tls).sessions(heartbeat(HEARTBEAT))).mutex(NAME);
+    let wait = tokio::spawn(async move { mutex.acquire().await.unwrap() });
+    until("the waiter queues", || has_holders_and_waiters(server, NAME, 1, 1)).await;
+    (proxy, wait)
+}
+
+/// After three missed turns, the waiter assumes that early replies can't reach it, and keeps the next grant.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: waits for four turns to expire"]
+async fn stopped_waiter_loses_its_turn_and_queues_again() {
+    let server = server();
+    let mutex = locks(&server).mutex(NAME);
+    let mut guard = mutex.acquire().await.unwrap();
+    let (proxy, stopped) = queue(&server, TlsMode::Disable).await;
+    for _ in 0..3 {
+        proxy.replies(Flow::Hold);
+        guard.release().await.unwrap();
+        guard = with_timeout("another client gets the lock", mutex.acquire()).await.unwrap();
+        proxy.replies(Flow::Pass);
+        until("the waiter queues again", || has_holders_and_waiters(&server, NAME, 1, 1)).await;
+    }
+    proxy.replies(Flow::Hold);
+    guard.release().await.unwrap();
+    tokio::time::sleep(HEARTBEAT * 3 / 2).await;
+    assert!(mutex.try_acquire().await.unwrap().is_none());
+    proxy.replies(Flow::Pass);
+    with_timeout("the waiter gets the lock", stopped).await.unwrap().finish().await.unwrap();
+    assert_no_locks(&server).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: outlasts a turn"]
+async fn stopped_holder_keeps_the_lock_that_it_waited_for() {
+    for tls in [TlsMode::Disable, TlsMode::Require] {
+        let server = server();
+        let guard = locks(&server).mutex(NAME).acquire().await.unwrap();
+        let (proxy, wait) = queue(&server, tls).await;
+        server.clear_statements();
+        guard.release().await.unwrap();
+        let _guard = with_timeout("the waiter gets the lock", wait).await.unwrap();
+        assert!(server.statements().iter().all(|statement| !statement.text.contains("sp_getapplock")), "missed a turn");
+        proxy.requests(Flow::Hold);
+        tokio::time::sleep(HEARTBEAT * 3 / 2).await;
+        assert!(has_holders_and_waiters(&server, NAME, 1, 0));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: waits for a heartbeat"]
+async fn wait_continues_if_its_session_hangs_after_a_failure() {
+    let server = server();
+    let guard = locks(&server).mutex("m").acquire().await.unwrap();
+    server.fault("@LockTimeout = -1", Fault::Error(SqlError::new(1204, "out of locks")));
+    server.fault("APPLOCK_MODE", Fault::StallAfter(0));
+    let mutex = locks_with(options(&server).sessions(heartbeat(HEARTBEAT))).mutex("m");
+    let wait = tokio::spawn(async move { mutex.acquire().await.unwrap() });
+    until("the session hangs", || server.pending_faults() == 0).await;
+    guard.release().await.unwrap();
+    with_timeout("the waiter gets the lock", wait).await.unwrap().finish().await.unwrap();
+}
