@@ -49,6 +49,7 @@ struct State {
     log: Vec<Statement>,
     /// The error that the next block returns.
     failing: Option<OraError>,
+    failing_late: Option<OraError>,
     /// The next session that runs a block with this text is muted afterwards.
     muting: Option<&'static str>,
     /// How many future logins will hang, and how many are hanging now.
@@ -127,6 +128,11 @@ impl Database {
     /// Makes the next block fail with this error.
     pub(crate) fn fail_next(&self, code: u32, message: &str) {
         self.state().failing = Some(OraError(code, message.to_owned()));
+    }
+
+    /// Makes the next block fail with this error after all its calls have run.
+    pub(crate) fn fail_after_next(&self, code: u32, message: &str) {
+        self.state().failing_late = Some(OraError(code, message.to_owned()));
     }
 
     /// Mutes the next session that runs a block containing `text`, so that the block gets no response.
@@ -375,6 +381,9 @@ impl Database {
         }
         let (ins, outs) = Self::parse_binds(question)?;
         let mut values = plsql::run(text, &ins, &mut SessionPackages { database: self, sid })?;
+        if let Some(error) = self.state().failing_late.take() {
+            return Err(error);
+        }
         let out = |(name, sql_type): &(String, String)| {
             Ok(match (values.remove(name), sql_type.as_str()) {
                 (None | Some(Val::Null), _) => Json::Null,

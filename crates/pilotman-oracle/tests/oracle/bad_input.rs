@@ -118,6 +118,20 @@ async fn failed_attempt_leaves_no_lock() {
 }
 
 #[tokio::test]
+async fn attempt_that_fails_after_its_grant_leaves_no_lock() {
+    let database = Database::start();
+    let locks = locks(&database);
+    let other = locks.mutex("other").acquire().await.unwrap();
+    locks.mutex("known").acquire().await.unwrap().release().await.unwrap();
+    for name in ["known", "new"] {
+        database.fail_after_next(2393, "ORA-02393: exceeded call limit on CPU usage");
+        locks.mutex(name).try_acquire().await.unwrap_err();
+        assert!(database.holders(name).is_empty(), "{name}");
+    }
+    other.finish().await.unwrap();
+}
+
+#[tokio::test]
 async fn failed_release_ends_the_session() {
     let database = Database::start();
     let locks = locks(&database);
