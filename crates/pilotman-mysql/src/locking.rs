@@ -10,7 +10,7 @@ use pilotman_core::backend::{BoxFuture, within};
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
 use pilotman_session::{Attempted, Driver, Granted, Session, Stop};
 
-use crate::connect::Connector;
+use crate::connect::{Connector, IDLE_TIMEOUT};
 use crate::control;
 use crate::failure::{self, catch_panic};
 use crate::request::MySqlRequest;
@@ -47,6 +47,24 @@ impl Driver for MySqlDriver {
 }
 
 impl MySqlSession {
+    /// Removes the idle timeout of a wait. A grant counts only after the server has confirmed that.
+    async fn finish_wait(&mut self, request: &MySqlRequest, granted: Result<bool>) -> Result<Option<Granted<()>>> {
+        if !matches!(granted, Ok(true)) {
+            self.undo(self.name(request)).await;
+            if self.is_lost {
+                return granted.map(|_| None);
+            }
+        }
+        self.set_idle_timeout(IDLE_TIMEOUT as u64).await?;
+        if granted? { self.with_token(request).await.map(Some) } else { Ok(None) }
+    }
+
+    /// Gives up the session after a step of a wait has timed out.
+    fn timed_out(&mut self) -> Error {
+        self.mark_lost();
+        Error::unavailable("a waiting session doesn't respond").no_effect(false)
+    }
+
     /// Adds the requested fencing token. If that fails, releases the hold.
     async fn with_token(&mut self, request: &MySqlRequest) -> Result<Granted<()>> {
         if let Err(error) = self.check_proxy().await {
@@ -97,19 +115,16 @@ impl Session for MySqlSession {
     }
 
     async fn lock(&mut self, request: &MySqlRequest, mut stop: Stop) -> Result<Option<Granted<()>>> {
-        let name = self.name(request);
-        match self.wait(name, &mut stop).await? {
-            true => {
-                // The session's task sets no time limit during a wait.
-                let (clock, limit) = (self.connector.environment.get()?.clock.clone(), self.mysql().sessions.heartbeat);
-                let Some(granted) = within(&clock, limit, Box::pin(self.with_token(request))).await else {
-                    self.mark_lost();
-                    return Err(Error::unavailable("the server returned no fencing token in time").no_effect(false));
-                };
-                granted.map(Some)
-            }
-            false => Ok(None),
-        }
+        // The session's task sets no time limit during a wait, so the steps around it need their own.
+        let (clock, limit) = (self.connector.environment.get()?.clock.clone(), self.mysql().sessions.heartbeat);
+        // The server also grants locks to stopped processes. This timeout then ends the session, which has no other
+        // holds.
+        let seconds = self.mysql().sessions.claim_seconds();
+        let prepared = within(&clock, limit, self.set_idle_timeout(seconds)).await;
+        prepared.ok_or_else(|| self.timed_out())??;
+        let granted = self.wait(self.name(request), &mut stop).await;
+        let finished = within(&clock, limit, Box::pin(self.finish_wait(request, granted))).await;
+        finished.ok_or_else(|| self.timed_out())?
     }
 
     async fn unlock(&mut self, holds: &[(MySqlRequest, ())]) -> Result<Vec<bool>> {

@@ -131,6 +131,14 @@ impl MySqlSession {
         request.name.on(self.is_mariadb())
     }
 
+    /// Sets how long the session may be idle before the server ends it.
+    pub(crate) async fn set_idle_timeout(&mut self, seconds: u64) -> Result<()> {
+        let answer = self.rows(&format!("SET SESSION wait_timeout={seconds}")).await;
+        // A session with an unknown timeout must never hold a lock.
+        self.is_lost |= answer.is_err();
+        answer.map(drop).map_err(failure::statement_error)
+    }
+
     /// Runs a wait, and ends it when `stop` is requested.
     async fn wait_until(&mut self, sql: &str, stop: &mut Stop) -> WaitResult {
         let (connector, server, identity) = (self.connector.clone(), self.server.clone(), self.identity.clone());
@@ -180,7 +188,7 @@ impl MySqlSession {
         }
     }
 
-    /// Waits for a lock. Returns whether it was granted before the wait was stopped.
+    /// Waits for a lock. Returns whether it was granted before the wait was stopped. If not, call [`Self::undo`].
     pub(crate) async fn wait(&mut self, name: &str, stop: &mut Stop) -> Result<bool> {
         let sql = statements::wait(name);
         loop {
@@ -199,22 +207,9 @@ impl MySqlSession {
                 }
                 // The server-side timeout of one year has expired, so wait again.
                 Ok(Some(answer)) if answer == "0" && !was_cancelled => {}
-                Ok(_) => {
-                    self.undo(name).await;
-                    return match was_cancelled {
-                        true => Ok(false),
-                        false => Err(self.interrupted()),
-                    };
-                }
-                Err(error) if failure::is_interrupted(&error) => {
-                    self.undo(name).await;
-                    return if was_cancelled { Ok(false) } else { Err(self.interrupted()) };
-                }
-                Err(error) => {
-                    let error = failure::statement_error(error);
-                    self.undo(name).await;
-                    return Err(error);
-                }
+                Err(error) if !failure::is_interrupted(&error) => return Err(failure::statement_error(error)),
+                _ if was_cancelled => return Ok(false),
+                _ => return Err(self.interrupted()),
             }
             if stop.is_requested() {
                 return Ok(false);

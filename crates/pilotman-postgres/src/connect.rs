@@ -18,7 +18,7 @@ use tokio_postgres::{AsyncMessage, Client, Config, NoTls};
 
 use crate::failure;
 use crate::options::{Postgres, Scope, TlsMode};
-use crate::statements::{VERSION_17, first_row, parse_notice_interval};
+use crate::statements::{VERSION_14, VERSION_17, first_row, parse_notice_interval};
 use crate::wire::{self, CancelKey, KeyRecorder, SessionKey};
 
 /// Session settings that disable the server's timeouts and let it detect dead clients. Settings that need a newer
@@ -31,7 +31,6 @@ const SETTINGS: &str = "set lock_timeout=0;set statement_timeout=0;set idle_in_t
                         set tcp_keepalives_idle=10;set tcp_keepalives_interval=5;set tcp_keepalives_count=3;\
                         set tcp_user_timeout=25000";
 const SETTINGS_14: &str = "set idle_session_timeout=0;set client_connection_check_interval=2000";
-const VERSION_14: i32 = 140_000;
 const SETTINGS_17: &str = "set transaction_timeout=0";
 
 /// The time limit for the second connection that checks a pooler.

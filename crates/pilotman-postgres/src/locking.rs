@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
@@ -148,15 +148,6 @@ impl PostgresSession {
         }
     }
 
-    /// Adds the requested fencing token after a wait, which may already have drawn a number.
-    async fn with_number(&self, request: &PostgresRequest, number: Option<String>) -> Result<Granted<Cookie>> {
-        let Some(number) = number else { return self.with_token(request, 0).await };
-        match self.token_after_wait(&number).await {
-            Ok(token) => Ok(Granted { cookie: 0, token: Some(token) }),
-            Err(error) => Err(self.undo(request, 0, error).await),
-        }
-    }
-
     /// Releases a hold after its token request failed, and returns the error.
     async fn undo(&self, request: &PostgresRequest, cookie: Cookie, error: Error) -> Error {
         if self.release(&[(*request, cookie)]).await.is_err() {
@@ -234,10 +225,13 @@ impl Session for PostgresSession {
             }
             (_, Mode::Permit(permits)) => permits::wait(self, request.key, permits, &mut stop).await?,
             (_, mode) => {
-                let next = request.token.then(|| format!("select {}", self.next_number()));
-                let waited = waiting::wait(self, request.key, mode, next.as_deref(), &mut stop).await?;
-                let Some(number) = waited else { return Ok(None) };
-                return self.step_in_wait(Box::pin(self.with_number(request, number))).await.map(Some);
+                if !waiting::wait(self, request.key, mode, &mut stop).await? {
+                    return Ok(None);
+                }
+                // The driver pipelines the claim and the token request.
+                let token = self.step_in_wait(Box::pin(self.with_token(request, 0)));
+                let (claimed, granted) = join(self.query_in_wait(waiting::CLAIM), token).await;
+                return claimed.and(granted).map(Some);
             }
         };
         match cookie {

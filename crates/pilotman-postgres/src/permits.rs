@@ -90,13 +90,21 @@ pub(crate) async fn wait(
     permits: u32,
     stop: &mut Stop,
 ) -> Result<Option<Cookie>> {
-    if waiting::wait(session, gate, Mode::Exclusive, None, stop).await?.is_none() {
+    if !waiting::wait(session, gate, Mode::Exclusive, stop).await? {
         return Ok(None);
     }
-    let leave = format!("select {}", statements::unlock(gate, Mode::Exclusive));
+    // A stopped process must not keep the gate. A transaction can't limit that, because it would delay notifications.
+    let has_idle_timeout = session.identity.version >= statements::VERSION_14;
+    let idle_timeout = |seconds| match has_idle_timeout {
+        true => format!("set idle_session_timeout='{seconds}s';"),
+        false => String::new(),
+    };
+    let (channel, seconds) = (statements::channel(gate), session.connector.postgres.sessions.claim_seconds());
+    // `listen` must commit before the first attempt, or a notification could be missed.
+    session.query_in_wait(&format!("{}listen \"{channel}\";{}", idle_timeout(seconds), waiting::CLAIM)).await?;
     let found = wait_at_gate(session, gate, permits, stop).await.inspect_err(|_| session.mark_lost())?;
-    let channel = statements::channel(gate);
-    session.query_in_wait(&format!("{leave};unlisten \"{channel}\"")).await?;
+    let leave = statements::unlock(gate, Mode::Exclusive);
+    session.query_in_wait(&format!("{}select {leave};unlisten \"{channel}\"", idle_timeout(0))).await?;
     Ok(found)
 }
 
@@ -107,9 +115,6 @@ async fn wait_at_gate(
     permits: u32,
     stop: &mut Stop,
 ) -> Result<Option<Cookie>> {
-    let channel = statements::channel(gate);
-    // `listen` must commit before the first attempt, or a notification could be missed.
-    session.query_in_wait(&format!("listen \"{channel}\"")).await?;
     loop {
         if stop.is_requested() {
             return Ok(None);

@@ -8,6 +8,7 @@ use crate::key::{PERMITS, PostgresKey};
 use crate::options::Scope;
 use crate::request::Mode;
 
+pub(crate) const VERSION_14: i32 = 140_000;
 pub(crate) const VERSION_17: i32 = 170_000;
 
 /// The length of one slice of a wait, and thus the lifetime of its snapshot, in milliseconds. It is below the default

@@ -114,16 +114,6 @@ impl PostgresSession {
         self.validate_token(number.as_deref(), floor).await
     }
 
-    /// Uses the sequence value fetched at the end of a wait as a token. Creates another one if this process has seen a
-    /// greater token since.
-    pub(crate) async fn token_after_wait(&self, number: &str) -> Result<u64> {
-        let floor = self.token_floor();
-        match number.parse::<u64>() {
-            Ok(made) if made >= floor.least() => self.validate_token(Some(number), floor).await,
-            _ => self.token().await,
-        }
-    }
-
     /// Turns the result of [`Self::next_number`] into a token.
     pub(crate) async fn validate_token(&self, number: Option<&str>, floor: TokenFloor) -> Result<u64> {
         let number: i64 = number.and_then(|number| number.parse().ok()).ok_or_else(|| {

@@ -11,10 +11,13 @@
 //! Whenever a writer leaves the server's queue, readers could overtake it. So the first waiting writer holds a lock
 //! that makes read attempts fail. A writer also has its place from the start. If a reader gets the lock while a writer
 //! waits, it compares their start times.
+//!
+//! The server also grants locks to stopped processes. So each wait is followed by a transaction with an idle timeout.
+//! The waiter *claims* the lock by committing it. Otherwise the server ends the session, which has no other holds.
 
 use std::pin::pin;
 
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, select};
 use pilotman_core::Result;
 use pilotman_session::Stop;
 use sha2::{Digest, Sha256};
@@ -30,6 +33,16 @@ use crate::statements::{self, NOTICE_PREFIX, SLICE};
 /// Slices grow up to this length while other programs wait without slices. Otherwise this waiter would never reach the
 /// front of the server's queue.
 const LONGEST_SLICE: u32 = 30_000;
+
+/// A wait returns to the client after this many slices. Otherwise its notices would fill the socket of a stopped client,
+/// and block the server process while it has its place.
+const MAX_SLICES: u32 = 20;
+
+/// The session setting with the state of a wait that returned without the lock. It is empty at other times.
+const PAUSED: &str = "pilotman.paused";
+
+/// Ends the transaction that [`wait`] leaves open.
+pub(crate) const CLAIM: &str = "commit";
 
 /// The session settings that store a wait's first statement and its later statements.
 const FIRST: &str = "pilotman.wait";
@@ -69,16 +82,9 @@ impl WaitQueue {
     }
 }
 
-/// Waits for a lock in a session that holds nothing. Returns `None` if `stop` ended the wait.
-///
-/// The server runs `next` right after the wait. The inner option is its value, if it succeeded.
-pub(crate) async fn wait(
-    session: &mut PostgresSession,
-    key: PostgresKey,
-    mode: Mode,
-    next: Option<&str>,
-    stop: &mut Stop,
-) -> Result<Option<Option<String>>> {
+/// Waits for a lock in a session that holds nothing. Returns `false` if `stop` ended the wait. After `true`, the lock is
+/// held only once [`CLAIM`] has succeeded.
+pub(crate) async fn wait(session: &mut PostgresSession, key: PostgresKey, mode: Mode, stop: &mut Stop) -> Result<bool> {
     if session.waits_for != Some((key, mode)) {
         session.waits_for = None;
         session.query_in_wait(&settings(key, mode)).await?;
@@ -86,43 +92,51 @@ pub(crate) async fn wait(
         session.waits_for = (!session.is_behind_trusted_pooler()).then_some((key, mode));
     }
     let block = session.checked_block(&key.rows(1), |check| block(check, mode));
-    let (mut ended, value) = wait_and_next(session, &block, next, stop).await;
-    if matches!(&ended, Err(WaitFailure::Refused(error)) if is_plpgsql_unavailable(error)) {
+    let mut granted = wait_once(session, &block, stop, true).await;
+    if matches!(&granted, Err(WaitFailure::Refused(error)) if is_plpgsql_unavailable(error)) {
+        session.query_in_wait("rollback").await?;
         let wait = format!("select {}", statements::wait(key, Scope::Session, mode));
-        ended = session.query_until(&wait, stop, false).await;
+        granted = wait_once(session, &wait, stop, false).await;
     }
-    Ok(finish(session, ended, stop).await?.then_some(value))
+    while matches!(granted, Ok(false)) && !stop.is_requested() {
+        // The driver pipelines the statements, so the session is never idle without a timeout.
+        let resume = line(mode, true);
+        let (committed, resumed) = join(session.query_in_wait(CLAIM), wait_once(session, &resume, stop, true)).await;
+        committed?;
+        granted = resumed;
+    }
+    finish(session, granted, stop).await
 }
 
-async fn wait_and_next(
-    session: &PostgresSession,
-    block: &str,
-    next: Option<&str>,
-    stop: &mut Stop,
-) -> (Result<(), WaitFailure>, Option<String>) {
-    let wait = session.query_until(block, stop, true);
-    let Some(next) = next else { return (wait.await, None) };
-    // The driver pipelines both statements.
-    match select(pin!(wait), pin!(session.value(next))).await {
-        Either::Left((Ok(()), value)) => match session.step_in_wait(async { Ok(value.await.ok().flatten()) }).await {
-            Ok(value) => (Ok(()), value),
-            Err(_) => (Err(WaitFailure::Silent), None),
-        },
-        Either::Left((ended, _)) => (ended, None),
-        // The connection has failed.
-        Either::Right((_, wait)) => (wait.await, None),
-    }
+/// Runs a wait statement, and opens the transaction that limits the claim. Returns whether the lock was granted.
+async fn wait_once(session: &PostgresSession, sql: &str, stop: &mut Stop, has_notices: bool) -> Result<bool, WaitFailure> {
+    let begin = format!(
+        "begin isolation level read committed;set local idle_in_transaction_session_timeout='{}s';\
+         {}select pg_catalog.current_setting('{PAUSED}',true)",
+        session.connector.postgres.sessions.claim_seconds(),
+        session.check_statement(None),
+    );
+    // The driver pipelines both statements, so the second one runs even if this process is stopped by then.
+    let paused = match select(pin!(session.query_until(sql, stop, has_notices)), pin!(session.value(&begin))).await {
+        Either::Left((ended, paused)) => {
+            ended?;
+            session.step_in_wait(async { Ok(paused.await) }).await.map_err(|_| WaitFailure::Silent)?
+        }
+        Either::Right((paused, wait)) => wait.await.map(|()| paused)?,
+    };
+    Ok(paused.map_err(WaitFailure::Refused)?.is_none_or(|state| state.is_empty()))
 }
 
-/// Returns whether the wait succeeded. After an error, releases the lock and all helper locks.
-async fn finish(session: &PostgresSession, ended: Result<(), WaitFailure>, stop: &Stop) -> Result<bool> {
-    match ended {
-        Ok(()) => Ok(true),
+/// Returns whether the wait succeeded. If not, releases the lock and all helper locks.
+async fn finish(session: &PostgresSession, granted: Result<bool, WaitFailure>, stop: &Stop) -> Result<bool> {
+    let undo = format!("rollback;set {PAUSED}='';select pg_catalog.pg_advisory_unlock_all()");
+    match granted {
+        Ok(true) => Ok(true),
+        Ok(false) => session.query_in_wait(&undo).await.map(|_| false),
         Err(WaitFailure::Silent) => Err(failure::silent_wait()),
         Err(WaitFailure::Refused(error)) => {
             let stopped = failure::is_cancelled(&error) && stop.is_requested();
-            let recover = async { Ok(session.recover(error, "select pg_catalog.pg_advisory_unlock_all()").await) };
-            let error = session.step_in_wait(recover).await?;
+            let error = session.step_in_wait(async { Ok(session.recover(error, &undo).await) }).await?;
             if stopped { Ok(false) } else { Err(error) }
         }
     }
@@ -192,15 +206,10 @@ fn settings(key: PostgresKey, mode: Mode) -> String {
 /// block, which the server parses only when needed.
 fn block(check: &str, mode: Mode) -> String {
     let beside = format!("execute pg_catalog.split_part(pg_catalog.current_setting('{OTHERS}'),';',2)");
-    let (before, after, claim, leave) = match mode {
-        Mode::Write => (
-            format!("{beside};"),
-            String::new(),
-            "if not writes then execute texts[7] into writes;end if;",
-            "if writes then execute texts[8];end if;",
-        ),
-        Mode::Shared => (String::new(), format!("if has is null then {beside} into has;end if;"), "", ""),
-        Mode::Exclusive | Mode::Permit(_) => (String::new(), String::new(), "", ""),
+    let (before, after) = match mode {
+        Mode::Write => (format!("{beside};"), String::new()),
+        Mode::Shared => (String::new(), format!("if has is null then {beside} into has;end if;")),
+        Mode::Exclusive | Mode::Permit(_) => (String::new(), String::new()),
     };
     format!(
         "do $pilotman$ declare has bool; begin {check}{before}\
@@ -208,28 +217,56 @@ fn block(check: &str, mode: Mode) -> String {
              execute pg_catalog.current_setting('{FIRST}') into has;{after}\
              if has then return;end if;\
            exception when lock_not_available then null;end;\
-           do $line$ declare texts text[]:=pg_catalog.string_to_array(pg_catalog.current_setting('{OTHERS}'),';');\
-             places int8:=texts[1];place int8:={SINCE};ahead int8;has bool;others bool;late bool:=true;writes bool:=false;slice int4:={SLICE}/2; \
-           begin \
-             while not pg_catalog.pg_try_advisory_lock(places|place) loop place:=(place+1)&4294967295;end loop;\
+           {};\
+         end $pilotman$",
+        line(mode, false)
+    )
+}
+
+/// Returns the block that waits with a place, for at most [`MAX_SLICES`]. A resumed wait still has its helper locks.
+fn line(mode: Mode, is_resumed: bool) -> String {
+    let (bar_readers, admit_readers) = match mode {
+        Mode::Write => ("if not writes then execute texts[7] into writes;end if;", "if writes then execute texts[8];end if;"),
+        _ => ("", ""),
+    };
+    let start = match is_resumed {
+        true => format!(
+            "select s[1],s[2],s[3] into place,writes,slice \
+               from pg_catalog.string_to_array(pg_catalog.current_setting('{PAUSED}'),';') s;\
+             set {PAUSED}='';"
+        ),
+        false => format!(
+            "while not pg_catalog.pg_try_advisory_lock(places|place) loop place:=(place+1)&4294967295;end loop;\
              loop execute texts[3] into has;exit when has;perform pg_catalog.pg_sleep(0.001);end loop;\
-             {claim}commit;\
-             loop \
-               {claim}if late then execute texts[4] into has,others;exit when has;end if;\
-               slice:=case when late and others and ahead is null then least(slice*2,{LONGEST_SLICE}) else {SLICE} end;\
-               perform pg_catalog.set_config('lock_timeout',slice::text,true);raise notice '{NOTICE_PREFIX}%',slice;\
-               begin \
-                 select objid::int8 into ahead from pg_catalog.pg_locks where granted and {THIS_DATABASE} and objsubid=1 \
-                   and classid::int8=(places>>32&4294967295) and (place-objid::int8)&4294967295 between 1 and 2147483647 \
-                   order by (place-objid::int8)&4294967295 limit 1;\
-                 if ahead is null then execute texts[5];exit;end if;\
-                 perform pg_catalog.pg_advisory_xact_lock_shared(places|ahead);\
-                 late:=false;\
-               exception when lock_not_available then late:=true;end;\
-               commit;\
-             end loop;\
-             perform pg_catalog.pg_advisory_unlock(places|place);execute texts[6];{leave}\
-           end $line$;\
-         end $pilotman$"
+             {bar_readers}commit;"
+        ),
+    };
+    format!(
+        "do $line$ declare texts text[]:=pg_catalog.string_to_array(pg_catalog.current_setting('{OTHERS}'),';');\
+           places int8:=texts[1];place int8:={SINCE};ahead int8;has bool;others bool;late bool:=true;writes bool:=false;\
+           slice int4:={SLICE}/2;slices int4:=0; \
+         begin \
+           {start}\
+           loop \
+             {bar_readers}if late then execute texts[4] into has,others;exit when has;end if;\
+             slices:=slices+1;\
+             if slices>{MAX_SLICES} then \
+               if ahead is not null then slice:={SLICE}/2;end if;\
+               perform pg_catalog.set_config('{PAUSED}',pg_catalog.concat_ws(';',place,writes,slice),false);return;\
+             end if;\
+             slice:=case when late and others and ahead is null then least(slice*2,{LONGEST_SLICE}) else {SLICE} end;\
+             perform pg_catalog.set_config('lock_timeout',slice::text,true);raise notice '{NOTICE_PREFIX}%',slice;\
+             begin \
+               select objid::int8 into ahead from pg_catalog.pg_locks where granted and {THIS_DATABASE} and objsubid=1 \
+                 and classid::int8=(places>>32&4294967295) and (place-objid::int8)&4294967295 between 1 and 2147483647 \
+                 order by (place-objid::int8)&4294967295 limit 1;\
+               if ahead is null then execute texts[5];exit;end if;\
+               perform pg_catalog.pg_advisory_xact_lock_shared(places|ahead);\
+               late:=false;\
+             exception when lock_not_available then late:=true;end;\
+             commit;\
+           end loop;\
+           perform pg_catalog.pg_advisory_unlock(places|place);execute texts[6];{admit_readers}\
+         end $line$"
     )
 }

@@ -21,6 +21,14 @@ pub struct SessionOptions {
     pub heartbeat: Duration,
 }
 
+impl SessionOptions {
+    /// Returns how many seconds a waiter has to claim a lock that the server granted. After that, the server takes the
+    /// lock back, so that a stopped process doesn't block the others. It is the heartbeat, limited to 2 to 59 s.
+    pub fn claim_seconds(&self) -> u64 {
+        self.heartbeat.as_secs().saturating_add((self.heartbeat.subsec_nanos() > 0).into()).clamp(2, 59)
+    }
+}
+
 impl Default for SessionOptions {
     fn default() -> Self {
         Self {
