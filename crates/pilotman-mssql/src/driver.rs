@@ -48,7 +48,7 @@ pub(crate) type Row = Vec<Value>;
 pub(crate) type Arguments<'a> = &'a [(&'static str, Value)];
 
 /// A connection that is logged in. Don't use it after a [`Failure`] that [ends it](Failure::ends_session), or after dropping
-/// a future other than that of [`Client::call_until`].
+/// a future other than that of [`Client::rows_until`].
 pub(crate) trait Client: Send + 'static {
     /// Calls a procedure, and returns its status.
     fn call(
@@ -57,14 +57,9 @@ pub(crate) trait Client: Send + 'static {
         arguments: Arguments<'_>,
     ) -> impl Future<Output = Result<i32, Failure>> + Send;
 
-    /// Calls a procedure that may wait for long. Returns `None` if `stop` ended the call after the request was sent and
-    /// before a reply began; call [`Self::cancel`] next. Once a reply has begun, it is read to its end.
-    fn call_until(
-        &mut self,
-        procedure: &'static str,
-        arguments: Arguments<'_>,
-        stop: &mut Stop,
-    ) -> impl Future<Output = Result<Option<i32>, Failure>> + Send;
+    /// Runs a batch that may wait for long. Returns `None` if `stop` is requested before the reply begins, or if the
+    /// server sends a part of the reply early; call [`Self::cancel`] next.
+    fn rows_until(&mut self, sql: &str, stop: &mut Stop) -> impl Future<Output = Result<Option<Vec<Row>>, Failure>> + Send;
 
     /// Cancels a stopped call on the server, and reads the whole response.
     fn cancel(&mut self) -> impl Future<Output = Result<(), Failure>> + Send;

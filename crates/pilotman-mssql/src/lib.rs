@@ -42,6 +42,7 @@ mod tokens;
 mod transport;
 mod url;
 mod user_connection;
+mod waiting;
 mod wire;
 
 pub use backend::MsSqlBackend;

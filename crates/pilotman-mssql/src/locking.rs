@@ -11,7 +11,7 @@ use crate::connect::Connector;
 use crate::driver::Client;
 use crate::failure;
 use crate::request::{Cookie, Mode, MsSqlRequest};
-use crate::session::{LockResult, Millis, MsSqlSession};
+use crate::session::{Millis, MsSqlSession};
 use crate::statements::PING;
 use crate::{permits, tokens};
 
@@ -70,10 +70,7 @@ impl Session for MsSqlSession {
             Mode::Permit(permits) => permits::attempt(self, &request.resource, permits).await?,
             // This session holds the lock for another request, and the server would grant it again.
             _ if self.held.contains(&**name) => return Ok(Attempted::Elsewhere),
-            mode => match self.request_lock(name, mode.name(), Millis::NONE, None).await? {
-                LockResult::Granted => Some(0),
-                LockResult::Refused | LockResult::Stopped => None,
-            },
+            mode => self.request_lock(name, mode.name(), Millis::NONE).await?.then_some(0),
         };
         match permit {
             Some(cookie) => self.with_token(request, cookie).await.map(Attempted::Granted),
@@ -84,17 +81,7 @@ impl Session for MsSqlSession {
     async fn lock(&mut self, request: &MsSqlRequest, mut stop: Stop) -> Result<Option<Granted<Cookie>>> {
         let permit = match request.mode {
             Mode::Permit(permits) => permits::wait(self, &request.resource, permits, &mut stop).await?,
-            mode => {
-                let name = &request.resource.name;
-                let outcome = self.request_lock(name, mode.name(), Millis::FOREVER, Some(&mut stop)).await?;
-                if outcome == LockResult::Stopped {
-                    self.undo(name).await;
-                }
-                if outcome == LockResult::Refused {
-                    return Err(Error::unavailable("the server ended a wait that has no time limit").no_effect(true));
-                }
-                (outcome == LockResult::Granted).then_some(0)
-            }
+            mode => self.wait(&request.resource.name, mode, &mut stop).await?.then_some(0),
         };
         match permit {
             Some(cookie) => {
@@ -109,7 +96,7 @@ impl Session for MsSqlSession {
     async fn upgrade(&mut self, request: &MsSqlRequest, _: &Cookie, stop: Option<Stop>) -> Result<bool> {
         let name = &request.resource.name;
         let is_upgraded = match stop {
-            None => self.request_lock(name, Mode::Exclusive.name(), Millis::NONE, None).await? == LockResult::Granted,
+            None => self.request_lock(name, Mode::Exclusive.name(), Millis::NONE).await?,
             Some(stop) => self.upgrade_in_slices(name, &stop).await?,
         };
         self.upgrades += usize::from(is_upgraded);

@@ -17,7 +17,7 @@ use crate::driver::Value;
 use crate::failure::{self, Failure};
 use crate::names::Resource;
 use crate::request::{Cookie, Mode};
-use crate::session::{LockResult, Millis, MsSqlSession};
+use crate::session::{Millis, MsSqlSession};
 use crate::statements::{NO_PERMIT, TOO_MANY_HOLDERS, any_permit};
 
 /// How long a waiter waits for one permit before it tries the others.
@@ -67,8 +67,7 @@ pub(crate) async fn wait(
     stop: &mut Stop,
 ) -> Result<Option<Cookie>> {
     let gate = gate(resource);
-    if session.request_lock(gate, Mode::Exclusive.name(), Millis::FOREVER, Some(stop)).await? != LockResult::Granted {
-        session.undo(gate).await;
+    if !session.wait(gate, Mode::Exclusive, stop).await? {
         return Ok(None);
     }
     let found = wait_at_gate(session, resource, permits, stop).await;
@@ -103,18 +102,16 @@ async fn wait_at_gate(
         let number = (session.connector.environment.random() % u64::from(permits)).cast_signed();
         let waited = resource.permit(number);
         // With a single permit, wait indefinitely. With several, each wait is too short to need `stop`.
-        let outcome = match permits {
-            1 => session.request_lock(&waited, Mode::Exclusive.name(), Millis::FOREVER, Some(stop)).await?,
+        let is_granted = match permits {
+            1 => session.wait(&waited, Mode::Exclusive, stop).await?,
             _ => {
-                let request = session.request_lock(&waited, Mode::Exclusive.name(), PERMIT_TIMEOUT, None);
+                let request = session.request_lock(&waited, Mode::Exclusive.name(), PERMIT_TIMEOUT);
                 let answer = within(&clock, wait_limit, Box::pin(request)).await;
                 session.check_step(answer)?
             }
         };
-        match outcome {
-            LockResult::Granted => granted = number,
-            LockResult::Refused => {}
-            LockResult::Stopped => session.undo(&waited).await,
+        if is_granted {
+            granted = number;
         }
     }
     Ok(None)

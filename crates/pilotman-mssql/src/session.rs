@@ -19,8 +19,6 @@ use crate::wire::Tiberius;
 
 /// The maximum wait per call during an upgrade.
 const UPGRADE_SLICE: Duration = Duration::from_millis(250);
-/// The server's value for no time limit.
-const FOREVER: i32 = -1;
 
 /// A session that acquires and releases locks.
 pub(crate) struct MsSqlSession {
@@ -37,23 +35,12 @@ pub(crate) struct MsSqlSession {
     pub(crate) is_lost: bool,
 }
 
-/// The result of a call that requests a lock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LockResult {
-    Granted,
-    /// The time limit passed.
-    Refused,
-    /// The call was stopped, and nothing is held.
-    Stopped,
-}
-
 /// A server-side lock timeout, in milliseconds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Millis(pub(crate) i32);
 
 impl Millis {
     pub(crate) const NONE: Self = Self(0);
-    pub(crate) const FOREVER: Self = Self(FOREVER);
 }
 
 impl MsSqlSession {
@@ -93,7 +80,7 @@ impl MsSqlSession {
         })
     }
 
-    fn mark_lost_if_fatal<T>(&mut self, answer: Result<T, Failure>) -> Result<T, Failure> {
+    pub(crate) fn mark_lost_if_fatal<T>(&mut self, answer: Result<T, Failure>) -> Result<T, Failure> {
         answer.inspect_err(|failure| self.is_lost |= failure.ends_session())
     }
 
@@ -115,46 +102,27 @@ impl MsSqlSession {
         Ok(self.rows(sql, parameters).await?.into_iter().next().and_then(|row| row.into_iter().next()))
     }
 
-    /// Requests a lock. Without `stop`, the time limit must be short.
-    pub(crate) async fn request_lock(
-        &mut self,
-        resource: &str,
-        mode: &'static str,
-        limit: Millis,
-        stop: Option<&mut Stop>,
-    ) -> Result<LockResult> {
+    /// Requests a lock with a short time limit. Returns whether it was granted.
+    pub(crate) async fn request_lock(&mut self, resource: &str, mode: &'static str, limit: Millis) -> Result<bool> {
         let arguments = [
             ("@Resource", resource.into()),
             ("@LockMode", mode.into()),
             ("@LockOwner", "Session".into()),
             ("@LockTimeout", Value::Int(limit.0)),
         ];
-        let (status, was_stopped) = match stop {
-            None => (self.client.call(GET, &arguments).await.map(Some), false),
-            Some(stop) => (self.client.call_until(GET, &arguments, stop).await, stop.is_requested()),
+        let status = self.client.call(GET, &arguments).await;
+        let error = match self.mark_lost_if_fatal(status) {
+            Ok(-1) => return Ok(false),
+            Ok(0..) => return Ok(true),
+            Ok(code) => failure::status_error(code),
+            Err(failure) => failure::statement_error(failure),
         };
-        match self.mark_lost_if_fatal(status) {
-            Ok(Some(-1)) => Ok(LockResult::Refused),
-            Ok(Some(code)) if code >= 0 => Ok(LockResult::Granted),
-            // Either somebody else cancelled the call, or this session did, and a grant may have come first.
-            Ok(Some(code)) => {
-                self.undo(resource).await;
-                if code == -2 && was_stopped { Ok(LockResult::Stopped) } else { Err(failure::status_error(code)) }
-            }
-            Ok(None) => {
-                self.cancel().await;
-                Ok(LockResult::Stopped)
-            }
-            Err(failure) => {
-                let error = failure::statement_error(failure);
-                self.undo(resource).await;
-                Err(error)
-            }
-        }
+        self.undo(resource).await;
+        Err(error)
     }
 
-    /// Cancels a stopped wait on the server. If the response is incomplete, the session is lost.
-    async fn cancel(&mut self) {
+    /// Cancels the batch of a wait on the server. If the response is incomplete, the session is lost.
+    pub(crate) async fn cancel(&mut self) {
         let Ok(environment) = self.connector.environment.get() else { return self.mark_lost() };
         let late = || Err(Failure::unexpected_reply("the server didn't acknowledge a cancellation"));
         let cancelled = within(&environment.clock, OPERATION_LIMIT, self.client.cancel()).await.unwrap_or_else(late);
@@ -166,7 +134,7 @@ impl MsSqlSession {
 
     /// Returns the mode in which this session holds a resource. Returns `None` if it doesn't, or if the state is
     /// unknown.
-    async fn mode_of(&mut self, resource: &str) -> Option<String> {
+    pub(crate) async fn mode_of(&mut self, resource: &str) -> Option<String> {
         if self.is_lost {
             return None;
         }
@@ -237,12 +205,12 @@ impl MsSqlSession {
         let slice = UPGRADE_SLICE.min(beat / 4);
         let limit = Millis(i32::try_from(slice.as_millis()).unwrap_or(i32::MAX).max(1));
         while !stop.is_requested() {
-            let request_lock = self.request_lock(name, Mode::Exclusive.name(), limit, None);
+            let request_lock = self.request_lock(name, Mode::Exclusive.name(), limit);
             let Some(outcome) = within(&clock, beat.saturating_add(slice), request_lock).await else {
                 self.mark_lost();
                 return Err(failure::lost(Failure::unexpected_reply("the server didn't answer an upgrade in time")));
             };
-            if outcome? == LockResult::Granted {
+            if outcome? {
                 return Ok(true);
             }
         }

@@ -19,6 +19,8 @@ const SENDING: u8 = 0;
 const SENT: u8 = 1;
 /// A part of the reply was received.
 const REPLYING: u8 = 2;
+/// The first packet of the reply was received, and it isn't the last.
+const PARTIAL: u8 = 3;
 
 /// How often the connection is checked while it has data that the driver hasn't read.
 const UNREAD_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -35,18 +37,41 @@ pub(crate) struct Socket {
 pub(crate) struct Traffic {
     state: AtomicU8,
     changed: Notify,
+    /// Whether the request is a wait, and the driver has seen nothing of its reply.
+    is_waiting: AtomicBool,
     /// Whether the server still has to acknowledge a cancellation.
     is_cancelling: AtomicBool,
 }
 
 impl Traffic {
-    /// Records the start of a request.
+    /// Records the start of a wait.
     pub(crate) fn begin(&self) {
         self.state.store(SENDING, Ordering::Release);
+        self.is_waiting.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.is_waiting.load(Ordering::Acquire)
+    }
+
+    /// Lets the driver read the reply to a wait.
+    pub(crate) fn end_wait(&self) {
+        self.is_waiting.store(false, Ordering::Release);
+    }
+
+    pub(crate) fn mark_partial(&self) {
+        self.state.store(PARTIAL, Ordering::Release);
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until the server has sent a part of the reply early.
+    pub(crate) async fn partial_reply(&self) {
+        self.wait_for_state(PARTIAL).await;
     }
 
     /// Records the start of a cancellation.
     pub(crate) fn cancel(&self) {
+        self.end_wait();
         self.is_cancelling.store(true, Ordering::Release);
     }
 

@@ -215,7 +215,7 @@ pub(crate) struct Transport {
     is_greeting: bool,
     /// Tracks the end of the login message, if only the login is encrypted.
     login: Option<MessageTracker>,
-    /// A packet of the response to a cancellation.
+    /// A packet of the response to a wait or a cancellation.
     packet: Vec<u8>,
 }
 
@@ -227,9 +227,9 @@ impl Transport {
         Self { stream, socket, traffic, ready: (greeting, 0), is_greeting: true, login, packet: Vec::new() }
     }
 
-    /// Reads the next packet of a cancellation response. Clears its end-of-message flag unless it is the
-    /// acknowledgement.
-    fn poll_joined(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// Reads the next packet of the response to a wait or a cancellation. During a cancellation, clears its
+    /// end-of-message flag unless it is the acknowledgement.
+    fn poll_packet(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             let whole = match self.packet.len() {
                 0..HEADER => HEADER,
@@ -243,8 +243,14 @@ impl Transport {
                 return Poll::Ready(Ok(()));
             }
         }
+        if self.traffic.is_waiting() && self.packet[1] & LAST == 0 {
+            // Keep the packet until the wait is cancelled, because the driver can't stop in the middle of a token.
+            self.traffic.mark_partial();
+            return Poll::Pending;
+        }
+        self.traffic.end_wait();
         let mut packet = std::mem::take(&mut self.packet);
-        if packet[1] & LAST != 0 {
+        if self.traffic.is_cancelling() && packet[1] & LAST != 0 {
             match acknowledges(&packet) {
                 true => self.traffic.cancelled(),
                 false => packet[1] &= !LAST,
@@ -264,8 +270,8 @@ fn acknowledges(packet: &[u8]) -> bool {
 impl AsyncRead for Transport {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if this.ready.0.is_empty() && this.traffic.is_cancelling() {
-            ready!(this.poll_joined(cx))?;
+        if this.ready.0.is_empty() && (this.traffic.is_waiting() || this.traffic.is_cancelling()) {
+            ready!(this.poll_packet(cx))?;
             if this.ready.0.is_empty() {
                 return Poll::Ready(Ok(()));
             }

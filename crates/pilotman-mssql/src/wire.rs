@@ -124,14 +124,9 @@ impl Client for Tiberius {
         Ok(catch_panic(call(&mut self.inner, procedure, arguments)).await?)
     }
 
-    async fn call_until(
-        &mut self,
-        procedure: &'static str,
-        arguments: Arguments<'_>,
-        stop: &mut Stop,
-    ) -> Result<Option<i32>, Failure> {
+    async fn rows_until(&mut self, sql: &str, stop: &mut Stop) -> Result<Option<Vec<Row>>, Failure> {
         self.traffic.begin();
-        let mut work = pin!(catch_panic(call(&mut self.inner, procedure, arguments)));
+        let mut work = pin!(catch_panic(rows(&mut self.inner, sql, &[])));
         let stopped = async {
             stop.requested().await;
             self.traffic.awaiting_reply().await;
@@ -142,7 +137,8 @@ impl Client for Tiberius {
         };
         tokio::select! {
             biased;
-            status = &mut work => Ok(Some(status?)),
+            rows = &mut work => Ok(Some(rows?)),
+            () = self.traffic.partial_reply() => Ok(None),
             () = stopped => Ok(None),
             () = stalled => Err(Failure::unexpected_reply("the server didn't complete a reply")),
         }

@@ -12,18 +12,13 @@ use tokio::task::JoinSet;
 
 use crate::common::{
     TIMEOUT, assert_no_locks, has_holders_and_waiters, heartbeat, locks, locks_with, options, server, until,
-    with_timeout,
+    wait_statement, with_timeout,
 };
 
 /// The number of byte offsets at which faults are injected. It exceeds the length of any wait or cancellation reply.
 const BYTES: usize = 48;
 /// The number of waits that are dropped at once. With more, a slow machine would look like a server that hangs.
 const MAX_CONCURRENT: usize = 8;
-
-/// Returns how the stand-in logs a wait for this resource.
-fn wait_statement(name: &str) -> String {
-    format!("@Resource = N'{name}', @LockMode = N'Exclusive', @LockOwner = N'Session', @LockTimeout = -1")
-}
 
 fn with_short_heartbeat(server: &StandIn) -> Locks {
     locks_with(options(server).sessions(heartbeat(Duration::from_secs(2))))

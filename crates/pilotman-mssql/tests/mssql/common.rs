@@ -73,6 +73,12 @@ pub(crate) fn has_holders_and_waiters(server: &StandIn, resource: &str, held: us
     (granted, rows.len() - granted) == (held, waiting)
 }
 
+/// Returns text that occurs only in a wait for this resource.
+pub(crate) fn wait_statement(resource: &str) -> String {
+    let name: Vec<_> = resource.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    format!("CAST(0x{} AS", pilotman_session::hex(&name))
+}
+
 /// Returns the session that holds a resource.
 pub(crate) fn holder(server: &StandIn, resource: &str) -> i32 {
     let mut rows = server.locks().into_iter().filter(|row| row.granted && row.resource == resource);

@@ -6,7 +6,7 @@ use pilotman_core::{ErrorKind, LossReason, Release};
 use pilotman_testkit_mssql::Fault;
 
 use crate::common::{
-    assert_no_locks, has_holders_and_waiters, heartbeat, holder, locks, locks_with, options, server, until,
+    assert_no_locks, has_holders_and_waiters, heartbeat, holder, locks, locks_with, options, server, until, wait_statement,
     with_timeout,
 };
 
@@ -105,7 +105,7 @@ async fn wait_continues_after_its_session_is_killed() {
     server.clear_statements();
     assert!(server.kill(waiter));
     // The wait has ended by now. The next one may use the same session id.
-    let asks = |text: &str| text.contains("@Resource = N'm'") && text.contains("@LockTimeout = -1");
+    let asks = |text: &str| text.contains(&wait_statement("m")) && text.contains("@LockTimeout = -1");
     until("it asks again", || server.statements().iter().any(|statement| asks(&statement.text))).await;
     until("it waits again", || has_holders_and_waiters(&server, "m", 1, 1)).await;
     guard.release().await.unwrap();

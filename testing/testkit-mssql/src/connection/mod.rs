@@ -136,13 +136,15 @@ impl Connection {
         is_open
     }
 
-    fn execute(&mut self, request: &Request, reset: bool, fault: Option<Fault>) -> bool {
+    fn execute(&mut self, request: &Request, reset: bool, mut fault: Option<Fault>) -> bool {
         let mut reply = Reply::new(matches!(request.body, Body::Call(_)));
-        let mut run = Run::new(&self.server, &self.session, &mut self.state, &mut reply);
+        let error = fault.take_if(|fault| matches!(fault, Fault::Error(_)));
+        let mut flush = |part: &[u8]| self.outgoing.part(part, fault.take());
+        let mut run = Run::new(&self.server, &self.session, &mut self.state, &mut reply, &mut flush);
         if reset {
             run.reset();
         }
-        let result = match &fault {
+        let result = match &error {
             Some(Fault::Error(error)) => {
                 run.report_error(error);
                 Ok(())

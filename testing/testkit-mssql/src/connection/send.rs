@@ -107,6 +107,14 @@ impl Outgoing {
         }
     }
 
+    /// Sends the first tokens of a reply, without ending the message.
+    pub(super) fn part(&mut self, tokens: &[u8], fault: Option<Fault>) -> io::Result<()> {
+        let packets = tokens.chunks(self.packet_size - HEADER).enumerate();
+        let bytes: Vec<_> =
+            packets.flat_map(|(nth, body)| packet(Kind::Reply, number_of(nth), self.session.id, false, body)).collect();
+        self.send_with_limit(&bytes, &mut Limit::of(fault)).map(drop)
+    }
+
     fn send_with_limit(&mut self, bytes: &[u8], limit: &mut Limit) -> io::Result<SendStep> {
         if bytes.len() <= limit.left {
             limit.left -= bytes.len();

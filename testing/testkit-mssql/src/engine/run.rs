@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::error::{Stop, ends_batch, no_variable};
 use super::evaluate::{Row, is_true};
 use super::server::Server;
-use super::session::Session;
+use super::session::{Interrupt, Session};
 use super::state::State;
 use crate::sql::ast::{Expression, Statement};
 use crate::sql::parse;
@@ -20,20 +20,23 @@ const MAX_DEPTH: u32 = 32;
 /// The iteration limit, which stops endless loops. Each iteration also checks for interrupts.
 const MAX_ITERATIONS: u64 = 10_000_000;
 
-#[derive(Debug)]
+/// Sends a part of a reply while the request runs.
+type Flush<'a> = &'a mut dyn FnMut(&[u8]) -> std::io::Result<()>;
+
 pub(crate) struct Run<'a> {
     pub(crate) server: &'a Server,
     pub(crate) session: &'a Session,
     pub(crate) state: &'a mut State,
     pub(crate) reply: &'a mut Reply,
+    flush: Flush<'a>,
     pub(crate) variables: BTreeMap<String, (Type, Value)>,
     /// The nesting depth of procedures and dynamic batches.
     pub(crate) depth: u32,
 }
 
 impl<'a> Run<'a> {
-    pub(crate) fn new(server: &'a Server, session: &'a Session, state: &'a mut State, reply: &'a mut Reply) -> Self {
-        Self { server, session, state, reply, variables: BTreeMap::new(), depth: 0 }
+    pub(crate) fn new(server: &'a Server, session: &'a Session, state: &'a mut State, reply: &'a mut Reply, flush: Flush<'a>) -> Self {
+        Self { server, session, state, reply, flush, variables: BTreeMap::new(), depth: 0 }
     }
 
     /// Executes a request.
@@ -158,6 +161,11 @@ impl<'a> Run<'a> {
                 let time = self.value(time)?.text();
                 let time = delay(&time).ok_or_else(|| bad_delay(&time))?;
                 self.server.sleep(self.session, time)?;
+            }
+            Statement::Notice(text) => {
+                let text = self.value(text)?.text();
+                self.reply.info(&SqlError::new(50_000, text).class(0));
+                (self.flush)(&self.reply.take()).map_err(|_| Interrupt::Gone)?;
             }
             Statement::CreateSequence(new) => self.create_sequence(new)?,
             Statement::AlterSequence { name, increment, restart } => self.alter_sequence(name, *increment, *restart)?,

@@ -28,6 +28,8 @@ pub(crate) enum Statement {
     Rollback,
     Kill(i64),
     Wait(Expression),
+    /// `RAISERROR(text, 0, 1) WITH NOWAIT`.
+    Notice(Expression),
     CreateSequence(NewSequence),
     /// Changes the increment or restarts the sequence.
     AlterSequence {

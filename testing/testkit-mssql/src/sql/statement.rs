@@ -31,6 +31,16 @@ impl Parser {
         self.simple()
     }
 
+    fn notice(&mut self) -> Parsed<Statement> {
+        self.need("(")?;
+        let text = self.expression()?;
+        let is_supported = self.skip(",") && self.number()? == 0 && self.skip(",") && self.number()? == 1;
+        match is_supported && self.skip(")") && self.words(&["WITH", "NOWAIT"]) {
+            true => Ok(Statement::Notice(text)),
+            false => Err(self.unexpected()),
+        }
+    }
+
     fn simple(&mut self) -> Parsed<Statement> {
         if self.is_word(0, "SELECT") {
             return Ok(Statement::Select(Box::new(self.select(0)?)));
@@ -57,6 +67,9 @@ impl Parser {
         }
         if self.words(&["WAITFOR", "DELAY"]) {
             return Ok(Statement::Wait(self.expression()?));
+        }
+        if self.word("RAISERROR") {
+            return self.notice();
         }
         if self.words(&["CREATE", "SEQUENCE"]) {
             return self.create_sequence();

@@ -88,6 +88,11 @@ impl Reply {
         (self.tokens.concat(), ends)
     }
 
+    /// Removes and returns the tokens so far.
+    pub(crate) fn take(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.tokens).concat()
+    }
+
     fn last_done(&mut self) -> Option<&mut Vec<u8>> {
         self.tokens.last_mut().filter(|token| matches!(token[0], 0xfd..=0xff))
     }

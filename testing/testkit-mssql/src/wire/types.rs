@@ -126,7 +126,7 @@ impl Value {
             Self::Bit(bit) => u8::from(*bit).to_string(),
             Self::Int(number) => number.to_string(),
             Self::Text(text) => text.clone(),
-            Self::Binary(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+            Self::Binary(bytes) => utf16(bytes).unwrap_or_else(|_| char::REPLACEMENT_CHARACTER.into()),
             Self::DateTime(days, ticks) => format!("{days}+{ticks}"),
         }
     }
