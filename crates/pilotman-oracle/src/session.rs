@@ -153,18 +153,34 @@ impl OracleSession {
         Ok(handle)
     }
 
+    /// Runs a request. If it fails, releases the lock: a resource limit can abort the block after the grant.
+    async fn run_request(&mut self, name: &LockName, call: Call) -> Result<Vec<Value>, Failure> {
+        let answer = self.run_slice(call).await;
+        if answer.is_err() && !self.is_lost {
+            let handle = match self.cached_handle(name) {
+                Some(handle) => Some(handle.text.to_string()),
+                // If no handle can be allocated, the block has failed at that step too, before the request.
+                None => self.run(statements::refresh(name.as_str())).await.ok().and_then(|outs| text(&outs, 0)),
+            };
+            if let Some(handle) = handle {
+                self.undo(&handle).await;
+            }
+        }
+        answer
+    }
+
     /// Requests a lock, waiting up to `seconds` for it.
     pub(crate) async fn request(&mut self, request: &OracleRequest, seconds: u8) -> Result<(Handle, Answer)> {
         let (name, mode) = (&request.name, request.mode);
         if let Some(handle) = self.cached_handle(name) {
-            let answer = self.run_slice(statements::request(&handle.text, mode, seconds)).await;
+            let answer = self.run_request(name, statements::request(&handle.text, mode, seconds)).await;
             let answer = self.parse_result(answer, 0)?;
             if answer != Answer::IllegalHandle {
                 return Ok((handle, answer));
             }
             self.handles.remove(name);
         }
-        let answer = self.run_slice(statements::first_request(name.as_str(), mode, seconds)).await;
+        let answer = self.run_request(name, statements::first_request(name.as_str(), mode, seconds)).await;
         let outs = answer.map_err(|failure| self.error(failure))?;
         let answer = self.parse_result(Ok(outs.clone()), 1)?;
         let handle = self.add_handle(name, text(&outs, 0)).inspect_err(|_| self.is_lost = true)?;
@@ -192,7 +208,8 @@ impl OracleSession {
             return;
         }
         let answer = self.run(statements::release(std::iter::once(handle))).await;
-        if !matches!(self.parse_result(answer, 0), Ok(Answer::Done)) {
+        // After a release, `Owned` means that the session didn't hold the lock.
+        if !matches!(self.parse_result(answer, 0), Ok(Answer::Done | Answer::Owned)) {
             tracing::debug!("can't release an unwanted lock; ending the session");
             self.is_lost = true;
         }
