@@ -59,7 +59,11 @@ pub(crate) trait Client: Send + 'static {
 
     /// Runs a batch that may wait for long. Returns `None` if `stop` is requested before the reply begins, or if the
     /// server sends a part of the reply early; call [`Self::cancel`] next.
-    fn rows_until(&mut self, sql: &str, stop: &mut Stop) -> impl Future<Output = Result<Option<Vec<Row>>, Failure>> + Send;
+    fn rows_until(
+        &mut self,
+        sql: &str,
+        stop: &mut Stop,
+    ) -> impl Future<Output = Result<Option<Vec<Row>>, Failure>> + Send;
 
     /// Cancels a stopped call on the server, and reads the whole response.
     fn cancel(&mut self) -> impl Future<Output = Result<(), Failure>> + Send;

@@ -57,7 +57,12 @@ impl MsSqlSession {
     }
 
     /// Returns whether the wait got the lock. If not, releases whatever the server granted.
-    async fn finish_wait(&mut self, resource: &str, reply: Result<Option<Vec<Row>>, Failure>, stop: &Stop) -> Result<bool> {
+    async fn finish_wait(
+        &mut self,
+        resource: &str,
+        reply: Result<Option<Vec<Row>>, Failure>,
+        stop: &Stop,
+    ) -> Result<bool> {
         let granted = match self.mark_lost_if_fatal(reply) {
             Ok(Some(rows)) => parse_status(&rows),
             Ok(None) => {
@@ -70,7 +75,9 @@ impl MsSqlSession {
             self.undo(resource).await;
         }
         match granted {
-            Ok(_) if self.is_lost => Err(Error::unavailable("the session failed at the end of a wait").no_effect(false)),
+            Ok(_) if self.is_lost => {
+                Err(Error::unavailable("the session failed at the end of a wait").no_effect(false))
+            }
             granted => granted,
         }
     }

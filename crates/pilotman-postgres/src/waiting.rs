@@ -109,7 +109,12 @@ pub(crate) async fn wait(session: &mut PostgresSession, key: PostgresKey, mode: 
 }
 
 /// Runs a wait statement, and opens the transaction that limits the claim. Returns whether the lock was granted.
-async fn wait_once(session: &PostgresSession, sql: &str, stop: &mut Stop, has_notices: bool) -> Result<bool, WaitFailure> {
+async fn wait_once(
+    session: &PostgresSession,
+    sql: &str,
+    stop: &mut Stop,
+    has_notices: bool,
+) -> Result<bool, WaitFailure> {
     let begin = format!(
         "begin isolation level read committed;set local idle_in_transaction_session_timeout='{}s';\
          {}select pg_catalog.current_setting('{PAUSED}',true)",
@@ -226,7 +231,9 @@ fn block(check: &str, mode: Mode) -> String {
 /// Returns the block that waits with a place, for at most [`MAX_SLICES`]. A resumed wait still has its helper locks.
 fn line(mode: Mode, is_resumed: bool) -> String {
     let (bar_readers, admit_readers) = match mode {
-        Mode::Write => ("if not writes then execute texts[7] into writes;end if;", "if writes then execute texts[8];end if;"),
+        Mode::Write => {
+            ("if not writes then execute texts[7] into writes;end if;", "if writes then execute texts[8];end if;")
+        }
         _ => ("", ""),
     };
     let start = match is_resumed {

@@ -6,8 +6,8 @@ use pilotman_core::{ErrorKind, LossReason, Release};
 use pilotman_testkit_mssql::Fault;
 
 use crate::common::{
-    assert_no_locks, has_holders_and_waiters, heartbeat, holder, locks, locks_with, options, server, until, wait_statement,
-    with_timeout,
+    assert_no_locks, has_holders_and_waiters, heartbeat, holder, locks, locks_with, options, server, until,
+    wait_statement, with_timeout,
 };
 
 /// Use the median, because the machine may delay single attempts.

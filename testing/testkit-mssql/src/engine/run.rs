@@ -35,7 +35,13 @@ pub(crate) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    pub(crate) fn new(server: &'a Server, session: &'a Session, state: &'a mut State, reply: &'a mut Reply, flush: Flush<'a>) -> Self {
+    pub(crate) fn new(
+        server: &'a Server,
+        session: &'a Session,
+        state: &'a mut State,
+        reply: &'a mut Reply,
+        flush: Flush<'a>,
+    ) -> Self {
         Self { server, session, state, reply, flush, variables: BTreeMap::new(), depth: 0 }
     }
 
