@@ -14,7 +14,7 @@ use crate::common::{SqlSession, assert_error, locks_with, mariadb, options, uniq
 use crate::doctor::finding;
 
 /// Returns options for a proxy that passes each statement through `rewrite`.
-async fn rewriting<F>(server: u16, rewrite: impl Fn(String) -> F + Clone + Send + Sync + 'static) -> MySql
+pub(crate) async fn rewriting<F>(server: u16, rewrite: impl Fn(String) -> F + Clone + Send + Sync + 'static) -> MySql
 where
     F: Future<Output = String> + Send,
 {

@@ -1,5 +1,7 @@
 //! Tests waiters that stop running. To the server, a client behind a stalled proxy looks like a stopped process.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use pilotman_core::{Guard, Locks};
@@ -7,7 +9,10 @@ use pilotman_mysql::SessionOptions;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use tokio::task::JoinHandle;
 
-use crate::common::{SqlSession, TIMEOUT, locks, locks_with, options, server_ports, unique, until, with_timeout};
+use crate::common::{
+    SqlSession, TIMEOUT, locks, locks_with, mariadb, options, server_ports, unique, until, with_timeout,
+};
+use crate::proxy::rewriting;
 
 const HEARTBEAT: Duration = Duration::from_secs(2);
 
@@ -63,21 +68,24 @@ async fn stopped_holder_keeps_its_lock_in_a_session_that_has_waited() {
 #[tokio::test]
 #[ignore = "long: waits for a heartbeat"]
 async fn wait_continues_if_its_session_hangs_after_a_failure() {
-    for port in server_ports() {
-        let (name, mut admin) = (unique("hangs"), SqlSession::admin(port).await);
-        let guard = locks(port).mutex(&name).acquire().await.unwrap();
-        let (proxy, _, wait) = queue(port, &name).await;
-        let sql = format!(
-            "SELECT t.PROCESSLIST_ID FROM performance_schema.metadata_locks l JOIN performance_schema.threads t \
-             ON t.THREAD_ID=l.OWNER_THREAD_ID WHERE l.OBJECT_NAME='{name}' AND l.LOCK_STATUS='PENDING'"
-        );
-        let (session, received) = (admin.number(&sql).await, proxy.reply_bytes());
-        proxy.requests(Flow::Hold);
-        admin.value(&format!("KILL QUERY {session}")).await;
-        until("the wait fails", async || proxy.reply_bytes() > received).await;
-        proxy.stick();
-        proxy.requests(Flow::Pass);
-        guard.release().await.unwrap();
-        with_timeout("the waiter gets the lock", wait).await.unwrap().finish().await.unwrap();
-    }
+    let (name, faults) = (unique("hangs"), Arc::new(AtomicU32::new(0)));
+    let count = faults.clone();
+    // The first wait fails, and the release that follows it hangs.
+    let rewrite = move |sql: String| {
+        let is_affected = sql.contains(",31536000)") || sql.contains("THEN RELEASE_LOCK");
+        let fault = is_affected.then(|| count.fetch_add(1, Ordering::SeqCst));
+        async move {
+            match fault {
+                Some(0) => "\x03SIGNAL SQLSTATE '45000'".to_owned(),
+                Some(1) => std::future::pending().await,
+                _ => sql,
+            }
+        }
+    };
+    let guard = locks(mariadb()).mutex(&name).acquire().await.unwrap();
+    let mutex = locks_with(rewriting(mariadb(), rewrite).await).mutex(&name);
+    let wait = tokio::spawn(async move { mutex.acquire().await.unwrap() });
+    until("the session hangs", async || faults.load(Ordering::SeqCst) >= 2).await;
+    guard.release().await.unwrap();
+    with_timeout("the waiter gets the lock", wait).await.unwrap().finish().await.unwrap();
 }
