@@ -17,7 +17,7 @@ use crate::statements::{GET, RELEASE};
 /// The result of [`batch`] if nobody claimed the lock. `sp_getapplock` doesn't use this status.
 const UNCLAIMED: i32 = -100;
 
-/// After this many missed turns, a wait keeps its grant without a claim. Otherwise it would never succeed behind a proxy
+/// After this many missed turns, a wait keeps its grant without a claim. Otherwise it would always fail behind a proxy
 /// that forwards only complete replies.
 const MAX_MISSED_TURNS: u32 = 3;
 

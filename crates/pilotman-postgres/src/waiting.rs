@@ -34,7 +34,7 @@ use crate::statements::{self, NOTICE_PREFIX, SLICE};
 /// front of the server's queue.
 const LONGEST_SLICE: u32 = 30_000;
 
-/// A wait returns to the client after this many slices. Otherwise its notices would fill the socket of a stopped client,
+/// A wait returns to the client after this many slices. Otherwise its notices would fill a stopped client's socket,
 /// and block the server process while it has its place.
 const MAX_SLICES: u32 = 20;
 
@@ -82,7 +82,7 @@ impl WaitQueue {
     }
 }
 
-/// Waits for a lock in a session that holds nothing. Returns `false` if `stop` ended the wait. After `true`, the lock is
+/// Waits for a lock in a session without holds. Returns `false` if `stop` ended the wait. After `true`, the lock is
 /// held only once [`CLAIM`] has succeeded.
 pub(crate) async fn wait(session: &mut PostgresSession, key: PostgresKey, mode: Mode, stop: &mut Stop) -> Result<bool> {
     if session.waits_for != Some((key, mode)) {
