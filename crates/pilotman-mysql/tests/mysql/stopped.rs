@@ -78,7 +78,8 @@ async fn wait_continues_if_its_session_hangs_after_a_failure() {
             match fault {
                 Some(0) => "\x03SIGNAL SQLSTATE '45000'".to_owned(),
                 Some(1) => std::future::pending().await,
-                _ => sql,
+                // The server must not close the connection, so that only the client can end the hang.
+                _ => sql.replace("SET SESSION wait_timeout=", "DO "),
             }
         }
     };
