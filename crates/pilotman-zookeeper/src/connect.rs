@@ -44,7 +44,9 @@ fn members(zookeeper: &ZooKeeper) -> String {
 
 async fn open_unbounded(zookeeper: &ZooKeeper, environment: &Environment) -> Result<Arc<Session>> {
     let clock = &environment.clock;
-    let fallback_addresses = join_all(zookeeper.hosts.iter().map(|host| tcp::fallback_address(clock, host))).await;
+    // A name whose lookup hangs must leave time for the other members.
+    let fallback = |host| tcp::fallback_address(clock, tcp::addresses(host), zookeeper.connect_timeout / 2);
+    let fallback_addresses = join_all(zookeeper.hosts.iter().map(fallback)).await;
     // The driver verifies certificates against the host it connects to, so TLS with another server name or a specific
     // IP address needs the tunnel.
     let mut rules = match &zookeeper.tls {

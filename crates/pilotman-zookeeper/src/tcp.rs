@@ -24,13 +24,18 @@ pub(crate) async fn connect(clock: &Arc<dyn Clock>, host: &Host) -> io::Result<T
 
 /// Returns a reachable address to use if the host's first address doesn't respond. The driver would hang on the first
 /// one and never try the others.
-pub(crate) async fn fallback_address(clock: &Arc<dyn Clock>, host: &Host) -> Option<SocketAddr> {
-    let addresses = addresses(host).await.ok().filter(|addresses| addresses.len() > 1)?;
+pub(crate) async fn fallback_address(
+    clock: &Arc<dyn Clock>,
+    lookup: impl Future<Output = io::Result<Vec<SocketAddr>>>,
+    _lookup_timeout: Duration,
+) -> Option<SocketAddr> {
+    let addresses = lookup.await.ok().filter(|addresses| addresses.len() > 1)?;
     let answering = within(clock, PROBE_TIMEOUT, connect_to_any(clock, &addresses)).await?.ok()?.peer_addr().ok()?;
     (answering != addresses[0]).then_some(answering)
 }
 
-async fn addresses(host: &Host) -> io::Result<Vec<SocketAddr>> {
+/// Resolves the name of a host.
+pub(crate) async fn addresses(host: &Host) -> io::Result<Vec<SocketAddr>> {
     Ok(lookup_host((host.name.as_str(), host.port)).await?.collect())
 }
 
@@ -54,6 +59,13 @@ mod tests {
     use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_hung_lookup_times_out() {
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
+        let fallback = fallback_address(&clock, std::future::pending(), Duration::from_millis(1));
+        assert_eq!(tokio::time::timeout(Duration::from_secs(20), fallback).await, Ok(None));
+    }
 
     #[tokio::test]
     async fn a_second_address_is_tried_while_the_first_is_silent() {

@@ -173,7 +173,7 @@ async fn read_only_member_is_a_warning() {
 /// Each finding, the setup that triggers it, and the setup that clears it. Some are tested in `ensemble` and
 /// `bad_input`.
 const TESTED: [(&str, &str, &str); 8] = [
-    ("access", "a list that lets everybody do everything", "auth::cdrwa"),
+    ("access", "a list that lets everybody do everything; assume-path-exists", "auth::cdrwa"),
     ("bounds", "a member with a shorter maxSessionTimeout; TLS", "one that agrees"),
     ("ensemble", "two standalone servers; one server", "all members of one ensemble"),
     ("members", "a port where nobody listens; TLS", "a server there"),
@@ -186,4 +186,16 @@ const TESTED: [(&str, &str, &str); 8] = [
 #[test]
 fn each_finding_has_a_test() {
     assert_all_made(env!("CARGO_MANIFEST_DIR"), &TESTED);
+}
+
+/// The parent's access control list decides who may delete a node, and the option `acl` doesn't change existing parents.
+#[tokio::test(flavor = "multi_thread")]
+async fn existing_parents_are_not_called_protected() {
+    let (client, name) = (client(zookeeper()).await, unique("open"));
+    create_node(&client, &format!("/{name}")).await;
+    let ours = options(zookeeper()).digest("me", "hunter2").assume_path_exists(true);
+    let locks = locks_with(ours.acl([AccessControl::creator()]).unwrap());
+    let _guard = locks.mutex(&name).acquire().await.unwrap();
+    client.delete(&format!("/{name}/lock-0000000000"), None).await.unwrap();
+    assert_eq!(find(&locks.diagnose().await.unwrap(), "access").severity, Severity::Note);
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use pilotman_core::backend::Finding;
-use pilotman_core::{ErrorKind, HoldState, Locks, LossReason, Release};
+use pilotman_core::{ErrorKind, HoldState, Locks, LossReason, Primitive, Release};
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::zookeeper::{Ensemble, Mode};
@@ -85,14 +85,8 @@ async fn local_sessions_that_are_upgraded_hold_locks() {
     ensemble_locks(&ensemble, Duration::from_secs(30)).mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
-/// A follower that is cut off from its leader answers reads and pings until it notices, which here takes twenty seconds. The
-/// session ends at the leader meanwhile.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: 20 s; faults::expiry_is_reported_before_next_grant shows the same for one server"]
-async fn loss_on_isolated_member_is_reported_before_next_grant() {
-    if is_skipped("zookeeper") {
-        return;
-    }
+/// Returns an ensemble, the proxies between its members, its leader and a follower.
+fn ensemble_with_proxies() -> (Ensemble, HashMap<(usize, usize), Proxy>, usize, usize) {
     let mut proxies: HashMap<(usize, usize), Proxy> = HashMap::new();
     let ensemble = Ensemble::start_with(|own, other, port| {
         let proxy = Proxy::before(port).unwrap();
@@ -103,6 +97,46 @@ async fn loss_on_isolated_member_is_reported_before_next_grant() {
     .unwrap();
     let leader = ensemble.leader().unwrap();
     let follower = (0..3).find(|&member| ensemble.members[member].mode() == Some(Mode::Follower)).unwrap();
+    (ensemble, proxies, leader, follower)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts an ensemble"]
+async fn lagging_member_does_not_show_a_held_lock_as_free() {
+    if is_skipped("zookeeper") {
+        return;
+    }
+    let (ensemble, proxies, leader, follower) = ensemble_with_proxies();
+    let [ours, others] =
+        [follower, leader].map(|at| locks_with(options(ensemble.members[at].port()).session_timeout(LONG)));
+    ours.check().await.unwrap();
+    others.check().await.unwrap();
+    let link = &proxies[&(follower, leader)];
+    link.replies(Flow::Hold);
+    let _guards = others.acquire_all(["m", "n"]).await.unwrap();
+    let catch_up = async {
+        tokio::time::sleep(ms(300)).await;
+        link.pass().unwrap();
+    };
+    let (seen, listed, broken, ()) = tokio::join!(
+        ours.inspect("m", Primitive::Mutex),
+        ours.list(),
+        ours.force_release("n", Primitive::Mutex),
+        catch_up
+    );
+    let is_listed = listed.unwrap().iter().any(|lock| lock.physical == "/m");
+    assert_eq!((seen.unwrap().holders.len(), is_listed, broken.unwrap().len()), (1, true, 1));
+}
+
+/// A follower that is cut off from its leader answers reads and pings until it notices, which here takes twenty seconds. The
+/// session ends at the leader meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: 20 s; faults::expiry_is_reported_before_next_grant shows the same for one server"]
+async fn loss_on_isolated_member_is_reported_before_next_grant() {
+    if is_skipped("zookeeper") {
+        return;
+    }
+    let (ensemble, proxies, leader, follower) = ensemble_with_proxies();
     let session = Duration::from_secs(8);
     let ours = locks_with(options(ensemble.members[follower].port()).session_timeout(session));
     let others = ensemble_locks(&ensemble, Duration::from_secs(30));

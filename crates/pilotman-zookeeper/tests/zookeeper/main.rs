@@ -16,6 +16,7 @@ mod lost_replies;
 mod numbers;
 mod old;
 mod others;
+mod packet_size;
 mod physical;
 mod renewals;
 mod reused_names;

@@ -1,6 +1,8 @@
-//! Tests how much traffic an idle hold causes.
+//! Tests heartbeats, and how much traffic an idle hold causes.
 
 use pilotman_testkit::proxy::Proxy;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::{locks, ms, unique, zookeeper};
 
@@ -18,4 +20,35 @@ async fn renewals_wait_for_heartbeats() {
     // A dozen heartbeats with up to three reads each, none above 100 bytes.
     assert!(sent < 4800, "an idle hold sent {sent} bytes");
     guard.ensure_held().unwrap();
+}
+
+/// The leader reports an expired session as the result of an operation, in a reply whose header shows no error.
+#[tokio::test(flavor = "multi_thread")]
+async fn heartbeat_of_an_expired_session_fails() {
+    const REPLY_HEADER: usize = 16;
+    const CHECK: i32 = 13;
+    const EXPIRED: i32 = -112;
+    let header =
+        |opcode: i32, is_last: u8, error: i32| [&opcode.to_be_bytes()[..], &[is_last], &error.to_be_bytes()].concat();
+    let succeeded = [header(CHECK, 0, 0), header(-1, 1, -1)].concat();
+    let failed = [header(-1, 0, EXPIRED), EXPIRED.to_be_bytes().to_vec(), header(-1, 1, -1)].concat();
+    let (port, relay) = (zookeeper(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let locks = locks(relay.local_addr().unwrap().port());
+    tokio::spawn(async move {
+        let (mut from_client, mut to_client) = relay.accept().await?.0.into_split();
+        let (mut from_server, mut to_server) = TcpStream::connect(("127.0.0.1", port)).await?.into_split();
+        tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_server).await });
+        while let Ok(length) = from_server.read_u32().await {
+            let mut reply = vec![0; length as usize];
+            from_server.read_exact(&mut reply).await?;
+            if reply[REPLY_HEADER..] == succeeded {
+                reply = [&reply[..REPLY_HEADER], &failed].concat();
+            }
+            to_client.write_u32(reply.len().try_into().unwrap()).await?;
+            to_client.write_all(&reply).await?;
+        }
+        std::io::Result::Ok(())
+    });
+    let error = locks.check().await.unwrap_err();
+    assert!(error.to_string().contains("the session has ended"), "{error}");
 }

@@ -1,0 +1,55 @@
+//! Requests and transactions stay within the servers' default size limits (`jute.maxbuffer`).
+
+use pilotman_core::{ErrorKind, Name, Primitive};
+use pilotman_testkit::proxy::{Cut, Proxy};
+use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
+use pilotman_zookeeper::zookeeper_client::{Acls, CreateMode};
+
+use crate::common::{client, create_node, locks, unique, wait_for_queue, zookeeper};
+
+fn longest_name() -> String {
+    let name = unique("long");
+    format!("{name}{}", "x".repeat(Name::MAX_BYTES - name.len()))
+}
+
+/// Renewals and the search after a lost reply read nodes in the same way.
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_of_long_paths_are_split() {
+    let (client, name) = (client(zookeeper()).await, longest_name());
+    create_node(&client, &format!("/{name}")).await;
+    let options = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
+    for _ in 0..17 {
+        client.create(&format!("/{name}/read-"), b"", &options).await.unwrap();
+    }
+    let seen = locks(zookeeper()).inspect(&name, Primitive::Read).await;
+    for child in client.list_children(&format!("/{name}")).await.unwrap() {
+        client.delete(&format!("/{name}/{child}"), None).await.unwrap();
+    }
+    client.delete(&format!("/{name}"), None).await.unwrap();
+    assert_eq!(seen.map(|seen| seen.holders.len()).map_err(|error| error.kind()), Ok(17));
+}
+
+/// The transaction that ends a session lists all its nodes.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it waits for a session to expire, and restarts a server"]
+async fn server_restarts_after_a_full_session_expires() {
+    let mut server = Server::start(&[]).unwrap();
+    let proxy = Proxy::before(server.port()).unwrap();
+    let ours = locks(proxy.port());
+    let (mut guards, mut errors) = (Vec::new(), Vec::new());
+    for _ in 0..34 {
+        match ours.mutex(longest_name()).acquire().await {
+            Ok(guard) => guards.push(guard),
+            Err(error) => errors.push((error.kind(), error.to_string().contains("too many locks"))),
+        }
+    }
+    // A release makes room for another hold.
+    guards.pop().unwrap().release().await.unwrap();
+    let name = longest_name();
+    guards.push(ours.mutex(&name).acquire().await.unwrap());
+    proxy.refuse();
+    proxy.cut(Cut::Reset);
+    wait_for_queue(&client(server.port()).await, &format!("/{name}"), 0).await;
+    server.restart().unwrap();
+    assert_eq!(errors, [(ErrorKind::Unavailable, true); 4]);
+}
