@@ -49,9 +49,9 @@ pub(crate) enum Deletion {
 
 impl AttemptNode {
     /// Registers a node before its creation. Returns `None` if the session is closing.
-    pub(crate) fn register(session: &Arc<Session>, id: AttemptId, lock: &Arc<ZkLock>) -> Option<Arc<Self>> {
+    pub(crate) fn register(session: &Arc<Session>, id: AttemptId, lock: &Arc<ZkLock>) -> Result<Option<Arc<Self>>> {
         let state = Arc::new(NodeState::new(id, lock.clone()));
-        session.register(&state).then(|| Arc::new(Self { state, session: session.clone() }))
+        Ok(session.register(&state)?.then(|| Arc::new(Self { state, session: session.clone() })))
     }
 
     /// Deletes the node after [`NodeState::begin_sweep`]. If that fails, the next sweep tries again.

@@ -219,10 +219,14 @@ async fn try_lock(
 
 /// Checks whether any client may delete the nodes of locks.
 fn check_access(zookeeper: &ZooKeeper) -> Finding {
+    if zookeeper.assume_path_exists {
+        return Finding::note("access", "not checked, because the option acl doesn't apply to existing nodes")
+            .advice("grant the permission d on the node of each lock only to its users");
+    }
     match zookeeper.acl.iter().any(AccessControl::lets_anyone_delete) {
         true => Finding::note("access", "any client of the servers may delete the nodes of locks")
             .advice("authenticate, and give locks an access control list (auth::cdrwa) that their users share"),
-        false => Finding::fine("access", "an access control list protects the nodes of locks"),
+        false => Finding::fine("access", "an access control list protects the nodes of locks that this client creates"),
     }
 }
 

@@ -109,6 +109,11 @@ async fn read_queue(
     Ok(Queue { nodes, holders })
 }
 
+/// Waits until the member has caught up with its leader. A lagging member answers reads from its old state.
+async fn sync(session: &Session, path: &str) -> Result<()> {
+    session.client.sync(path).await.map_err(|error| request_error(error, path))
+}
+
 async fn children(session: &Session, path: &str) -> Result<Vec<String>> {
     match session.client.list_children(path).await {
         Ok(children) => Ok(children),
@@ -149,6 +154,7 @@ async fn inspect_path(session: &Session, layout: Layout, path: &str) -> Result<O
 
 /// Returns the state of one lock.
 pub(crate) async fn inspect(session: &Session, lock: &ZkLock, target: &Target) -> Result<Inspection> {
+    sync(session, &lock.path).await?;
     let mut inspection = inspect_path(session, lock.node_options.layout, &lock.path).await?.unwrap_or_else(|| {
         let mut free = Inspection::default();
         free.physical.clone_from(&lock.path);
@@ -166,6 +172,7 @@ pub(crate) async fn list(
     directory: &str,
     rule: NameRule,
 ) -> Result<Vec<Inspection>> {
+    sync(session, directory).await?;
     let mut found = Vec::new();
     let mut names = children(session, directory).await?;
     names.sort_unstable();
@@ -187,6 +194,7 @@ pub(crate) async fn list(
 
 /// Deletes the nodes of the holders in `shown`, or of all holders.
 pub(crate) async fn force_release(session: &Session, lock: &ZkLock, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
+    sync(session, &lock.path).await?;
     let names = children(session, &lock.path).await?;
     let queue = queue(session, lock.node_options.layout, &lock.path, lock.kind, &names).await?;
     let mut broken = Vec::new();

@@ -6,8 +6,10 @@ use zookeeper_client::{Client, Error as DriverError, MultiReadResult, Stat};
 use crate::failure;
 use crate::session::Session;
 
-/// The number of nodes in one request.
+/// The maximum number of nodes in one request.
 const BATCH: usize = 128;
+/// The limit for the paths in one request. By default, a server closes the connection on a request of 1 MiB.
+const BATCH_BYTES: usize = 128 * 1024;
 
 /// The result of reading one node.
 pub(crate) type Node = Result<(Vec<u8>, Stat), DriverError>;
@@ -17,7 +19,9 @@ pub(crate) async fn read(session: &Session, paths: &[String]) -> Result<Vec<Node
     if session.lacks_multi_read {
         return read_each(&session.client, paths).await;
     }
-    let batches = paths.chunks(BATCH).map(|batch| multi_read(&session.client, batch));
+    let longest = session.client.path().len() + paths.iter().map(String::len).max().unwrap_or(0);
+    let batch_size = (BATCH_BYTES / longest.max(1)).clamp(1, BATCH);
+    let batches = paths.chunks(batch_size).map(|batch| multi_read(&session.client, batch));
     Ok(try_join_all(batches).await?.into_iter().flatten().collect())
 }
 

@@ -22,6 +22,9 @@ use crate::tunnel::Tunnel;
 
 /// The delay before retrying a request after a lost connection.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The limit for the paths of a session's nodes. The transaction that ends a session lists them all. Servers log it at
+/// any size, but by default can't read more than 2 MiB back, and then fail to restart (ZOOKEEPER-4306).
+const MAX_PATH_BYTES: usize = 2_000_000;
 
 /// A ZooKeeper session, shared by all holds and waits of one backend.
 pub(crate) struct Session {
@@ -50,6 +53,8 @@ pub(crate) struct Session {
 
 struct Nodes {
     by_id: HashMap<(AttemptId, Kind), Arc<NodeState>>,
+    /// The sum of [`Session::path_bytes`] over all nodes.
+    path_bytes: usize,
     /// The session accepts no more nodes.
     is_retired: bool,
     empty_since: Time,
@@ -65,7 +70,7 @@ impl Session {
         environment: Environment,
         opened: Time,
     ) -> Arc<Self> {
-        let nodes = Nodes { by_id: HashMap::new(), is_retired: false, empty_since: opened };
+        let nodes = Nodes { by_id: HashMap::new(), path_bytes: 0, is_retired: false, empty_since: opened };
         Arc::new(Self {
             client,
             _tunnel: tunnel,
@@ -194,14 +199,27 @@ impl Session {
         within(self.clock(), limit, self.deadline_changed.notified()).await;
     }
 
-    /// Registers a node. Returns `false` if the session is closing.
-    pub(crate) fn register(&self, node: &Arc<NodeState>) -> bool {
+    /// Registers a node. Returns `false` if the session is closing, and fails if it is full.
+    pub(crate) fn register(&self, node: &Arc<NodeState>) -> Result<bool> {
         let mut nodes = lock(&self.nodes);
         if nodes.is_retired || self.has_ended() {
-            return false;
+            return Ok(false);
         }
-        nodes.by_id.insert((node.id, node.lock.kind), node.clone());
-        true
+        let path_bytes = nodes.path_bytes + self.path_bytes(node);
+        if path_bytes > MAX_PATH_BYTES {
+            return Err(Error::unavailable("the session has too many locks: their paths would exceed 2 MB")
+                .with_advice("release some locks, use shorter names, or spread the locks over several clients")
+                .no_effect(true));
+        }
+        if nodes.by_id.insert((node.id, node.lock.kind), node.clone()).is_none() {
+            nodes.path_bytes = path_bytes;
+        }
+        Ok(true)
+    }
+
+    /// Returns an upper bound on the size of a node's full path in a transaction.
+    fn path_bytes(&self, node: &NodeState) -> usize {
+        self.client.path().len() + node.lock.node_path_bytes
     }
 
     /// Returns the nodes of an attempt. A waiter for Curator's semaphore can have two.
@@ -213,7 +231,9 @@ impl Session {
     /// Unregisters a node that no longer exists.
     pub(crate) fn unregister(&self, node: &NodeState) {
         let mut nodes = lock(&self.nodes);
-        nodes.by_id.remove(&(node.id, node.lock.kind));
+        if let Some(removed) = nodes.by_id.remove(&(node.id, node.lock.kind)) {
+            nodes.path_bytes -= self.path_bytes(&removed);
+        }
         if nodes.by_id.is_empty() {
             nodes.empty_since = self.now();
         }
@@ -307,7 +327,8 @@ impl Session {
         writer.add_check_version("/", -1)?;
         match writer.commit().await {
             Ok(_) => Ok(()),
-            // This error also comes from the leader.
+            Err(MultiWriteError::OperationFailed { source: source @ DriverError::SessionExpired, .. }) => Err(source),
+            // The leader checks the session first, so any other error shows that it is alive.
             Err(MultiWriteError::OperationFailed { .. }) => Ok(()),
             // A member may reject the request without consulting the leader.
             Err(MultiWriteError::RequestFailed { source }) => Err(source),

@@ -98,7 +98,7 @@ impl SessionManager {
         loop {
             let session = self.session().await?;
             session.check_lease(lease.unwrap_or(session.requested_timeout()))?;
-            if let Some(node) = AttemptNode::register(&session, id, zk_lock) {
+            if let Some(node) = AttemptNode::register(&session, id, zk_lock)? {
                 return Ok(node);
             }
             self.forget(&session);

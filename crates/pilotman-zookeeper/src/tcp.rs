@@ -27,9 +27,9 @@ pub(crate) async fn connect(clock: &Arc<dyn Clock>, host: &Host) -> io::Result<T
 pub(crate) async fn fallback_address(
     clock: &Arc<dyn Clock>,
     lookup: impl Future<Output = io::Result<Vec<SocketAddr>>>,
-    _lookup_timeout: Duration,
+    lookup_timeout: Duration,
 ) -> Option<SocketAddr> {
-    let addresses = lookup.await.ok().filter(|addresses| addresses.len() > 1)?;
+    let addresses = within(clock, lookup_timeout, lookup).await?.ok().filter(|addresses| addresses.len() > 1)?;
     let answering = within(clock, PROBE_TIMEOUT, connect_to_any(clock, &addresses)).await?.ok()?.peer_addr().ok()?;
     (answering != addresses[0]).then_some(answering)
 }

@@ -99,7 +99,10 @@ async fn wait_behind_gate(gate: &Arc<AttemptNode>, attempt: &Attempt) -> Result<
     if wait_in_queue(gate).await?.is_none() {
         return Ok(None);
     }
-    let node = AttemptNode::register(&gate.session, attempt.id, lock_of(attempt)).ok_or_else(failure::lost_session)?;
+    // The gate's node exists, so the engine must abandon the attempt after an error.
+    let node = AttemptNode::register(&gate.session, attempt.id, lock_of(attempt))
+        .map_err(|error| error.no_effect(false))?
+        .ok_or_else(failure::lost_session)?;
     let source = wait_in_queue(&node).await;
     // Release the gate before the grant, so that a slow deletion doesn't use up the lease.
     gate.remove().await?;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use pilotman_core::Primitive;
-use pilotman_core::backend::Environment;
+use pilotman_core::backend::{AttemptId, Environment};
 use zookeeper_client::{Acl, Acls};
 
 use crate::layout::{GATE, Kind, LEASES, Layout};
@@ -16,6 +16,8 @@ pub(crate) struct ZkLock {
     pub(crate) path: String,
     /// The parent path of the holder nodes.
     pub(crate) queue_path: String,
+    /// The maximum encoded size of a holder node's path, without the chroot.
+    pub(crate) node_path_bytes: usize,
     /// The mutex in which the waiters for Curator's semaphore queue.
     pub(crate) gate: Option<Arc<Self>>,
     pub(crate) kind: Kind,
@@ -61,7 +63,10 @@ impl ZkLock {
             }
             false => (path.clone(), None),
         };
-        Arc::new(Self { path, queue_path, gate, kind, primitive, node_options })
+        let name = node_options.layout.new_name(kind, AttemptId(0));
+        // The length prefix, the slash and the sequence number take up to 16 bytes.
+        let node_path_bytes = queue_path.len() + name.len() + 16;
+        Arc::new(Self { path, queue_path, node_path_bytes, gate, kind, primitive, node_options })
     }
 
     /// Returns the permits of a semaphore, and 1 for other locks.

@@ -5,7 +5,7 @@ use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 use pilotman_zookeeper::zookeeper_client::{Acls, CreateMode};
 
-use crate::common::{client, create_node, locks, unique, wait_for_queue, zookeeper};
+use crate::common::{client, create_node, locks, locks_with, ms, options, unique, wait_for_queue, zookeeper};
 
 fn longest_name() -> String {
     let name = unique("long");
@@ -35,15 +35,16 @@ async fn reads_of_long_paths_are_split() {
 async fn server_restarts_after_a_full_session_expires() {
     let mut server = Server::start(&[]).unwrap();
     let proxy = Proxy::before(server.port()).unwrap();
-    let ours = locks(proxy.port());
+    let ours = locks_with(options(proxy.port()).session_timeout(ms(30_000)));
     let (mut guards, mut errors) = (Vec::new(), Vec::new());
-    for _ in 0..34 {
+    for _ in 0..35 {
         match ours.mutex(longest_name()).acquire().await {
             Ok(guard) => guards.push(guard),
             Err(error) => errors.push((error.kind(), error.to_string().contains("too many locks"))),
         }
     }
-    // A release makes room for another hold.
+    // Releases make room for another hold.
+    guards.pop().unwrap().release().await.unwrap();
     guards.pop().unwrap().release().await.unwrap();
     let name = longest_name();
     guards.push(ours.mutex(&name).acquire().await.unwrap());
@@ -51,5 +52,7 @@ async fn server_restarts_after_a_full_session_expires() {
     proxy.cut(Cut::Reset);
     wait_for_queue(&client(server.port()).await, &format!("/{name}"), 0).await;
     server.restart().unwrap();
-    assert_eq!(errors, [(ErrorKind::Unavailable, true); 4]);
+    // Thirty nodes fit. A slow acquire can briefly have two.
+    assert!((5..=7).contains(&errors.len()), "{errors:?}");
+    assert!(errors.iter().all(|error| *error == (ErrorKind::Unavailable, true)), "{errors:?}");
 }
