@@ -390,10 +390,6 @@ impl Faulty {
     }
 }
 
-fn one(id: AttemptId) -> Vec<AttemptId> {
-    vec![id]
-}
-
 fn ids(holds: &[Arc<Holding>]) -> Vec<AttemptId> {
     holds.iter().map(|hold| hold.attempt.id).collect()
 }
@@ -469,7 +465,7 @@ impl Backend for Faulty {
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
-        Box::pin(self.faults.call(Operation::TryAcquire, one(attempt.id), async move {
+        Box::pin(self.faults.call(Operation::TryAcquire, vec![attempt.id], async move {
             match self.inner.local() {
                 Some(local) => local.try_acquire(attempt),
                 None => self.inner.try_acquire(attempt).await,
@@ -478,11 +474,11 @@ impl Backend for Faulty {
     }
 
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
-        Box::pin(self.faults.call(Operation::Enqueue, one(attempt.id), self.inner.enqueue(attempt)))
+        Box::pin(self.faults.call(Operation::Enqueue, vec![attempt.id], self.inner.enqueue(attempt)))
     }
 
     fn watch<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Box<dyn Watch>>> {
-        Box::pin(self.faults.call(Operation::Watch, one(attempt.id), async move {
+        Box::pin(self.faults.call(Operation::Watch, vec![attempt.id], async move {
             match self.inner.capabilities().waiting {
                 Waiting::Watch => self.inner.watch(attempt).await,
                 _ => Ok(Box::new(Releases(self.faults.clone())) as Box<dyn Watch>),
@@ -526,7 +522,7 @@ impl Backend for Faulty {
     }
 
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(self.faults.call(Operation::Mint, one(hold.attempt.id), async move {
+        Box::pin(self.faults.call(Operation::Mint, vec![hold.attempt.id], async move {
             match self.inner.local() {
                 Some(local) => local.mint(hold),
                 None => self.inner.mint(hold).await,
@@ -535,11 +531,11 @@ impl Backend for Faulty {
     }
 
     fn upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.faults.call(Operation::Upgrade, one(hold.attempt.id), self.inner.upgrade(hold)))
+        Box::pin(self.faults.call(Operation::Upgrade, vec![hold.attempt.id], self.inner.upgrade(hold)))
     }
 
     fn try_upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(self.faults.call(Operation::TryUpgrade, one(hold.attempt.id), self.inner.try_upgrade(hold)))
+        Box::pin(self.faults.call(Operation::TryUpgrade, vec![hold.attempt.id], self.inner.try_upgrade(hold)))
     }
 
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
@@ -569,6 +565,10 @@ impl Backend for Faulty {
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(self.faults.call(Operation::ForceRelease, Vec::new(), self.inner.force_release(target)))
+    }
+
+    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(self.faults.call(Operation::ForceRelease, Vec::new(), self.inner.force_release_of(target, holders)))
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {

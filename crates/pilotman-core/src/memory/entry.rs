@@ -255,14 +255,14 @@ impl Entry<'_> {
         }
     }
 
-    /// Removes all holders. Returns their descriptions and the handles needed to notify them.
-    pub(super) fn break_all(&mut self, now: Time) -> (Vec<Holder>, Vec<(Events, AttemptId)>) {
-        let broken = std::mem::take(&mut self.state.holders);
-        if let Some(queue) = &mut self.state.queue {
-            queue.upgrading = None;
-        }
-        let holders = broken.iter().map(|holder| holder.describe(now)).collect();
-        (holders, broken.into_iter().map(|holder| (holder.events, holder.id)).collect())
+    /// Removes the selected holders. Returns their descriptions and the handles needed to notify them.
+    pub(super) fn evict(
+        &mut self,
+        now: Time,
+        is_selected: impl Fn(&Holder) -> bool,
+    ) -> Vec<(Holder, Events, AttemptId)> {
+        let evicted = self.state.holders.extract_if(.., |holder| is_selected(&holder.describe(now)));
+        evicted.map(|holder| (holder.describe(now), holder.events, holder.id)).collect()
     }
 }
 

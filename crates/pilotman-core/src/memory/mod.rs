@@ -88,6 +88,16 @@ impl MemoryBackend {
         })
     }
 
+    /// Ends the selected holds and notifies their holders.
+    fn evict(&self, target: &Target, is_selected: impl Fn(&Holder) -> bool) -> Vec<Holder> {
+        let now = self.environment().clock.now();
+        let evicted = self.space.with(&Key::for_target(target), now, |entry| entry.evict(now, is_selected));
+        for (_, events, id) in &evicted {
+            events.lost(*id, LossReason::Gone);
+        }
+        evicted.into_iter().map(|(holder, ..)| holder).collect()
+    }
+
     fn release_one(&self, hold: &Holding) -> Released {
         let now = self.environment().clock.now();
         let gone =
@@ -284,15 +294,11 @@ impl Backend for MemoryBackend {
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move {
-            let now = self.environment().clock.now();
-            let key = Key::for_target(target);
-            let (holders, to_notify) = self.space.with(&key, now, |entry| entry.break_all(now));
-            for (events, id) in to_notify {
-                events.lost(id, LossReason::Gone);
-            }
-            Ok(holders)
-        })
+        Box::pin(async { Ok(self.evict(target, |_| true)) })
+    }
+
+    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(async { Ok(self.evict(target, |holder| holder.is_among(holders))) })
     }
 }
 

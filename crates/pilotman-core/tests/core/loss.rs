@@ -25,6 +25,16 @@ async fn loss_is_reported_after_the_guard_is_dropped() {
 }
 
 #[tokio::test]
+async fn forced_release_spares_a_reader_that_arrived_after_the_inspection() {
+    let locks = Locks::memory();
+    let first = locks.rw_lock("a").read().await.unwrap();
+    let shown = locks.inspect("a", Primitive::Read).await.unwrap().holders;
+    let second = locks.rw_lock("a").read().await.unwrap();
+    assert_eq!(locks.force_release_of("a", Primitive::Read, &shown).await.unwrap().len(), 1);
+    assert_eq!((first.state(), second.state()), (HoldState::Lost, HoldState::Held));
+}
+
+#[tokio::test]
 async fn a_holder_learns_that_another_user_broke_its_lock() {
     let one = Locks::new(MemoryBackend::shared("broken by another"));
     let other = Locks::new(MemoryBackend::shared("broken by another"));
