@@ -31,6 +31,9 @@ pub(crate) struct Options {
     /// machine.
     #[arg(long)]
     record: bool,
+    /// Build the benchmarks, but don't run them.
+    #[arg(long, conflicts_with_all = ["check", "json", "record"])]
+    no_run: bool,
 }
 
 /// Each benchmark row, and the `pilotman-bench` binary that measures it.
@@ -64,6 +67,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     budgets.check_rows(&ROWS.map(|(name, _)| name))?;
     let target = workspace::metadata()?.target_directory;
     build(&["--bins"])?;
+    if options.no_run {
+        return Ok(());
+    }
 
     let mut done = Vec::new();
     for (name, program) in rows {
@@ -98,7 +104,7 @@ fn build(programs: &[&str]) -> Result<()> {
 fn run_peers(options: &Options) -> Result<()> {
     build(&["--bin", "pilotman"])?;
     let mut run = shell::cargo();
-    run.args(["run", "--release", "--locked", "--manifest-path"]);
+    run.args([if options.no_run { "build" } else { "run" }, "--release", "--locked", "--manifest-path"]);
     run.arg(workspace::root().join("benches/peers/Cargo.toml"));
     run.arg("--target-dir").arg(workspace::metadata()?.target_directory).arg("--");
     run.args(options.check.then_some("--check")).args(options.record.then_some("--record"));
