@@ -146,7 +146,7 @@ fn late_write_of_a_stopped_writer_is_refused() {
     let expected =
         ["first: has the lock", "second: has the lock", "second: has written the report", "first: continues"];
     assert_eq!(output[..4], expected);
-    assert!(output[4].contains("the write is refused"), "{output:?}");
+    assert!(output[4].contains("the write was rejected"), "{output:?}");
     assert_eq!(output[5], "the report is by the second writer");
 }
 

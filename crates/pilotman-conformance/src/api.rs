@@ -407,7 +407,7 @@ impl Lock {
 
     /// Makes a single attempt.
     #[track_caller]
-    pub(crate) fn try_now(&self) -> Option<Hold> {
+    pub(crate) fn try_once(&self) -> Option<Hold> {
         self.get(Wait::Try).unwrap_or_else(|error| panic!("the attempt failed: {error}"))
     }
 
@@ -425,7 +425,7 @@ impl Lock {
     #[track_caller]
     pub(crate) fn assert_contended(&self) {
         assert!(
-            self.try_now().is_none(),
+            self.try_once().is_none(),
             "{:?} of {:?} was free, but others should hold it",
             self.kind(),
             shown(self.name())
@@ -463,7 +463,7 @@ impl Lock {
     #[track_caller]
     pub(crate) fn wait_until_contended(&self) {
         let start = Instant::now();
-        while let Some(hold) = self.try_now() {
+        while let Some(hold) = self.try_once() {
             hold.release();
             assert!(
                 start.elapsed() < Duration::from_secs(20),
@@ -478,14 +478,14 @@ impl Lock {
     /// Starts to acquire in the background. The call has started when this returns.
     pub(crate) fn start(&self, wait: Wait) -> Pending {
         let (begin, begun) = mpsc::channel();
-        let pending = self.spawn(wait, move || begin.send(()).expect("the case waits"));
-        begun.recv().expect("the waiter runs");
+        let pending = self.spawn(wait, move || begin.send(()).expect("the case should still be listening"));
+        begun.recv().expect("the waiter should start");
         pending
     }
 
     /// Starts an acquire without waiting for its task or thread, which calls `on_start` first.
     pub(crate) fn spawn(&self, wait: Wait, on_start: impl FnOnce() + Send + 'static) -> Pending {
-        let (sender, arrived) = mpsc::channel();
+        let (sender, results) = mpsc::channel();
         let Self { client: Client { locks, api }, mut plan } = self.clone();
         match api {
             Api::Async(handle) => {
@@ -497,7 +497,7 @@ impl Lock {
                     // If nobody receives the hold, it is dropped here.
                     let _ = sender.send(AcquireResult { at: Instant::now(), result });
                 });
-                Pending { arrived, cancel: Cancel::Abort(task.abort_handle()) }
+                Pending { results, cancel: Cancel::Abort(task.abort_handle()) }
             }
             Api::Blocking => {
                 let token = CancelToken::new();
@@ -511,8 +511,8 @@ impl Lock {
                         let result = result.map(|hold| hold.map(|hold| Hold(Inner::Blocking(hold))));
                         let _ = sender.send(AcquireResult { at: Instant::now(), result });
                     })
-                    .expect("a thread for a waiter");
-                Pending { arrived, cancel: Cancel::Token(token) }
+                    .expect("can't spawn a waiter thread");
+                Pending { results, cancel: Cancel::Token(token) }
             }
         }
     }
@@ -520,21 +520,21 @@ impl Lock {
     /// Starts to acquire in the background, and leaves time for the wait to join the queue.
     pub(crate) fn start_waiting(&self) -> Pending {
         let pending = self.start(Wait::Forever);
-        std::thread::sleep(settle());
+        std::thread::sleep(settle_time());
         pending
     }
 }
 
 /// The settle time in milliseconds: the maximum over all backends in this program.
-static SETTLE: AtomicU64 = AtomicU64::new(120);
+static SETTLE_MILLIS: AtomicU64 = AtomicU64::new(120);
 
 /// Returns the time after which a started wait has certainly joined the queue.
-pub(crate) fn settle() -> Duration {
-    Duration::from_millis(SETTLE.load(Ordering::Relaxed))
+pub(crate) fn settle_time() -> Duration {
+    Duration::from_millis(SETTLE_MILLIS.load(Ordering::Relaxed))
 }
 
-pub(crate) fn set_settle(time: Duration) {
-    SETTLE.fetch_max(u64::try_from(time.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+pub(crate) fn raise_settle_time(time: Duration) {
+    SETTLE_MILLIS.fetch_max(u64::try_from(time.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
 }
 
 pub(crate) fn shown(name: &str) -> String {
@@ -543,7 +543,7 @@ pub(crate) fn shown(name: &str) -> String {
 
 /// A running acquire.
 pub(crate) struct Pending {
-    arrived: mpsc::Receiver<AcquireResult>,
+    results: mpsc::Receiver<AcquireResult>,
     cancel: Cancel,
 }
 
@@ -561,18 +561,18 @@ pub(crate) struct AcquireResult {
 impl Pending {
     /// Waits up to `limit` for the result.
     pub(crate) fn within(&self, limit: Duration) -> Option<AcquireResult> {
-        self.arrived.recv_timeout(limit).ok()
+        self.results.recv_timeout(limit).ok()
     }
 
     pub(crate) fn is_waiting(&self) -> bool {
-        matches!(self.arrived.try_recv(), Err(mpsc::TryRecvError::Empty))
+        matches!(self.results.try_recv(), Err(mpsc::TryRecvError::Empty))
     }
 
     /// Returns the hold, and panics if it doesn't arrive within this time.
     #[track_caller]
     pub(crate) fn hold_within(&self, limit: Duration) -> (Hold, Instant) {
         let Some(AcquireResult { at, result }) = self.within(limit) else {
-            panic!("the waiter got nothing within {limit:?}")
+            panic!("the waiter did not get the lock within {limit:?}")
         };
         match result {
             Ok(Some(hold)) => (hold, at),

@@ -93,7 +93,7 @@ impl Exclusive {
 
     /// Registers a name for the leak check. For `Semaphore5`, also takes four of the five permits.
     pub(crate) fn prepare_name(self, ctx: &Ctx, name: &str) {
-        ctx.watch(self.kind(name), name);
+        ctx.track(self.kind(name), name);
         if self == Self::Semaphore5 {
             let other = ctx.client().semaphore(name, 5);
             (0..4).for_each(|_| ctx.keep(other.take()));
@@ -123,7 +123,7 @@ impl Variant {
         match (self.case, self.exclusive) {
             (Run::Plain(run), _) => run(ctx),
             (Run::Exclusive(run), Some(exclusive)) => run(ctx, exclusive),
-            (Run::Exclusive(_), None) => unreachable!("the variant has a primitive"),
+            (Run::Exclusive(_), None) => unreachable!("an exclusive case needs a primitive"),
         }
     }
 }
@@ -202,12 +202,12 @@ pub(crate) fn chosen(under_test: &UnderTest, capabilities: &Capabilities) -> Vec
     let wanted = |variant: &Variant| {
         let is_async = variant.form == Form::Async;
         let is_leased = capabilities.lease.is_some() && variant.waits_for_leases;
-        let in_time = match under_test.lease_cases {
+        let lease_cases_allow = match under_test.lease_cases {
             LeaseCases::All => true,
             LeaseCases::Async => is_async || !is_leased,
             LeaseCases::None => !is_leased,
         };
-        in_time && (is_async || !under_test.async_only)
+        lease_cases_allow && (is_async || !under_test.async_only)
     };
     let met =
         |variant: &Variant| wanted(variant) && variant.needs.iter().all(|need| is_met(need, under_test, capabilities));

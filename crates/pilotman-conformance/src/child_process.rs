@@ -12,7 +12,7 @@ use crate::api::{Api, Client, Kind, Wait};
 use crate::context::{Ctx, STEP_TIMEOUT};
 use crate::under_test::UnderTest;
 
-const VARIABLE: &str = "PILOTMAN_CONFORMANCE_TAKER";
+const TASK_VARIABLE: &str = "PILOTMAN_CONFORMANCE_TAKER";
 
 /// A process that acquires a lock. It is killed when this is dropped.
 pub(crate) struct ChildProcess {
@@ -46,23 +46,23 @@ impl ChildProcess {
         };
         // A `Count` child always releases, so it needs no short lease. A short lease would also make request timeouts
         // too tight for a busy machine.
-        let ends_with_its_lease = matches!(task, Task::Hold) && ctx.capabilities.lease.is_some();
-        let lease = ends_with_its_lease.then(|| ctx.lease().as_millis() as u64);
+        let needs_short_lease = matches!(task, Task::Hold) && ctx.capabilities.lease.is_some();
+        let lease = needs_short_lease.then(|| ctx.lease().as_millis() as u64);
         let mut command = json!({
             "backend": ctx.under_test.name, "place": ctx.place, "name": name, "kind": kind_name, "permits": permits, "others": others,
             "lease_ms": lease, "fenced": ctx.capabilities.fencing != pilotman_core::Fencing::None,
         });
         if let Task::Count { rounds, file } = task {
             command["rounds"] = json!(rounds);
-            command["file"] = json!(file.to_str().expect("a temporary directory with a readable name"));
+            command["file"] = json!(file.to_str().expect("the temporary path should be UTF-8"));
         }
-        let program = std::env::current_exe().expect("the path of this program");
+        let program = std::env::current_exe().expect("can't find the test binary");
         let mut child = Command::new(program)
-            .env(VARIABLE, command.to_string())
+            .env(TASK_VARIABLE, command.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("another process");
+            .expect("can't spawn the child process");
         let commands = child.stdin.take();
         let output = child.stdout.take().expect("the output is piped");
         let (sender, lines) = mpsc::channel();
@@ -82,9 +82,9 @@ impl ChildProcess {
         match self.lines.recv_timeout(STEP_TIMEOUT * 2) {
             Ok(line) => match line.strip_prefix(what) {
                 Some(rest) => rest.trim().to_owned(),
-                None => panic!("the other process printed {line:?} instead of {what:?}"),
+                None => panic!("the child process printed {line:?} instead of {what:?}"),
             },
-            Err(error) => panic!("the other process did not print {what:?}: {error}"),
+            Err(error) => panic!("the child process did not print {what:?}: {error}"),
         }
     }
 
@@ -100,8 +100,8 @@ impl ChildProcess {
     }
 
     fn command(&mut self, command: &str) {
-        let commands = self.commands.as_mut().expect("its input is open");
-        writeln!(commands, "{command}").and_then(|()| commands.flush()).expect("a command to the other process");
+        let commands = self.commands.as_mut().expect("the child's stdin should be open");
+        writeln!(commands, "{command}").and_then(|()| commands.flush()).expect("can't write to the child process");
     }
 
     /// Makes the child release the lock, and waits for it to exit.
@@ -118,15 +118,15 @@ impl ChildProcess {
     }
 
     pub(crate) fn kill(&mut self) {
-        self.child.kill().expect("to kill the other process");
+        self.child.kill().expect("can't kill the child process");
     }
 
     /// Waits for the child to exit, and panics if it failed.
     #[track_caller]
     pub(crate) fn wait_for_exit(mut self) {
         drop(self.commands.take());
-        let status = self.child.wait().expect("the end of the other process");
-        assert!(status.success(), "the other process failed: {status}");
+        let status = self.child.wait().expect("can't wait for the child process");
+        assert!(status.success(), "the child process failed: {status}");
     }
 }
 
@@ -140,7 +140,7 @@ impl Drop for ChildProcess {
 
 /// If this is a child process, performs its task.
 pub(crate) fn run_if_child(backends: &[UnderTest]) -> Option<ExitCode> {
-    let command = std::env::var(VARIABLE).ok()?;
+    let command = std::env::var(TASK_VARIABLE).ok()?;
     let done =
         serde_json::from_str(&command).map_err(|error| error.to_string()).and_then(|command| run(backends, &command));
     Some(match done {

@@ -35,7 +35,8 @@ pub(crate) struct Ctx {
 impl Ctx {
     pub(crate) fn new(under_test: Arc<UnderTest>, place: String, form: Form, case: &str) -> Self {
         let capabilities = under_test.backend(&place).capabilities();
-        let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
+        let runtime =
+            Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("can't build a runtime");
         // Short, because a server may limit the length of keys. Random, because a server may outlive this process.
         let prefix = format!("{}-{:08x}", case.rsplit("::").next().unwrap_or(case), random() as u32);
         Self {
@@ -98,10 +99,10 @@ impl Ctx {
     }
 
     /// Registers a lock for the check after the case.
-    pub(crate) fn watch(&self, kind: Kind, name: &str) {
+    pub(crate) fn track(&self, kind: Kind, name: &str) {
         if let Kind::All(others) = &kind {
             for other in others.iter().map(String::as_str).chain([name]) {
-                self.watch(Kind::Mutex, other);
+                self.track(Kind::Mutex, other);
             }
             return;
         }
@@ -110,13 +111,13 @@ impl Ctx {
 
     /// Returns a new name for a mutex, which is checked after the case.
     pub(crate) fn mutex_name(&self) -> String {
-        self.name_of(Kind::Mutex)
+        self.name_for(Kind::Mutex)
     }
 
     /// Returns a new name for a lock of this kind, which is checked after the case.
-    pub(crate) fn name_of(&self, kind: Kind) -> String {
+    pub(crate) fn name_for(&self, kind: Kind) -> String {
         let name = self.name();
-        self.watch(kind, &name);
+        self.track(kind, &name);
         name
     }
 
@@ -157,9 +158,9 @@ impl Ctx {
             if lost {
                 return true;
             }
-            assert!(*kind != Kind::Mutex, "`loss` is claimed, so the hook `lose` must work for a mutex");
+            assert!(*kind != Kind::Mutex, "`loss` is claimed, so the `lose` hook must work for a mutex");
             if !self.capabilities.force_release {
-                self.skip(format!("the hook `lose` doesn't support a {} lock", kind.primitive()));
+                self.skip(format!("the `lose` hook doesn't support a {} lock", kind.primitive()));
                 return false;
             }
         }
@@ -207,7 +208,7 @@ fn check_free(client: &Client, capabilities: &Capabilities, kind: &Kind, name: &
         .map(|taken| match client.lock(exclusive.clone(), name).get(Wait::For(STEP_TIMEOUT)) {
             Ok(Some(hold)) => hold,
             Ok(None) => panic!(
-                "left behind: {exclusive:?} of {:?} is not free {STEP_TIMEOUT:?} after the case ({taken} were): {:?}",
+                "left behind: {exclusive:?} of {:?} is still held after {STEP_TIMEOUT:?} ({taken} permits free): {:?}",
                 shown(name),
                 client.inspect(&exclusive, name)
             ),
@@ -234,7 +235,9 @@ pub(crate) fn eventually(limit: Duration, what: &str, mut check: impl FnMut() ->
     loop {
         match check() {
             Ok(()) => return,
-            Err(found) if start.elapsed() > limit => panic!("not within {limit:?}: {what}; found {found}"),
+            Err(found) if start.elapsed() > limit => {
+                panic!("timed out after {limit:?} waiting until {what}; found {found}")
+            }
             Err(_) => std::thread::sleep(Duration::from_millis(5)),
         }
     }

@@ -11,7 +11,7 @@ fn names() -> BTreeSet<(String, String)> {
     let mut names = BTreeSet::new();
     for line in NAMES.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if let Some(heading) = line.strip_prefix('[') {
-            section = heading.split_once(']').expect("a section ends").0.to_owned();
+            section = heading.split_once(']').expect("a section heading should end with ]").0.to_owned();
         } else {
             assert!(names.insert((section.clone(), line.to_owned())), "{line} occurs twice in section {section}");
         }
@@ -36,7 +36,7 @@ fn problems(names: &BTreeSet<(String, String)>, map: &str) -> Vec<String> {
                     .find(|case| !case.as_str().is_some_and(|case| cases.contains(case)))
                     .map(|case| format!("there is no case {case}")),
                 (None, Some(toml::Value::String(reason)), 1) if !reason.is_empty() => None,
-                _ => Some("a row has either `cases` or a `reason`".to_owned()),
+                _ => Some("a row needs either `cases` or a `reason`".to_owned()),
             };
             problems.extend(row_problem.map(|problem| format!("{section} {name}: {problem}")));
             if !names.contains(&(section.clone(), name.clone())) {

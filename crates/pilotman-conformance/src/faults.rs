@@ -11,7 +11,7 @@
 //! let backend = Faulty::new(MemoryBackend::new());
 //! let faults = backend.faults();
 //! let locks = pilotman_core::blocking::Locks::from(Locks::new(backend));
-//! faults.fail(Operation::TryAcquire, pilotman_core::Error::unavailable("the cable is out"));
+//! faults.fail(Operation::TryAcquire, pilotman_core::Error::unavailable("the network is down"));
 //! assert_eq!(locks.mutex("a").try_acquire().unwrap_err().kind(), ErrorKind::Unavailable);
 //! assert_eq!(faults.calls(Operation::TryAcquire), 1);
 //! faults.heal();
@@ -591,7 +591,7 @@ impl DirectBackend for Faulty {
     fn release<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
         Box::pin(async move {
             let released = Backend::release(self, std::slice::from_ref(hold)).await.pop();
-            released.unwrap_or_else(|| Err(Error::unavailable("no result of the release")))
+            released.unwrap_or_else(|| Err(Error::unavailable("the backend returned no result for the release")))
         })
     }
 }

@@ -36,9 +36,9 @@ enum Defect {
     /// Names are case-insensitive.
     FoldsCase,
     /// Long names are truncated.
-    CutsNames,
+    TruncatesNames,
     /// `inspect` shows no holders.
-    BlindInspect,
+    HidesHolders,
 }
 
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl Broken {
         let name = attempt.spec.target.name.as_str();
         let name = match self.defect {
             Defect::FoldsCase => name.to_lowercase(),
-            Defect::CutsNames => name.chars().take(200).collect(),
+            Defect::TruncatesNames => name.chars().take(200).collect(),
             _ => return attempt.clone(),
         };
         let name = if attempt.spec.target.name.is_physical() { Name::physical(name) } else { Name::new(name) };
@@ -193,7 +193,7 @@ impl Backend for Broken {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
             let mut found = self.inner.inspect(target).await?;
-            if self.defect == Defect::BlindInspect {
+            if self.defect == Defect::HidesHolders {
                 found.holders.clear();
             }
             Ok(found)
@@ -221,7 +221,7 @@ fn fails(defect: Defect, name: &str) -> bool {
     let under_test = Arc::new(UnderTest::new("broken", connect).short_lease(Duration::from_millis(500)));
     let (sender, passed) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        let ctx = Ctx::new(under_test, format!("catches-{:016x}", random()), variant.form, &variant.name);
+        let ctx = Ctx::new(under_test, format!("mutation-{:016x}", random()), variant.form, &variant.name);
         variant.run(&ctx);
         ctx.finish();
         // The receiver may have given up.
@@ -237,7 +237,7 @@ fn check(defect: Defect, cases: &[&str]) {
         assert!(!fails(Defect::None, case), "{case} fails without a defect");
         // A rare defect may need several runs.
         let runs = if defect == Defect::RareDoubleGrant { 5 } else { 1 };
-        assert!((0..runs).any(|_| fails(defect, case)), "{case} does not find {defect:?}");
+        assert!((0..runs).any(|_| fails(defect, case)), "{case} does not detect {defect:?}");
     }
 }
 
@@ -277,10 +277,10 @@ fn names() {
         Defect::FoldsCase,
         &["async::names::mutex::case_matters", "async::names::mutex::odd_names_are_different_locks"],
     );
-    check(Defect::CutsNames, &["blocking::names::writer::ten_thousand_characters"]);
+    check(Defect::TruncatesNames, &["blocking::names::writer::ten_thousand_characters"]);
 }
 
 #[test]
 fn inspection() {
-    check(Defect::BlindInspect, &["async::inspect::mutex::shows_the_holder"]);
+    check(Defect::HidesHolders, &["async::inspect::mutex::shows_the_holder"]);
 }

@@ -68,11 +68,11 @@ fn run(backends: Vec<UnderTest>, tiers: Tiers) -> ExitCode {
             under_test.names = under_test.names.min(QUICK_NAMES);
         }
         if let Some(settle) = under_test.settle {
-            crate::api::set_settle(settle);
+            crate::api::raise_settle_time(settle);
         }
         let (place, kept) = Place::for_backend(&under_test, arguments.list);
         let under_test = Arc::new(under_test);
-        let (all, quick) = trials_of(&under_test, &place, tiers);
+        let (all, quick) = backend_trials(&under_test, &place, tiers);
         // Omit ignored cases, which would drown out the results. `--list` still shows them.
         trials.extend(all.into_iter().filter(|trial| is_full || arguments.list || quick.contains(trial.name())));
         // Kept until the end, because dropping it stops the server.
@@ -96,7 +96,7 @@ enum Place {
     /// All cases share one place.
     Shared(String),
     /// Each case has a new place.
-    Each,
+    PerCase,
 }
 
 impl Place {
@@ -109,7 +109,7 @@ impl Place {
                 (Self::Shared(place), Some(kept))
             }
             (None, Some(fixed)) if !under_test.has_each_case() => (Self::Shared(fixed.to_owned()), None),
-            (None, _) => (Self::Each, None),
+            (None, _) => (Self::PerCase, None),
         }
     }
 }
@@ -123,11 +123,11 @@ fn new_place(under_test: &UnderTest) -> (String, Option<Box<dyn Any>>) {
 }
 
 /// Returns all trials of a backend, and the names of those in the quick tier.
-fn trials_of(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (Vec<Trial>, BTreeSet<String>) {
+fn backend_trials(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (Vec<Trial>, BTreeSet<String>) {
     let listing = match place {
         Place::Shared(place) => place.clone(),
-        Place::Each if under_test.has_each_case() => LISTING.to_owned(),
-        Place::Each => new_place(under_test).0,
+        Place::PerCase if under_test.has_each_case() => LISTING.to_owned(),
+        Place::PerCase => new_place(under_test).0,
     };
     let capabilities = under_test.backend(&listing).capabilities();
     let mut chosen = case::chosen(under_test, &capabilities);
@@ -185,7 +185,7 @@ fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Vari
             Ok(None) => Ok(Completion::Completed),
             Ok(Some(reason)) => Ok(Completion::ignored_with(reason)),
             Err(std::sync::mpsc::RecvTimeoutError::Timeout) => {
-                Err(Failed::from(format!("the case hangs: not done within {timeout:?}")))
+                Err(Failed::from(format!("the case did not finish within {timeout:?}")))
             }
             Err(std::sync::mpsc::RecvTimeoutError::Disconnected) => match case.join() {
                 Ok(()) => Err(Failed::from("the case ended without a result")),
@@ -199,7 +199,7 @@ fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Vari
 fn run_case(under_test: &Arc<UnderTest>, place: Place, variant: &Variant) -> Option<String> {
     let (place, is_own, _kept) = match place {
         Place::Shared(place) => (place, false, None),
-        Place::Each => {
+        Place::PerCase => {
             let (place, kept) = new_place(under_test);
             (place, true, kept)
         }
@@ -237,7 +237,7 @@ fn claims(under_test: &Arc<UnderTest>, prefix: &str, capabilities: &Capabilities
     vec![
         Trial::test(format!("{prefix}claims::each_claim_has_cases"), move || {
             if cant_lose {
-                return Err("`loss` is claimed, but the suite can't cause one: set the hook `lose`".into());
+                return Err("`loss` is claimed, but the suite can't cause one: set the `lose` hook".into());
             }
             if nothing {
                 return Err("the backend claims nothing, so nothing would be tested".into());
@@ -249,7 +249,7 @@ fn claims(under_test: &Arc<UnderTest>, prefix: &str, capabilities: &Capabilities
         }),
         Trial::test(format!("{prefix}claims::each_claim_is_known"), move || match unknown.is_empty() {
             true => Ok(()),
-            false => Err(format!("this suite is older than the claims {}", unknown.join(", ")).into()),
+            false => Err(format!("this version of the suite doesn't know these claims: {}", unknown.join(", ")).into()),
         }),
     ]
 }
@@ -290,7 +290,7 @@ mod tests {
         let fixed = UnderTest::new("fixed", MemoryBackend::shared).place("fixed");
         assert_eq!(Place::for_backend(&fixed, false).0, Place::Shared("fixed".to_owned()));
         let new = UnderTest::new("new", MemoryBackend::shared);
-        assert_eq!(Place::for_backend(&new, false).0, Place::Each);
+        assert_eq!(Place::for_backend(&new, false).0, Place::PerCase);
         assert_ne!(new_place(&new).0, new_place(&new).0);
     }
 
@@ -306,7 +306,7 @@ mod tests {
         let (under_test, basic) = (Arc::new(under_test), "async::mutex::basic");
         for _ in 0..2 {
             let variant = case::all_variants().into_iter().find(|variant| variant.name == basic).unwrap();
-            assert_eq!(run_case(&under_test, Place::Each, &variant), None);
+            assert_eq!(run_case(&under_test, Place::PerCase, &variant), None);
         }
         assert_eq!(*seen.lock().unwrap(), ["checked place-0", "cleaned place-0", "checked place-1", "cleaned place-1"]);
     }

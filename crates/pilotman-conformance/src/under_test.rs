@@ -10,7 +10,7 @@ use pilotman_core::{Guard, Primitive};
 
 type Connect = dyn Fn(&str) -> Arc<dyn Backend> + Send + Sync;
 type Lose = dyn Fn(&LoseHold<'_>) -> bool + Send + Sync;
-type AtPlace = dyn Fn(&str) + Send + Sync;
+type PlaceHook = dyn Fn(&str) + Send + Sync;
 type SetUp = dyn FnOnce() -> (String, Box<dyn Any>) + Send;
 type EachCase = dyn Fn() -> (String, Box<dyn Any>) + Send + Sync;
 
@@ -51,8 +51,8 @@ pub struct UnderTest {
     connect: Box<Connect>,
     place: Option<String>,
     lose: Option<Box<Lose>>,
-    leak_check: Option<Box<AtPlace>>,
-    clean_up: Option<Box<AtPlace>>,
+    leak_check: Option<Box<PlaceHook>>,
+    clean_up: Option<Box<PlaceHook>>,
     set_up: Mutex<Option<Box<SetUp>>>,
     each_case: Option<Box<EachCase>>,
     pub(crate) short_lease: Duration,

@@ -101,7 +101,7 @@ fn wait<T>(cancel: Option<&CancelToken>, future: impl Future<Output = Result<T>>
 }
 
 fn cancelled() -> Error {
-    Error::new(ErrorKind::Cancelled, "the wait was ended by its cancel token")
+    Error::new(ErrorKind::Cancelled, "the wait was cancelled")
 }
 
 /// The blocking form of [`crate::Locks`].
@@ -295,7 +295,7 @@ macro_rules! acquire_methods {
             wait(self.cancel.as_ref(), self.inner.acquire()).map($guard)
         }
 
-        /// Acquires the lock, waiting at most this long.
+        /// Acquires the lock, waiting up to `limit`.
         ///
         /// # Errors
         ///
@@ -339,7 +339,7 @@ macro_rules! fenced {
             let done = work(held.clone());
             held.ensure_held()?;
             if let Err(error) = guard.release() {
-                tracing::debug!(%error, "the release after the work goes on in the background");
+                tracing::debug!(%error, "the release after the work failed; retrying in the background");
             }
             Ok(done)
         }
@@ -470,8 +470,8 @@ pub struct RwLock {
 
 /// Generates the four acquire methods for one side of a reader-writer lock.
 macro_rules! side {
-    ($guard:ident, $what:literal, $now:ident, $within:ident, $ever:ident, $timeout:ident) => {
-        #[doc = concat!("Acquires a ", $what, " if it is available now. `None`: others hold the lock.")]
+    ($guard:ident, $what:literal, $now:ident, $within:ident, $forever:ident, $timeout:ident) => {
+        #[doc = concat!("Acquires a ", $what, " without waiting. Returns `None` if the lock is taken.")]
         ///
         /// # Errors
         ///
@@ -480,7 +480,7 @@ macro_rules! side {
             Ok(block_on(self.inner.$now())?.map($guard))
         }
 
-        #[doc = concat!("Acquires a ", $what, ", waiting at most this long; `None` if that was not enough.")]
+        #[doc = concat!("Acquires a ", $what, ", waiting up to `limit`. Returns `None` on timeout.")]
         ///
         /// # Errors
         ///
@@ -494,11 +494,11 @@ macro_rules! side {
         /// # Errors
         ///
         /// Any error of the `async` method, or `Cancelled` if the token is cancelled.
-        pub fn $ever(&self) -> Result<$guard> {
-            wait(self.cancel.as_ref(), self.inner.$ever()).map($guard)
+        pub fn $forever(&self) -> Result<$guard> {
+            wait(self.cancel.as_ref(), self.inner.$forever()).map($guard)
         }
 
-        #[doc = concat!("Acquires a ", $what, ", waiting at most this long.")]
+        #[doc = concat!("Acquires a ", $what, ", waiting up to `limit`.")]
         ///
         /// # Errors
         ///

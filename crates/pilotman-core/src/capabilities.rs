@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{Primitive, Target};
 
-/// When a backend gives fencing tokens.
+/// When a backend issues fencing tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum Fencing {
@@ -77,7 +77,7 @@ pub struct Capabilities {
     pub fencing_scope: &'static str,
     /// How the backend waits for a lock.
     pub waiting: Waiting,
-    /// Holds are leases with these bounds; `None`: holds don't expire.
+    /// The allowed lease durations, or `None` if holds don't expire.
     pub lease: Option<LeaseBounds>,
     /// A hold can be lost while its process is running, and the guard reports the loss.
     pub loss: bool,
@@ -92,7 +92,7 @@ pub struct Capabilities {
     pub list: bool,
     /// [`Backend::force_release`](crate::backend::Backend::force_release) breaks a hold.
     pub force_release: bool,
-    /// The backend keeps records beside its locks, which elections and scheduled jobs need.
+    /// The backend can store records, which elections and scheduled jobs need.
     pub records: bool,
     /// Locks can be named by their [physical names](crate::Name::physical).
     pub physical_names: bool,
@@ -135,8 +135,8 @@ impl Capabilities {
     /// Rejects a physical name if the backend doesn't support them.
     pub(crate) fn check_name(&self, name: &crate::Name) -> crate::Result<()> {
         match name.is_physical() && !self.physical_names {
-            true => Err(crate::Error::unsupported("this backend doesn't take physical names")
-                .with_advice("use the name that the lock's users give it")),
+            true => Err(crate::Error::unsupported("this backend doesn't support physical names")
+                .with_advice("use the lock's logical name")),
             false => Ok(()),
         }
     }
@@ -146,24 +146,22 @@ impl Capabilities {
         use crate::Error;
         self.check_name(&target.name)?;
         if !self.supports(target.primitive) {
-            return Err(Error::unsupported(format!("this backend has no {} locks", target.primitive)));
+            return Err(Error::unsupported(format!("this backend doesn't support {} locks", target.primitive)));
         }
         if options.token && self.fencing == Fencing::None {
-            return Err(Error::unsupported("this backend gives no fencing tokens"));
+            return Err(Error::unsupported("this backend doesn't support fencing tokens"));
         }
         match (self.lease, options.lease) {
-            (None, Some(_)) => {
-                Err(Error::unsupported("this backend's holds don't expire, so a lease can't be asked for")
-                    .with_advice("leave the lease out, or limit the time with hold_at_most"))
-            }
+            (None, Some(_)) => Err(Error::unsupported("this backend's locks don't expire, so a lease can't be set")
+                .with_advice("remove the lease, or limit the hold time with hold_at_most")),
             (Some(bounds), Some(lease)) if lease < bounds.min || lease > bounds.max => Err(Error::misconfigured(
-                format!("a lease of {lease:?} is outside {:?} … {:?}", bounds.min, bounds.max),
+                format!("a lease of {lease:?} is outside the allowed range of {:?} to {:?}", bounds.min, bounds.max),
             )),
             _ if options.hold_at_most.is_some_and(|limit| limit.is_zero()) => {
                 Err(Error::misconfigured("hold_at_most is zero, so the lock could never be held"))
             }
             _ if options.retry.is_some_and(|retry| retry.is_zero()) => {
-                Err(Error::misconfigured("a retry interval of zero would never pause"))
+                Err(Error::misconfigured("the retry interval must be greater than zero"))
             }
             _ => Ok(()),
         }

@@ -153,10 +153,10 @@ impl Clock for ManualClock {
 
     fn arm(&self, at: Time, waker: Waker) -> Alarm {
         let mut state = self.state.lock().unwrap();
-        let rings_now = at.0 <= state.0;
+        let is_due = at.0 <= state.0;
         let alarm = state.1.add(at, waker.clone());
         drop(state);
-        if rings_now {
+        if is_due {
             waker.wake();
         }
         alarm

@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_or_hostile_name_does_not_spoil_the_message() {
+    fn lock_name_is_truncated_and_escaped() {
         let error = Error::invalid_name("too long").with_lock(&format!("\u{1b}[2J{}", "x".repeat(500)));
         assert!(error.to_string().len() < 200);
         assert!(!error.to_string().contains('\u{1b}'));

@@ -10,7 +10,7 @@ mod gate;
 pub use gate::FenceGate;
 
 /// The maximum length of [`Fence::source`] in bytes. It must fit a column in the SQL fence tables.
-const LONGEST_SOURCE: usize = 64;
+const MAX_SOURCE_BYTES: usize = 64;
 
 /// A fencing token, together with the lock name and source that identify its sequence.
 ///
@@ -63,7 +63,7 @@ impl Fence {
         };
         match &*source {
             "" => refuse("is empty"),
-            long if long.len() > LONGEST_SOURCE => refuse("is longer than 64 bytes"),
+            long if long.len() > MAX_SOURCE_BYTES => refuse("is longer than 64 bytes"),
             text if text.contains(char::is_control) => refuse("has control characters"),
             _ => Ok(Self { lock, source, epoch: 0, token }),
         }
@@ -119,13 +119,13 @@ impl Fence {
         if (self.epoch, self.token) >= (seen_epoch, seen_token) {
             return Ok(());
         }
-        let epochs = (self.epoch, seen_epoch) != (0, 0);
-        let shown = |epoch: u32, token: u64| match epochs {
+        let show_epochs = (self.epoch, seen_epoch) != (0, 0);
+        let shown = |epoch: u32, token: u64| match show_epochs {
             true => format!("token {token} of epoch {epoch}"),
             false => format!("token {token}"),
         };
         let message = format!(
-            "the write is refused: it has the fencing {}, and {} was here before ({})",
+            "the write was rejected: its fencing {} is older than {}, which the resource has already seen ({})",
             shown(self.epoch, self.token),
             shown(seen_epoch, seen_token),
             self.source
@@ -157,7 +157,7 @@ impl FromStr for Fence {
         };
         let (mut lock, mut source, mut epoch, mut token) = (None, None, None, None);
         for part in text.trim().split('&') {
-            let (name, value) = part.split_once('=').ok_or_else(|| refuse("a part of it has no '='".into()))?;
+            let (name, value) = part.split_once('=').ok_or_else(|| refuse("a field has no '='".into()))?;
             let field = match name {
                 "lock" => &mut lock,
                 "source" => &mut source,

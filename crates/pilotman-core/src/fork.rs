@@ -24,7 +24,7 @@ pub(crate) fn count() {
         #[allow(unsafe_code)]
         let failed = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
         if failed != 0 {
-            tracing::warn!(errno = failed, "forked children can't be told from their parent");
+            tracing::warn!(errno = failed, "can't install the fork handler; forks will go undetected");
         }
     });
 }

@@ -34,11 +34,9 @@ impl Labels {
         let labels = pairs.into_iter().map(|(key, value)| label(key.as_ref(), value.as_ref()));
         let text = labels.collect::<Result<Vec<_>>>()?.join(" ");
         if text.len() > Self::MAX_LENGTH {
-            let (length, longest) = (text.len(), Self::MAX_LENGTH);
-            return Err(Error::misconfigured(format!(
-                "the labels have {length} characters, but the limit is {longest}"
-            ))
-            .with_advice("use fewer labels or shorter ones"));
+            let (length, limit) = (text.len(), Self::MAX_LENGTH);
+            return Err(Error::misconfigured(format!("the labels have {length} characters, but the limit is {limit}"))
+                .with_advice("use fewer labels or shorter ones"));
         }
         Ok(Self(text))
     }
@@ -51,8 +49,8 @@ impl Labels {
 
 fn label(key: &str, value: &str) -> Result<String> {
     let advise = |error: Error| error.with_advice("write KEY=VALUE, such as deploy=blue");
-    let in_key = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_' | '/');
-    if key.is_empty() || !key.chars().all(in_key) {
+    let is_key_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_' | '/');
+    if key.is_empty() || !key.chars().all(is_key_char) {
         return Err(advise(Error::misconfigured("a label key may only contain letters, digits and -._/")));
     }
     let words: Vec<&str> = value.split(' ').filter(|word| !word.is_empty()).collect();
@@ -67,23 +65,23 @@ fn label(key: &str, value: &str) -> Result<String> {
 
 /// Describes this process and its labels: `pid 4711 on web-1 deploy=blue`.
 pub(crate) fn process(labels: &str) -> String {
-    process_of(std::process::id(), labels)
+    describe_pid(std::process::id(), labels)
 }
 
 /// Describes a process of this host and its labels.
-pub(crate) fn process_of(pid: u32, labels: &str) -> String {
+pub(crate) fn describe_pid(pid: u32, labels: &str) -> String {
     join(&format!("pid {pid} on {}", host_name()), labels, usize::MAX)
 }
 
 /// Appends labels to a name, truncating them with `...` to fit into `limit` bytes.
 pub(crate) fn join(name: &str, labels: &str, limit: usize) -> String {
-    const CUT: &str = "...";
+    const ELLIPSIS: &str = "...";
     let room = limit.saturating_sub(name.len() + 1);
     match labels.len() {
         0 => name.to_owned(),
         length if length <= room => format!("{name} {labels}"),
         // Labels are ASCII, so every index is a character boundary.
-        _ if room > 2 * CUT.len() => format!("{name} {}{CUT}", &labels[..room - CUT.len()]),
+        _ if room > 2 * ELLIPSIS.len() => format!("{name} {}{ELLIPSIS}", &labels[..room - ELLIPSIS.len()]),
         _ => name.to_owned(),
     }
 }

@@ -198,7 +198,7 @@ impl Locks {
         I::Item: AsRef<str>,
     {
         let all = crate::primitives::acquire_all(self, names, Wait::Forever).await?;
-        all.ok_or_else(|| Error::new(ErrorKind::Internal, "a wait without limit has ended"))
+        all.ok_or_else(|| Error::new(ErrorKind::Internal, "a wait with no timeout ended without the locks"))
     }
 
     /// Tries once to acquire several mutexes. If any is taken, returns `None` and holds none of them.

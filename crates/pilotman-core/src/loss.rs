@@ -37,7 +37,7 @@ impl LossReason {
     pub(crate) fn message(&self) -> Cow<'static, str> {
         match self {
             Self::Expired => "the lock was lost: its lease ended before it could be renewed".into(),
-            Self::Gone => "the lock was lost: the backend no longer knows the hold".into(),
+            Self::Gone => "the lock was lost: the backend no longer has a record of it".into(),
             Self::SessionEnded => "the lock was lost: its session ended".into(),
             Self::Replaced => "the lock was lost: its lock file or table was replaced or removed".into(),
             Self::HoldLimit => "the lock was released: hold_at_most was reached".into(),

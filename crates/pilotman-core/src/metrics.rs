@@ -151,23 +151,23 @@ pub(crate) fn describe() {
     {
         use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 
-        describe_counter!("pilotman_attempts_total", "Calls of an acquire, by outcome.");
+        describe_counter!("pilotman_attempts_total", "Acquire calls, by outcome.");
         describe_gauge!("pilotman_holds", "Locks that this process holds.");
         describe_histogram!("pilotman_wait_seconds", Unit::Seconds, "Time that a call waited for its lock.");
         describe_histogram!("pilotman_hold_seconds", Unit::Seconds, "Time from an acquire to its release.");
         describe_histogram!(
             "pilotman_hand_off_seconds",
             Unit::Seconds,
-            "Time from a release to the next holder of the same process."
+            "Time from a release to the next acquire in the same process."
         );
-        describe_counter!("pilotman_renewals_total", "Renewals of leases, by outcome.");
+        describe_counter!("pilotman_renewals_total", "Lease renewals, by outcome.");
         describe_histogram!(
             "pilotman_renewal_margin_seconds",
             Unit::Seconds,
-            "Time that was left of a lease when it was renewed."
+            "Time left on a lease when it was renewed."
         );
         describe_counter!("pilotman_losses_total", "Locks lost before their release, by cause.");
-        describe_histogram!("pilotman_queue_length", Unit::Count, "Waiters of this process, as a new one finds them.");
-        describe_counter!("pilotman_background_errors_total", "Errors that no caller receives, by operation.");
+        describe_histogram!("pilotman_queue_length", Unit::Count, "Local queue length seen by each new waiter.");
+        describe_counter!("pilotman_background_errors_total", "Errors in background work, by operation.");
     }
 }

@@ -29,18 +29,18 @@ impl Name {
     pub fn new(name: impl Into<Arc<str>>) -> Result<Self> {
         let name = name.into();
         if name.is_empty() {
-            return Err(Error::invalid_name("a lock needs a name, this one is empty"));
+            return Err(Error::invalid_name("the lock name is empty"));
         }
         if name.len() > Self::MAX_BYTES {
             return Err(Error::invalid_name(format!(
-                "the name has {} bytes, the longest allowed has {}",
+                "the name is {} bytes long, but the limit is {}",
                 name.len(),
                 Self::MAX_BYTES
             ))
             .with_lock(&name));
         }
         if let Some(at) = name.find('\0') {
-            return Err(Error::invalid_name(format!("the name has a NUL at byte {at}")).with_lock(&name));
+            return Err(Error::invalid_name(format!("the name contains a NUL at byte {at}")).with_lock(&name));
         }
         Ok(Self { text: name, is_physical: false })
     }

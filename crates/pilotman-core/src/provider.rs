@@ -7,8 +7,8 @@ use crate::backend::BoxFuture;
 use crate::primitives::{Guard, Mutex, RwLock, Semaphore};
 use crate::{Locks, Result};
 
-/// A source of locks, for applications that keep an `Arc<dyn LockProvider>`. Tests replace it by [`Locks::memory`], by
-/// [`TestLocks`](crate::testing::TestLocks), or by a type of their own.
+/// A source of locks, for applications that keep an `Arc<dyn LockProvider>`. Tests can use [`Locks::memory`],
+/// [`TestLocks`](crate::testing::TestLocks), or a type of their own.
 ///
 /// ```
 /// # use pilotman_core as pilotman;

@@ -47,8 +47,8 @@ impl Random for SystemRandom {
             return Ok(());
         }
         getrandom::u64().map_err(|error| {
-            Error::unavailable(format!("the system gives no random numbers: {error}"))
-                .with_advice("allow the system call getrandom, or make /dev/urandom readable")
+            Error::unavailable(format!("can't get random numbers from the operating system: {error}"))
+                .with_advice("allow the getrandom system call, or make /dev/urandom readable")
                 .no_effect(true)
         })?;
         IS_AVAILABLE.store(true, Ordering::Relaxed);
@@ -105,7 +105,7 @@ mod tests {
         }
 
         fn check(&self) -> Result<()> {
-            Err(Error::unavailable("the system gives no random numbers"))
+            Err(Error::unavailable("can't get random numbers from the operating system"))
         }
     }
 

@@ -87,7 +87,7 @@ impl TestLocks {
     /// If the mutex is held already.
     pub fn hold(&self, name: &str) -> Guard {
         let guard = pollster::block_on(self.others.mutex(name).try_acquire());
-        guard.ok().flatten().unwrap_or_else(|| panic!("the mutex '{name}' is held already, or has a bad name"))
+        guard.ok().flatten().unwrap_or_else(|| panic!("the mutex '{name}' is already held, or its name is invalid"))
     }
 
     /// Makes the holder of a mutex lose it.

@@ -110,7 +110,7 @@ impl fmt::Display for Vote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Granted => f.write_str("granted"),
-            Self::Conflicted => f.write_str("others have it"),
+            Self::Conflicted => f.write_str("held by others"),
             Self::SetAside => f.write_str("quarantined"),
             Self::Failed(error) => write!(f, "{error}"),
             Self::Open => f.write_str("no answer yet"),
@@ -169,6 +169,6 @@ mod tests {
     #[test]
     fn a_summary_names_each_node() {
         let shown = votes(&[Vote::Granted, Vote::Conflicted, Vote::Open]).to_string();
-        assert_eq!(shown, "1 of 3 nodes granted it, 2 needed (n0: granted; n1: others have it; n2: no answer yet)");
+        assert_eq!(shown, "1 of 3 nodes granted it, 2 needed (n0: granted; n1: held by others; n2: no answer yet)");
     }
 }

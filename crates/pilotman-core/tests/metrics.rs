@@ -63,7 +63,7 @@ impl CounterFn for Cell {
     }
 
     fn absolute(&self, _: u64) {
-        panic!("counters are incremented");
+        panic!("counters must only be incremented");
     }
 }
 
@@ -77,7 +77,7 @@ impl GaugeFn for Cell {
     }
 
     fn set(&self, _: f64) {
-        panic!("several backends share a gauge");
+        panic!("gauges must not be set, because backends share them");
     }
 }
 

@@ -231,13 +231,13 @@ impl Builder {
         let (kind, bounds) = (backend.kind(), backend.capabilities().lease);
         match (self.options.lease, bounds) {
             (Some(_), None) => {
-                return Err(Error::unsupported("holds of this backend don't expire, so a lease can't be set")
-                    .with_advice("leave the lease out, or limit the time with hold-at-most")
+                return Err(Error::unsupported("this backend's locks don't expire, so a lease can't be set")
+                    .with_advice("remove the lease, or limit the hold time with hold-at-most")
                     .with_backend(kind));
             }
             (Some(lease), Some(bounds)) if lease < bounds.min || lease > bounds.max => {
                 return Err(Error::misconfigured(format!(
-                    "a lease of {lease:?} is outside {:?} … {:?}",
+                    "a lease of {lease:?} is outside the allowed range of {:?} to {:?}",
                     bounds.min, bounds.max
                 ))
                 .with_backend(kind));

@@ -114,7 +114,7 @@ pub(crate) fn find(address: &str) -> Result<&'static UrlFormat> {
         None if EndpointList::parse(address).is_some() => "redis",
         None => {
             return Err(Error::misconfigured("this backend address is not a URL")
-                .with_advice(format!("write it with its scheme; this build supports {}", built_schemes())));
+                .with_advice(format!("start it with a scheme; this build supports {}", built_schemes())));
         }
     };
     let Some(backend) = by_scheme(scheme) else {

@@ -33,7 +33,7 @@ impl Hold {
     /// Returns the token, and panics if there is none.
     #[track_caller]
     pub(crate) fn fenced_token(&self) -> u64 {
-        self.token().expect("a hold of a fenced lock has a token")
+        self.token().expect("a fenced hold should have a token")
     }
 
     pub(crate) fn try_release(self) -> Result<Release> {
@@ -71,7 +71,7 @@ impl Hold {
                 blocking::Hold::Plain(guard) => guard.lost_within(limit),
                 blocking::Hold::Fenced(guard) => guard.lost_within(limit),
                 blocking::Hold::Multi(guard) => guard.lost_within(limit).map(|(_, reason)| reason),
-                blocking::Hold::Upgradeable(guard) => lost_within(guard, limit),
+                blocking::Hold::Upgradeable(guard) => guard.lost_within(limit),
             },
         }
     }
@@ -95,17 +95,6 @@ impl Hold {
             _ => panic!("only for plain holds of the async API"),
         }
     }
-}
-
-/// Waits up to `limit` for a loss, using a helper thread.
-fn lost_within(guard: &pilotman_core::Guard, limit: Duration) -> Option<LossReason> {
-    let (sender, reported) = mpsc::channel();
-    let lost = guard.lost();
-    std::thread::spawn(move || {
-        // The receiver may have given up.
-        let _ = sender.send(pollster::block_on(lost));
-    });
-    reported.recv_timeout(limit).ok()
 }
 
 impl fmt::Debug for Hold {

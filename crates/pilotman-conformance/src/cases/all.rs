@@ -33,9 +33,9 @@ fn sorted_and_without_duplicates(ctx: &Ctx) {
     assert_eq!(ctx.handle().block_on(all.release()).unwrap(), Release::Released);
     let given: Vec<_> = given.iter().map(String::as_str).collect();
     let lock = client.all(&given);
-    ctx.watch(lock.kind().clone(), lock.name());
+    ctx.track(lock.kind().clone(), lock.name());
     let hold = lock.take();
-    assert!(ctx.client().all(&given).try_now().is_none());
+    assert!(ctx.client().all(&given).try_once().is_none());
     hold.release();
 }
 

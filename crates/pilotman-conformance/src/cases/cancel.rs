@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use super::{exclusive, only, test_case};
-use crate::api::{Client, Kind, Wait, settle};
+use crate::api::{Client, Kind, Wait, settle_time};
 use crate::case::{Case, Exclusive, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
@@ -21,10 +21,9 @@ pub(super) const CASES: &[Case] = &[
 type Boxed<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 fn acquire<'a>(client: &Client, kind: &Kind, name: &str, wait: Wait) -> Boxed<'a> {
-    let lock = client.lock(kind.clone(), name);
     let locks = client.locks.clone();
     let name = name.to_owned();
-    let kind = lock.kind().clone();
+    let kind = kind.clone();
     // The future drops the guard at once.
     Box::pin(async move {
         let limit = match wait {
@@ -33,16 +32,18 @@ fn acquire<'a>(client: &Client, kind: &Kind, name: &str, wait: Wait) -> Boxed<'a
             Wait::Forever => Duration::MAX,
         };
         match kind {
-            Kind::Mutex => drop(locks.mutex(name).try_acquire_for(limit).await.expect("acquire")),
-            Kind::Reader => drop(locks.rw_lock(name).try_read_for(limit).await.expect("acquire")),
-            Kind::Writer => drop(locks.rw_lock(name).try_write_for(limit).await.expect("acquire")),
-            Kind::Upgradeable => drop(locks.rw_lock(name).try_upgradeable_read_for(limit).await.expect("acquire")),
+            Kind::Mutex => drop(locks.mutex(name).try_acquire_for(limit).await.expect("acquire failed")),
+            Kind::Reader => drop(locks.rw_lock(name).try_read_for(limit).await.expect("acquire failed")),
+            Kind::Writer => drop(locks.rw_lock(name).try_write_for(limit).await.expect("acquire failed")),
+            Kind::Upgradeable => {
+                drop(locks.rw_lock(name).try_upgradeable_read_for(limit).await.expect("acquire failed"))
+            }
             Kind::Permit(permits) => {
-                drop(locks.semaphore(name, permits).try_acquire_for(limit).await.expect("acquire"))
+                drop(locks.semaphore(name, permits).try_acquire_for(limit).await.expect("acquire failed"))
             }
             Kind::All(others) => {
                 let names = others.iter().chain([&name]);
-                drop(locks.try_acquire_all_for(names, limit).await.expect("acquire"));
+                drop(locks.try_acquire_all_for(names, limit).await.expect("acquire failed"));
             }
         }
     })
@@ -66,7 +67,7 @@ fn poll_and_drop(mut future: Boxed<'_>, polls: usize) -> bool {
         }
         if polled < polls {
             // A contended acquire is woken only by a release, which the caller must arrange.
-            std::thread::park_timeout(settle() / 4);
+            std::thread::park_timeout(settle_time() / 4);
         }
     }
     false
@@ -77,20 +78,20 @@ const MAX_POLLS: usize = 12;
 
 fn run_cancel_storm(ctx: &Ctx, kind: &Kind, name: &str, holder: &dyn Fn(&Client) -> crate::api::Hold) {
     let (one, other) = (ctx.client(), ctx.client());
-    let _inside = ctx.handle().enter();
+    let _runtime_guard = ctx.handle().enter();
     for wait in [Wait::Forever, Wait::Try, Wait::For(STEP_TIMEOUT)] {
         // Without contention: more polls each time, until it completes.
         let completed = (1..=MAX_POLLS).any(|polls| poll_and_drop(acquire(&one, kind, name, wait), polls));
-        assert!(completed || matches!(wait, Wait::Try), "an acquire of a free lock is done after {MAX_POLLS} polls");
+        assert!(completed || matches!(wait, Wait::Try), "acquiring a free lock should take at most {MAX_POLLS} polls");
         // With contention, by the same client and by another one. The holder releases at different points.
         for holding in [&one, &other] {
             for polls in 1..=MAX_POLLS / 2 {
                 let hold = holder(holding);
-                let leaves_first = polls % 2 == 0;
+                let releases_first = polls % 2 == 0;
                 let mut future = acquire(&one, kind, name, wait);
                 let waker = Waker::from(std::sync::Arc::new(Unpark(std::thread::current())));
                 let begun = future.as_mut().poll(&mut Context::from_waker(&waker));
-                if leaves_first {
+                if releases_first {
                     // The grant may be at any stage when the future is dropped.
                     drop(hold);
                     if begun.is_pending() {
@@ -109,27 +110,27 @@ fn run_cancel_storm(ctx: &Ctx, kind: &Kind, name: &str, holder: &dyn Fn(&Client)
     drop(holder(&one));
 }
 
-fn storm(ctx: &Ctx, x: Exclusive) {
-    let name = x.name(ctx);
-    run_cancel_storm(ctx, &x.kind(&name), &name, &|client| x.lock(client, &name).take());
+fn storm(ctx: &Ctx, primitive: Exclusive) {
+    let name = primitive.name(ctx);
+    run_cancel_storm(ctx, &primitive.kind(&name), &name, &|client| primitive.lock(client, &name).take());
 }
 
 fn storm_of_readers(ctx: &Ctx) {
-    let name = ctx.name_of(Kind::Writer);
+    let name = ctx.name_for(Kind::Writer);
     run_cancel_storm(ctx, &Kind::Reader, &name, &|client| client.writer(&name).take());
     run_cancel_storm(ctx, &Kind::Writer, &name, &|client| client.reader(&name).take());
 }
 
 fn storm_of_upgrades(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Upgradeable));
-    let _inside = ctx.handle().enter();
+    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
+    let _runtime_guard = ctx.handle().enter();
     for polls in 1..=MAX_POLLS {
         let reader = other.reader(&name).take();
         let locks = one.locks.clone();
         let mut upgradeable = ctx.handle().block_on(locks.rw_lock(&name).upgradeable_read()).unwrap();
-        let upgrade: Boxed<'_> = Box::pin(async { upgradeable.upgrade().await.expect("upgrade") });
+        let upgrade: Boxed<'_> = Box::pin(async { upgradeable.upgrade().await.expect("upgrade failed") });
         let done = poll_and_drop(upgrade, polls);
-        assert!(!done, "a reader is there");
+        assert!(!done, "a reader should block the upgrade");
         drop(reader);
         drop(upgradeable);
         other.writer(&name).take().release();
@@ -138,7 +139,7 @@ fn storm_of_upgrades(ctx: &Ctx) {
 
 fn storm_of_releases(ctx: &Ctx) {
     let (one, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
-    let _inside = ctx.handle().enter();
+    let _runtime_guard = ctx.handle().enter();
     for polls in 0..=4 {
         let guard = ctx.handle().block_on(one.locks.mutex(&name).acquire()).unwrap();
         // A release takes place even if its future is dropped, polled or not.
@@ -152,7 +153,7 @@ fn storm_of_waiters(ctx: &Ctx) {
     let hold = one.mutex(&name).take();
     let mut waiters: Vec<_> =
         (0..60).map(|i| if i % 3 == 0 { &other } else { &one }.mutex(&name).start(Wait::Forever)).collect();
-    std::thread::sleep(settle());
+    std::thread::sleep(settle_time());
     // Cancel waiters at the front, middle and back while the queue advances.
     let mut hold = Some(hold);
     for round in 0..30 {
@@ -160,8 +161,8 @@ fn storm_of_waiters(ctx: &Ctx) {
         if round == 10 {
             drop(hold.take());
         }
-        if let Some(arrival) = waiters.remove(at).cancel() {
-            drop(arrival.result);
+        if let Some(outcome) = waiters.remove(at).cancel() {
+            drop(outcome.result);
         }
     }
     for waiter in waiters {

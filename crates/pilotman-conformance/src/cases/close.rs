@@ -16,47 +16,47 @@ pub(super) const CASES: &[Case] = &[
     test_case("close", "of_an_unused_backend", &["mutex"], of_an_unused_backend),
 ];
 
-fn refuses_new_acquires(ctx: &Ctx, x: Exclusive) {
-    let (client, name, held) = (ctx.client(), x.name(ctx), x.name(ctx));
-    let guard = x.lock(&client, &held).take();
+fn refuses_new_acquires(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name, held) = (ctx.client(), primitive.name(ctx), primitive.name(ctx));
+    let guard = primitive.lock(&client, &held).take();
     client.close();
     for wait in [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Timeout(STEP_TIMEOUT), Wait::Forever] {
-        let error = x.lock(&client, &name).get(wait).unwrap_err();
+        let error = primitive.lock(&client, &name).get(wait).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
         assert!(error.has_no_effect(), "{error:?}");
     }
     // Existing guards remain valid.
     assert_eq!(guard.state(), HoldState::Held);
-    x.lock(&ctx.client(), &held).assert_contended();
+    primitive.lock(&ctx.client(), &held).assert_contended();
     guard.release();
-    x.lock(&ctx.client(), &held).take().release();
+    primitive.lock(&ctx.client(), &held).take().release();
     client.close();
 }
 
-fn ends_waits(ctx: &Ctx, x: Exclusive) {
-    let (client, other, name) = (ctx.client(), ctx.client(), x.name(ctx));
-    let outside = x.lock(&other, &name).take();
-    let waiters = [x.lock(&client, &name).start_waiting(), x.lock(&client, &name).start_waiting()];
+fn ends_waits(ctx: &Ctx, primitive: Exclusive) {
+    let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let outside = primitive.lock(&other, &name).take();
+    let waiters = [primitive.lock(&client, &name).start_waiting(), primitive.lock(&client, &name).start_waiting()];
     let start = Instant::now();
     client.close();
     for waiter in waiters {
-        let arrival = waiter.within(STEP_TIMEOUT).expect("closing ends a wait");
-        assert_eq!(arrival.result.unwrap_err().kind(), ErrorKind::Closed);
+        let outcome = waiter.within(STEP_TIMEOUT).expect("close should end the wait");
+        assert_eq!(outcome.result.unwrap_err().kind(), ErrorKind::Closed);
     }
     assert!(start.elapsed() < STEP_TIMEOUT);
     outside.release();
-    x.lock(&other, &name).take().release();
+    primitive.lock(&other, &name).take().release();
 }
 
 fn drains_what_was_dropped(ctx: &Ctx) {
     let (client, other) = (ctx.client(), ctx.client());
-    let names: Vec<_> = (0..50).map(|_| ctx.name_of(Kind::Mutex)).collect();
+    let names: Vec<_> = (0..50).map(|_| ctx.name_for(Kind::Mutex)).collect();
     let holds: Vec<_> = names.iter().map(|name| client.mutex(name).take()).collect();
     drop(holds);
     client.close();
     // The locks must be free when the close returns.
     for name in &names {
-        other.mutex(name).try_now().unwrap_or_else(|| panic!("close returned before {name:?} was released")).release();
+        other.mutex(name).try_once().unwrap_or_else(|| panic!("close returned before {name:?} was released")).release();
     }
 }
 
@@ -66,5 +66,5 @@ fn of_an_unused_backend(ctx: &Ctx) {
     assert!(start.elapsed() < STEP_TIMEOUT);
     let error = client.mutex(&ctx.name()).get(Wait::Try).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
-    ctx.client().check().expect("another one works");
+    ctx.client().check().expect("other clients should still work");
 }

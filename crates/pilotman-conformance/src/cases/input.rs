@@ -57,7 +57,7 @@ fn bad_names(ctx: &Ctx) {
             assert_rejected(&client.lock(kind, name), ErrorKind::InvalidName);
         }
     }
-    client.check().expect("the backend still works");
+    client.check().expect("the backend should still work");
 }
 
 fn no_permits(ctx: &Ctx) {
@@ -65,7 +65,7 @@ fn no_permits(ctx: &Ctx) {
 }
 
 fn lease_out_of_bounds(ctx: &Ctx) {
-    let bounds = ctx.capabilities.lease.expect("claimed");
+    let bounds = ctx.capabilities.lease.expect("this case requires leases");
     let (client, name) = (ctx.client(), ctx.mutex_name());
     let short = bounds.min.saturating_sub(Duration::from_nanos(1));
     if short < bounds.min {
@@ -75,7 +75,12 @@ fn lease_out_of_bounds(ctx: &Ctx) {
     if bounds.max < Duration::MAX {
         assert_rejected(&client.mutex(&name).lease(Duration::MAX), ErrorKind::Misconfigured);
     }
-    client.mutex(&name).lease(bounds.min.max(ctx.lease())).try_now().expect("within the bounds").release();
+    client
+        .mutex(&name)
+        .lease(bounds.min.max(ctx.lease()))
+        .try_once()
+        .expect("a lease within the bounds should be accepted")
+        .release();
 }
 
 fn lease_where_there_are_none(ctx: &Ctx) {
@@ -86,7 +91,7 @@ fn lease_where_there_are_none(ctx: &Ctx) {
 fn hold_at_most_zero(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
     assert_rejected(&client.mutex(&name).hold_at_most(Duration::ZERO), ErrorKind::Misconfigured);
-    client.mutex(&name).try_now().expect("nothing was locked").release();
+    client.mutex(&name).try_once().expect("the lock should still be free").release();
 }
 
 fn no_names_at_once(ctx: &Ctx) {
@@ -98,7 +103,7 @@ fn no_names_at_once(ctx: &Ctx) {
     let good = ctx.mutex_name();
     let error = client.all(&[&good, ""]).get(Wait::Try).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidName, "{error}");
-    ctx.client().mutex(&good).try_now().expect("nothing was locked").release();
+    ctx.client().mutex(&good).try_once().expect("the lock should still be free").release();
 }
 
 fn what_is_not_claimed_is_refused(ctx: &Ctx) {

@@ -38,15 +38,15 @@ fn wait_for_holders(client: &Client, kind: &Kind, name: &str, count: usize) {
     });
 }
 
-fn shows_the_holder(ctx: &Ctx, x: Exclusive) {
-    let (client, other, name) = (ctx.client(), ctx.client(), x.name(ctx));
-    let kind = match x.kind(&name) {
+fn shows_the_holder(ctx: &Ctx, primitive: Exclusive) {
+    let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let kind = match primitive.kind(&name) {
         Kind::All(_) => Kind::Mutex,
         kind => kind,
     };
-    let others = if x == Exclusive::Semaphore5 { 4 } else { 0 };
+    let others = if primitive == Exclusive::Semaphore5 { 4 } else { 0 };
     wait_for_holders(&other, &kind, &name, others);
-    let hold = x.lock(&client, &name).take();
+    let hold = primitive.lock(&client, &name).take();
     for inspector in [&client, &other] {
         wait_for_holders(inspector, &kind, &name, others + 1);
     }
@@ -63,7 +63,7 @@ fn shows_the_holder(ctx: &Ctx, x: Exclusive) {
 }
 
 fn shows_readers(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Writer));
+    let (client, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Writer));
     let first = client.reader(&name).take();
     let second = other.reader(&name).take();
     // A backend may report that there are readers, but not how many.
@@ -79,7 +79,7 @@ fn shows_readers(ctx: &Ctx) {
 
 fn a_free_name_has_no_holder(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
-    assert_eq!(holders(&client, &Kind::Mutex, &name), 0, "nobody has ever used it");
+    assert_eq!(holders(&client, &Kind::Mutex, &name), 0, "an unused name should have no holders");
     client.mutex(&name).take().release();
     wait_for_holders(&client, &Kind::Mutex, &name, 0);
 }
@@ -103,26 +103,26 @@ fn list_has_what_is_held(ctx: &Ctx) {
     });
 }
 
-fn force_release_breaks_a_hold(ctx: &Ctx, x: Exclusive) {
-    if x == Exclusive::Semaphore5 {
+fn force_release_breaks_a_hold(ctx: &Ctx, primitive: Exclusive) {
+    if primitive == Exclusive::Semaphore5 {
         return ctx.skip("breaking a semaphore breaks all its permits");
     }
-    let (client, other, name) = (ctx.client(), ctx.client(), x.name(ctx));
-    let hold = x.lock(&client, &name).take();
-    let kind = match x.kind(&name) {
+    let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let hold = primitive.lock(&client, &name).take();
+    let kind = match primitive.kind(&name) {
         Kind::All(_) => Kind::Mutex,
         kind => kind,
     };
     let broken = other.force_release(&kind, &name).unwrap();
     assert_eq!(broken.len(), 1, "{broken:?}");
-    if x == Exclusive::All {
+    if primitive == Exclusive::All {
         other.mutex(&name).take().release();
     } else {
-        let next = x.lock(&other, &name).take();
+        let next = primitive.lock(&other, &name).take();
         // A late release by the evicted holder must not affect the next holder.
         drop(hold);
         std::thread::sleep(Duration::from_millis(50));
-        x.lock(&ctx.client(), &name).assert_contended();
+        primitive.lock(&ctx.client(), &name).assert_contended();
         next.release();
     }
 }
@@ -132,7 +132,7 @@ fn force_release_tells_the_holder(ctx: &Ctx) {
     let hold = client.mutex(&name).take();
     assert_eq!(hold.lost_within(Duration::from_millis(20)), None);
     assert_eq!(other.force_release(&Kind::Mutex, &name).unwrap().len(), 1);
-    let reason = hold.lost_within(STEP_TIMEOUT).expect("the loss is reported to the holder");
+    let reason = hold.lost_within(STEP_TIMEOUT).expect("the loss should be reported");
     assert_eq!(hold.state(), HoldState::Lost);
     assert_eq!(hold.try_release().unwrap(), Release::AlreadyLost(reason));
 }

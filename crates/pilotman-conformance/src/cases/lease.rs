@@ -41,16 +41,16 @@ fn leased(ctx: &Ctx, lock: Lock) -> Lock {
     }
 }
 
-fn is_renewed_while_held(ctx: &Ctx, x: Exclusive) {
-    if x == Exclusive::All {
+fn is_renewed_while_held(ctx: &Ctx, primitive: Exclusive) {
+    if primitive == Exclusive::All {
         return ctx.skip("a list of mutexes has no lease option");
     }
-    let (client, other, name) = (ctx.client(), ctx.client(), x.name(ctx));
-    let hold = leased(ctx, x.lock(&client, &name)).take();
+    let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let hold = leased(ctx, primitive.lock(&client, &name)).take();
     let start = Instant::now();
     while start.elapsed() < ctx.lease() * 3 / 2 {
         assert_ne!(hold.state(), HoldState::Lost, "lost after {:?}", start.elapsed());
-        x.lock(&other, &name).assert_contended();
+        primitive.lock(&other, &name).assert_contended();
         std::thread::sleep(ctx.lease() / 20);
     }
     match hold.try_release() {
@@ -58,7 +58,7 @@ fn is_renewed_while_held(ctx: &Ctx, x: Exclusive) {
         // A short lease leaves a busy server little time to reply. The release continues in the background.
         Err(error) => assert!(error.is_retryable(), "{error}"),
     }
-    x.lock(&other, &name).take().release();
+    primitive.lock(&other, &name).take().release();
 }
 
 fn loss_is_told_before_others_hold(ctx: &Ctx) {
@@ -67,7 +67,7 @@ fn loss_is_told_before_others_hold(ctx: &Ctx) {
     // From now on, no renewal and no release reaches the backend.
     faults.hang_all();
     let waiter = other.mutex(&name).start_waiting();
-    let reason = hold.lost_within(ctx.lease() + STEP_TIMEOUT).expect("the loss is reported");
+    let reason = hold.lost_within(ctx.lease() + STEP_TIMEOUT).expect("the loss should be reported");
     let reported_at = Instant::now();
     assert_eq!(reason, LossReason::Expired);
     let (next, got) = waiter.hold_within(ctx.lease() + STEP_TIMEOUT);
@@ -81,7 +81,7 @@ fn loss_is_told_before_others_hold(ctx: &Ctx) {
     faults.heal();
     assert_eq!(hold.try_release().unwrap(), Release::AlreadyLost(LossReason::Expired));
     std::thread::sleep(Duration::from_millis(100));
-    assert_eq!(next.state(), HoldState::Held, "the late release doesn't affect the next holder");
+    assert_eq!(next.state(), HoldState::Held, "a late release must not affect the next holder");
     ctx.client().mutex(&name).assert_contended();
     next.release();
 }
@@ -94,7 +94,7 @@ fn a_transient_failure_loses_nothing(ctx: &Ctx) {
         HoldState::AtRisk => Ok(()),
         state => Err(format!("{state:?}")),
     });
-    assert!(hold.guard().ensure_held().is_ok(), "at risk is not lost");
+    assert!(hold.guard().ensure_held().is_ok(), "a hold at risk should still count as held");
     faults.heal();
     eventually(ctx.lease(), "a successful renewal ends the risk", || match hold.state() {
         HoldState::Held => Ok(()),
@@ -113,11 +113,11 @@ fn a_renewal_never_recreates_a_hold(ctx: &Ctx) {
     // The loss notification may never arrive, in which case the next renewal detects the loss.
     assert!(ctx.lose(&lock, &hold));
     let next = other.mutex(&name).take();
-    hold.lost_within(ctx.lease() + STEP_TIMEOUT).expect("the loss is reported, or a renewal finds it");
+    hold.lost_within(ctx.lease() + STEP_TIMEOUT).expect("a notification or a renewal should reveal the loss");
     let before = faults.calls(Operation::Renew);
     // Two renewals would be due by then. One may have been running already.
     std::thread::sleep(ctx.lease() * 3 / 4);
-    assert!(faults.calls(Operation::Renew) <= before + 1, "a lost hold is not renewed");
+    assert!(faults.calls(Operation::Renew) <= before + 1, "a lost hold must not be renewed");
     assert_eq!(next.state(), HoldState::Held);
     drop(hold);
     next.release();
@@ -137,19 +137,19 @@ fn a_late_renewal_does_not_resurrect(ctx: &Ctx) {
     let next = other.mutex(&name).take();
     next.release();
     std::thread::sleep(ctx.lease() / 4);
-    other.mutex(&name).try_now().expect("the late renewal re-created nothing").release();
+    other.mutex(&name).try_once().expect("a late renewal must not re-create the hold").release();
 }
 
 fn remaining_is_within_the_lease(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
     let hold = client.mutex(&name).lease(ctx.lease()).take();
-    let mut last = hold.guard().remaining().expect("a lease ends");
+    let mut last = hold.guard().remaining().expect("a leased hold should have a deadline");
     assert!(last <= ctx.lease() && last > ctx.lease() / 2, "{last:?} of {:?}", ctx.lease());
     let mut renewed = false;
     let start = Instant::now();
     while !renewed {
-        assert!(start.elapsed() < ctx.lease(), "the lease is renewed within its own length");
-        let now = hold.guard().remaining().expect("a lease ends");
+        assert!(start.elapsed() < ctx.lease(), "the lease was not renewed in time");
+        let now = hold.guard().remaining().expect("a leased hold should have a deadline");
         assert!(now < ctx.lease() && !now.is_zero(), "{now:?} of {:?}", ctx.lease());
         renewed |= now > last;
         last = now;
@@ -160,7 +160,7 @@ fn remaining_is_within_the_lease(ctx: &Ctx) {
 
 fn is_renewed_while_the_callers_runtime_is_blocked(ctx: &Ctx) {
     let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
-    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("can't build a runtime");
     runtime.block_on(async {
         let guard = client.locks.mutex(&name).lease(ctx.lease()).acquire().await.unwrap();
         // Block the runtime, so that none of its tasks runs.

@@ -28,16 +28,16 @@ pub(super) const CASES: &[Case] = &[
     test_case("loss", "hold_at_most", &["mutex"], hold_at_most),
 ];
 
-fn is_told(ctx: &Ctx, x: Exclusive) {
-    let (client, other, name) = (ctx.short_lease_client(), ctx.client(), x.name(ctx));
-    let lock = x.lock(&client, &name);
+fn is_told(ctx: &Ctx, primitive: Exclusive) {
+    let (client, other, name) = (ctx.short_lease_client(), ctx.client(), primitive.name(ctx));
+    let lock = primitive.lock(&client, &name);
     let hold = lock.take();
-    assert_eq!(hold.lost_within(Duration::from_millis(50)), None, "nothing was lost yet");
+    assert_eq!(hold.lost_within(Duration::from_millis(50)), None, "the lock should not be lost yet");
     if !ctx.lose(&lock, &hold) {
         return;
     }
     let start = Instant::now();
-    let reason = hold.lost_within(STEP_TIMEOUT).expect("the loss is reported");
+    let reason = hold.lost_within(STEP_TIMEOUT).expect("the loss should be reported");
     println!("reported after {:?}: {reason}", start.elapsed());
     assert_ne!(reason, LossReason::HoldLimit);
     assert_eq!(hold.state(), HoldState::Lost);
@@ -46,35 +46,35 @@ fn is_told(ctx: &Ctx, x: Exclusive) {
     assert_eq!(
         hold.lost_within(Duration::from_millis(200)),
         Some(reason.clone()),
-        "a loss is final, and reported to every caller"
+        "a loss should be reported to every caller"
     );
     assert_eq!(hold.try_release().unwrap(), Release::AlreadyLost(reason));
-    x.lock(&other, &name).take().release();
+    primitive.lock(&other, &name).take().release();
 }
 
-fn before_anybody_listened_is_told(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.short_lease_client(), x.name(ctx));
-    let lock = x.lock(&client, &name);
+fn before_anybody_listened_is_told(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name) = (ctx.short_lease_client(), primitive.name(ctx));
+    let lock = primitive.lock(&client, &name);
     let hold = lock.take();
     if !ctx.lose(&lock, &hold) {
         return;
     }
     std::thread::sleep(Duration::from_millis(50));
-    assert!(hold.lost_within(STEP_TIMEOUT).is_some(), "an earlier loss is reported, too");
+    assert!(hold.lost_within(STEP_TIMEOUT).is_some(), "a loss from before the call should be reported");
     assert!(matches!(hold.try_release().unwrap(), Release::AlreadyLost(_)));
 }
 
-fn is_not_told_after_a_release(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.client(), x.name(ctx));
+fn is_not_told_after_a_release(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name) = (ctx.client(), primitive.name(ctx));
     for watched in [true, false] {
-        let hold = x.lock(&client, &name).take();
+        let hold = primitive.lock(&client, &name).take();
         if watched {
             assert_eq!(hold.lost_within(Duration::from_millis(20)), None);
         }
         let lost = hold.guard().lost();
         hold.release();
         let reported = ctx.handle().block_on(async { tokio::time::timeout(Duration::from_millis(150), lost).await });
-        assert!(reported.is_err(), "a release is not a loss: {reported:?}");
+        assert!(reported.is_err(), "a release must not be reported as a loss: {reported:?}");
     }
 }
 
@@ -85,7 +85,7 @@ fn release_while_watched(ctx: &Ctx) {
         let watcher = ctx.handle().spawn(hold.guard().lost());
         std::thread::sleep(Duration::from_millis(2));
         hold.release();
-        assert!(!watcher.is_finished(), "a release is not a loss");
+        assert!(!watcher.is_finished(), "a release must not be reported as a loss");
         watcher.abort();
     }
 }
@@ -96,7 +96,7 @@ fn a_late_release_spares_the_next_holder(ctx: &Ctx) {
         let lock = client.mutex(&name);
         let late = lock.take();
         assert!(ctx.lose(&lock, &late));
-        late.lost_within(STEP_TIMEOUT).expect("the loss is reported");
+        late.lost_within(STEP_TIMEOUT).expect("the loss should be reported");
         let next = other.mutex(&name).take();
         if dropped {
             drop(late);
@@ -119,23 +119,23 @@ fn ends_the_work(ctx: &Ctx) {
     let work = ctx.handle().spawn(async move {
         mutex
             .run(|held| async move {
-                held.ensure_held().expect("held");
-                sender.send(()).expect("the case waits for it");
+                held.ensure_held().expect("the lock should be held");
+                sender.send(()).expect("the case should still be listening");
                 std::future::pending::<()>().await;
             })
             .await
     });
-    held.recv_timeout(STEP_TIMEOUT).expect("the work begins");
+    held.recv_timeout(STEP_TIMEOUT).expect("the work should start");
     // The `lose` hook needs the guard, which `run` owns, so use `force_release` instead.
-    let broken = ctx.client();
+    let other = ctx.client();
     if ctx.capabilities.force_release {
-        assert_eq!(broken.force_release(lock.kind(), &name).unwrap().len(), 1);
+        assert_eq!(other.force_release(lock.kind(), &name).unwrap().len(), 1);
     } else {
         work.abort();
         return ctx.skip("the lock can't be broken from outside while the work has the guard");
     }
     let ended = ctx.handle().block_on(async { tokio::time::timeout(STEP_TIMEOUT, work).await });
-    let error = ended.expect("the work is cancelled in time").expect("no panic").unwrap_err();
+    let error = ended.expect("the work should be cancelled").expect("the task panicked").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
     assert!(error.loss().is_some(), "{error:?}");
 }
@@ -148,7 +148,7 @@ fn is_told_after_the_work(ctx: &Ctx) {
     let mutex = pilotman_core::blocking::Locks::from(client.locks.clone()).mutex(&name);
     let error = mutex
         .run(|held| {
-            held.ensure_held().expect("held");
+            held.ensure_held().expect("the lock should be held");
             assert_eq!(ctx.client().force_release(&crate::api::Kind::Mutex, &name).unwrap().len(), 1);
             let start = Instant::now();
             while held.ensure_held().is_ok() && start.elapsed() < STEP_TIMEOUT {
@@ -183,7 +183,7 @@ fn hold_at_most(ctx: &Ctx) {
     assert_eq!(hold.state(), HoldState::Lost);
     let (next, _) = waiter.hold_within(STEP_TIMEOUT);
     assert_eq!(hold.try_release().unwrap(), Release::AlreadyLost(LossReason::HoldLimit));
-    assert_eq!(next.state(), HoldState::Held, "the next holder keeps the lock");
+    assert_eq!(next.state(), HoldState::Held, "the next holder should keep the lock");
     other.mutex(&name).assert_contended();
     next.release();
     // Releasing early cancels the `hold_at_most` timer.

@@ -27,62 +27,66 @@ pub(super) const CASES: &[Case] = &[
     exclusive("mutex", "parallelism", &[], parallelism),
 ];
 
-fn basic(ctx: &Ctx, x: Exclusive) {
-    let (client, name, other) = (ctx.client(), x.name(ctx), x.name(ctx));
-    let lock = x.lock(&client, &name);
+fn basic(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name, other) = (ctx.client(), primitive.name(ctx), primitive.name(ctx));
+    let lock = primitive.lock(&client, &name);
     let hold = lock.take();
     assert_eq!(hold.state(), HoldState::Held);
-    hold.guard().ensure_held().expect("held");
+    hold.guard().ensure_held().expect("the lock should be held");
     lock.assert_contended();
-    x.lock(&client, &name).assert_contended();
-    x.lock(&client, &other).try_now().expect("another name is another lock").release();
+    primitive.lock(&client, &name).assert_contended();
+    primitive.lock(&client, &other).try_once().expect("a different name should be free").release();
     hold.release();
-    lock.try_now().expect("free after the release").release();
+    lock.try_once().expect("the lock should be free after its release").release();
 }
 
-fn four_ways_to_acquire(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.client(), x.name(ctx));
+fn four_ways_to_acquire(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name) = (ctx.client(), primitive.name(ctx));
     for wait in
         [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Timeout(STEP_TIMEOUT), Wait::Forever, Wait::For(Duration::MAX)]
     {
-        let hold = x.lock(&client, &name).get(wait).unwrap().unwrap_or_else(|| panic!("{wait:?} on a free lock"));
-        x.lock(&client, &name).assert_contended();
+        let hold = primitive
+            .lock(&client, &name)
+            .get(wait)
+            .unwrap()
+            .unwrap_or_else(|| panic!("{wait:?} did not get a free lock"));
+        primitive.lock(&client, &name).assert_contended();
         hold.release();
     }
 }
 
-fn excludes_other_clients(ctx: &Ctx, x: Exclusive) {
-    let (one, other, name) = (ctx.client(), ctx.client(), x.name(ctx));
-    let hold = x.lock(&one, &name).take();
-    x.lock(&other, &name).assert_contended();
+fn excludes_other_clients(ctx: &Ctx, primitive: Exclusive) {
+    let (one, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let hold = primitive.lock(&one, &name).take();
+    primitive.lock(&other, &name).assert_contended();
     hold.release();
-    let hold = x.lock(&other, &name).take();
-    x.lock(&one, &name).assert_contended();
+    let hold = primitive.lock(&other, &name).take();
+    primitive.lock(&one, &name).assert_contended();
     hold.release();
 }
 
-fn drop_releases(ctx: &Ctx, x: Exclusive) {
-    let (one, other, name) = (ctx.client(), ctx.client(), x.name(ctx));
+fn drop_releases(ctx: &Ctx, primitive: Exclusive) {
+    let (one, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
     for _ in 0..10 {
-        drop(x.lock(&one, &name).take());
-        drop(x.lock(&other, &name).take());
+        drop(primitive.lock(&one, &name).take());
+        drop(primitive.lock(&other, &name).take());
     }
 }
 
-fn a_waiter_gets_it(ctx: &Ctx, x: Exclusive) {
-    let (one, other, name) = (ctx.client(), ctx.client(), x.name(ctx));
+fn a_waiter_gets_it(ctx: &Ctx, primitive: Exclusive) {
+    let (one, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
     for client in [&one, &other] {
-        let hold = x.lock(&one, &name).take();
-        let waiter = x.lock(client, &name).start_waiting();
-        assert!(waiter.is_waiting(), "the lock is held");
+        let hold = primitive.lock(&one, &name).take();
+        let waiter = primitive.lock(client, &name).start_waiting();
+        assert!(waiter.is_waiting(), "the holder should block the waiter");
         hold.release();
         waiter.hold_within(STEP_TIMEOUT).0.release();
     }
 }
 
-fn an_old_witness_is_harmless(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.client(), x.name(ctx));
-    let lock = x.lock(&client, &name);
+fn an_old_witness_is_harmless(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let lock = primitive.lock(&client, &name);
     let hold = lock.take();
     let old = hold.guard().held();
     let lost = hold.guard().lost();
@@ -90,7 +94,7 @@ fn an_old_witness_is_harmless(ctx: &Ctx, x: Exclusive) {
     hold.release();
     assert_eq!(old.state(), HoldState::Released);
     let newer = lock.take();
-    assert_eq!(old.state(), HoldState::Released, "the handle belongs to the hold, not to the name");
+    assert_eq!(old.state(), HoldState::Released, "an old handle must not follow a newer hold");
     assert_eq!(old.ensure_held().unwrap_err().kind(), ErrorKind::Lost);
     drop((old.clone(), old, lost));
     assert_eq!(newer.state(), HoldState::Held);
@@ -98,59 +102,59 @@ fn an_old_witness_is_harmless(ctx: &Ctx, x: Exclusive) {
     newer.release();
 }
 
-fn timeouts(ctx: &Ctx, x: Exclusive) {
-    let (one, other, name) = (ctx.client(), ctx.client(), x.name(ctx));
-    let hold = x.lock(&one, &name).take();
+fn timeouts(ctx: &Ctx, primitive: Exclusive) {
+    let (one, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let hold = primitive.lock(&one, &name).take();
     for client in [&one, &other] {
-        x.lock(client, &name).assert_times_out(Duration::from_millis(200));
+        primitive.lock(client, &name).assert_times_out(Duration::from_millis(200));
     }
     assert_eq!(hold.state(), HoldState::Held);
     hold.release();
-    x.lock(&other, &name).take().release();
+    primitive.lock(&other, &name).take().release();
 }
 
-fn milliseconds_count(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.client(), x.name(ctx));
-    let hold = x.lock(&client, &name).take();
+fn milliseconds_count(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let hold = primitive.lock(&client, &name).take();
     for millis in [1, 30, 70] {
-        x.lock(&client, &name).assert_times_out(Duration::from_millis(millis));
+        primitive.lock(&client, &name).assert_times_out(Duration::from_millis(millis));
     }
     hold.release();
 }
 
-fn cancelled_wait(ctx: &Ctx, x: Exclusive) {
-    let (one, other, name) = (ctx.client(), ctx.client(), x.name(ctx));
-    let hold = x.lock(&one, &name).take();
+fn cancelled_wait(ctx: &Ctx, primitive: Exclusive) {
+    let (one, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let hold = primitive.lock(&one, &name).take();
     for client in [&one, &other] {
-        let (waiter, start) = (x.lock(client, &name).start_waiting(), Instant::now());
-        if let Some(arrival) = waiter.cancel() {
+        let (waiter, start) = (primitive.lock(client, &name).start_waiting(), Instant::now());
+        if let Some(outcome) = waiter.cancel() {
             // Only a blocking call returns a result. A dropped future doesn't.
-            let error = arrival.result.expect_err("it was cancelled while others held the lock");
+            let error = outcome.result.expect_err("a cancelled wait should fail");
             assert_eq!(error.kind(), ErrorKind::Cancelled, "{error}");
             assert!(error.has_no_effect(), "{error}");
         }
         assert!(start.elapsed() < STEP_TIMEOUT);
     }
-    assert_eq!(hold.state(), HoldState::Held, "a cancelled wait doesn't affect the holder");
+    assert_eq!(hold.state(), HoldState::Held, "a cancelled wait must not affect the holder");
     hold.release();
-    x.lock(&other, &name).take().release();
+    primitive.lock(&other, &name).take().release();
 }
 
-fn cancelled_before_the_call(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.client(), x.name(ctx));
+fn cancelled_before_the_call(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name) = (ctx.client(), primitive.name(ctx));
     let cancel = CancelToken::new();
     cancel.cancel();
     for wait in [Wait::Forever, Wait::Timeout(STEP_TIMEOUT), Wait::For(STEP_TIMEOUT)] {
-        let error = x.lock(&client, &name).with_cancel(&cancel).get(wait).unwrap_err();
+        let error = primitive.lock(&client, &name).with_cancel(&cancel).get(wait).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Cancelled, "{error}");
     }
-    x.lock(&client, &name).try_now().expect("nothing was acquired").release();
+    primitive.lock(&client, &name).try_once().expect("the lock should still be free").release();
 }
 
-fn dropped_before_the_first_poll(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.client(), x.name(ctx));
+fn dropped_before_the_first_poll(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name) = (ctx.client(), primitive.name(ctx));
     // A future that is never polled does nothing.
-    match x {
+    match primitive {
         Exclusive::Mutex => drop(client.locks.mutex(&name).acquire()),
         Exclusive::Writer => drop(client.locks.rw_lock(&name).write()),
         Exclusive::Upgradeable => drop(client.locks.rw_lock(&name).upgradeable_read()),
@@ -158,21 +162,21 @@ fn dropped_before_the_first_poll(ctx: &Ctx, x: Exclusive) {
         Exclusive::Semaphore5 => drop(client.locks.semaphore(&name, 5).acquire()),
         Exclusive::All => drop(client.locks.acquire_all([&name])),
     }
-    x.lock(&ctx.client(), &name).try_now().expect("nothing was acquired").release();
+    primitive.lock(&ctx.client(), &name).try_once().expect("the lock should still be free").release();
 }
 
-fn parallelism(ctx: &Ctx, x: Exclusive) {
+fn parallelism(ctx: &Ctx, primitive: Exclusive) {
     // Use many clients, so that the backend arbitrates instead of the local queue. Use fewer if they poll, to limit
     // server load.
     let count = if ctx.capabilities.waiting == Waiting::Poll { 5 } else { 20 };
     let clients: Vec<Client> = (0..count).map(|_| ctx.client()).collect();
-    let name = x.name(ctx);
+    let name = primitive.name(ctx);
     let (inside, done) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let start = Instant::now();
     std::thread::scope(|scope| {
         // Each waiter has its own lock object. A few threads use the holds.
         let waiters: Vec<_> =
-            (0..100).map(|i| x.lock(&clients[i % clients.len()], &name).start(Wait::Forever)).collect();
+            (0..100).map(|i| primitive.lock(&clients[i % clients.len()], &name).start(Wait::Forever)).collect();
         for waiter in waiters {
             let (inside, done) = (inside.clone(), done.clone());
             scope.spawn(move || {

@@ -18,31 +18,31 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 /// Checks that all these names can be held at once, and that each one excludes others.
-fn assert_distinct_locks(ctx: &Ctx, x: Exclusive, names: &[String]) {
+fn assert_distinct_locks(ctx: &Ctx, primitive: Exclusive, names: &[String]) {
     let (one, other) = (ctx.client(), ctx.client());
     let hold = |name: &String| {
-        x.prepare_name(ctx, name);
-        x.lock(&one, name).try_now().unwrap_or_else(|| panic!("{:?} is another lock", shown(name)))
+        primitive.prepare_name(ctx, name);
+        primitive.lock(&one, name).try_once().unwrap_or_else(|| panic!("{:?} collides with another name", shown(name)))
     };
     let holds: Vec<Hold> = names.iter().map(hold).collect();
     for name in names {
-        x.lock(&other, name).assert_contended();
+        primitive.lock(&other, name).assert_contended();
     }
     holds.into_iter().for_each(Hold::release);
 }
 
-fn case_matters(ctx: &Ctx, x: Exclusive) {
+fn case_matters(ctx: &Ctx, primitive: Exclusive) {
     let base = ctx.name();
     let long = "x".repeat(990);
     for (lower, upper) in
         [("a".to_owned(), "A".to_owned()), (format!("{long}a"), format!("{long}A")), ("é".into(), "É".into())]
     {
         let names = [format!("{base}{lower}"), format!("{base}{upper}")];
-        assert_distinct_locks(ctx, x, &names);
+        assert_distinct_locks(ctx, primitive, &names);
     }
 }
 
-fn ten_thousand_characters(ctx: &Ctx, x: Exclusive) {
+fn ten_thousand_characters(ctx: &Ctx, primitive: Exclusive) {
     let base = ctx.name();
     let names = [
         format!("{base}{}1", "n".repeat(10_000)),
@@ -51,10 +51,10 @@ fn ten_thousand_characters(ctx: &Ctx, x: Exclusive) {
         format!("{base}{}", "\\".repeat(1_000)),
         format!("{base}{}", "🚂".repeat(5_000)),
     ];
-    assert_distinct_locks(ctx, x, &names);
+    assert_distinct_locks(ctx, primitive, &names);
 }
 
-fn odd_names_are_different_locks(ctx: &Ctx, x: Exclusive) {
+fn odd_names_are_different_locks(ctx: &Ctx, primitive: Exclusive) {
     let (one, other, base) = (ctx.client(), ctx.client(), ctx.name());
     const ODD: &[&str] = &[
         "",
@@ -135,13 +135,13 @@ fn odd_names_are_different_locks(ctx: &Ctx, x: Exclusive) {
     let holds: Vec<_> = names
         .iter()
         .map(|name| {
-            x.prepare_name(ctx, name);
-            let hold = x.lock(&one, name).get(crate::api::Wait::Try);
+            primitive.prepare_name(ctx, name);
+            let hold = primitive.lock(&one, name).get(crate::api::Wait::Try);
             hold.unwrap_or_else(|error| panic!("{name:?}: {error}")).unwrap_or_else(|| panic!("{name:?} collides"))
         })
         .collect();
     for name in &names {
-        assert!(x.lock(&other, name).try_now().is_none(), "{name:?} is held");
+        assert!(primitive.lock(&other, name).try_once().is_none(), "{name:?} should be held");
     }
     holds.into_iter().for_each(Hold::release);
 }
@@ -152,8 +152,8 @@ fn a_prefix_is_another_name(ctx: &Ctx) {
     let holds: Vec<_> = names
         .iter()
         .map(|name| {
-            ctx.watch(Kind::Mutex, name);
-            client.mutex(name).try_now().unwrap_or_else(|| panic!("{name:?} collides"))
+            ctx.track(Kind::Mutex, name);
+            client.mutex(name).try_once().unwrap_or_else(|| panic!("{name:?} collides"))
         })
         .collect();
     // Suffixes that a backend might use for its own purposes.
@@ -161,8 +161,8 @@ fn a_prefix_is_another_name(ctx: &Ctx) {
         [".lock", ".token", ".gate", ".w", ".r", ":token", ":queue", "-too", ".0", ".1", "writer", "permit", "mutex"];
     for suffix in suffixes {
         let name = format!("{base}{suffix}");
-        ctx.watch(Kind::Mutex, &name);
-        client.mutex(&name).try_now().unwrap_or_else(|| panic!("{name:?} collides")).release();
+        ctx.track(Kind::Mutex, &name);
+        client.mutex(&name).try_once().unwrap_or_else(|| panic!("{name:?} collides")).release();
     }
     holds.into_iter().for_each(Hold::release);
 }
@@ -179,10 +179,10 @@ fn kinds_under_one_name(ctx: &Ctx) {
     // Each kind is free while the others are held, or the backend returns a clear error.
     let mut held: Vec<Hold> = Vec::new();
     for kind in &kinds {
-        ctx.watch(kind.clone(), &name);
+        ctx.track(kind.clone(), &name);
         match one.lock(kind.clone(), &name).get(crate::api::Wait::Try) {
             Ok(Some(hold)) => held.push(hold),
-            Ok(None) => panic!("another kind of the same name blocks {kind:?}"),
+            Ok(None) => panic!("another kind of lock with the same name blocks {kind:?}"),
             Err(error) => assert!(!held.is_empty() && error.has_no_effect(), "{kind:?}: {error}"),
         }
     }
@@ -198,7 +198,7 @@ fn physical_names_are_stable(ctx: &Ctx) {
     assert_ne!(physical(&one, &name), physical(&one, &format!("{name}x")));
     let error = one.locks.physical_name("", Kind::Mutex.primitive()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidName);
-    one.check().expect("the backend works");
+    one.check().expect("the backend should work");
 }
 
 fn physical_name_is_same_lock(ctx: &Ctx) {
@@ -209,18 +209,18 @@ fn physical_name_is_same_lock(ctx: &Ctx) {
             continue;
         }
         let name = ctx.name();
-        ctx.watch(kind.clone(), &name);
-        let known_as = one.locks.physical_name(&name, kind.primitive()).unwrap();
-        match physical.locks.physical_name(&known_as, kind.primitive()) {
-            Ok(again) => assert_eq!(again, known_as),
+        ctx.track(kind.clone(), &name);
+        let physical_name = one.locks.physical_name(&name, kind.primitive()).unwrap();
+        match physical.locks.physical_name(&physical_name, kind.primitive()) {
+            Ok(again) => assert_eq!(again, physical_name),
             // On some backends, a physical name alone doesn't identify a semaphore.
             Err(error) if error.kind() == ErrorKind::Unsupported && kind != Kind::Mutex => continue,
-            Err(error) => panic!("{kind:?} {known_as}: {error}"),
+            Err(error) => panic!("{kind:?} {physical_name}: {error}"),
         }
         let hold = one.lock(kind.clone(), &name).take();
-        physical.lock(kind.clone(), &known_as).assert_contended();
+        physical.lock(kind.clone(), &physical_name).assert_contended();
         hold.release();
-        let hold = physical.lock(kind.clone(), &known_as).take();
+        let hold = physical.lock(kind.clone(), &physical_name).take();
         one.lock(kind, &name).assert_contended();
         hold.release();
     }

@@ -22,9 +22,9 @@ fn freed_within(ctx: &Ctx) -> Duration {
     lease + ctx.capabilities.frees_dead_holder_within + STEP_TIMEOUT
 }
 
-fn excludes(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.client(), x.name(ctx));
-    let lock = x.lock(&client, &name);
+fn excludes(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let lock = primitive.lock(&client, &name);
     let child = ChildProcess::start(ctx, lock.kind(), &name, &Task::Hold);
     child.acquired();
     lock.assert_contended();
@@ -34,28 +34,28 @@ fn excludes(ctx: &Ctx, x: Exclusive) {
     waiter.hold_within(STEP_TIMEOUT).0.release();
 }
 
-fn waits_for_us(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.client(), x.name(ctx));
-    let hold = x.lock(&client, &name).take();
-    let child = ChildProcess::start(ctx, &x.kind(&name), &name, &Task::Hold);
-    assert!(child.is_silent_for(Duration::from_millis(300)), "the lock is held here");
+fn waits_for_us(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let hold = primitive.lock(&client, &name).take();
+    let child = ChildProcess::start(ctx, &primitive.kind(&name), &name, &Task::Hold);
+    assert!(child.is_silent_for(Duration::from_millis(300)), "the child should wait for this process");
     hold.release();
     child.acquired();
-    x.lock(&client, &name).assert_contended();
+    primitive.lock(&client, &name).assert_contended();
     child.release();
 }
 
-fn waiting_while_held(ctx: &Ctx, lock: &Lock) -> (ChildProcess, Pending) {
+fn start_child_and_waiter(ctx: &Ctx, lock: &Lock) -> (ChildProcess, Pending) {
     let child = ChildProcess::start(ctx, lock.kind(), lock.name(), &Task::Hold);
     child.acquired();
     let waiter = lock.start_waiting();
-    assert!(waiter.is_waiting(), "the other process holds the lock");
+    assert!(waiter.is_waiting(), "the child should block the waiter");
     (child, waiter)
 }
 
-fn exit_without_release(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.client(), x.name(ctx));
-    let (mut child, waiter) = waiting_while_held(ctx, &x.lock(&client, &name));
+fn exit_without_release(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let (mut child, waiter) = start_child_and_waiter(ctx, &primitive.lock(&client, &name));
     let start = Instant::now();
     child.abandon();
     let (hold, at) = waiter.hold_within(freed_within(ctx));
@@ -64,9 +64,9 @@ fn exit_without_release(ctx: &Ctx, x: Exclusive) {
     child.wait_for_exit();
 }
 
-fn kill(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.client(), x.name(ctx));
-    let (mut child, waiter) = waiting_while_held(ctx, &x.lock(&client, &name));
+fn kill(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let (mut child, waiter) = start_child_and_waiter(ctx, &primitive.lock(&client, &name));
     let start = Instant::now();
     child.kill();
     let (hold, at) = waiter.hold_within(freed_within(ctx));
@@ -79,29 +79,30 @@ fn no_update_is_lost(ctx: &Ctx) {
     const ROUNDS: usize = 60;
     let name = ctx.mutex_name();
     let file = std::env::temp_dir().join(format!("pilotman-{name}"));
-    std::fs::write(&file, "0\n").expect("a temporary file");
+    std::fs::write(&file, "0\n").expect("can't create the counter file");
     let children: Vec<_> = (0..PROCESSES)
         .map(|_| ChildProcess::start(ctx, &Kind::Mutex, &name, &Task::Count { rounds: ROUNDS, file: &file }))
         .collect();
     // This process increments the counter too.
     let client = ctx.client();
     for _ in 0..ROUNDS {
-        let hold = client.mutex(&name).get(Wait::For(STEP_TIMEOUT * 3)).unwrap().expect("a turn");
-        let text = std::fs::read_to_string(&file).expect("the file");
-        let (count, tokens) = text.split_once('\n').expect("a count and tokens");
-        let count: usize = count.parse().expect("a count");
-        std::fs::write(&file, format!("{}\n{tokens}", count + 1)).expect("the file");
+        let hold =
+            client.mutex(&name).get(Wait::For(STEP_TIMEOUT * 3)).unwrap().expect("timed out waiting for the lock");
+        let text = std::fs::read_to_string(&file).expect("can't access the counter file");
+        let (count, tokens) = text.split_once('\n').expect("malformed counter file");
+        let count: usize = count.parse().expect("invalid count");
+        std::fs::write(&file, format!("{}\n{tokens}", count + 1)).expect("can't access the counter file");
         hold.release();
     }
     for child in children {
         child.wait_for_exit();
     }
-    let text = std::fs::read_to_string(&file).expect("the file");
-    std::fs::remove_file(&file).expect("the file");
+    let text = std::fs::read_to_string(&file).expect("can't access the counter file");
+    std::fs::remove_file(&file).expect("can't access the counter file");
     let mut lines = text.lines();
-    let count: usize = lines.next().and_then(|line| line.parse().ok()).expect("a count");
+    let count: usize = lines.next().and_then(|line| line.parse().ok()).expect("invalid count");
     assert_eq!(count, (PROCESSES + 1) * ROUNDS, "updates were lost, so two processes held the lock at once");
-    let tokens: Vec<u64> = lines.map(|line| line.parse().expect("a token")).collect();
+    let tokens: Vec<u64> = lines.map(|line| line.parse().expect("invalid token")).collect();
     if ctx.capabilities.fencing != pilotman_core::Fencing::None {
         assert_eq!(tokens.len(), PROCESSES * ROUNDS);
         assert!(tokens.windows(2).all(|pair| pair[0] < pair[1]), "tokens must increase strictly: {tokens:?}");

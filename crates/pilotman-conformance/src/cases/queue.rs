@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use super::{exclusive, test_case};
-use crate::api::{Hold, Kind, Wait, settle};
+use crate::api::{Hold, Kind, Wait, settle_time};
 use crate::case::{Case, Exclusive};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
@@ -20,14 +20,14 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 /// Returns the order in which waiters get the lock. Each releases it at once.
-fn serve(waiters: Vec<crate::api::Pending>) -> Vec<usize> {
+fn acquisition_order(waiters: Vec<crate::api::Pending>) -> Vec<usize> {
     let served = std::sync::Mutex::new(Vec::new());
     std::thread::scope(|scope| {
-        for (place, waiter) in waiters.into_iter().enumerate() {
+        for (position, waiter) in waiters.into_iter().enumerate() {
             let served = &served;
             scope.spawn(move || {
                 let (hold, _) = waiter.hold_within(STEP_TIMEOUT * 2);
-                served.lock().unwrap().push(place);
+                served.lock().unwrap().push(position);
                 hold.release();
             });
         }
@@ -48,22 +48,22 @@ fn assert_served_in_order(count: usize, round: impl Fn() -> Vec<usize>) {
         }
         rounds.push(served);
     }
-    panic!("the waiters did not get the lock in their order: {rounds:?}");
+    panic!("the waiters did not get the lock in arrival order: {rounds:?}");
 }
 
-fn first_in_first_out_in_a_process(ctx: &Ctx, x: Exclusive) {
-    let (client, name) = (ctx.client(), x.name(ctx));
+fn first_in_first_out_in_a_process(ctx: &Ctx, primitive: Exclusive) {
+    let (client, name) = (ctx.client(), primitive.name(ctx));
     assert_served_in_order(6, || {
-        let hold = x.lock(&client, &name).take();
+        let hold = primitive.lock(&client, &name).take();
         let start = || {
-            let waiter = x.lock(&client, &name).start(Wait::Forever);
+            let waiter = primitive.lock(&client, &name).start(Wait::Forever);
             std::thread::sleep(Duration::from_millis(15));
             waiter
         };
         let waiters: Vec<_> = (0..6).map(|_| start()).collect();
         assert!(waiters.iter().all(|waiter| waiter.is_waiting()));
         hold.release();
-        serve(waiters)
+        acquisition_order(waiters)
     });
 }
 
@@ -74,7 +74,7 @@ fn first_in_first_out_between_clients(ctx: &Ctx) {
         // The holder's own client queues first, so a local hand-off doesn't break the order.
         let waiters: Vec<_> = clients.iter().map(|client| client.mutex(&name).start_waiting()).collect();
         hold.release();
-        serve(waiters)
+        acquisition_order(waiters)
     });
 }
 
@@ -106,7 +106,7 @@ fn others_get_a_turn(ctx: &Ctx) {
                 }
             });
         }
-        std::thread::sleep(settle());
+        std::thread::sleep(settle_time());
         // Connect before the wait.
         drop(other.mutex(&ctx.mutex_name()).get(Wait::For(STEP_TIMEOUT * 2)));
         let mut passed_over = Vec::new();
@@ -116,7 +116,10 @@ fn others_get_a_turn(ctx: &Ctx) {
             let waited = rounds.load(Ordering::SeqCst) - before;
             if !matches!(got, Ok(Some(_))) {
                 stop.store(true, Ordering::SeqCst);
-                panic!("the other client got nothing in {:?} and {waited} hand-offs: {got:?}", start.elapsed());
+                panic!(
+                    "the other client was still waiting after {:?} and {waited} hand-offs: {got:?}",
+                    start.elapsed()
+                );
             }
             passed_over.push(waited);
             drop(got);
@@ -127,10 +130,10 @@ fn others_get_a_turn(ctx: &Ctx) {
         println!("the other client waited {passed_over:?} hand-offs");
         // After 16 local hand-offs, the lock is offered to all clients. Without a queue at the backend, the other
         // client may miss a few offers. Check the median, because a busy machine causes outliers.
-        let (usual, bound) = (passed_over[2], if ctx.capabilities.fifo { 40 } else { 600 });
+        let (median, bound) = (passed_over[2], if ctx.capabilities.fifo { 40 } else { 600 });
         assert!(
-            usual <= bound,
-            "{passed_over:?} hand-offs passed over a waiter of another client; most must be at most {bound}"
+            median <= bound,
+            "another client waited for {passed_over:?} hand-offs; the median must be at most {bound}"
         );
     });
 }
@@ -149,15 +152,15 @@ fn many_waiters_on_one_name(ctx: &Ctx) {
             waiter
         })
         .collect();
-    std::thread::sleep(settle());
+    std::thread::sleep(settle_time());
     hold.release();
     let mut left: HashMap<usize, _> = waiters.into_iter().enumerate().collect();
     let deadline = Instant::now() + Duration::from_secs(60);
     while !left.is_empty() {
         assert!(Instant::now() < deadline, "{} of {count} waiters were never served", left.len());
         left.retain(|_, waiter| match waiter.within(Duration::ZERO) {
-            Some(arrival) => {
-                drop(arrival.result.expect("acquire").expect("no limit was given"));
+            Some(outcome) => {
+                drop(outcome.result.expect("acquire failed").expect("a wait with no timeout gave up"));
                 false
             }
             None => true,
@@ -191,7 +194,7 @@ fn many_names_at_once(ctx: &Ctx) {
     let other = ctx.client();
     for name in names.iter().step_by((count / 50).max(1)) {
         other.mutex(name).assert_contended();
-        ctx.watch(Kind::Mutex, name);
+        ctx.track(Kind::Mutex, name);
     }
     assert!(holds.iter().all(|hold| hold.guard().ensure_held().is_ok()));
     // Release half of them one by one, and half in the background.
@@ -214,10 +217,10 @@ fn raise_file_limit(locks: usize) -> Option<String> {
             return None;
         }
         if let Some(maximum) = limit.maximum.filter(|maximum| *maximum < needed) {
-            return Some(format!("{needed} open files are needed and {maximum} are allowed here"));
+            return Some(format!("the case needs {needed} open files, but the limit is {maximum}"));
         }
         let raised = setrlimit(Resource::Nofile, Rlimit { current: Some(needed), maximum: limit.maximum });
-        raised.err().map(|error| format!("the limit of open files can't be raised to {needed}: {error}"))
+        raised.err().map(|error| format!("can't raise the open-file limit to {needed}: {error}"))
     }
     #[cfg(not(unix))]
     {
@@ -238,10 +241,10 @@ fn options_do_not_mix(ctx: &Ctx) {
     let deadline = Instant::now() + STEP_TIMEOUT;
     let mut left = vec![limited, plain];
     while !left.is_empty() {
-        assert!(Instant::now() < deadline, "{} of two waiters with different options starve", left.len());
+        assert!(Instant::now() < deadline, "{} of two waiters with different options starved", left.len());
         left.retain(|waiter| match waiter.within(Duration::from_millis(5)) {
-            Some(arrival) => {
-                arrival.result.expect("acquire").expect("no limit was given").release();
+            Some(outcome) => {
+                outcome.result.expect("acquire failed").expect("a wait with no timeout gave up").release();
                 false
             }
             None => true,

@@ -141,8 +141,8 @@ fn blocking_form_leads(ctx: &Ctx) {
     assert!(observer.next().unwrap().is_none());
     let led = election.run("worker", |term| {
         term.proclaim("busy").unwrap();
-        assert_eq!(other.leader().unwrap().expect("it leads").value(), "busy");
-        assert_eq!(observer.next().unwrap().expect("it leads").token(), term.token());
+        assert_eq!(other.leader().unwrap().expect("there should be a leader").value(), "busy");
+        assert_eq!(observer.next().unwrap().expect("there should be a leader").token(), term.token());
         ControlFlow::Break(term.token())
     });
     let leadership = other.campaign("other").unwrap();
@@ -150,7 +150,7 @@ fn blocking_form_leads(ctx: &Ctx) {
     leadership.resign().unwrap();
 }
 
-type Job = Result<u32, std::fmt::Error>;
+type JobResult = Result<u32, std::fmt::Error>;
 
 fn is_skipped_while_held(ctx: &Ctx) {
     let name = ctx.mutex_name();
@@ -158,12 +158,12 @@ fn is_skipped_while_held(ctx: &Ctx) {
     ctx.handle().block_on(async {
         let inner = || async {
             let job = other.mutex(&name).job().skip_if_held();
-            job.run(async |_| -> Job { unreachable!("others run it") }).await.unwrap()
+            job.run(async |_| -> JobResult { unreachable!("the job should be skipped") }).await.unwrap()
         };
         let outcome =
-            one.mutex(&name).job().run(async |_| Job::Ok(u32::from(inner().await.is_skipped()))).await.unwrap();
+            one.mutex(&name).job().run(async |_| JobResult::Ok(u32::from(inner().await.is_skipped()))).await.unwrap();
         assert!(matches!(outcome, JobOutcome::Ran(1)), "{outcome:?}");
-        let outcome = other.mutex(&name).job().skip_if_held().run(async |_| Job::Ok(2)).await.unwrap();
+        let outcome = other.mutex(&name).job().skip_if_held().run(async |_| JobResult::Ok(2)).await.unwrap();
         assert!(matches!(outcome, JobOutcome::Ran(2)), "{outcome:?}");
     });
 }
@@ -173,15 +173,15 @@ fn runs_once_in_its_interval(ctx: &Ctx) {
     let (one, other) = (locks(ctx), locks(ctx));
     ctx.handle().block_on(async {
         let job = |locks: &Locks| locks.mutex(&name).job().at_least(HOUR);
-        assert!(matches!(job(&one).run(async |_| Job::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
+        assert!(matches!(job(&one).run(async |_| JobResult::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
         for locks in [&one, &other] {
-            let outcome = job(locks).run(async |_| Job::Ok(2)).await.unwrap();
+            let outcome = job(locks).run(async |_| JobResult::Ok(2)).await.unwrap();
             let JobOutcome::SkippedRecent(last) = outcome else { panic!("{outcome:?}") };
             assert_eq!(last.succeeded, Some(true));
             assert!(last.ago < STEP_TIMEOUT * 6 && last.owner.contains(&std::process::id().to_string()), "{last:?}");
         }
         // The lock itself is free, so a job without an interval runs.
-        assert!(matches!(other.mutex(&name).job().run(async |_| Job::Ok(3)).await.unwrap(), JobOutcome::Ran(3)));
+        assert!(matches!(other.mutex(&name).job().run(async |_| JobResult::Ok(3)).await.unwrap(), JobOutcome::Ran(3)));
     });
 }
 
@@ -190,9 +190,9 @@ fn runs_again_after_its_interval(ctx: &Ctx) {
     let locks = locks(ctx);
     ctx.handle().block_on(async {
         let job = locks.mutex(&name).job().at_least(Duration::from_secs(1));
-        assert!(matches!(job.run(async |_| Job::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
+        assert!(matches!(job.run(async |_| JobResult::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
         let start = std::time::Instant::now();
-        while job.run(async |_| Job::Ok(2)).await.unwrap().is_skipped() {
+        while job.run(async |_| JobResult::Ok(2)).await.unwrap().is_skipped() {
             assert!(start.elapsed() < STEP_TIMEOUT, "the interval never ends");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -205,13 +205,16 @@ fn failed_run_counts_unless_retried(ctx: &Ctx) {
     let locks = locks(ctx);
     ctx.handle().block_on(async {
         let job = locks.mutex(&name).job().at_least(HOUR);
-        let outcome = job.run(async |_| Job::Err(std::fmt::Error)).await.unwrap();
+        let outcome = job.run(async |_| JobResult::Err(std::fmt::Error)).await.unwrap();
         assert!(matches!(outcome, JobOutcome::Failed(_)), "{outcome:?}");
-        let outcome = job.run(async |_| Job::Ok(1)).await.unwrap();
+        let outcome = job.run(async |_| JobResult::Ok(1)).await.unwrap();
         assert!(matches!(&outcome, JobOutcome::SkippedRecent(last) if last.succeeded == Some(false)), "{outcome:?}");
         let retried = job.clone().retry_failed();
-        assert!(matches!(retried.run(async |_| Job::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
-        assert!(retried.run(async |_| Job::Ok(2)).await.unwrap().is_skipped(), "it has succeeded now");
+        assert!(matches!(retried.run(async |_| JobResult::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
+        assert!(
+            retried.run(async |_| JobResult::Ok(2)).await.unwrap().is_skipped(),
+            "a successful run should not be retried"
+        );
     });
 }
 
@@ -220,9 +223,9 @@ fn is_dropped_after_its_limit(ctx: &Ctx) {
     let locks = locks(ctx);
     ctx.handle().block_on(async {
         let job = locks.mutex(&name).job().at_most(Duration::from_millis(50));
-        let outcome = job.run(async |_| std::future::pending::<Job>().await).await.unwrap();
+        let outcome = job.run(async |_| std::future::pending::<JobResult>().await).await.unwrap();
         assert!(matches!(outcome, JobOutcome::Overran(None)), "{outcome:?}");
-        assert!(matches!(job.at_most(HOUR).run(async |_| Job::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
+        assert!(matches!(job.at_most(HOUR).run(async |_| JobResult::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
         for job in [
             locks.mutex(&name).job().at_least(HOUR).at_most(STEP_TIMEOUT),
             locks.mutex(&name).job().at_least(Duration::ZERO),
@@ -241,7 +244,7 @@ fn keeps_lock_until_it_returns(ctx: &Ctx) {
         while !cancel.is_cancelled() {
             std::thread::sleep(Duration::from_millis(5));
         }
-        Job::Ok(u32::from(other.mutex(&name).try_acquire().unwrap().is_none()))
+        JobResult::Ok(u32::from(other.mutex(&name).try_acquire().unwrap().is_none()))
     });
     assert!(matches!(outcome, Ok(JobOutcome::Overran(Some(1)))), "{outcome:?}");
     other.mutex(&name).acquire().unwrap().release().unwrap();

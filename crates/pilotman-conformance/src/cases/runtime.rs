@@ -6,7 +6,7 @@ use pilotman_core::HoldState;
 use tokio::runtime::Builder;
 
 use super::{exclusive, only, test_case};
-use crate::api::settle;
+use crate::api::settle_time;
 use crate::case::{Case, Exclusive, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
@@ -33,12 +33,12 @@ pub(super) const CASES: &[Case] = &[
     test_case("runtime", "drop_while_panicking", &["mutex"], drop_while_panicking),
 ];
 
-fn drop_in_a_plain_thread(ctx: &Ctx, x: Exclusive) {
-    let (client, other, name) = (ctx.client(), ctx.client(), x.name(ctx));
+fn drop_in_a_plain_thread(ctx: &Ctx, primitive: Exclusive) {
+    let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
     for _ in 0..5 {
-        let hold = x.lock(&client, &name).take();
-        std::thread::spawn(move || drop(hold)).join().expect("dropping a guard does not panic");
-        x.lock(&other, &name).take().release();
+        let hold = primitive.lock(&client, &name).take();
+        std::thread::spawn(move || drop(hold)).join().expect("dropping a guard panicked");
+        primitive.lock(&other, &name).take().release();
     }
 }
 
@@ -47,18 +47,19 @@ fn drop_while_the_runtime_shuts_down(ctx: &Ctx) {
     for background in [true, false] {
         let (client, held, awaited) = (ctx.client(), ctx.mutex_name(), ctx.mutex_name());
         let outside = other.mutex(&awaited).take();
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
+        let runtime =
+            Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("can't build a runtime");
         let mutex = client.locks.mutex(&held);
         let (sender, taken) = std::sync::mpsc::channel();
         runtime.spawn(async move {
             let _guard = mutex.acquire().await.unwrap();
-            sender.send(()).expect("the case waits for it");
+            sender.send(()).expect("the case should still be listening");
             std::future::pending::<()>().await;
         });
         let waiting = client.locks.mutex(&awaited);
         runtime.spawn(async move { drop(waiting.acquire().await) });
-        taken.recv_timeout(STEP_TIMEOUT).expect("the lock is free");
-        std::thread::sleep(settle());
+        taken.recv_timeout(STEP_TIMEOUT).expect("the task should get the lock");
+        std::thread::sleep(settle_time());
         match background {
             true => runtime.shutdown_background(),
             false => drop(runtime),
@@ -72,8 +73,8 @@ fn drop_while_the_runtime_shuts_down(ctx: &Ctx) {
 
 fn two_runtimes_share_locks(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
-    let runtimes =
-        [(); 2].map(|()| Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime"));
+    let runtimes = [(); 2]
+        .map(|()| Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("can't build a runtime"));
     let tasks: Vec<_> = (0..40)
         .map(|i| {
             let mutex = client.locks.mutex(&name);
@@ -86,7 +87,10 @@ fn two_runtimes_share_locks(ctx: &Ctx) {
         .collect();
     for task in tasks {
         let done = ctx.handle().block_on(async { tokio::time::timeout(STEP_TIMEOUT * 2, task).await });
-        assert_eq!(done.expect("a turn for each").expect("no panic"), pilotman_core::Release::Released);
+        assert_eq!(
+            done.expect("every task should get the lock").expect("the task panicked"),
+            pilotman_core::Release::Released
+        );
     }
     // A guard can outlive the runtime that acquired it, and be released on another.
     let [one, other] = runtimes;
@@ -99,23 +103,23 @@ fn two_runtimes_share_locks(ctx: &Ctx) {
 
 fn a_runtime_without_timers_or_io(ctx: &Ctx) {
     let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
-    let runtime = Builder::new_current_thread().build().expect("a runtime");
+    let runtime = Builder::new_current_thread().build().expect("can't build a runtime");
     let hold = other.mutex(&name).take();
     let mutex = client.locks.mutex(&name);
     assert!(runtime.block_on(mutex.try_acquire_for(Duration::from_millis(500))).unwrap().is_none());
     let releaser = std::thread::spawn(move || {
-        std::thread::sleep(settle());
+        std::thread::sleep(settle_time());
         hold.release();
     });
     runtime.block_on(async { mutex.acquire_timeout(STEP_TIMEOUT).await.unwrap().release().await }).unwrap();
-    releaser.join().expect("no panic");
+    releaser.join().expect("the task panicked");
     // The same without any runtime.
     pollster::block_on(async { mutex.acquire_timeout(STEP_TIMEOUT).await.unwrap().release().await }).unwrap();
 }
 
 fn a_blocked_runtime_is_no_obstacle(ctx: &Ctx) {
     let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
-    let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = Builder::new_current_thread().enable_all().build().expect("can't build a runtime");
     runtime.block_on(async {
         let guard = client.locks.mutex(&name).acquire().await.unwrap();
         let waiter = other.mutex(&name).start(crate::api::Wait::Forever);
@@ -137,10 +141,13 @@ fn blocking_calls_inside_a_runtime(ctx: &Ctx) {
             locks.mutex(&name).acquire_timeout(STEP_TIMEOUT).unwrap().release().unwrap()
         }
     });
-    std::thread::sleep(settle());
+    std::thread::sleep(settle_time());
     hold.release();
     let done = ctx.handle().block_on(async { tokio::time::timeout(STEP_TIMEOUT * 2, task).await });
-    assert_eq!(done.expect("the task gets the lock").expect("no panic"), pilotman_core::Release::Released);
+    assert_eq!(
+        done.expect("the task should get the lock").expect("the task panicked"),
+        pilotman_core::Release::Released
+    );
 }
 
 fn locks_outlive_their_handles(ctx: &Ctx) {

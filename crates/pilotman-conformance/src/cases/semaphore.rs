@@ -25,29 +25,29 @@ fn tells_its_permits(ctx: &Ctx) {
 }
 
 fn concurrency(ctx: &Ctx) {
-    let (clients, name) = ([ctx.client(), ctx.client()], ctx.name_of(Kind::Permit(3)));
-    let (inside, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let (clients, name) = ([ctx.client(), ctx.client()], ctx.name_for(Kind::Permit(3)));
+    let (holders, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         for thread in 0..10 {
-            let (client, name, inside, most) = (&clients[thread % 2], &name, &inside, &most);
+            let (client, name, holders, peak) = (&clients[thread % 2], &name, &holders, &peak);
             scope.spawn(move || {
                 for _ in 0..25 {
                     let hold = client.semaphore(name, 3).take();
-                    most.fetch_max(inside.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                    peak.fetch_max(holders.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                     std::thread::sleep(Duration::from_micros(500));
-                    inside.fetch_sub(1, Ordering::SeqCst);
+                    holders.fetch_sub(1, Ordering::SeqCst);
                     hold.release();
                 }
             });
         }
     });
-    assert_eq!(inside.load(Ordering::SeqCst), 0);
+    assert_eq!(holders.load(Ordering::SeqCst), 0);
     // `drain` checks that three can hold at once. Here, a busy machine may never reach that.
-    assert!(most.load(Ordering::SeqCst) <= 3, "{most:?} at once");
+    assert!(peak.load(Ordering::SeqCst) <= 3, "{peak:?} at once");
 }
 
 fn drain(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Permit(4)));
+    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Permit(4)));
     let mut permits: Vec<_> = [&one, &other, &one, &other].map(|client| client.semaphore(&name, 4).take()).into();
     one.semaphore(&name, 4).assert_contended();
     other.semaphore(&name, 4).assert_contended();
@@ -64,7 +64,7 @@ fn many_permits_and_a_long_name(ctx: &Ctx) {
     let (one, other) = (ctx.client(), ctx.client());
     let name = format!("{}-{}", ctx.name(), "n".repeat(1000));
     for count in [i32::MAX as u32, u32::MAX] {
-        ctx.watch(Kind::Permit(count), &name);
+        ctx.track(Kind::Permit(count), &name);
         let permits: Vec<_> =
             (0..30).map(|i| if i % 2 == 0 { &one } else { &other }.semaphore(&name, count).take()).collect();
         permits.into_iter().for_each(|permit| permit.release());
@@ -73,35 +73,35 @@ fn many_permits_and_a_long_name(ctx: &Ctx) {
 
 fn parallelism(ctx: &Ctx) {
     let clients: Vec<_> = (0..20).map(|_| ctx.client()).collect();
-    let name = ctx.name_of(Kind::Permit(10));
-    let (inside, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let name = ctx.name_for(Kind::Permit(10));
+    let (holders, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let start = Instant::now();
     std::thread::scope(|scope| {
         let waiters: Vec<_> =
             (0..100).map(|i| clients[i % clients.len()].semaphore(&name, 10).start(Wait::Forever)).collect();
         for waiter in waiters {
-            let (inside, most) = (&inside, &most);
+            let (holders, peak) = (&holders, &peak);
             scope.spawn(move || {
                 let (hold, _) = waiter.hold_within(Duration::from_secs(60));
-                let now = inside.fetch_add(1, Ordering::SeqCst) + 1;
-                most.fetch_max(now, Ordering::SeqCst);
+                let now = holders.fetch_add(1, Ordering::SeqCst) + 1;
+                peak.fetch_max(now, Ordering::SeqCst);
                 // The first holders stay until all ten hold a permit.
                 let since = Instant::now();
-                while most.load(Ordering::SeqCst) < 10 && since.elapsed() < Duration::from_secs(10) {
+                while peak.load(Ordering::SeqCst) < 10 && since.elapsed() < Duration::from_secs(10) {
                     std::thread::sleep(Duration::from_millis(1));
                 }
                 std::thread::sleep(Duration::from_millis(5));
-                inside.fetch_sub(1, Ordering::SeqCst);
+                holders.fetch_sub(1, Ordering::SeqCst);
                 hold.release();
             });
         }
     });
-    assert_eq!(most.load(Ordering::SeqCst), 10, "exactly ten hold at once");
+    assert_eq!(peak.load(Ordering::SeqCst), 10, "concurrent holders should peak at ten");
     assert!(start.elapsed() < Duration::from_secs(30), "100 holders took {:?}", start.elapsed());
 }
 
 fn each_release_lets_one_in(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Permit(2)));
+    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Permit(2)));
     let first = one.semaphore(&name, 2).take();
     let second = other.semaphore(&name, 2).take();
     let waiters = [one.semaphore(&name, 2).start_waiting(), other.semaphore(&name, 2).start_waiting()];
@@ -110,15 +110,15 @@ fn each_release_lets_one_in(ctx: &Ctx) {
     let deadline = Instant::now() + STEP_TIMEOUT;
     let (winner, loser) = loop {
         let [one, other] = &waiters;
-        if let Some(arrival) = one.within(Duration::from_millis(20)) {
-            break (arrival, other);
+        if let Some(outcome) = one.within(Duration::from_millis(20)) {
+            break (outcome, other);
         }
-        if let Some(arrival) = other.within(Duration::from_millis(20)) {
-            break (arrival, one);
+        if let Some(outcome) = other.within(Duration::from_millis(20)) {
+            break (outcome, one);
         }
         assert!(Instant::now() < deadline, "no waiter got the released permit");
     };
-    let winner = winner.result.unwrap().expect("no limit was given");
+    let winner = winner.result.unwrap().expect("a wait with no timeout gave up");
     assert!(loser.within(Duration::from_millis(100)).is_none(), "only one permit was released");
     second.release();
     loser.hold_within(STEP_TIMEOUT).0.release();

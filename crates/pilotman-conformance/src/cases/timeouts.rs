@@ -50,8 +50,8 @@ fn zero_is_one_attempt(ctx: &Ctx) {
                     assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
                 }
             }
-            assert_eq!(attempts(&faults), 1, "{wait:?} makes one attempt: {:?}", faults.log());
-            assert_eq!(faults.calls(Operation::Watch), 0, "{wait:?} starts no wait");
+            assert_eq!(attempts(&faults), 1, "{wait:?} should make one attempt: {:?}", faults.log());
+            assert_eq!(faults.calls(Operation::Watch), 0, "{wait:?} should not wait");
         }
         // Release explicitly, because a drop releases in the background.
         if let Some(hold) = hold {
@@ -113,7 +113,7 @@ fn contention_is_no_outage(ctx: &Ctx) {
     let limit = Duration::from_millis(200);
     client.mutex(&name).assert_times_out(limit);
     std::thread::scope(|scope| {
-        // Later callers wait behind one whose request is running.
+        // Later callers queue behind a caller whose request is in flight.
         for pause in [0, 20, 100] {
             let (client, name) = (&client, &name);
             scope.spawn(move || {
@@ -129,7 +129,7 @@ fn a_hung_server_does_not_hang_one_attempt(ctx: &Ctx) {
     let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
     faults.hang(Operation::TryAcquire);
     let start = Instant::now();
-    let error = client.mutex(&name).get(Wait::Try).expect_err("there was no response");
+    let error = client.mutex(&name).get(Wait::Try).expect_err("the call should fail without a response");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.is_retryable(), "{error:?}");
     assert!(start.elapsed() < Duration::from_secs(4), "one attempt took {:?}", start.elapsed());
@@ -142,7 +142,7 @@ fn a_hung_server_does_not_hang_a_release(ctx: &Ctx) {
     let hold = client.mutex(&name).take();
     faults.hang(Operation::Release);
     let start = Instant::now();
-    let error = hold.try_release().expect_err("there was no response");
+    let error = hold.try_release().expect_err("the call should fail without a response");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(start.elapsed() < Duration::from_secs(4), "the release took {:?}", start.elapsed());
     faults.heal();
@@ -158,7 +158,7 @@ fn a_hung_server_does_not_hang_a_close(ctx: &Ctx) {
     let start = Instant::now();
     client.close();
     let taken = start.elapsed();
-    assert!(taken < Duration::from_secs(5), "closing took {taken:?}, it may take 4 s");
+    assert!(taken < Duration::from_secs(5), "closing took {taken:?}, but the limit is 4 s");
     faults.heal();
 }
 
@@ -170,10 +170,10 @@ fn a_refusal_is_an_error(ctx: &Ctx) {
     }
     for wait in [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Timeout(STEP_TIMEOUT), Wait::Forever] {
         let start = Instant::now();
-        let error = client.mutex(&name).get(wait).expect_err("it was refused");
+        let error = client.mutex(&name).get(wait).expect_err("a rejected acquire should fail");
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-        assert_eq!(error.lock(), Some(name.as_str()), "the error names the lock");
-        assert!(error.backend().is_some(), "the error names the backend");
+        assert_eq!(error.lock(), Some(name.as_str()), "the error should name the lock");
+        assert!(error.backend().is_some(), "the error should name the backend");
         assert!(
             start.elapsed() < Duration::from_secs(4),
             "the rejection was reported after {:?}, not at once",
@@ -187,7 +187,7 @@ fn a_refusal_is_an_error(ctx: &Ctx) {
 fn a_lost_answer_leaves_nothing(ctx: &Ctx) {
     let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
     faults.drop_replies(Operation::TryAcquire);
-    let error = client.mutex(&name).get(Wait::Try).expect_err("there was no response");
+    let error = client.mutex(&name).get(Wait::Try).expect_err("the call should fail without a response");
     assert!(!error.has_no_effect(), "{error:?}: the lock may have been granted");
     // The granted lock is released, though the response was lost.
     ctx.client().mutex(&name).take().release();

@@ -28,18 +28,18 @@ fn assert_increasing(tokens: &[u64]) {
     assert!(tokens.windows(2).all(|pair| pair[0] < pair[1]), "tokens must increase strictly: {tokens:?}");
 }
 
-fn increase_over_clean_releases(ctx: &Ctx, x: Exclusive) {
-    if matches!(x, Exclusive::Upgradeable | Exclusive::All) {
+fn increase_over_clean_releases(ctx: &Ctx, primitive: Exclusive) {
+    if matches!(primitive, Exclusive::Upgradeable | Exclusive::All) {
         // These primitives have no `fenced` method, so they only get tokens if the backend always issues them.
         if ctx.capabilities.fencing != pilotman_core::Fencing::Free {
             return ctx.skip("this primitive has no tokens on request");
         }
     }
-    let (clients, name) = ([ctx.client(), ctx.client()], x.name(ctx));
+    let (clients, name) = ([ctx.client(), ctx.client()], primitive.name(ctx));
     let mut tokens = Vec::new();
     for round in 0..30 {
-        let mut lock = x.lock(&clients[round % 2], &name);
-        if !matches!(x, Exclusive::Upgradeable | Exclusive::All) {
+        let mut lock = primitive.lock(&clients[round % 2], &name);
+        if !matches!(primitive, Exclusive::Upgradeable | Exclusive::All) {
             lock = lock.fenced();
         }
         let hold = lock.take();
@@ -78,19 +78,19 @@ fn increase_over_a_thousand_hand_offs(ctx: &Ctx) {
 fn increase_over_processes(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
     let mut tokens = Vec::new();
-    let mine = || {
+    let next_local_token = || {
         let hold = client.mutex(&name).fenced().take();
         let token = hold.fenced_token();
         hold.release();
         token
     };
     for _ in 0..2 {
-        tokens.push(mine());
+        tokens.push(next_local_token());
         let child = ChildProcess::start(ctx, &Kind::Mutex, &name, &Task::Hold);
-        tokens.push(child.acquired().expect("the other process has a token"));
+        tokens.push(child.acquired().expect("the child should report a token"));
         child.release();
     }
-    tokens.push(mine());
+    tokens.push(next_local_token());
     assert_increasing(&tokens);
 }
 
@@ -123,13 +123,13 @@ fn increase_over_a_break(ctx: &Ctx) {
 }
 
 fn of_a_semaphore_are_unique(ctx: &Ctx) {
-    let (clients, name) = ([ctx.client(), ctx.client()], ctx.name_of(Kind::Permit(3)));
+    let (clients, name) = ([ctx.client(), ctx.client()], ctx.name_for(Kind::Permit(3)));
     let mut last = 0;
     for round in 0..10 {
         let holds: Vec<_> = (0..3).map(|i| clients[(round + i) % 2].semaphore(&name, 3).fenced().take()).collect();
         let tokens: Vec<_> = holds.iter().map(|hold| hold.fenced_token()).collect();
         assert_increasing(&tokens);
-        assert!(tokens[0] > last, "{tokens:?} come after {last}");
+        assert!(tokens[0] > last, "{tokens:?} should be greater than {last}");
         last = tokens[2];
     }
 }
@@ -139,11 +139,11 @@ fn stay_with_a_hold(ctx: &Ctx) {
     for wait in
         [Wait::Try, Wait::For(crate::context::STEP_TIMEOUT), Wait::Timeout(crate::context::STEP_TIMEOUT), Wait::Forever]
     {
-        let hold = client.mutex(&name).fenced().get(wait).unwrap().expect("it is free");
+        let hold = client.mutex(&name).fenced().get(wait).unwrap().expect("the lock should be free");
         let (token, held) = (hold.fenced_token(), hold.guard().held());
         assert_eq!(held.token(), Some(token));
         hold.release();
-        assert_eq!(held.token(), Some(token), "a handle keeps the token of its hold");
+        assert_eq!(held.token(), Some(token), "a handle should keep its token after the release");
     }
     assert!(client.mutex(&name).fenced().name() == name);
 }

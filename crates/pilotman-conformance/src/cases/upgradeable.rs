@@ -26,10 +26,10 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 fn readers_beside_one_upgradeable(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Upgradeable));
+    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
     let reader = one.reader(&name).take();
-    let upgradeable = one.upgradeable(&name).try_now().expect("beside a reader");
-    let late = other.reader(&name).try_now().expect("a reader beside an upgradeable read");
+    let upgradeable = one.upgradeable(&name).try_once().expect("a reader must not block an upgradeable read");
+    let late = other.reader(&name).try_once().expect("an upgradeable read must not block a reader");
     for client in [&one, &other] {
         client.upgradeable(&name).assert_contended();
         client.writer(&name).assert_contended();
@@ -46,13 +46,13 @@ fn readers_beside_one_upgradeable(ctx: &Ctx) {
 const UPGRADE_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn upgrade_waits_for_readers(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Upgradeable));
+    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
     let reader = other.reader(&name).take();
     let mut upgradeable = one.upgradeable(&name).take();
-    assert!(!upgradeable.upgrade(Wait::Try), "a reader is there");
-    assert!(!upgradeable.upgrade(Wait::For(UPGRADE_TIMEOUT)), "a reader is there");
+    assert!(!upgradeable.upgrade(Wait::Try), "a reader should block the upgrade");
+    assert!(!upgradeable.upgrade(Wait::For(UPGRADE_TIMEOUT)), "a reader should block the upgrade");
     reader.release();
-    assert!(upgradeable.upgrade(Wait::Try), "nobody else is there");
+    assert!(upgradeable.upgrade(Wait::Try), "the upgrade should succeed without readers");
     for client in [&one, &other] {
         client.reader(&name).assert_contended();
         client.upgradeable(&name).assert_contended();
@@ -63,7 +63,7 @@ fn upgrade_waits_for_readers(ctx: &Ctx) {
 }
 
 fn an_upgrade_keeps_new_readers_out(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Upgradeable));
+    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
     let reader = other.reader(&name).take();
     let mut upgradeable = one.upgradeable(&name).take();
     std::thread::scope(|scope| {
@@ -71,11 +71,11 @@ fn an_upgrade_keeps_new_readers_out(ctx: &Ctx) {
             assert!(upgradeable.upgrade(Wait::For(STEP_TIMEOUT)));
             upgradeable
         });
-        std::thread::sleep(crate::api::settle());
+        std::thread::sleep(crate::api::settle_time());
         if ctx.capabilities.writer_preference {
             other.reader(&name).assert_contended();
         }
-        assert!(!upgrade.is_finished(), "a reader is there");
+        assert!(!upgrade.is_finished(), "a reader should block the upgrade");
         reader.release();
         let upgraded = upgrade.join().unwrap();
         other.reader(&name).assert_contended();
@@ -84,7 +84,7 @@ fn an_upgrade_keeps_new_readers_out(ctx: &Ctx) {
 }
 
 fn a_second_upgrade_is_refused(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.name_of(Kind::Upgradeable));
+    let (client, name) = (ctx.client(), ctx.name_for(Kind::Upgradeable));
     let mut upgradeable = client.upgradeable(&name).take();
     assert!(upgradeable.upgrade(Wait::Forever));
     for wait in [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Forever] {
@@ -96,7 +96,7 @@ fn a_second_upgrade_is_refused(ctx: &Ctx) {
 }
 
 fn an_upgrade_that_timed_out_leaves_a_read(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Upgradeable));
+    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
     let reader = other.reader(&name).take();
     let mut upgradeable = one.upgradeable(&name).take();
     assert!(!upgradeable.upgrade(Wait::For(UPGRADE_TIMEOUT)));
@@ -104,12 +104,12 @@ fn an_upgrade_that_timed_out_leaves_a_read(ctx: &Ctx) {
     other.reader(&name).take().release();
     other.upgradeable(&name).assert_contended();
     reader.release();
-    assert!(upgradeable.upgrade(Wait::Forever), "the upgrade can be repeated");
+    assert!(upgradeable.upgrade(Wait::Forever), "retrying the upgrade should succeed");
     upgradeable.release();
 }
 
 fn drop_releases_the_write(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_of(Kind::Upgradeable));
+    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
     let mut upgradeable = one.upgradeable(&name).take();
     assert!(upgradeable.upgrade(Wait::Try));
     let waiter = other.reader(&name).start_waiting();
@@ -119,17 +119,17 @@ fn drop_releases_the_write(ctx: &Ctx) {
 }
 
 fn upgrade_while_watched(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.name_of(Kind::Upgradeable));
+    let (client, name) = (ctx.client(), ctx.name_for(Kind::Upgradeable));
     let mut upgradeable = client.upgradeable(&name).take();
     assert_eq!(upgradeable.lost_within(Duration::from_millis(50)), None);
     assert!(upgradeable.upgrade(Wait::Try));
-    assert_eq!(upgradeable.lost_within(Duration::from_millis(50)), None, "an upgrade is no loss");
+    assert_eq!(upgradeable.lost_within(Duration::from_millis(50)), None, "an upgrade must not be reported as a loss");
     assert_eq!(upgradeable.state(), HoldState::Held);
     upgradeable.release();
 }
 
 fn loss_after_an_upgrade(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.name_of(Kind::Upgradeable));
+    let (client, name) = (ctx.client(), ctx.name_for(Kind::Upgradeable));
     let lock = client.upgradeable(&name);
     let mut upgradeable = lock.take();
     assert!(upgradeable.upgrade(Wait::Try));
@@ -137,6 +137,6 @@ fn loss_after_an_upgrade(ctx: &Ctx) {
     if !ctx.lose(&lock, &upgradeable) {
         return;
     }
-    upgradeable.lost_within(STEP_TIMEOUT).expect("the loss is reported");
+    upgradeable.lost_within(STEP_TIMEOUT).expect("the loss should be reported");
     assert!(matches!(upgradeable.try_release().unwrap(), Release::AlreadyLost(_)));
 }

@@ -29,7 +29,7 @@ fn free_lock_needs_no_task() {
     let Poll::Ready(guard) = poll(Box::pin(mutex.acquire()).as_mut()) else { panic!("pending") };
     let Poll::Ready(released) = poll(Box::pin(guard.unwrap().release()).as_mut()) else { panic!("pending") };
     assert_eq!(released.unwrap(), Release::Released);
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
@@ -39,20 +39,20 @@ fn a_silent_backend_is_unavailable_and_keeps_no_lock() {
         let mutex = world.locks.mutex("a");
         let guard = (operation == Operation::Release).then(|| world.run(mutex.acquire()).unwrap());
         world.faults.drop_replies(operation);
-        let asked = world.spawn(async move {
+        let call = world.spawn(async move {
             match guard {
                 Some(guard) => guard.release().await.map(drop),
                 None => mutex.try_acquire().await.map(drop),
             }
         });
         world.advance(OPERATION_TIMEOUT - MILLI);
-        assert!(!asked.is_finished(), "{operation:?}");
+        assert!(!call.is_finished(), "{operation:?}");
         world.advance(MILLI);
-        let error = world.run(asked).unwrap().unwrap_err();
+        let error = world.run(call).unwrap().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{operation:?}: {error}");
         world.faults.heal();
         world.advance(10 * SECOND);
-        world.assert_nothing_left();
+        world.assert_no_locks_left();
     }
 }
 
@@ -62,8 +62,8 @@ fn a_caller_that_stops_polling_does_not_block_others() {
     let world = direct_world();
     world.faults.drop_replies(Operation::TryAcquire);
     let mutex = world.locks.mutex("a");
-    let mut kept = Box::pin(async move { mutex.acquire().await });
-    assert!(poll(kept.as_mut()).is_pending());
+    let mut stalled = Box::pin(async move { mutex.acquire().await });
+    assert!(poll(stalled.as_mut()).is_pending());
     world.faults.heal();
     assert_eq!(world.holders("a"), 1, "granted, but not yet delivered");
     let other = world.locks.mutex("a");
@@ -72,7 +72,7 @@ fn a_caller_that_stops_polling_does_not_block_others() {
     assert!(!next.is_finished(), "the first caller may still take the lock");
     world.advance(SECOND);
     world.run(next).unwrap().unwrap();
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
@@ -80,13 +80,13 @@ fn a_caller_that_polls_late_gets_the_lock() {
     let world = direct_world();
     world.faults.delay(Operation::TryAcquire, MILLI);
     let mutex = world.locks.mutex("a");
-    let mut kept = Box::pin(async move { mutex.acquire().await });
-    assert!(poll(kept.as_mut()).is_pending());
+    let mut stalled = Box::pin(async move { mutex.acquire().await });
+    assert!(poll(stalled.as_mut()).is_pending());
     world.advance(10 * LEASE);
-    let state = world.spawn(async move { kept.await.map(|guard| guard.state()) });
+    let state = world.spawn(async move { stalled.await.map(|guard| guard.state()) });
     world.advance(SECOND);
     assert_eq!(world.run(state).unwrap().unwrap(), HoldState::Held);
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
@@ -94,14 +94,14 @@ fn a_release_that_is_not_polled_finishes_in_the_background() {
     let world = direct_world();
     let guard = world.take("a");
     world.faults.delay(Operation::Release, MILLI);
-    let mut kept = Box::pin(guard.release());
-    assert!(poll(kept.as_mut()).is_pending());
+    let mut stalled = Box::pin(guard.release());
+    assert!(poll(stalled.as_mut()).is_pending());
     world.advance(OPERATION_TIMEOUT + SECOND);
     assert_eq!(world.holders("a"), 0);
-    let released = world.spawn(kept);
+    let released = world.spawn(stalled);
     world.advance(SECOND);
     assert_eq!(world.run(released).unwrap().unwrap(), Release::Released);
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn dropped_attempt_and_release_leave_nothing() {
             _ => assert!(poll(Box::pin(mutex.acquire()).as_mut()).is_pending()),
         }
         world.faults.heal();
-        world.assert_nothing_left();
+        world.assert_no_locks_left();
         assert!(world.run(mutex.try_acquire()).unwrap().is_some(), "{operation:?}");
         world.settle();
     }
@@ -126,18 +126,18 @@ fn dropped_attempt_and_release_leave_nothing() {
 
 /// The cleanup of the failed attempt continues in the background.
 #[test]
-fn the_timeout_holds_while_an_attempt_is_withdrawn() {
+fn hung_abandon_does_not_delay_the_timeout() {
     let world = direct_world();
     world.faults.fail(Operation::TryAcquire, Error::misconfigured("refused for a test").no_effect(false));
     world.faults.hang(Operation::Abandon);
     let mutex = world.locks.mutex("a");
-    let asked = world.spawn(async move { mutex.try_acquire_for(10 * MILLI).await.map(drop) });
+    let call = world.spawn(async move { mutex.try_acquire_for(10 * MILLI).await.map(drop) });
     world.advance(60 * MILLI);
-    assert!(asked.is_finished(), "at most 50 ms after its timeout");
-    assert_eq!(world.run(asked).unwrap().unwrap_err().kind(), ErrorKind::Misconfigured);
+    assert!(call.is_finished(), "the call should return within 50 ms of its timeout");
+    assert_eq!(world.run(call).unwrap().unwrap_err().kind(), ErrorKind::Misconfigured);
     world.faults.heal();
     world.advance(10 * SECOND);
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 /// Simulates a server restart. A failed first attempt must fall back to the queue instead of ending the wait.
@@ -170,12 +170,12 @@ fn close_ends_an_acquire_that_is_polled_late() {
     let world = direct_world();
     world.faults.delay(Operation::TryAcquire, MILLI);
     let mutex = world.locks.mutex("a");
-    let mut kept = Box::pin(async move { mutex.acquire().await });
-    assert!(poll(kept.as_mut()).is_pending());
+    let mut stalled = Box::pin(async move { mutex.acquire().await });
+    assert!(poll(stalled.as_mut()).is_pending());
     world.clock.advance(MILLI);
     let locks = world.locks.clone();
     let closed = world.spawn(async move { locks.close().await });
-    let acquired = world.spawn(kept);
+    let acquired = world.spawn(stalled);
     world.advance(SECOND);
     assert_eq!(world.run(acquired).unwrap().unwrap_err().kind(), ErrorKind::Closed);
     world.run(closed).unwrap();
@@ -258,8 +258,8 @@ fn a_release_that_is_polled_late_is_not_a_loss() {
     let world = direct_world();
     let guard = world.take("a");
     world.faults.delay_replies(Operation::Release, MILLI);
-    let mut kept = Box::pin(guard.release());
-    assert!(poll(kept.as_mut()).is_pending());
+    let mut stalled = Box::pin(guard.release());
+    assert!(poll(stalled.as_mut()).is_pending());
     world.advance(OPERATION_TIMEOUT + SECOND);
-    assert_eq!(world.run(kept).unwrap(), Release::Released);
+    assert_eq!(world.run(stalled).unwrap(), Release::Released);
 }

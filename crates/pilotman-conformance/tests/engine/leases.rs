@@ -72,7 +72,7 @@ fn released_and_dropped_guards_are_not_renewed() {
     let renewals = world.calls(Operation::Renew);
     world.advance(10 * LEASE);
     assert_eq!(world.calls(Operation::Renew), renewals);
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn failed_renewals_put_a_hold_at_risk_and_then_lose_it() {
 }
 
 #[test]
-fn a_hung_renewal_times_out_and_is_repeated() {
+fn hung_renewal_times_out_and_is_retried() {
     let world = world();
     let guard = world.take("a");
     world.faults.hang(Operation::Renew);
@@ -219,21 +219,21 @@ fn dropped_guards_are_released_together() {
     let log = world.faults.log_of(Operation::Release);
     assert_eq!(log.len(), 1);
     assert_eq!(log[0].ids.len(), 50);
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
-fn a_failed_release_returns_and_is_repeated_in_the_background() {
+fn failed_release_is_retried_in_the_background() {
     let world = world();
     let guard = world.take("a");
     world.faults.fail_times(Operation::Release, 3, outage());
     let released = world.spawn(guard.release());
-    assert!(released.is_finished(), "release must not wait for the repetitions");
+    assert!(released.is_finished(), "release must not wait for the retries");
     assert_eq!(world.run(released).unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
     assert_eq!(world.holders("a"), 1);
     world.advance(SECOND);
     assert_eq!(world.times(Operation::Release), [0, 50, 150, 350], "with increasing delays");
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
@@ -248,16 +248,16 @@ fn a_hung_release_returns_within_the_operation_timeout() {
     assert_eq!(world.run(released).unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
     world.faults.heal();
     world.advance(3 * SECOND);
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
-fn a_release_is_not_repeated_after_the_end_of_its_lease() {
+fn release_retries_stop_after_the_lease_expires() {
     let world = world();
     drop(world.take("a"));
     world.faults.fail(Operation::Release, outage());
     world.advance(10 * LEASE);
     let last = *world.times(Operation::Release).last().unwrap();
     assert!(last <= 2 * LEASE.as_millis() as u64, "still trying after {last} ms");
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }

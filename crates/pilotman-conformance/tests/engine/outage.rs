@@ -32,7 +32,7 @@ fn a_wait_continues_after_the_server_ends_it() {
         drop(guard);
         world.advance(SECOND);
         world.run(waiter).unwrap().unwrap();
-        world.assert_nothing_left();
+        world.assert_no_locks_left();
     }
 }
 
@@ -81,6 +81,6 @@ fn with_retry_unreachable_a_wait_lasts_until_its_timeout() {
         world.faults.heal();
         world.advance(SECOND);
         assert!(world.run(second).unwrap().unwrap(), "{waiting:?}");
-        world.assert_nothing_left();
+        world.assert_no_locks_left();
     }
 }

@@ -29,15 +29,15 @@ fn a_dropped_acquire_is_abandoned() {
         }
         drop(acquire);
         world.settle();
-        let asked: Vec<_> = world.faults.log_of(Operation::Enqueue).into_iter().flat_map(|call| call.ids).collect();
+        let enqueued: Vec<_> = world.faults.log_of(Operation::Enqueue).into_iter().flat_map(|call| call.ids).collect();
         let abandoned: Vec<_> = world.faults.log_of(Operation::Abandon).into_iter().flat_map(|call| call.ids).collect();
-        assert_eq!(asked.len(), usize::from(polled));
-        assert_eq!(abandoned, asked, "each attempt must be abandoned exactly once");
+        assert_eq!(enqueued.len(), usize::from(polled));
+        assert_eq!(abandoned, enqueued, "each attempt must be abandoned exactly once");
     }
     let found = world.run(world.locks.inspect("a", Primitive::Mutex)).unwrap();
     assert_eq!((found.holders.len(), found.waiters), (1, Some(0)));
     drop(guard);
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
@@ -54,12 +54,12 @@ fn a_grant_without_a_waiter_is_released() {
             world.run(tokio::task::yield_now());
         }
         drop(acquire);
-        world.assert_nothing_left();
+        world.assert_no_locks_left();
     }
 }
 
 #[test]
-fn abandoning_an_attempt_is_repeated_until_it_works() {
+fn abandon_is_retried_until_it_succeeds() {
     let world = world();
     world.faults.drop_replies(Operation::TryAcquire);
     world.faults.fail_times(Operation::Abandon, 2, outage());
@@ -71,7 +71,7 @@ fn abandoning_an_attempt_is_repeated_until_it_works() {
     assert_eq!(world.holders("a"), 1, "the server granted it, but the reply was lost");
     world.advance(SECOND);
     assert_eq!(world.times(Operation::Abandon), [2000, 2050, 2150]);
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
@@ -83,16 +83,16 @@ fn a_timeout_does_not_wait_for_a_hung_server() {
     world.advance(200 * MILLI);
     assert!(!acquire.is_finished(), "the reply may come a little late");
     world.advance(20 * MILLI);
-    assert!(acquire.is_finished(), "20 ms late is too late");
+    assert!(acquire.is_finished(), "the call should give up 20 ms after its timeout");
     let error = world.run(acquire).unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "the server didn't say that others have the lock");
     world.faults.heal();
     world.advance(10 * SECOND);
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
-fn a_timeout_of_a_waiter_is_exact() {
+fn wait_times_out_exactly_at_its_limit() {
     for waiting in [Waiting::Queue, Waiting::Watch, Waiting::Poll] {
         let world = world_with_waiting(waiting);
         let guard = world.run(world.locks.mutex("a").acquire()).unwrap();
@@ -104,7 +104,7 @@ fn a_timeout_of_a_waiter_is_exact() {
         assert!(acquire.is_finished(), "{waiting:?}");
         assert!(!world.run(acquire).unwrap().unwrap());
         drop(guard);
-        world.assert_nothing_left();
+        world.assert_no_locks_left();
     }
 }
 
@@ -152,7 +152,7 @@ fn close_does_not_wait_for_a_backend_that_fails_to_close() {
 }
 
 #[test]
-fn waiters_behind_a_hold_of_their_process_send_no_requests() {
+fn waiters_behind_a_local_holder_send_no_requests() {
     let world = world();
     let guard = world.take("a");
     world.faults.clear_log();
@@ -170,11 +170,11 @@ fn waiters_behind_a_hold_of_their_process_send_no_requests() {
     drop(guard);
     world.settle();
     assert!(waiters.iter().all(JoinHandle::is_finished));
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
-fn sixteen_hand_offs_then_the_server_decides() {
+fn local_hand_offs_are_capped_at_sixteen() {
     let world = world();
     let guard = world.take("a");
     world.faults.clear_log();
@@ -195,11 +195,11 @@ fn sixteen_hand_offs_then_the_server_decides() {
     assert_eq!(world.calls(Operation::Enqueue), 3);
     assert_eq!(world.calls(Operation::Release), 4);
     assert_eq!(world.calls(Operation::Mint), 37, "each hand-off needs a new token");
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
-fn a_hand_off_without_a_token_becomes_an_attempt() {
+fn token_failure_turns_a_hand_off_into_a_new_attempt() {
     let world = world();
     let guard = world.take("a");
     world.faults.fail_times(Operation::Mint, 1, outage());
@@ -218,7 +218,7 @@ fn a_hand_off_without_a_token_becomes_an_attempt() {
         assert!(token > last, "tokens must increase");
         last = token;
     }
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn a_late_waiter_does_not_get_the_error_of_an_earlier_attempt() {
     world.faults.heal();
     world.advance(2 * SECOND);
     world.run(late).unwrap().unwrap();
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn polling_backs_off_up_to_the_maximum_delay() {
         drop(guard);
         world.advance(500 * MILLI);
         assert!(waiter.is_finished());
-        world.assert_nothing_left();
+        world.assert_no_locks_left();
     }
 }
 
@@ -291,11 +291,11 @@ fn a_watch_wakes_a_waiter_without_polling() {
     drop(guard);
     world.settle();
     assert!(waiter.is_finished(), "it should wake without any delay");
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
-fn all_waiters_get_the_error_of_a_wait() {
+fn backend_error_reaches_all_waiters() {
     let world = world();
     let guard = world.run(world.locks.mutex("a").acquire()).unwrap();
     // The options differ, so these wait at the backend.
@@ -312,7 +312,7 @@ fn all_waiters_get_the_error_of_a_wait() {
     }
     world.faults.heal();
     drop(guard);
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
@@ -333,7 +333,7 @@ fn hold_at_most_starts_again_with_each_holder() {
     world.advance(100 * MILLI);
     assert_eq!(second.state(), HoldState::Lost);
     assert_eq!(world.run(second.release()).unwrap(), Release::AlreadyLost(LossReason::HoldLimit));
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
@@ -352,11 +352,11 @@ fn a_dropped_upgrade_is_withdrawn() {
     assert!(world.run(lock.try_read()).unwrap().is_some(), "a dropped upgrade must not block readers");
     assert!(!guard.is_upgraded());
     drop((reader, guard));
-    world.assert_nothing_left();
+    world.assert_no_locks_left();
 }
 
 #[test]
-fn without_holds_and_waiters_nothing_happens() {
+fn idle_engine_sets_no_timers_and_sends_nothing() {
     let world = world();
     drop(world.take("a"));
     let waiting = world.locks.mutex("a");
@@ -402,7 +402,7 @@ fn each_acquire_makes_one_attempt() {
 }
 
 #[test]
-fn a_try_is_repeated_if_an_abandoned_attempt_blocked_it() {
+fn try_acquire_retries_if_an_abandoned_attempt_blocked_it() {
     let world = direct_world();
     let mutex = world.locks.mutex("a").lease(LEASE);
     let attempt = || {

@@ -100,7 +100,7 @@ impl World {
     }
 
     #[track_caller]
-    pub(crate) fn assert_nothing_left(&self) {
+    pub(crate) fn assert_no_locks_left(&self) {
         self.settle();
         assert_eq!(self.run(self.locks.list()).unwrap(), []);
     }

@@ -21,14 +21,14 @@ const UNITS: [(&str, f64, &[&str]); 7] = [
 ///
 /// `Misconfigured` if the text is not a duration, or exceeds 100 years.
 pub fn parse_duration(text: &str) -> Result<Duration> {
-    match nanos(text.trim()) {
+    match parse_nanos(text.trim()) {
         // More than 100 years is a typo. Below that, floating-point numbers are precise enough.
         Some(nanos) if nanos <= 100.0 * 365.25 * 86_400e9 => Ok(Duration::from_nanos(nanos.round() as u64)),
-        _ => Err(Error::misconfigured("this is not a duration").with_advice("write it like 500ms, 10s, 1.5m or 1h30m")),
+        _ => Err(Error::misconfigured("not a duration").with_advice("use a value such as 500ms, 10s, 1.5m or 1h30m")),
     }
 }
 
-fn nanos(text: &str) -> Option<f64> {
+fn parse_nanos(text: &str) -> Option<f64> {
     let (mut sum, mut rest) = (0.0, text);
     loop {
         let (number, after) = split(rest, |c| c.is_ascii_digit() || c == '.');
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_and_written() {
+    fn durations_are_parsed_and_formatted() {
         for (text, millis) in [
             ("10", 10_000),
             ("500ms", 500),

@@ -86,7 +86,7 @@ impl UrlFormat {
     /// `Misconfigured` for an invalid URL, another scheme, an unknown option, or a lock option such as `lease`.
     pub fn read<T>(&self, url: &str, read: fn(&mut Address) -> Result<T>) -> Result<T> {
         let mut address = self.address(url)?;
-        address.query.refuse_lock_options("set it on the builder of the locks, or pass the URL to Locks::connect")?;
+        address.query.refuse_lock_options("set it on the builder, or pass the URL to Locks::connect")?;
         let options = read(&mut address).map_err(|error| error.with_backend(self.kind))?;
         address.query.finish()?;
         Ok(options)
@@ -102,7 +102,7 @@ impl UrlFormat {
             && !self.schemes.iter().any(|known| known.eq_ignore_ascii_case(scheme))
         {
             return Err(Error::misconfigured(format!("this URL is not for the {} backend", self.kind))
-                .with_advice(format!("begin it with {}://", self.schemes.join(":// or "))));
+                .with_advice(format!("start it with {}://", self.schemes.join(":// or "))));
         }
         (self.parse)(url)
     }

@@ -48,8 +48,10 @@ impl Address {
             }
         })?;
         if url.fragment().is_some() {
-            return Err(Error::misconfigured(format!("this {scheme}:// URL has a #, which would cut off the rest"))
-                .with_advice("write it as %23 if it belongs to a name or a password"));
+            return Err(Error::misconfigured(format!(
+                "this {scheme}:// URL has a #, so everything after it would be ignored"
+            ))
+            .with_advice("write it as %23 if it is part of a name or password"));
         }
         Ok(Self { query: Query::parse(&url), url, other_hosts: Vec::new() })
     }
@@ -61,7 +63,7 @@ impl Address {
         let (user, hosts) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
         if user.matches('@').count() > 1 {
             return Err(Error::misconfigured(format!("this {scheme}:// URL has more than one @ before its path"))
-                .with_advice("write user and password once, before all hosts, and an @ in them as %40"));
+                .with_advice("give the user and password once, before the hosts, and write any @ in them as %40"));
         }
         // A standard URL has only one host.
         let mut hosts = hosts.split(',');
@@ -124,7 +126,7 @@ pub fn split_scheme(text: &str) -> Option<(&str, &str)> {
 
 fn require_scheme(text: &str) -> Result<(String, &str)> {
     let (scheme, rest) = split_scheme(text).ok_or_else(|| {
-        Error::misconfigured("this backend address is not a URL").with_advice("write it with its scheme")
+        Error::misconfigured("this backend address is not a URL").with_advice("start it with a scheme")
     })?;
     Ok((scheme.to_ascii_lowercase(), rest))
 }

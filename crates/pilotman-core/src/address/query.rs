@@ -9,7 +9,7 @@ use super::{UrlOption, parse_duration};
 use crate::{Error, LockOptions, NameRule, Result};
 
 crate::url_options! {
-    /// The options that the URLs of all backends have.
+    /// The options that every backend's URL accepts.
     pub const LOCK_OPTIONS;
     /// How long a hold lasts unless it is renewed. Only for backends with leases.
     LEASE = "lease", default "the backend's";
@@ -18,7 +18,7 @@ crate::url_options! {
     /// How long a holder may keep a lock.
     HOLD_AT_MOST = "hold-at-most", default "no limit";
     /// `true` gives every hold a fencing token. `false` gives one only to fenced locks, which is faster on Redis.
-    TOKENS = "tokens", default "where they need no extra request";
+    TOKENS = "tokens", default "on if they need no extra request";
 }
 
 /// The options of one URL. A backend consumes those it supports, and [`finish`](Self::finish) rejects any others.
@@ -120,7 +120,7 @@ impl Query {
 
     /// Takes a percentage. The percent sign is optional.
     pub fn take_share(&mut self, option: UrlOption) -> Result<Option<u32>> {
-        self.take_as(option, "a share like 20%", |text| text.trim().trim_end_matches('%').trim_end().parse().ok())
+        self.take_as(option, "a percentage like 20%", |text| text.trim().trim_end_matches('%').trim_end().parse().ok())
     }
 
     /// Takes a rule for mapping lock names.
@@ -152,7 +152,9 @@ impl Query {
 
     /// Fails if the URL has one of the [`LOCK_OPTIONS`].
     pub fn refuse_lock_options(&self, advice: &'static str) -> Result<()> {
-        LOCK_OPTIONS.iter().try_for_each(|option| self.refuse(option.names, "it is an option of the locks", advice))
+        LOCK_OPTIONS
+            .iter()
+            .try_for_each(|option| self.refuse(option.names, "it configures the locks, not the backend", advice))
     }
 
     /// Fails if the URL has one of these options. Use it to explain why an option of other backends is unsupported.

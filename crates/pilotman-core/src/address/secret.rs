@@ -12,9 +12,9 @@ use crate::{Error, Result};
 const MAX_SECRET_SIZE: u64 = 64 << 10;
 
 crate::url_options! {
-    /// The options of a login with a user name and a password.
+    /// The options for logging in with a user name and password.
     pub const LOGIN_OPTIONS;
-    /// The user, instead of `USER` before the hosts.
+    /// The user name, as an alternative to `USER@` in the URL.
     USERNAME = "username" | "user";
     /// The password, or the environment variable or file that contains it. A file is read for each new connection.
     pub PASSWORD = "password" | "password-env" | "password-file";

@@ -70,7 +70,7 @@ pub fn identity(query: &mut Query, certificate: UrlOption, key: UrlOption) -> Re
             // Name both options in the spelling that the URL uses.
             let mut pairs = certificate.names.iter().zip(key.names).map(|(certificate, key)| [*certificate, *key]);
             let [certificate, key] = pairs.find(|pair| pair.contains(&given)).unwrap_or(["certificate", "key"]);
-            Err(Error::misconfigured(format!("{certificate} and {key} belong together; one of them is missing")))
+            Err(Error::misconfigured(format!("{certificate} and {key} must be set together, but one is missing")))
         }
     }
 }

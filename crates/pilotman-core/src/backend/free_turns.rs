@@ -30,7 +30,7 @@ impl FreeTurns {
             0 => Ok(None),
             1..=Self::LARGEST_SHARE => Ok(Some(Self { period: Self::LENGTH * 100 / percent })),
             _ => Err(Error::misconfigured(format!("a lock can't be left free for {percent} % of the time"))
-                .with_advice("set leave-free to a share from 1% to 90%, or to 0 for none")),
+                .with_advice("set leave-free to between 1% and 90%, or to 0 to turn it off")),
         }
     }
 

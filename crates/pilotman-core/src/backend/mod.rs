@@ -102,7 +102,7 @@ impl Spec {
     ///
     /// If the value is not a `T`, which means that a different backend prepared it.
     pub fn prepared<T: Any + Send + Sync>(&self) -> &T {
-        self.prepared.downcast_ref().expect("a spec stays with the backend that prepared it")
+        self.prepared.downcast_ref().expect("the spec was prepared by a different backend")
     }
 }
 
@@ -339,9 +339,9 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
 
     /// Renews leases. Returns one result for each hold.
     fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
-        Box::pin(async move {
-            holds.iter().map(|_| Err(Error::unsupported("holds of this backend don't expire"))).collect()
-        })
+        Box::pin(
+            async move { holds.iter().map(|_| Err(Error::unsupported("this backend's locks don't expire"))).collect() },
+        )
     }
 
     /// Releases holds. Returns one result for each.
@@ -350,7 +350,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Creates a new fencing token for a local hand-off.
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
         let _ = hold;
-        Box::pin(async { Err(Error::unsupported("this backend gives no fencing tokens")) })
+        Box::pin(async { Err(Error::unsupported("this backend doesn't support fencing tokens")) })
     }
 
     /// Closes connections and ends background work. The engine releases its holds first.
@@ -452,13 +452,13 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// stays an upgradeable read.
     fn upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
         let _ = hold;
-        Box::pin(async { Err(Error::unsupported("this backend has no upgradeable reads")) })
+        Box::pin(async { Err(Error::unsupported("this backend doesn't support upgradeable reads")) })
     }
 
     /// Turns an upgradeable read into a write if there are no readers now.
     fn try_upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<bool>> {
         let _ = hold;
-        Box::pin(async { Err(Error::unsupported("this backend has no upgradeable reads")) })
+        Box::pin(async { Err(Error::unsupported("this backend doesn't support upgradeable reads")) })
     }
 
     /// Returns the latest quorum votes for this hold.

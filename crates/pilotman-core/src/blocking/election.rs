@@ -79,7 +79,7 @@ impl Election {
             let leadership = wait(self.cancel.as_ref(), self.inner.campaign_with_retries(&value))?;
             let began = leadership.clock().now();
             let done = work(Term(leadership.term(), self.clone()));
-            block_on(leadership.resign_in_run());
+            block_on(leadership.resign_or_log());
             match done {
                 ControlFlow::Break(done) => return Ok(done),
                 ControlFlow::Continue(()) => {
@@ -115,7 +115,7 @@ impl Observer {
     /// # Errors
     ///
     /// Any error of [`crate::Observer::next`], or `Cancelled` if the election's token is cancelled.
-    #[expect(clippy::should_implement_trait, reason = "it never ends, and its errors don't end it")]
+    #[expect(clippy::should_implement_trait, reason = "not an iterator: it never ends, even after an error")]
     pub fn next(&mut self) -> Result<Option<Leader>> {
         wait(self.cancel.as_ref(), self.inner.next())
     }

@@ -40,7 +40,7 @@ macro_rules! guard_methods {
 /// # }
 /// ```
 #[derive(Debug)]
-#[must_use = "the lock is given back as soon as the guard is dropped"]
+#[must_use = "the lock is released as soon as the guard is dropped"]
 pub struct Guard(pub(super) crate::Guard);
 
 impl Guard {
@@ -49,7 +49,7 @@ impl Guard {
 
 /// The blocking form of [`crate::FencedGuard`], to which it dereferences.
 #[derive(Debug)]
-#[must_use = "the lock is given back as soon as the guard is dropped"]
+#[must_use = "the lock is released as soon as the guard is dropped"]
 pub struct FencedGuard(pub(super) crate::FencedGuard);
 
 impl FencedGuard {
@@ -58,7 +58,7 @@ impl FencedGuard {
 
 /// The blocking form of [`crate::UpgradeableGuard`], to which it dereferences.
 #[derive(Debug)]
-#[must_use = "the lock is given back as soon as the guard is dropped"]
+#[must_use = "the lock is released as soon as the guard is dropped"]
 pub struct UpgradeableGuard(pub(super) crate::UpgradeableGuard);
 
 impl UpgradeableGuard {
@@ -92,7 +92,7 @@ impl UpgradeableGuard {
 /// # }
 /// ```
 #[derive(Debug)]
-#[must_use = "the locks are given back as soon as the guard is dropped"]
+#[must_use = "the locks are released as soon as the guard is dropped"]
 pub struct MultiGuard(pub(super) crate::MultiGuard);
 
 impl MultiGuard {

@@ -78,17 +78,17 @@ impl TimerThread {
         let generation = crate::fork::generation();
         let mut current = lock(&TIMER_THREAD);
         // A forked child inherits the timer but not the thread, and must not touch the parent's timer.
-        if let Some((_, timer_thread)) = current.filter(|(made_in, _)| *made_in == generation) {
+        if let Some((_, timer_thread)) = current.filter(|(started_in, _)| *started_in == generation) {
             return Ok(timer_thread);
         }
         // Don't cache a failure: resources may become available later.
-        let refused = |what: &str, error: std::io::Error| {
-            Error::unavailable(format!("the system refuses {what} for time limits"))
+        let start_error = |what: &str, error: std::io::Error| {
+            Error::unavailable(format!("can't start {what} to enforce timeouts"))
                 .with_source(error)
-                .with_advice("raise the limits of this process, or use fewer threads and descriptors")
+                .with_advice("raise the process's resource limits, or use fewer threads and file descriptors")
                 .no_effect(true)
         };
-        let timer = platform::Timer::new().map_err(|error| refused("a timer", error))?;
+        let timer = platform::Timer::new().map_err(|error| start_error("a timer", error))?;
         let (sender, receiver) = std::sync::mpsc::channel::<&'static Self>();
         std::thread::Builder::new()
             .name("pilotman-timer".into())
@@ -97,7 +97,7 @@ impl TimerThread {
                     timer_thread.run();
                 }
             })
-            .map_err(|error| refused("a thread", error))?;
+            .map_err(|error| start_error("a thread", error))?;
         let timer_thread: &'static Self = Box::leak(Box::new(Self {
             set: Mutex::new(AlarmSet { alarms: Alarms::default(), fires_at: Time::NEVER }),
             timer,

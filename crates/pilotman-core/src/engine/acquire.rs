@@ -277,7 +277,7 @@ impl LockQueue {
 
 /// Returns the error for a dropped sender, which means that the user's runtime has shut down.
 fn runtime_ended() -> Error {
-    Error::new(ErrorKind::Closed, "the runtime that should have answered has ended")
+    Error::new(ErrorKind::Closed, "the runtime shut down during the acquire")
 }
 
 /// A future that waits in the queue. Resolves to `None` if the lock is still taken at the timeout.

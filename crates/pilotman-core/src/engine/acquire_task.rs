@@ -279,7 +279,7 @@ impl Drop for AcquireTask {
             let error = if std::thread::panicking() {
                 Error::new(ErrorKind::Internal, "the backend panicked")
             } else {
-                Error::new(ErrorKind::Closed, "the runtime that drives the backend has ended")
+                Error::new(ErrorKind::Closed, "the backend's runtime has shut down")
             };
             self.lock_queue.fail_all_waiters(&error);
         }

@@ -54,7 +54,7 @@ impl AttemptGuard {
     pub(super) fn get(&self) -> &Attempt {
         match &self.attempt {
             Some(attempt) => attempt,
-            None => unreachable!("an open attempt is there until it is taken"),
+            None => unreachable!("the attempt was used after it was taken"),
         }
     }
 
@@ -130,7 +130,7 @@ impl AttemptGuard {
             Ok(())
         });
         if let Err(error) = abandoned.await {
-            tracing::debug!(%error, "an attempt is abandoned in the background");
+            tracing::debug!(%error, "can't abandon the attempt now; retrying in the background");
         }
     }
 }

@@ -118,7 +118,7 @@ impl LockQueue {
             Some((at, error)) if *at >= since => error.clone(),
             _ => self.add_context(
                 Error::unavailable(format!("the backend gave no answer within {limit:?}"))
-                    .with_advice("check that it runs and can be reached, or wait longer"),
+                    .with_advice("check that it is running and reachable, or use a longer timeout"),
             ),
         }
     }

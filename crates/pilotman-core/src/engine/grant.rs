@@ -32,8 +32,8 @@ impl LockQueue {
         }
         if let Some(lease) = lease {
             if engine.clock.now() >= deadline {
-                let error = Error::unavailable("the backend took longer to grant the lock than the lease lasts");
-                return Err(self.add_context(error.with_advice("ask for a longer lease")));
+                let error = Error::unavailable("the lease ran out before the backend's grant arrived");
+                return Err(self.add_context(error.with_advice("use a longer lease")));
             }
             let hold = ownership.hold();
             let timed: Weak<Hold> = Arc::downgrade(hold);

@@ -62,7 +62,7 @@ pub(super) fn thread() -> Result<Arc<IoThread>> {
 fn start() -> std::io::Result<Arc<IoThread>> {
     // Tokio panics if it can't create the socket pair for its signal driver.
     let build = || tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = std::panic::catch_unwind(build).map_err(|_| std::io::Error::other("too few descriptors"))??;
+    let runtime = std::panic::catch_unwind(build).map_err(|_| std::io::Error::other("out of file descriptors"))??;
     let thread = Arc::new(IoThread { queued: Mutex::default(), arrived: Notify::new() });
     let running = thread.clone();
     std::thread::Builder::new().name("pilotman-io".into()).spawn(move || runtime.block_on(running.run()))?;

@@ -179,12 +179,9 @@ impl Engine {
     /// Refuses work after `close` and in a forked child.
     pub(crate) fn check_open(&self) -> Result<()> {
         if self.is_forked() {
-            return Err(Error::new(
-                ErrorKind::Closed,
-                "these locks belong to the process that this one was forked from",
-            )
-            .with_advice("make new ones in the child")
-            .with_backend(self.kind));
+            return Err(Error::new(ErrorKind::Closed, "these locks belong to the parent of this forked process")
+                .with_advice("create a new Locks in the child")
+                .with_backend(self.kind));
         }
         if self.is_closed() {
             return Err(Error::new(ErrorKind::Closed, "these locks have been closed").with_backend(self.kind));
@@ -236,7 +233,7 @@ impl Engine {
             // The caller may have been cancelled.
             let _ = sender.send(work.await);
         })?;
-        receiver.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed, "the I/O runtime has ended")))
+        receiver.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed, "the I/O runtime has shut down")))
     }
 
     /// Returns whether the backend sends events for holds without a call to `observe`.
@@ -284,7 +281,7 @@ impl Engine {
             tracing::warn!(
                 lock.backend = self.kind,
                 pending = self.releaser.pending(),
-                "closed before everything was released; the backend frees the rest itself, at the latest when its leases end"
+                "closed before all locks were released; the rest will end with their leases or sessions"
             );
         }
         if !self.has_holds() && !self.backend_closed.swap(true, Ordering::AcqRel) {

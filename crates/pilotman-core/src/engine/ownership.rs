@@ -235,7 +235,7 @@ fn deliver(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>)
     };
     let hold = ownership.hold().clone();
     let lock_queue = hold.lock_queue();
-    tracing::debug!(error = %lock_queue.add_context(error.clone()), "a hand-off failed for lack of a token");
+    tracing::debug!(error = %lock_queue.add_context(error.clone()), "a hand-off failed to get a fencing token");
     match error.loss() {
         Some(reason) => hold.lose(reason.clone(), None),
         None => hold.disable_hand_off(),

@@ -44,7 +44,7 @@ impl LockQueue {
             Err(error) => {
                 let error = self.add_context(error);
                 self.labels.background_error("release");
-                tracing::warn!(%error, "a release failed; the backend frees the lock itself");
+                tracing::warn!(%error, "a release failed; leaving it to the backend to free the lock");
                 Err(error)
             }
         };
@@ -135,7 +135,7 @@ impl Unreleased {
             // The first request may have released the hold.
             Ok(Ok(Release::AlreadyLost(LossReason::Gone))) if is_repeated => Ok(Release::Released),
             Ok(answer) => answer,
-            Err(_) => Err(Error::new(ErrorKind::Closed, "the runtime that should have released the lock has ended")),
+            Err(_) => Err(Error::new(ErrorKind::Closed, "the runtime shut down before the lock was released")),
         }
     }
 }

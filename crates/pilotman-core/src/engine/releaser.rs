@@ -83,7 +83,7 @@ impl PendingRelease {
 impl Drop for PendingRelease {
     fn drop(&mut self) {
         self.complete(Err(
-            Error::new(ErrorKind::Closed, "the runtime that should have released the lock has ended").no_effect(false)
+            Error::new(ErrorKind::Closed, "the runtime shut down before the lock was released").no_effect(false)
         ));
     }
 }
@@ -255,7 +255,7 @@ async fn abandon_all(engine: Arc<Engine>, lease: Option<Duration>, mut strays: V
                     %error,
                     lock.name = stray.attempt.spec.target.name.as_str(),
                     lock.backend = engine.kind,
-                    "an abandoned attempt could not be released; the backend frees the lock itself"
+                    "an abandoned attempt could not be released; leaving it to the backend to free the lock"
                 ),
             }
         }

@@ -200,7 +200,7 @@ fn apply(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: Time, an
         }
         Err(error) => {
             labels.renewal("failed", None);
-            tracing::warn!(error = %hold.lock_queue().add_context(error), "a renewal failed and will be repeated");
+            tracing::warn!(error = %hold.lock_queue().add_context(error), "a renewal failed and will be retried");
             hold.set_at_risk(true);
             // Add up to 50% jitter to spread out the retries.
             let pause = (lease / 12).min(LONGEST_RETRY);

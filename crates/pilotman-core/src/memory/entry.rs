@@ -106,7 +106,7 @@ impl Entry<'_> {
             primitive: attempt.spec.target.primitive,
             expires,
             token,
-            since: super::wall_clock(),
+            since: SystemTime::now(),
             events,
         });
         Grant { token: Some(token), valid_from: Some(self.context.now), ..Grant::default() }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 #[cfg(feature = "url")]
 pub use self::url::URL_FORMAT;
@@ -12,6 +12,7 @@ use crate::backend::{
     RecordStore, Released, Renewal,
 };
 use crate::clock::{Sleep, SystemClock};
+use crate::engine::select::{Either, either};
 use crate::random::SystemRandom;
 use crate::sync::lock;
 use crate::testing::Failures;
@@ -135,7 +136,7 @@ impl Backend for MemoryBackend {
             writer_preference: true,
             fifo: true,
             fencing: Fencing::Free,
-            fencing_scope: "strictly increasing over all names for as long as the process lives",
+            fencing_scope: "strictly increasing across all names, for the lifetime of the process",
             waiting: Waiting::Queue,
             lease: Some(LeaseBounds::new(Duration::from_millis(10), Duration::MAX, self.default_lease)),
             loss: true,
@@ -179,19 +180,19 @@ impl Backend for MemoryBackend {
         Box::pin(async move {
             let Environment { clock, events, .. } = self.environment();
             let key = Key::for_target(&attempt.spec.target);
-            let mut pushed = match self.space.with(&key, clock.now(), |entry| entry.enqueue(attempt, events)) {
+            let mut receiver = match self.space.with(&key, clock.now(), |entry| entry.enqueue(attempt, events)) {
                 Ok(grant) => return Ok(grant),
-                Err(pushed) => pushed,
+                Err(receiver) => receiver,
             };
             loop {
                 // Leases expire lazily, so the waiter has to wake up at the next expiry.
                 let expiry = self.space.with(&key, clock.now(), |entry| entry.next_expiry());
                 let expired = std::pin::pin!(Sleep::until(clock.clone(), expiry));
-                match crate::engine::select::either(std::pin::pin!(&mut pushed), expired).await {
-                    crate::engine::select::Either::First(grant) => {
+                match either(std::pin::pin!(&mut receiver), expired).await {
+                    Either::First(grant) => {
                         return grant.map_err(|_| Error::new(ErrorKind::Internal, "the queue was dropped"));
                     }
-                    crate::engine::select::Either::Second(()) => {}
+                    Either::Second(()) => {}
                 }
             }
         })
@@ -237,17 +238,17 @@ impl Backend for MemoryBackend {
             let key = Key::for_target(&hold.attempt.spec.target);
             let id = hold.attempt.id;
             let _withdraw = UpgradeGuard { backend: self, key: key.clone(), id };
-            let mut pushed = match self.space.with(&key, clock.now(), |entry| entry.upgrade(id)) {
-                Some(pushed) => pushed,
+            let mut receiver = match self.space.with(&key, clock.now(), |entry| entry.upgrade(id)) {
+                Some(receiver) => receiver,
                 None => return Err(Error::lost(LossReason::Gone)),
             };
             loop {
                 let expiry = self.space.with(&key, clock.now(), |entry| entry.next_expiry());
                 let expired = std::pin::pin!(Sleep::until(clock.clone(), expiry));
-                match crate::engine::select::either(std::pin::pin!(&mut pushed), expired).await {
-                    crate::engine::select::Either::First(Ok(())) => return Ok(()),
-                    crate::engine::select::Either::First(Err(_)) => return Err(Error::lost(LossReason::Gone)),
-                    crate::engine::select::Either::Second(()) => {}
+                match either(std::pin::pin!(&mut receiver), expired).await {
+                    Either::First(Ok(())) => return Ok(()),
+                    Either::First(Err(_)) => return Err(Error::lost(LossReason::Gone)),
+                    Either::Second(()) => {}
                 }
             }
         })
@@ -338,9 +339,4 @@ impl Drop for UpgradeGuard<'_> {
         let now = self.backend.environment().clock.now();
         self.backend.space.with(&self.key, now, |entry| entry.withdraw_upgrade(self.id));
     }
-}
-
-/// Returns the wall-clock time, for display only.
-fn wall_clock() -> SystemTime {
-    SystemTime::now()
 }

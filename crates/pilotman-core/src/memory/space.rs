@@ -8,6 +8,7 @@ use super::entry::{Context, Entry, State};
 use super::records::Records;
 use crate::backend::Inspection;
 use crate::clock::Time;
+use crate::sync::lock;
 use crate::{Primitive, Target};
 
 /// The locks, records and token counter of one namespace.
@@ -48,7 +49,7 @@ impl Space {
     /// Runs `work` on an entry, creating the entry if necessary and removing it afterwards if it is idle. Expires
     /// leases and serves waiters both before and after.
     pub(super) fn with<T>(&self, key: &Key, now: Time, work: impl FnOnce(&mut Entry<'_>) -> T) -> T {
-        let mut entries = self.entries.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut entries = lock(&self.entries);
         let context = Context { tokens: &self.tokens, now };
         if let Some(state) = entries.get_mut(key) {
             let mut entry = Entry { state, context };
@@ -69,7 +70,7 @@ impl Space {
     }
 
     pub(super) fn list(&self, now: Time) -> Vec<Inspection> {
-        let mut entries = self.entries.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut entries = lock(&self.entries);
         let context = Context { tokens: &self.tokens, now };
         entries.retain(|_, state| {
             Entry { state, context }.expire_and_grant();

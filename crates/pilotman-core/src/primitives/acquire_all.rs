@@ -21,7 +21,7 @@ use crate::{Error, ErrorKind, Locks, Result};
 const GRACE: Duration = Duration::from_millis(20);
 /// The initial and the maximum backoff between rounds.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+const MAX_PAUSE: Duration = Duration::from_millis(200);
 /// A run of this many hexadecimal digits may be a numeric lock key.
 const HEX_DIGITS: usize = 16;
 /// A run of this many letters and digits may be a hash.
@@ -38,7 +38,7 @@ where
     let mut call = Call { engine, wait, since, mutexes: Vec::new(), held: MultiGuard::new(), is_contended: false };
     let has_aliases = call.prepare(locks, names)?;
     let acquired = match has_aliases {
-        true => call.acquire_without_waiting_while_holding().await,
+        true => call.acquire_with_rollback().await,
         false => call.acquire_in_order().await,
     };
     // An earlier lock may have been lost during the wait for a later one.
@@ -129,8 +129,8 @@ impl Call {
         if self.is_contended {
             return Ok(false);
         }
-        Err(Error::unavailable("the backend took longer to grant the locks than the time limit allows")
-            .with_advice("wait longer")
+        Err(Error::unavailable("the backend did not grant all the locks before the timeout")
+            .with_advice("use a longer timeout")
             .with_backend(self.engine.kind))
     }
 
@@ -143,7 +143,7 @@ impl Call {
         Ok(true)
     }
 
-    async fn acquire_without_waiting_while_holding(&mut self) -> Result<bool> {
+    async fn acquire_with_rollback(&mut self) -> Result<bool> {
         let (mut first, mut pause) = (0, FIRST_PAUSE);
         'restart: loop {
             if !self.acquire(first, self.wait).await? {
@@ -161,7 +161,7 @@ impl Call {
                 // Back off with jitter to avoid a livelock between two calls.
                 let jitter = self.engine.random.next() % pause.as_nanos() as u64;
                 Sleep::new(self.engine.clock.clone(), Duration::from_nanos(jitter)).await;
-                pause = (pause * 2).min(LONGEST_PAUSE);
+                pause = (pause * 2).min(MAX_PAUSE);
                 continue 'restart;
             }
             self.held.sort();
@@ -176,7 +176,7 @@ impl Call {
         let limit = self.remaining().map_or(limit, |remaining| limit.min(remaining.max(GRACE)));
         let held = std::mem::replace(&mut self.held, MultiGuard::new());
         if let Some(Err(error)) = within(&self.engine.clock, limit, held.release()).await {
-            tracing::debug!(%error, "locks that were acquired in vain are released in the background");
+            tracing::debug!(%error, "rolling back a partial acquire failed; retrying in the background");
         }
     }
 }

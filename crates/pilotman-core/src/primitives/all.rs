@@ -23,7 +23,7 @@ use crate::{LossReason, Result};
 /// # pollster::block_on(example()).unwrap();
 /// ```
 #[derive(Debug)]
-#[must_use = "the locks are given back as soon as the guard is dropped"]
+#[must_use = "the locks are released as soon as the guard is dropped"]
 pub struct MultiGuard {
     guards: Vec<Guard>,
 }
@@ -101,11 +101,11 @@ impl MultiGuard {
     ///
     /// `Lost`, or any error from [`release`](Self::release).
     pub async fn finish(mut self) -> Result<()> {
-        let mut answer = Ok(());
+        let mut result = Ok(());
         while let Some(guard) = self.guards.pop() {
-            answer = answer.and(guard.finish().await);
+            result = result.and(guard.finish().await);
         }
-        answer
+        result
     }
 
     /// Releases all locks, in reverse order.
@@ -118,15 +118,15 @@ impl MultiGuard {
     ///
     /// One [`Guard::release`] per lock.
     pub async fn release(mut self) -> Result<Release> {
-        let mut answer = Ok(Release::Released);
+        let mut result = Ok(Release::Released);
         while let Some(guard) = self.guards.pop() {
-            match (guard.release().await, &answer) {
+            match (guard.release().await, &result) {
                 (Ok(Release::Released), _) | (_, Err(_)) => {}
-                (Ok(lost), Ok(_)) => answer = Ok(lost),
-                (Err(error), Ok(_)) => answer = Err(error),
+                (Ok(lost), Ok(_)) => result = Ok(lost),
+                (Err(error), Ok(_)) => result = Err(error),
             }
         }
-        answer
+        result
     }
 }
 

@@ -18,7 +18,7 @@ use crate::sync::lock;
 use crate::{Error, ErrorKind, Fence, LossReason, Primitive, Result};
 
 /// The default pause after a term.
-const PAUSE: Duration = Duration::from_secs(1);
+const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 /// The maximum factor by which consecutive short terms lengthen the pause.
 const MAX_PAUSE_FACTOR: u32 = 32;
 /// The pause after a failed campaign. There is no backoff, because that would prolong the time without a leader.
@@ -65,7 +65,7 @@ pub struct Election {
 
 impl Election {
     pub(crate) fn new(mutex: &Mutex) -> Self {
-        Self { mutex: mutex.clone(), pause: PAUSE, health: None }
+        Self { mutex: mutex.clone(), pause: DEFAULT_PAUSE, health: None }
     }
 
     /// The name.
@@ -121,7 +121,7 @@ impl Election {
     /// A [fenced](crate::Lock::fenced) acquire and a durable write.
     pub async fn campaign(&self, value: impl Into<String> + Send) -> Result<Leadership> {
         let leadership = self.try_campaign_for(value, Duration::MAX).await?;
-        leadership.ok_or_else(|| Error::new(ErrorKind::Internal, "a campaign without limit has ended"))
+        leadership.ok_or_else(|| Error::new(ErrorKind::Internal, "a campaign with no timeout ended without a result"))
     }
 
     /// Campaigns for up to `limit`. Returns `None` on timeout. Zero makes one attempt.
@@ -131,7 +131,7 @@ impl Election {
         limit: Duration,
     ) -> Result<Option<Leadership>> {
         let (value, records) = (value.into(), self.records()?);
-        check(&value).map_err(|error| records.add_context(error))?;
+        check_value(&value).map_err(|error| records.add_context(error))?;
         let (fenced, ends) = (self.mutex.fenced()?, self.clock().now().after(limit));
         let guard = loop {
             if !self.is_healthy() {
@@ -172,7 +172,7 @@ impl Election {
     /// A durable write.
     pub async fn lead(&self, guard: &FencedGuard, value: impl Into<String> + Send) -> Result<Term> {
         let (value, records) = (value.into(), self.records()?);
-        check(&value).map_err(|error| records.add_context(error))?;
+        check_value(&value).map_err(|error| records.add_context(error))?;
         self.mutex.check_guard(guard)?;
         self.begin(guard, records, value).await
     }
@@ -186,7 +186,7 @@ impl Election {
             return Ok(term);
         }
         guard.ensure_held()?;
-        Err(later_record(token).with_lock(self.name()))
+        Err(newer_record_error(token).with_lock(self.name()))
     }
 
     /// Campaigns repeatedly and runs `work` during each term, until the work returns [`ControlFlow::Break`].
@@ -220,7 +220,7 @@ impl Election {
             let (began, term) = (self.clock().now(), leadership.term());
             // Poll the term first, so that a process resuming from a pause does no more work after losing the lock.
             let ended = either(pin!(self.term_over(&term)), pin!(work(term.clone()))).await;
-            leadership.resign_in_run().await;
+            leadership.resign_or_log().await;
             if let Either::Second(ControlFlow::Break(done)) = ended {
                 return Ok(done);
             }
@@ -232,13 +232,13 @@ impl Election {
     pub(crate) async fn campaign_with_retries(&self, value: &str) -> Result<Leadership> {
         if self.pause.is_zero() {
             return Err(Error::misconfigured("the pause between two terms is zero")
-                .with_advice("set a pause in which others can lead, such as a second")
+                .with_advice("set a pause, such as 1 s, so that other candidates get a chance to lead")
                 .with_lock(self.name()));
         }
         loop {
             match self.campaign(value).await {
                 Err(error) if error.is_retryable() || error.kind() == ErrorKind::Lost => {
-                    tracing::warn!(%error, "a campaign failed and will be repeated");
+                    tracing::warn!(%error, "a campaign failed and will be retried");
                     self.sleep(RETRY_INTERVAL).await;
                 }
                 ended => return ended,
@@ -254,10 +254,10 @@ impl Election {
         (backoff_factor * 2).min(MAX_PAUSE_FACTOR)
     }
 
-    /// Sleeps for `least` plus up to 25% jitter, so that candidates don't retry in lockstep.
-    fn sleep(&self, least: Duration) -> Sleep {
-        let jitter = Duration::from_nanos(self.random() % (least.as_nanos() as u64 / 4).max(1));
-        Sleep::new(self.clock().clone(), least.saturating_add(jitter))
+    /// Sleeps for `minimum` plus up to 25% jitter, so that candidates don't retry in lockstep.
+    fn sleep(&self, minimum: Duration) -> Sleep {
+        let jitter = Duration::from_nanos(self.random() % (minimum.as_nanos() as u64 / 4).max(1));
+        Sleep::new(self.clock().clone(), minimum.saturating_add(jitter))
     }
 
     /// Completes when the work of this term must stop.
@@ -330,26 +330,25 @@ impl fmt::Debug for Election {
 }
 
 /// Returns the error for finding a record with a later token while this process holds the lock.
-pub(super) fn later_record(token: u64) -> Error {
+pub(super) fn newer_record_error(token: u64) -> Error {
     Error::unavailable(format!(
-        "a record with a later fencing token than {token} is there, though this process holds the lock"
+        "this process holds the lock with token {token}, but the stored record has a later fencing token"
     ))
     .with_advice(
-        "if it happens again, the tokens of this lock went back: remove the record, as the page on stored formats says",
+        "if this persists, the lock's token counter went backwards: delete the record (see the docs on stored formats)",
     )
 }
 
-fn check(value: &str) -> Result<()> {
+fn check_value(value: &str) -> Result<()> {
     let refuse = |why: String| {
-        Err(Error::misconfigured(why)
-            .with_advice("proclaim something by which others find the leader, such as its address"))
+        Err(Error::misconfigured(why).with_advice("proclaim a value that identifies the leader, such as its address"))
     };
     match value.len() {
-        0 => refuse("the value of the leader is empty".into()),
+        0 => refuse("the leader's value is empty".into()),
         length if length > NewRecord::MAX_BYTES => {
-            refuse(format!("the value of the leader has {length} bytes, more than {}", NewRecord::MAX_BYTES))
+            refuse(format!("the leader's value is {length} bytes long, but the limit is {}", NewRecord::MAX_BYTES))
         }
-        _ if value.contains('\0') => refuse("the value of the leader has a NUL".into()),
+        _ if value.contains('\0') => refuse("the leader's value contains a NUL".into()),
         _ => Ok(()),
     }
 }
@@ -377,7 +376,7 @@ impl Term {
 
     /// Returns the fencing token of the term with its lock and source, for a resource to compare.
     pub fn fence(&self) -> Fence {
-        self.0.held.fence_of(self.0.token)
+        self.0.held.fence_with_token(self.0.token)
     }
 
     /// Returns the most recently proclaimed value.
@@ -401,7 +400,7 @@ impl Term {
     /// A round trip and a durable write.
     pub async fn proclaim(&self, value: impl Into<String> + Send) -> Result<()> {
         let value = value.into();
-        check(&value).map_err(|error| self.0.records.add_context(error))?;
+        check_value(&value).map_err(|error| self.0.records.add_context(error))?;
         self.ensure_held()?;
         match self.write(value).await? {
             true => Ok(()),
@@ -427,7 +426,7 @@ impl Term {
         if self.ensure_held().is_ok()
             && let Err(error) = self.write(String::new()).await
         {
-            tracing::debug!(%error, "the leader's record stays until the next leader replaces it");
+            tracing::debug!(%error, "can't clear the leader's record; the next leader will replace it");
         }
     }
 
@@ -502,9 +501,9 @@ impl Leadership {
         self.guard.release().await
     }
 
-    pub(crate) async fn resign_in_run(self) {
+    pub(crate) async fn resign_or_log(self) {
         if let Err(error) = self.resign().await {
-            tracing::debug!(%error, "the release after a term goes on in the background");
+            tracing::debug!(%error, "the release after a term failed; retrying in the background");
         }
     }
 }

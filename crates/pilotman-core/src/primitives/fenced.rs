@@ -85,7 +85,7 @@ impl Fenced {
 
 /// A [`Guard`] that has a fencing token.
 #[derive(Debug)]
-#[must_use = "the lock is given back as soon as the guard is dropped"]
+#[must_use = "the lock is released as soon as the guard is dropped"]
 pub struct FencedGuard(Guard);
 
 impl FencedGuard {
@@ -97,7 +97,7 @@ impl FencedGuard {
 
     /// Returns the fencing token with its lock and source, for a resource to compare.
     pub fn fence(&self) -> Fence {
-        self.0.held().fence_of(self.token())
+        self.0.held().fence_with_token(self.token())
     }
 
     /// See [`Guard::release`].

@@ -66,7 +66,7 @@ pub enum Release {
 /// # }
 /// # pollster::block_on(example()).unwrap();
 /// ```
-#[must_use = "the lock is given back as soon as the guard is dropped"]
+#[must_use = "the lock is released as soon as the guard is dropped"]
 pub struct Guard(pub(crate) Ownership);
 
 impl Guard {
@@ -243,10 +243,10 @@ impl Held {
 
     /// See [`Guard::fence`].
     pub fn fence(&self) -> Option<Fence> {
-        self.token.map(|token| self.fence_of(token))
+        self.token.map(|token| self.fence_with_token(token))
     }
 
-    pub(super) fn fence_of(&self, token: u64) -> Fence {
+    pub(super) fn fence_with_token(&self, token: u64) -> Fence {
         let target = &self.hold.lock_queue().spec.target;
         Fence::for_hold(&target.name, self.hold.engine().kind, target.primitive, token)
     }

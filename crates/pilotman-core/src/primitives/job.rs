@@ -5,7 +5,7 @@ use std::future::Future;
 use std::pin::pin;
 use std::time::Duration;
 
-use super::election::later_record;
+use super::election::newer_record_error;
 use super::records::Records;
 use super::{FencedGuard, Guard, Held, Lock, Mutex};
 use crate::backend::{Holder, NewRecord, RecordKind, RecordVersion};
@@ -81,9 +81,9 @@ impl<T> fmt::Display for JobOutcome<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ran(_) => f.write_str("the job ran"),
-            Self::SkippedHeld(None) => f.write_str("skipped: others run the job"),
+            Self::SkippedHeld(None) => f.write_str("skipped: the job is already running"),
             Self::SkippedHeld(Some(holder)) => {
-                write!(f, "skipped: {} runs the job", crate::error::shown(&holder.owner))?;
+                write!(f, "skipped: {} is running the job", crate::error::shown(&holder.owner))?;
                 match holder.since.and_then(|since| since.elapsed().ok()) {
                     Some(age) => write!(f, " (started {} s ago)", age.as_secs()),
                     None => Ok(()),
@@ -113,7 +113,7 @@ impl fmt::Display for LastRun {
         let how = match self.succeeded {
             Some(true) => "ran",
             Some(false) => "failed",
-            None => "did not end",
+            None => "started an unfinished run",
         };
         write!(f, "the job {how} {} s ago ({})", self.ago.as_secs(), crate::error::shown(&self.owner))
     }
@@ -233,7 +233,7 @@ impl Job {
             }
             (Some(least), Some(most)) if least > most => refuse(
                 "at_least is longer than at_most",
-                "shorten at_least: it only has to cover the time between the starts on different machines",
+                "shorten at_least: it only has to cover the spread of start times across machines",
             ),
             _ => Ok(()),
         }
@@ -245,12 +245,12 @@ impl Job {
         if self.at_least.is_none() {
             return Ok(match self.acquire(&self.mutex).await? {
                 Some(guard) => BeginOutcome::Running(guard, JobRun { record: None, token: 0, pid: 0 }),
-                None => BeginOutcome::Skipped(self.held().await),
+                None => BeginOutcome::Skipped(self.skipped_held().await),
             });
         }
         Records::new(&self.mutex, RecordKind::Job)?;
         let Some(guard) = self.acquire(&self.mutex.fenced()?.0).await? else {
-            return Ok(BeginOutcome::Skipped(self.held().await));
+            return Ok(BeginOutcome::Skipped(self.skipped_held().await));
         };
         Ok(match self.start_with(&guard).await? {
             JobStart::Started(run) => BeginOutcome::Running(guard, run),
@@ -302,7 +302,7 @@ impl Job {
             return Ok(JobStart::Started(run));
         }
         guard.ensure_held()?;
-        Err(later_record(token).with_lock(self.mutex.name()))
+        Err(newer_record_error(token).with_lock(self.mutex.name()))
     }
 
     async fn acquire(&self, lock: &Lock) -> Result<Option<Guard>> {
@@ -313,12 +313,12 @@ impl Job {
     }
 
     /// Returns `SkippedHeld` with the current holder, if it can be determined.
-    async fn held<T>(&self) -> JobOutcome<T> {
+    async fn skipped_held<T>(&self) -> JobOutcome<T> {
         let Ok(target) = self.mutex.target().cloned() else { return JobOutcome::SkippedHeld(None) };
         let engine = self.mutex.engine().clone();
-        let asked = self.mutex.engine().call_backend(async move { engine.backend.inspect(&target).await }).await;
+        let inspected = self.mutex.engine().call_backend(async move { engine.backend.inspect(&target).await }).await;
         let is_mutex = |holder: &Holder| holder.primitive.is_none_or(|kind| kind == Primitive::Mutex.as_str());
-        JobOutcome::SkippedHeld(asked.ok().and_then(|inspection| inspection.holders.into_iter().find(is_mutex)))
+        JobOutcome::SkippedHeld(inspected.ok().and_then(|inspection| inspection.holders.into_iter().find(is_mutex)))
     }
 
     /// Runs `work` under the lock, or skips it.
@@ -402,7 +402,7 @@ impl JobRun {
     async fn write(&self, state: State) -> Result<bool> {
         let Some((records, at_least)) = &self.record else { return Ok(true) };
         let version = RecordVersion { token: self.token, revision: state as u32 };
-        let owner = crate::labels::process_of(self.pid, records.engine.labels.as_str());
+        let owner = crate::labels::describe_pid(self.pid, records.engine.labels.as_str());
         let value = format!("{} {owner}", state.as_str());
         records.write(NewRecord { version, value, keep: Some(*at_least) }).await
     }
@@ -410,7 +410,7 @@ impl JobRun {
 
 async fn release(guard: Guard) {
     if let Err(error) = guard.release().await {
-        tracing::debug!(%error, "the release after a job goes on in the background");
+        tracing::debug!(%error, "the release after a job failed; retrying in the background");
     }
 }
 

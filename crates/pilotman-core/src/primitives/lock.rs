@@ -27,7 +27,7 @@ use crate::{Error, ErrorKind, Fencing, LockOptions, Name, Primitive, Result, Tar
 /// let mutex = locks.mutex("invoice:42");
 /// let guard = mutex.acquire().await?;
 ///
-/// // One attempt. `None`: others hold the lock.
+/// // A single attempt returns `None` while the lock is taken.
 /// assert!(mutex.try_acquire().await?.is_none());
 /// drop(guard); // releases the lock
 /// # Ok(())
@@ -65,7 +65,7 @@ impl Lock {
         }
     }
 
-    /// Returns a copy with other options.
+    /// Returns a copy with modified options.
     pub(crate) fn with_options(&self, change: impl FnOnce(&mut LockOptions)) -> Self {
         let mut options = self.options.clone();
         change(&mut options);
@@ -127,20 +127,20 @@ impl Lock {
         match Arc::ptr_eq(guard.0.hold().engine(), &self.engine) && lock_queue.spec.target == *self.target()? {
             true => Ok(()),
             false => Err(Error::misconfigured(format!(
-                "the guard is of another lock, '{}'",
+                "the guard belongs to another lock, '{}'",
                 crate::error::shown(guard.name())
             ))
-            .with_advice("acquire the mutex of this name from the same Locks")
+            .with_advice("pass a guard for the mutex with this name, acquired through the same Locks")
             .with_lock(self.name())),
         }
     }
 
     fn lock_queue(&self) -> Result<&Arc<LockQueue>> {
-        let made = self.lock_queue.get_or_init(|| {
+        let lock_queue = self.lock_queue.get_or_init(|| {
             let target = self.target.clone()?;
             self.engine.lock_queue(target, self.options.clone())
         });
-        made.as_ref().map_err(Error::clone)
+        lock_queue.as_ref().map_err(Error::clone)
     }
 
     /// Checks the name and the options. Sends nothing.
@@ -246,7 +246,7 @@ impl Lock {
     /// `Unsupported` if the backend gives no fencing tokens.
     pub fn fenced(&self) -> Result<Fenced> {
         if self.engine.capabilities.fencing == Fencing::None {
-            return Err(Error::unsupported("this backend gives no fencing tokens")
+            return Err(Error::unsupported("this backend doesn't support fencing tokens")
                 .with_lock(self.name())
                 .with_backend(self.engine.kind));
         }

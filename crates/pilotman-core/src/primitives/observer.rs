@@ -10,7 +10,7 @@ use crate::backend::RecordVersion;
 use crate::clock::{Clock, Sleep, Time};
 
 /// The poll interval. It varies by up to 25%, so that observers don't poll in lockstep.
-const INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A snapshot of the leader of an [`Election`].
 #[derive(Clone)]
@@ -52,7 +52,7 @@ impl fmt::Debug for Leader {
 /// # let locks = pilotman::Locks::memory();
 /// let election = locks.election("scheduler");
 /// let mut observer = election.observe();
-/// assert!(observer.next().await?.is_none()); // nobody leads; this is not the end
+/// assert!(observer.next().await?.is_none()); // no leader yet
 ///
 /// let _leadership = election.campaign("10.0.0.5:8080").await?;
 /// assert!(observer.next().await?.is_some_and(|leader| leader.value() == "10.0.0.5:8080"));
@@ -104,8 +104,8 @@ impl Observer {
                 false => self.election.records()?.changed(self.seen, self.due).await,
             }
             let found = self.election.read().await;
-            let jitter = self.election.random() % (INTERVAL.as_nanos() as u64 / 2);
-            self.due = clock.now().after(INTERVAL * 3 / 4 + Duration::from_nanos(jitter));
+            let jitter = self.election.random() % (POLL_INTERVAL.as_nanos() as u64 / 2);
+            self.due = clock.now().after(POLL_INTERVAL * 3 / 4 + Duration::from_nanos(jitter));
             let (leader, seen) = match found {
                 Ok(found) => found,
                 Err(error) if self.last_read_failed && error.is_retryable() => continue,

@@ -80,7 +80,7 @@ impl std::fmt::Debug for Records {
 
 fn store(engine: &Engine) -> Result<&dyn RecordStore> {
     engine.backend.records().ok_or_else(|| {
-        Error::unsupported("this backend keeps no records beside its locks, which elections and 'at least' need")
-            .with_advice("use a backend with the capability 'records', such as file, redis or postgres")
+        Error::unsupported("this backend can't store records, which elections and 'at least' intervals need")
+            .with_advice("use a backend with the 'records' capability, such as file, redis or postgres")
     })
 }

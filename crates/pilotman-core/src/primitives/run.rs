@@ -28,7 +28,7 @@ where
         Either::Second(done) => {
             // The work completed under the lock, so a failed release doesn't fail the call. The engine retries it.
             if let Err(error) = guard.release().await {
-                tracing::debug!(%error, "the release after the work goes on in the background");
+                tracing::debug!(%error, "the release after the work failed; retrying in the background");
             }
             Ok(done)
         }

@@ -192,7 +192,7 @@ impl RwLock {
 /// # }
 /// # pollster::block_on(example()).unwrap();
 /// ```
-#[must_use = "the lock is given back as soon as the guard is dropped"]
+#[must_use = "the lock is released as soon as the guard is dropped"]
 pub struct UpgradeableGuard {
     guard: Guard,
     upgraded: bool,

@@ -23,7 +23,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, Default)]
 pub(crate) struct Script {
     panic_in: Mutex<Option<&'static str>>,
-    lose_answer: AtomicBool,
+    drop_next_reply: AtomicBool,
     refuse: Mutex<Option<&'static str>>,
     refuse_token: AtomicBool,
     hang: AtomicBool,
@@ -52,7 +52,7 @@ impl Script {
         self.hang.store(true, Ordering::SeqCst);
     }
 
-    async fn answer(&self, attempt: &Attempt) -> Result<()> {
+    async fn maybe_hang_or_refuse(&self, attempt: &Attempt) -> Result<()> {
         if self.hang.load(Ordering::SeqCst) {
             std::future::pending::<()>().await;
         }
@@ -63,8 +63,8 @@ impl Script {
     }
 
     /// Makes the next attempt take effect but return an error.
-    pub(crate) fn lose_answer(&self) {
-        self.lose_answer.store(true, Ordering::SeqCst);
+    pub(crate) fn drop_next_reply(&self) {
+        self.drop_next_reply.store(true, Ordering::SeqCst);
     }
 
     /// Delays all further background releases by `time`.
@@ -77,18 +77,18 @@ impl Script {
         self.log.lock().unwrap().clone()
     }
 
-    fn note(&self, operation: &'static str) {
+    fn log_call(&self, operation: &'static str) {
         self.log.lock().unwrap().push(operation);
     }
 
-    fn pass_answer(&self) -> Result<()> {
-        match self.lose_answer.swap(false, Ordering::SeqCst) {
+    fn maybe_drop_reply(&self) -> Result<()> {
+        match self.drop_next_reply.swap(false, Ordering::SeqCst) {
             true => Err(Error::unavailable("the answer to the attempt was lost").no_effect(false)),
             false => Ok(()),
         }
     }
 
-    fn enter(&self, operation: &'static str) {
+    fn maybe_panic(&self, operation: &'static str) {
         let panics = self.panic_in.lock().unwrap().take_if(|planned| *planned == operation).is_some();
         assert!(!panics, "scripted panic in {operation}");
     }
@@ -138,7 +138,7 @@ impl Backend for Scripted {
     }
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
-        self.script.enter("prepare");
+        self.script.maybe_panic("prepare");
         self.inner.prepare(target, options)
     }
 
@@ -156,26 +156,26 @@ impl Backend for Scripted {
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(async move {
-            self.script.enter("try_acquire");
-            self.script.answer(attempt).await?;
+            self.script.maybe_panic("try_acquire");
+            self.script.maybe_hang_or_refuse(attempt).await?;
             let outcome = Backend::try_acquire(&self.inner, attempt).await?;
-            self.script.pass_answer()?;
+            self.script.maybe_drop_reply()?;
             Ok(outcome)
         })
     }
 
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
         Box::pin(async move {
-            self.script.enter("enqueue");
-            self.script.answer(attempt).await?;
+            self.script.maybe_panic("enqueue");
+            self.script.maybe_hang_or_refuse(attempt).await?;
             let grant = self.inner.enqueue(attempt).await?;
-            self.script.pass_answer()?;
+            self.script.maybe_drop_reply()?;
             Ok(grant)
         })
     }
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
-        self.script.note("abandon");
+        self.script.log_call("abandon");
         self.inner.abandon(attempts)
     }
 
@@ -185,12 +185,12 @@ impl Backend for Scripted {
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
         Box::pin(async move {
-            self.script.enter("release");
+            self.script.maybe_panic("release");
             let time = *self.script.delay_releases.lock().unwrap();
             if !time.is_zero() {
                 tokio::time::sleep(time).await;
             }
-            self.script.note("release");
+            self.script.log_call("release");
             Backend::release(&self.inner, holds).await
         })
     }
@@ -203,7 +203,7 @@ impl Backend for Scripted {
     }
 
     fn observe(&self, hold: &Arc<Holding>) {
-        self.script.note("observe");
+        self.script.log_call("observe");
         self.inner.observe(hold);
     }
 
@@ -216,22 +216,22 @@ impl Backend for Scripted {
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
-        self.script.note("close");
+        self.script.log_call("close");
         self.inner.close()
     }
 }
 
 impl LocalBackend for Scripted {
     fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
-        self.script.enter("try_acquire");
+        self.script.maybe_panic("try_acquire");
         let outcome = LocalBackend::try_acquire(&self.inner, attempt)?;
-        self.script.pass_answer()?;
+        self.script.maybe_drop_reply()?;
         Ok(outcome)
     }
 
     fn release(&self, hold: &Holding) -> Result<Released> {
-        self.script.enter("release");
-        self.script.note("release");
+        self.script.maybe_panic("release");
+        self.script.log_call("release");
         LocalBackend::release(&self.inner, hold)
     }
 
@@ -260,7 +260,7 @@ pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> b
 }
 
 /// Runs `work` on a new thread, and panics if it hangs.
-pub(crate) fn on_a_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) fn run_with_timeout<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(work()));
     receiver.recv_timeout(TIMEOUT).expect("the thread hung or panicked")

@@ -109,7 +109,7 @@ async fn rejected_proclaim_keeps_previous_value() {
 }
 
 #[test]
-fn blocking_leader_learns_each_reason_to_stop() {
+fn stopping_within_reports_every_reason_to_stop() {
     for reason in ["health", "loss", "cancel", "resignation"] {
         let (test, health) = (TestLocks::new(), Arc::new(AtomicBool::new(true)));
         let (check, cancel) = (health.clone(), blocking::CancelToken::new());
@@ -128,7 +128,7 @@ fn blocking_leader_learns_each_reason_to_stop() {
 }
 
 #[tokio::test]
-async fn guard_of_another_lock_starts_no_term_and_no_job() {
+async fn elections_and_jobs_reject_another_locks_guard() {
     let locks = Locks::memory();
     for other in [locks.mutex("b"), Locks::memory().mutex("a")] {
         let guard = other.fenced().unwrap().acquire().await.unwrap();
@@ -138,7 +138,7 @@ async fn guard_of_another_lock_starts_no_term_and_no_job() {
 }
 
 #[test]
-fn work_is_dropped_a_sixth_of_the_lease_before_its_end() {
+fn work_is_dropped_when_a_sixth_of_the_lease_remains() {
     // Nothing drives this runtime, so the lease is not renewed.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (clock, working) = (ManualClock::new(), Arc::new(()));

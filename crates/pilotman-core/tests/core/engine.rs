@@ -54,7 +54,7 @@ async fn timed_out_acquire_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn two_users_of_a_shared_space_exclude_each_other() {
+async fn clients_of_a_shared_namespace_exclude_each_other() {
     let one = Locks::new(MemoryBackend::shared("x"));
     let other = Locks::new(MemoryBackend::shared("x"));
     let guard = one.mutex("a").acquire().await.unwrap();
@@ -191,7 +191,7 @@ async fn closing_ends_waits_and_keeps_guards() {
 }
 
 #[test]
-fn a_future_that_is_dropped_anywhere_leaves_nothing() {
+fn acquire_dropped_at_any_await_leaks_nothing() {
     use std::future::Future;
     use std::task::{Context, Waker};
     let locks = Locks::memory();

@@ -9,7 +9,7 @@ fn fence(token: u64) -> Fence {
 }
 
 #[test]
-fn guards_give_fences_that_name_lock_source_and_token() {
+fn guard_fence_has_lock_source_and_token() {
     pollster::block_on(async {
         let locks = Locks::memory();
         let guard = locks.mutex("invoice:42").fenced().unwrap().acquire().await.unwrap();
@@ -44,7 +44,7 @@ fn text_is_header_safe_and_round_trips() {
 }
 
 #[test]
-fn bad_parts_are_refused() {
+fn malformed_fences_are_rejected() {
     for text in [
         "",
         "7",
@@ -87,7 +87,7 @@ fn gate_refuses_older_fences_of_the_same_lock_and_source() {
 
     gate.admit(&fence(1).with_epoch(1)).unwrap();
     let error = gate.admit(&fence(10)).unwrap_err();
-    assert!(error.to_string().contains("token 10 of epoch 0, and token 1 of epoch 1"), "{error}");
+    assert!(error.to_string().contains("token 10 of epoch 0 is older than token 1 of epoch 1"), "{error}");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn gate_can_be_saved_and_restored() {
 }
 
 #[test]
-fn many_threads_never_pass_an_older_fence_after_a_newer_one() {
+fn gate_rejects_stale_fences_across_threads() {
     let (gate, last) = (FenceGate::new(), std::sync::Mutex::new(0));
     let next = AtomicU64::new(1);
     std::thread::scope(|scope| {
@@ -122,7 +122,7 @@ fn many_threads_never_pass_an_older_fence_after_a_newer_one() {
 }
 
 #[test]
-fn lock_without_token_has_none_unless_it_is_fenced() {
+fn fenced_overrides_without_token() {
     let locks = pilotman_core::blocking::Locks::from(Locks::memory());
     let mutex = locks.mutex("m").without_token();
     assert_eq!(mutex.acquire().unwrap().token(), None);

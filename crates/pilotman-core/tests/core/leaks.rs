@@ -159,7 +159,7 @@ fn panic_in_prepare_does_not_affect_other_locks() {
 async fn attempt_with_unknown_outcome_is_abandoned() {
     let (backend, script) = Scripted::local();
     let locks = Locks::new(backend);
-    script.lose_answer();
+    script.drop_next_reply();
     locks.mutex("a").try_acquire().await.unwrap_err();
     eventually("the attempt is abandoned", async || script.log() == ["abandon"]).await;
     drop(locks.mutex("a").acquire_timeout(TIMEOUT).await.unwrap());

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use crate::common::{Flag, TIMEOUT, eventually, on_a_thread, poll_once, with_timeout};
+use crate::common::{Flag, TIMEOUT, eventually, poll_once, run_with_timeout, with_timeout};
 use pilotman_core::clock::{Clock, ManualClock, SystemClock};
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{ErrorKind, Held, HoldState, Locks, LossReason, Primitive};
@@ -40,9 +40,9 @@ async fn a_holder_learns_that_another_user_broke_its_lock() {
     let other = Locks::new(MemoryBackend::shared("broken by another"));
     let guard = one.mutex("a").acquire().await.unwrap();
     other.force_release("a", Primitive::Mutex).await.unwrap();
-    let theirs = other.mutex("a").try_acquire().await.unwrap().expect("the lock was broken");
+    let other_guard = other.mutex("a").try_acquire().await.unwrap().expect("the lock was broken");
     assert_eq!(guard.state(), HoldState::Lost);
-    assert_eq!(theirs.state(), HoldState::Held);
+    assert_eq!(other_guard.state(), HoldState::Held);
 }
 
 #[tokio::test]
@@ -188,7 +188,7 @@ impl Drop for ReadStateOnDrop {
 /// A waker is replaced when its future moves to another task.
 #[test]
 fn replaced_waker_can_read_the_hold_state_on_drop() {
-    on_a_thread(|| {
+    run_with_timeout(|| {
         let locks = Locks::memory();
         let guard = pollster::block_on(locks.mutex("a").acquire()).unwrap();
         let mut lost = Box::pin(guard.lost());
@@ -202,7 +202,7 @@ fn replaced_waker_can_read_the_hold_state_on_drop() {
 #[test]
 fn removed_waker_can_read_the_hold_state_on_drop() {
     for guard_first in [false, true] {
-        on_a_thread(move || {
+        run_with_timeout(move || {
             let locks = Locks::memory();
             let guard = pollster::block_on(locks.mutex("a").acquire()).unwrap();
             let waker = Waker::from(Arc::new(ReadStateOnDrop(guard.held())));

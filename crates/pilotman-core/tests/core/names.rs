@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{TIMEOUT, on_a_thread, with_timeout};
+use crate::common::{TIMEOUT, run_with_timeout, with_timeout};
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, Environment, Grant, Holding, LocalBackend, Outcome, Prepared, Released, Spec,
 };
@@ -105,7 +105,7 @@ async fn two_names_of_one_lock_are_acquired_once() {
 
 #[test]
 fn calls_that_use_different_aliases_do_not_deadlock() {
-    on_a_thread(|| {
+    run_with_timeout(|| {
         let locks = locks();
         std::thread::scope(|scope| {
             // Sorted bytewise, the two calls acquire the same locks in opposite orders.

@@ -44,7 +44,7 @@ async fn concurrent_attempts_on_a_silent_server_are_all_unavailable() {
 async fn lock_held_elsewhere_is_contended() {
     let (backend, script) = Scripted::remote_shared("held by others");
     let (locks, outside) = (Locks::new(backend), Locks::new(MemoryBackend::shared("held by others")));
-    let _theirs = outside.mutex("a").acquire().await.unwrap();
+    let _other_guard = outside.mutex("a").acquire().await.unwrap();
     let mutex = locks.mutex("a");
     assert!(mutex.try_acquire().await.unwrap().is_none());
     // Long enough for an answer on a busy machine.
@@ -60,11 +60,11 @@ async fn lock_held_elsewhere_is_contended() {
 async fn late_waiter_also_sees_contention() {
     let (backend, _) = Scripted::remote_shared("late waiter");
     let (locks, outside) = (Locks::new(backend), Locks::new(MemoryBackend::shared("late waiter")));
-    let theirs = outside.mutex("a").acquire().await.unwrap();
+    let other_guard = outside.mutex("a").acquire().await.unwrap();
     let mutex = locks.mutex("a");
     let mut first = Box::pin(mutex.acquire());
     assert!(poll_once(first.as_mut()).is_pending());
-    eventually("somebody waits", async || {
+    eventually("a waiter should reach the backend", async || {
         outside.inspect("a", Primitive::Mutex).await.unwrap().waiters.is_some_and(|waiters| waiters > 0)
     })
     .await;
@@ -72,12 +72,12 @@ async fn late_waiter_also_sees_contention() {
         assert!(mutex.try_acquire_for(Duration::from_secs(1)).await.unwrap().is_none());
         assert!(mutex.try_acquire().await.unwrap().is_none());
     }
-    drop(theirs);
+    drop(other_guard);
     drop(with_timeout(first).await.unwrap());
 }
 
 #[tokio::test]
-async fn hold_of_this_process_is_contended_whatever_the_server_does() {
+async fn local_holder_means_contention_even_if_the_server_hangs() {
     let (backend, script) = Scripted::remote();
     let locks = Locks::new(backend);
     let _guard = locks.mutex("a").acquire().await.unwrap();

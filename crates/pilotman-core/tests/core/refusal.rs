@@ -53,10 +53,10 @@ fn address_space() -> u64 {
 }
 
 #[test]
-fn refused_descriptors_and_threads_are_unavailable() {
+fn resource_exhaustion_is_reported_as_unavailable() {
     let Ok(refused) = std::env::var(TEST) else {
         for refused in ["descriptors 0", "descriptors 1", "descriptors 2", "threads"] {
-            in_child("refusal::refused_descriptors_and_threads_are_unavailable", refused);
+            in_child("refusal::resource_exhaustion_is_reported_as_unavailable", refused);
         }
         return;
     };
@@ -81,7 +81,7 @@ fn refused_descriptors_and_threads_are_unavailable() {
     setrlimit(Resource::As, Rlimit { current: None, maximum: None }).unwrap();
     for error in errors {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-        assert!(error.to_string().contains("refuse") || error.to_string().contains("can't start"), "{error}");
+        assert!(error.to_string().contains("can't start"), "{error}");
     }
     drop(guard);
     drop(pollster::block_on(remote.mutex("a").acquire()).unwrap());

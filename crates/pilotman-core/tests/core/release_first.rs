@@ -31,10 +31,10 @@ async fn failed_acquire_all_releases_its_locks_before_returning() {
 async fn failed_attempt_is_abandoned_before_returning() {
     let (locks, script, outside) = locks("without a token");
     for _ in 0..10 {
-        script.lose_answer();
+        script.drop_next_reply();
         locks.mutex("a").try_acquire().await.unwrap_err();
         assert_free(&outside, "a").await;
-        script.lose_answer();
+        script.drop_next_reply();
         locks.mutex("a").acquire().await.unwrap_err();
         assert_free(&outside, "a").await;
     }
@@ -44,7 +44,7 @@ async fn failed_attempt_is_abandoned_before_returning() {
 async fn failed_local_attempt_is_abandoned_before_returning() {
     let (backend, script) = Scripted::local();
     let locks = Locks::new(backend);
-    script.lose_answer();
+    script.drop_next_reply();
     locks.mutex("a").try_acquire().await.unwrap_err();
     assert_eq!(script.log().last(), Some(&"abandon"));
     assert!(locks.mutex("a").try_acquire().await.unwrap().is_some());

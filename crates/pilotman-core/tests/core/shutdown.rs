@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{Scripted, TIMEOUT, eventually, on_a_thread, poll_once, with_timeout};
+use crate::common::{Scripted, TIMEOUT, eventually, poll_once, run_with_timeout, with_timeout};
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{ErrorKind, HoldState, Locks, Primitive};
 use tokio::runtime::Runtime;
@@ -17,9 +17,9 @@ fn a_release_does_not_hang_when_the_runtime_is_gone() {
     let locks = Locks::builder(Scripted::remote().0).runtime(runtime.handle().clone()).build();
     let [one, other] = ["a", "b"].map(|name| pollster::block_on(locks.mutex(name).acquire()).unwrap());
     drop(runtime);
-    let released = on_a_thread(move || pollster::block_on(one.release()));
+    let released = run_with_timeout(move || pollster::block_on(one.release()));
     assert_eq!(released.unwrap_err().kind(), ErrorKind::Closed);
-    on_a_thread(move || drop(other));
+    run_with_timeout(move || drop(other));
 }
 
 #[test]
@@ -28,7 +28,7 @@ fn an_acquire_does_not_hang_when_the_runtime_is_gone() {
     let locks = Locks::builder(Scripted::remote().0).runtime(runtime.handle().clone()).build();
     drop(runtime);
     let mutex = locks.mutex("a");
-    on_a_thread(move || {
+    run_with_timeout(move || {
         // The first failure must not leave the lock reserved.
         for _ in 0..2 {
             assert!(pollster::block_on(mutex.try_acquire()).is_err());
@@ -44,7 +44,7 @@ async fn close_abandons_waits_before_closing_the_backend() {
         let space = format!("closing {round}");
         let (backend, script) = Scripted::remote_shared(&space);
         let (locks, outside) = (Locks::new(backend), Locks::new(MemoryBackend::shared(&space)));
-        let _theirs = outside.mutex("a").acquire().await.unwrap();
+        let _other_guard = outside.mutex("a").acquire().await.unwrap();
         let waiting = tokio::spawn({
             let mutex = locks.mutex("a");
             async move { mutex.acquire().await.map(drop) }
@@ -57,7 +57,7 @@ async fn close_abandons_waits_before_closing_the_backend() {
 }
 
 #[tokio::test]
-async fn the_backend_is_closed_with_the_last_hold() {
+async fn backend_closes_after_the_last_release() {
     let (backend, script) = Scripted::remote();
     let locks = Locks::new(backend);
     let guard = locks.mutex("a").acquire().await.unwrap();
@@ -100,7 +100,7 @@ async fn dropped_close_still_ends_waits_and_closes_the_backend() {
     let space = "closing and dropped";
     let (backend, script) = Scripted::remote_shared(space);
     let (locks, outside) = (Locks::new(backend), Locks::new(MemoryBackend::shared(space)));
-    let _theirs = outside.mutex("a").acquire().await.unwrap();
+    let _other_guard = outside.mutex("a").acquire().await.unwrap();
     let mutex = locks.mutex("a");
     let mut waiting = Box::pin(mutex.acquire());
     assert!(poll_once(waiting.as_mut()).is_pending());
@@ -115,7 +115,7 @@ async fn dropped_close_still_ends_waits_and_closes_the_backend() {
 
 /// Waits until the mutex has a waiter at the backend.
 async fn wait_for_waiter(locks: &Locks) {
-    eventually("somebody waits", async || {
+    eventually("a waiter should reach the backend", async || {
         locks.inspect("a", Primitive::Mutex).await.unwrap().waiters.is_some_and(|waiters| waiters > 0)
     })
     .await;

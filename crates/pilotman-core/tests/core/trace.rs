@@ -83,9 +83,9 @@ fn each_holder_is_logged_with_its_own_token() {
 }
 
 #[test]
-fn only_a_wait_for_others_is_logged_as_waiting() {
+fn only_a_contended_acquire_logs_waiting() {
     let outside = Locks::new(MemoryBackend::shared("logged"));
-    let _theirs = pollster::block_on(outside.mutex("taken").acquire()).unwrap();
+    let _other_guard = pollster::block_on(outside.mutex("taken").acquire()).unwrap();
     let events = Events::default();
     tracing::subscriber::with_default(events.clone(), || {
         // Run everything on this thread, because the subscriber is thread-local.

@@ -25,10 +25,10 @@ impl Held {
 /// Runs the contenders, each with its own backend to simulate a process. Returns how often they acquired the
 /// lock.
 async fn contend(url: &str, time: Duration, held: &Held) -> usize {
-    let mut ours = Vec::new();
+    let mut contenders = Vec::new();
     for _ in 0..CONTENDERS {
         let (locks, held) = (Locks::connect(url).await.unwrap(), held.clone());
-        ours.push(tokio::spawn(async move {
+        contenders.push(tokio::spawn(async move {
             let (start, mut holds) = (Instant::now(), 0);
             while start.elapsed() < time {
                 let guard = locks.mutex("m").acquire().await.unwrap();
@@ -42,14 +42,14 @@ async fn contend(url: &str, time: Duration, held: &Held) -> usize {
         }));
     }
     let mut holds = 0;
-    for one in ours {
-        holds += one.await.unwrap();
+    for contender in contenders {
+        holds += contender.await.unwrap();
     }
     holds
 }
 
 /// `url` must already have a query.
-async fn assert_shared(url: &str, mut lock: PlainLock) {
+async fn assert_poller_gets_its_share(url: &str, mut lock: PlainLock) {
     let held = Held::default();
     // The nodes of a new quorum take a moment to agree.
     contend(url, TEST_DURATION / 24, &held).await;
@@ -63,9 +63,11 @@ async fn assert_shared(url: &str, mut lock: PlainLock) {
         })
     });
     let with = contend(&format!("{url}&leave-free=20%"), TEST_DURATION, &held).await;
-    let theirs = polling.await.unwrap().unwrap();
-    println!("{url}: the poller acquired the lock {theirs} times, ours {with} times instead of {without}");
-    assert!(theirs >= 5, "the poller acquired the lock {theirs} times");
+    let poller_holds = polling.await.unwrap().unwrap();
+    println!(
+        "{url}: the poller acquired the lock {poller_holds} times, the contenders {with} times instead of {without}"
+    );
+    assert!(poller_holds >= 5, "the poller acquired the lock {poller_holds} times");
     assert!(with * 10 >= without * 6, "{with} instead of {without}");
 }
 
@@ -77,7 +79,7 @@ async fn poller_gets_its_share_of_a_file() {
     let locks = Locks::connect(&url).await.unwrap();
     drop(locks.mutex("m").acquire().await.unwrap());
     let file = locks.physical_name("m", Primitive::Mutex).unwrap();
-    assert_shared(&url, PlainLock::file(file.as_ref()).unwrap()).await;
+    assert_poller_gets_its_share(&url, PlainLock::file(file.as_ref()).unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,7 +91,7 @@ async fn poller_gets_its_share_on_a_quorum() {
     let nodes = [(); 3].map(|()| Node::start(&[]).unwrap());
     let hosts = nodes.each_ref().map(|node| format!("127.0.0.1:{}", node.port())).join(",");
     let url = format!("redlock://{hosts}?lease=30s");
-    assert_shared(&url, PlainLock::redis(&nodes, "m").unwrap()).await;
+    assert_poller_gets_its_share(&url, PlainLock::redis(&nodes, "m").unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,5 +101,5 @@ async fn poller_gets_its_share_on_redis() {
         return;
     }
     let node = Node::start(&[]).unwrap();
-    assert_shared(&format!("{}?lease=30s", node.url()), PlainLock::redis([&node], "m").unwrap()).await;
+    assert_poller_gets_its_share(&format!("{}?lease=30s", node.url()), PlainLock::redis([&node], "m").unwrap()).await;
 }

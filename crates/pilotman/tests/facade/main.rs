@@ -8,10 +8,10 @@ mod leave_free;
 mod memory;
 #[cfg(feature = "mssql")]
 mod mssql;
+mod normalization;
 #[cfg(all(unix, feature = "memory", feature = "redis", feature = "zookeeper"))]
 mod observers;
 mod properties;
 #[cfg(all(unix, feature = "redis"))]
 mod redis;
 mod registry;
-mod saved;

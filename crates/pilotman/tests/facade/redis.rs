@@ -67,8 +67,8 @@ async fn password_files_and_unix_sockets_work() {
     for url in urls {
         let locks = Locks::connect(&url).await.unwrap();
         let guard = locks.mutex("a").acquire().await.unwrap_or_else(|error| panic!("{url}: {error}"));
-        let who = server.cli(&["CLIENT", "LIST"]).unwrap().to_string();
-        assert!(who.contains("user=job"), "{who}");
+        let clients = server.cli(&["CLIENT", "LIST"]).unwrap().to_string();
+        assert!(clients.contains("user=job"), "{clients}");
         guard.release().await.unwrap();
         locks.close().await;
     }
@@ -90,11 +90,7 @@ async fn stopped_server_is_unavailable() {
 
 /// Percent-encodes every byte except letters and digits.
 fn encoded(url: &str) -> String {
-    let one = |byte: u8| match byte.is_ascii_alphanumeric() {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    url.bytes().map(one).collect()
+    percent_encoding::utf8_percent_encode(url, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
 /// One of the three nodes has its own password and key format.
@@ -120,8 +116,8 @@ async fn redlock_url_opens_a_quorum() {
     locks.check().await.unwrap();
     let other = Locks::connect(&by_node).await.unwrap();
     other.check().await.unwrap();
-    let who = nodes[2].cli(&["CLIENT", "LIST"]).unwrap().to_string();
-    assert!(who.contains("user=job"), "{who}");
+    let clients = nodes[2].cli(&["CLIENT", "LIST"]).unwrap().to_string();
+    assert!(clients.contains("user=job"), "{clients}");
 
     let guard = locks.mutex("invoice:42").acquire().await.unwrap();
     assert!(guard.remaining().unwrap() <= Duration::from_secs(5));

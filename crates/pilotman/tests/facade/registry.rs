@@ -46,7 +46,7 @@ fn from_url_refuses_other_schemes_and_unused_options() {
 
     assert!(OsOptions::from_url(" 'OS://?shared' ").unwrap().shared);
     for (url, part) in [
-        ("s3cret://", "begin it with os://"),
+        ("s3cret://", "start it with os://"),
         ("s3cret", "not a URL"),
         ("os://?hold-at-most=1h", "set it on the builder"),
         ("os://?colour=s3cret", "'colour' is unknown"),

@@ -28,14 +28,14 @@ macro_rules! resources {
             #[test]
             fn older_fences_of_the_same_lock_are_refused() {
                 if $resource::is_available() {
-                    crate::rules::order::<$resource>();
+                    crate::rules::assert_older_fences_rejected::<$resource>();
                 }
             }
 
             #[test]
             fn newest_fence_wins_at_concurrent_first_use() {
                 if $resource::is_available() {
-                    crate::rules::first_use::<$resource>();
+                    crate::rules::assert_newest_first_write_wins::<$resource>();
                 }
             }
         }

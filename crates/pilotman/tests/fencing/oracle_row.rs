@@ -9,20 +9,20 @@ use crate::resource::{Postgres, Resource, block_on};
 struct Row(Postgres);
 
 impl Resource for Row {
-    async fn make() -> Self {
-        let fixture = Postgres::make().await;
+    async fn create() -> Self {
+        let fixture = Postgres::create().await;
         let sql =
             format!("alter table {} add fence_epoch int8 default 0, add fence_token int8 default 0", fixture.table);
         fixture.client.batch_execute(&sql).await.unwrap();
         Self(fixture)
     }
 
-    async fn open(place: &str) -> Self {
-        Self(Postgres::open(place).await)
+    async fn open(location: &str) -> Self {
+        Self(Postgres::open(location).await)
     }
 
-    fn place(&self) -> String {
-        self.0.place()
+    fn location(&self) -> String {
+        self.0.location()
     }
 
     async fn write(&mut self, fence: Option<&Fence>, value: &str) -> Result<()> {
@@ -48,7 +48,7 @@ fn late_write_of_stopped_holder_is_refused() {
 #[test]
 fn fences_are_ordered_by_epoch_then_token() {
     block_on(async {
-        let mut row = Row::make().await;
+        let mut row = Row::create().await;
         for (epoch, token, passes) in [(0, 7, true), (0, 7, true), (0, 6, false), (1, 1, true), (0, 9, false)] {
             let fence = Fence::new("invoice:42", "oracle/mutex", token).unwrap().with_epoch(epoch);
             assert_eq!(row.write(Some(&fence), "paid").await.is_ok(), passes, "{fence}");

@@ -13,11 +13,11 @@ pub(crate) trait Resource: Sized {
         true
     }
     /// Creates the resource with an empty value.
-    async fn make() -> Self;
+    async fn create() -> Self;
     /// Opens an existing resource, also from another process.
-    async fn open(place: &str) -> Self;
+    async fn open(location: &str) -> Self;
     /// Returns the argument for [`Self::open`].
-    fn place(&self) -> String;
+    fn location(&self) -> String;
     async fn write(&mut self, fence: Option<&Fence>, value: &str) -> Result<()>;
     async fn read(&mut self) -> String;
 }
@@ -36,18 +36,18 @@ pub(crate) struct File {
 
 #[cfg(feature = "file")]
 impl Resource for File {
-    async fn make() -> Self {
+    async fn create() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("value");
         std::fs::write(&path, "").unwrap();
         Self { path, _directory: Some(directory) }
     }
 
-    async fn open(place: &str) -> Self {
-        Self { path: place.into(), _directory: None }
+    async fn open(location: &str) -> Self {
+        Self { path: location.into(), _directory: None }
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         self.path.display().to_string()
     }
 
@@ -75,7 +75,7 @@ pub(crate) struct Postgres {
 
 #[cfg(feature = "postgres")]
 impl Resource for Postgres {
-    async fn make() -> Self {
+    async fn create() -> Self {
         let fixture = Self::open(&format!("{}/value_{}", shared("postgres").unwrap().ports()[0], unique())).await;
         fence::postgres::create_table(&fixture.client).await.unwrap();
         let sql = format!("create table {0} (value text not null); insert into {0} values ('')", fixture.table);
@@ -83,9 +83,9 @@ impl Resource for Postgres {
         fixture
     }
 
-    async fn open(place: &str) -> Self {
+    async fn open(location: &str) -> Self {
         use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD};
-        let (port, table) = place.split_once('/').unwrap();
+        let (port, table) = location.split_once('/').unwrap();
         let port = port.parse().unwrap();
         let mut config = pilotman::postgres::tokio_postgres::Config::new();
         config.host("127.0.0.1").port(port);
@@ -95,7 +95,7 @@ impl Resource for Postgres {
         Self { client, port, table: table.to_owned() }
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         format!("{}/{}", self.port, self.table)
     }
 
@@ -123,20 +123,20 @@ pub(crate) struct Redis {
 
 #[cfg(feature = "redis")]
 impl Resource for Redis {
-    async fn make() -> Self {
+    async fn create() -> Self {
         let mut fixture = Self::open(&format!("{} {}", shared("redis").unwrap().url(), unique())).await;
         fixture.write(None, "").await.unwrap();
         fixture
     }
 
-    async fn open(place: &str) -> Self {
-        let (url, key) = place.split_once(' ').unwrap();
+    async fn open(location: &str) -> Self {
+        let (url, key) = location.split_once(' ').unwrap();
         let client = pilotman::redis::redis::Client::open(url).unwrap();
         let connection = client.get_multiplexed_async_connection().await.unwrap();
         Self { connection, url: url.to_owned(), key: key.to_owned() }
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         format!("{} {}", self.url, self.key)
     }
 
@@ -169,7 +169,7 @@ use pilotman::mysql::mysql_async::prelude::Queryable;
 
 #[cfg(feature = "mysql")]
 impl Resource for MySql {
-    async fn make() -> Self {
+    async fn create() -> Self {
         let mut fixture = Self::open(&format!("{}/value_{}", shared("mariadb").unwrap().ports()[0], unique())).await;
         fence::mysql::create_table(&mut fixture.connection).await.unwrap();
         fixture.connection.query_drop(format!("CREATE TABLE {} (value TEXT NOT NULL)", fixture.table)).await.unwrap();
@@ -177,9 +177,9 @@ impl Resource for MySql {
         fixture
     }
 
-    async fn open(place: &str) -> Self {
+    async fn open(location: &str) -> Self {
         use pilotman_testkit::servers::mysql::{DATABASE, LOCKER, PASSWORD};
-        let (port, table) = place.split_once('/').unwrap();
+        let (port, table) = location.split_once('/').unwrap();
         let port = port.parse().unwrap();
         let options = pilotman::mysql::mysql_async::OptsBuilder::default().ip_or_hostname("127.0.0.1").tcp_port(port);
         let options = options.prefer_socket(false).user(Some(LOCKER)).pass(Some(PASSWORD)).db_name(Some(DATABASE));
@@ -187,7 +187,7 @@ impl Resource for MySql {
         Self { connection, port, table: table.to_owned() }
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         format!("{}/{}", self.port, self.table)
     }
 
@@ -211,7 +211,7 @@ pub(crate) struct Azure(pilotman::azure::azure_storage_blob::BlobClient);
 
 #[cfg(feature = "azure")]
 impl Resource for Azure {
-    async fn make() -> Self {
+    async fn create() -> Self {
         use pilotman::azure::{azure_core::http::Url, azure_storage_blob::BlobContainerClient};
         let azurite = shared("azurite").unwrap();
         let endpoint = pilotman_testkit::servers::azurite::endpoint_of(azurite.url()).unwrap();
@@ -222,12 +222,12 @@ impl Resource for Azure {
         Self(container.blob_client("value"))
     }
 
-    async fn open(place: &str) -> Self {
-        let url = pilotman::azure::azure_core::http::Url::parse(place).unwrap();
+    async fn open(location: &str) -> Self {
+        let url = pilotman::azure::azure_core::http::Url::parse(location).unwrap();
         Self(pilotman::azure::azure_storage_blob::BlobClient::new(url, None, None).unwrap())
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         self.0.url().to_string()
     }
 
@@ -262,7 +262,7 @@ impl Resource for MsSql {
         std::env::var_os("PILOTMAN_TEST_MSSQL_URL").is_some()
     }
 
-    async fn make() -> Self {
+    async fn create() -> Self {
         let url = std::env::var("PILOTMAN_TEST_MSSQL_URL").unwrap();
         let mut fixture = Self::open(&format!("{url} value_{}", unique())).await;
         fence::mssql::create_table(&mut fixture.client).await.unwrap();
@@ -272,10 +272,10 @@ impl Resource for MsSql {
         fixture
     }
 
-    async fn open(place: &str) -> Self {
+    async fn open(location: &str) -> Self {
         use pilotman::mssql::tiberius::{AuthMethod, Client, Config};
         use tokio_util::compat::TokioAsyncWriteCompatExt;
-        let (url, table) = place.split_once(' ').unwrap();
+        let (url, table) = location.split_once(' ').unwrap();
         let parsed = url::Url::parse(url).unwrap();
         let plain = |text: &str| {
             let pair = format!("x={}", text.replace('+', "%2B"));
@@ -292,7 +292,7 @@ impl Resource for MsSql {
         Self { client, url: url.to_owned(), table: table.to_owned() }
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         format!("{} {}", self.url, self.table)
     }
 

@@ -12,10 +12,10 @@ use pilotman_testkit::{Process, unique};
 use crate::resource::{Resource, block_on};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const PLACE: &str = "PILOTMAN_TEST_PLACE";
+const LOCATION: &str = "PILOTMAN_TEST_LOCATION";
 const LOCK: &str = "PILOTMAN_TEST_LOCK";
 const FENCED: &str = "PILOTMAN_TEST_FENCED";
-const RESUME_FILE: &str = "PILOTMAN_TEST_SIGN";
+const RESUME_FILE: &str = "PILOTMAN_TEST_RESUME_FILE";
 
 /// Runs the scenario with the frozen holder losing its lock through lease expiry.
 pub(crate) fn after_lease_expiry<R: Resource>(module: &str, test: &str) {
@@ -29,7 +29,7 @@ pub(crate) fn after_session_kill<R: Resource>(test: &str) {
 }
 
 fn run_scenario<R: Resource>(test: &str, server: &str, options: &str, ends_session: bool) {
-    if std::env::var_os(PLACE).is_some() {
+    if std::env::var_os(LOCATION).is_some() {
         return block_on(run_stopped_holder::<R>());
     }
     let url = shared(server).unwrap().url().to_owned();
@@ -38,18 +38,18 @@ fn run_scenario<R: Resource>(test: &str, server: &str, options: &str, ends_sessi
         let (directory, lock) = (tempfile::tempdir().unwrap(), unique());
         let resume_file = directory.path().join("go on");
         block_on(async {
-            let mut value = R::make().await;
+            let mut value = R::create().await;
             let mut command = Command::new(std::env::current_exe().unwrap());
             command
                 .args([test, "--exact", "--nocapture"])
-                .env(PLACE, value.place())
+                .env(LOCATION, value.location())
                 .env(LOCK, &lock)
                 .env(RESUME_FILE, &resume_file);
             command.env("PILOTMAN_BACKEND", &url).env(FENCED, is_fenced.to_string());
             let mut process = Process::spawn("the holder", command, &directory.path().join("log")).unwrap();
             let log = process.log().to_owned();
             let read_log = || std::fs::read_to_string(&log).unwrap();
-            process.wait_ready(TIMEOUT, || read_log().contains("it has the lock")).unwrap();
+            process.wait_ready(TIMEOUT, || read_log().contains("lock acquired")).unwrap();
             process.freeze().unwrap();
 
             let locks = Locks::connect(&url).await.unwrap();
@@ -73,10 +73,10 @@ fn run_scenario<R: Resource>(test: &str, server: &str, options: &str, ends_sessi
 /// The child process: it acquires the lock, and doesn't notice the loss.
 async fn run_stopped_holder<R: Resource>() {
     let variable = |name| std::env::var(name).unwrap();
-    let mut value = R::open(&variable(PLACE)).await;
+    let mut value = R::open(&variable(LOCATION)).await;
     let locks = Locks::from_env().unwrap();
     let guard = locks.mutex(variable(LOCK)).fenced().unwrap().acquire().await.unwrap();
-    println!("it has the lock");
+    println!("lock acquired");
     while !Path::new(&variable(RESUME_FILE)).exists() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
