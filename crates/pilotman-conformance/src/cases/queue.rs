@@ -80,12 +80,15 @@ fn first_in_first_out_between_clients(ctx: &Ctx) {
 
 fn nobody_overtakes_a_waiter(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
-    let hold = client.mutex(&name).take();
-    let waiter = client.mutex(&name).start_waiting();
-    hold.release();
-    let (hold, _) = waiter.hold_within(STEP_TIMEOUT);
-    client.mutex(&name).assert_contended();
-    hold.release();
+    assert_served_in_order(2, || {
+        let mutex = client.mutex(&name);
+        let hold = mutex.take();
+        let waiter = mutex.start_waiting();
+        hold.release();
+        let was_overtaken = mutex.try_once().map(|hold| hold.release()).is_some();
+        waiter.hold_within(STEP_TIMEOUT).0.release();
+        if was_overtaken { vec![1, 0] } else { vec![0, 1] }
+    });
 }
 
 fn others_get_a_turn(ctx: &Ctx) {

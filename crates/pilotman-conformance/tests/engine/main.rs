@@ -5,4 +5,5 @@ mod direct;
 mod leases;
 mod outage;
 mod waiting;
+mod work;
 mod world;

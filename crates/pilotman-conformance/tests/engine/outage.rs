@@ -84,3 +84,16 @@ fn with_retry_unreachable_a_wait_lasts_until_its_timeout() {
         world.assert_no_locks_left();
     }
 }
+
+#[test]
+fn brief_contention_for_one_lock_does_not_hide_an_outage_on_the_next() {
+    let world = world();
+    let first = world.take("a");
+    let locks = world.locks.clone();
+    let all = world.spawn(async move { locks.try_acquire_all_for(["a", "b"], SECOND).await.map(drop) });
+    world.advance(10 * MILLI);
+    WAIT_OPERATIONS.into_iter().for_each(|operation| world.faults.hang(operation));
+    drop(first);
+    world.advance(2 * SECOND);
+    assert_eq!(world.run(all).unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
+}

@@ -154,3 +154,13 @@ fn work_is_dropped_when_a_sixth_of_the_lease_remains() {
         assert_eq!(Arc::strong_count(&working) > 1, is_working);
     }
 }
+
+#[test]
+fn concurrent_proclamations_of_one_leader_all_succeed() {
+    let leadership = blocking::Locks::from(Locks::memory()).election("a").campaign("first").unwrap();
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| (0..2000).for_each(|_| leadership.proclaim("next").unwrap()));
+        }
+    });
+}
