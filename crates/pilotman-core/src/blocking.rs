@@ -335,12 +335,8 @@ macro_rules! fenced {
         /// Any error of [`Self::acquire`], and `Lost` if the lock was lost before the work was done.
         pub fn run<T>(&self, work: impl FnOnce(Held) -> T) -> Result<T> {
             let guard = self.acquire()?;
-            let held = guard.held();
-            let done = work(held.clone());
-            held.ensure_held()?;
-            if let Err(error) = guard.release() {
-                tracing::debug!(%error, "the release after the work failed; retrying in the background");
-            }
+            let done = work(guard.held());
+            block_on(guard.0.release_after_work())?;
             Ok(done)
         }
     };

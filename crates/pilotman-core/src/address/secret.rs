@@ -40,7 +40,6 @@ impl fmt::Debug for Secret {
 impl Secret {
     /// Reads a pipe such as `/dev/stdin` or `<(…)` now, because a second read would find it empty.
     fn read_if_pipe(self) -> Result<Self> {
-        let is_pipe = |path: &String| std::fs::metadata(path).is_ok_and(|found| !found.is_file() && !found.is_dir());
         match &self {
             Self::File(_, path) if is_pipe(path) => self.read().map(Self::Given),
             _ => Ok(self),
@@ -112,6 +111,10 @@ fn from_variable(option: &'static str, variable: &str) -> Result<String> {
         VarError::NotUnicode(_) => invalid(option, "names an environment variable that is not UTF-8"),
         VarError::NotPresent => invalid(option, "names an environment variable that is not set"),
     })
+}
+
+pub(super) fn is_pipe(path: &str) -> bool {
+    std::fs::metadata(path).is_ok_and(|found| !found.is_file() && !found.is_dir())
 }
 
 pub(super) fn read_file(option: &'static str, path: &str, max_size: u64) -> Result<Vec<u8>> {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::pem::{self, Content};
-use super::secret::{invalid, read_file};
+use super::secret::{invalid, is_pipe, read_file};
 use super::{Query, UrlOption};
 use crate::{Error, Result};
 
@@ -16,18 +16,23 @@ pub struct Pem {
     option: &'static str,
     path: String,
     content: Content,
+    /// The content of a pipe, which can be read only once.
+    cached: Option<Vec<u8>>,
 }
 
 impl Pem {
     fn new((option, path): (&'static str, String), content: Content) -> Result<Self> {
-        let pem = Self { option, path, content };
+        let pem = Self { option, path, content, cached: None };
         // Report a bad file now, not at the first connection.
-        pem.read()?;
-        Ok(pem)
+        let cached = is_pipe(&pem.path).then_some(pem.read()?);
+        Ok(Self { cached, ..pem })
     }
 
     /// Returns the current content in PEM, or `Misconfigured` if the file is unusable.
     pub fn read(&self) -> Result<Vec<u8>> {
+        if let Some(cached) = &self.cached {
+            return Ok(cached.clone());
+        }
         pem::read(&read_file(self.option, &self.path, MAX_PEM_SIZE)?, self.content)
             .map_err(|problem| invalid(self.option, &format!("names a file that {problem}")))
     }
@@ -72,5 +77,23 @@ pub fn identity(query: &mut Query, certificate: UrlOption, key: UrlOption) -> Re
             let [certificate, key] = pairs.find(|pair| pair.contains(&given)).unwrap_or(["certificate", "key"]);
             Err(Error::misconfigured(format!("{certificate} and {key} must be set together, but one is missing")))
         }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::io::Write;
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+
+    #[test]
+    fn certificate_from_a_pipe_stays_readable() {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        writer.write_all(b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").unwrap();
+        drop(writer);
+        let path = format!("/proc/self/fd/{}", reader.as_raw_fd());
+        let pem = Pem::new(("ca-file", path), Content::Certificates).unwrap();
+        assert!(pem.read().unwrap().starts_with(b"-----BEGIN CERTIFICATE-----\nAAAA"));
     }
 }

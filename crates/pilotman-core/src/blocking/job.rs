@@ -54,13 +54,12 @@ impl Job {
         let done = work(guard.held(), stop.token.clone()).into_result();
         let overran = stop.has_timed_out();
         drop(stop);
-        guard.ensure_held()?;
         let outcome = match done {
             Ok(done) if overran => JobOutcome::Overran(Some(done)),
             Ok(done) => JobOutcome::Ran(done),
             Err(error) => JobOutcome::Failed(error),
         };
-        Ok(block_on(run.end(guard, outcome)))
+        block_on(run.end(guard, outcome))
     }
 
     /// See [`crate::Job::start`].

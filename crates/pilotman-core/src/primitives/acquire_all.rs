@@ -57,7 +57,7 @@ struct Call {
     since: Time,
     mutexes: Vec<Mutex>,
     held: MultiGuard,
-    /// Whether any of the locks has been seen taken.
+    /// Whether a timeout would be due to contention, as opposed to an outage.
     is_contended: bool,
 }
 
@@ -97,6 +97,10 @@ impl Call {
 
     /// Acquires one of the mutexes. Returns `false` if it is taken.
     async fn acquire(&mut self, at: usize, wait: Wait) -> Result<bool> {
+        // Contention for earlier locks explains a timeout only if it used up most of the time.
+        if matches!(self.wait, Wait::For(limit) if self.remaining() > Some(limit / 2)) {
+            self.is_contended = false;
+        }
         let mutex = &self.mutexes[at];
         let acquired = match (self.remaining(), wait) {
             // Try once even after the timeout, to learn whether the lock is taken. A local backend answers immediately.

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex as SyncMutex};
 use std::time::Duration;
 
 use super::observer::{Leader, Observer};
-use super::records::Records;
+use super::records::{Records, mutex_holders};
 use super::{FencedGuard, Held, Mutex, Release};
 use crate::backend::{NewRecord, RecordKind, RecordVersion};
 use crate::clock::{Clock, Sleep};
 use crate::engine::select::{Either, either};
 use crate::sync::lock;
-use crate::{Error, ErrorKind, Fence, LossReason, Primitive, Result};
+use crate::{Error, ErrorKind, Fence, LossReason, Result};
 
 /// The default pause after a term.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
@@ -303,16 +303,8 @@ impl Election {
         let version = record.as_ref().map(|record| record.version);
         let Some(record) = record.filter(|record| !record.value.is_empty()) else { return Ok((None, version)) };
         // A dead leader leaves its record behind, so check that it still holds the mutex.
-        let (engine, target) = (self.mutex.engine().clone(), self.mutex.target()?.clone());
-        let inspect_request = self.mutex.engine().call_backend(async move { engine.backend.inspect(&target).await });
-        let holders = match inspect_request.await {
-            Ok(inspection) => inspection.holders,
-            Err(error) => return Err(records.add_context(error)),
-        };
-        let leads = holders.iter().any(|holder| {
-            holder.primitive.is_none_or(|primitive| primitive == Primitive::Mutex.as_str())
-                && holder.token.is_none_or(|token| token == record.version.token)
-        });
+        let holders = mutex_holders(&self.mutex).await.map_err(|error| records.add_context(error))?;
+        let leads = holders.iter().any(|holder| holder.token.is_none_or(|token| token == record.version.token));
         let leader = || Leader { value: record.value, version: record.version, read_at, clock: self.clock().clone() };
         Ok((leads.then(leader), version))
     }
@@ -402,9 +394,13 @@ impl Term {
         let value = value.into();
         check_value(&value).map_err(|error| self.0.records.add_context(error))?;
         self.ensure_held()?;
-        match self.write(value).await? {
-            true => Ok(()),
-            false => Err(self.0.records.add_context(Error::lost(LossReason::Gone))),
+        if self.write(value).await? {
+            return Ok(());
+        }
+        match self.0.records.read().await? {
+            // A concurrent call of the same term has already superseded the value.
+            Some(record) if record.version.token == self.0.token && !record.value.is_empty() => Ok(()),
+            _ => Err(self.0.records.add_context(Error::lost(LossReason::Gone))),
         }
     }
 

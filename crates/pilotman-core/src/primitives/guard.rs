@@ -297,6 +297,10 @@ impl Held {
         self.hold.lock_queue().spec.lease
     }
 
+    pub(crate) fn hold_limit(&self) -> Option<Duration> {
+        self.hold.lock_queue().spec.options.hold_at_most
+    }
+
     pub(crate) fn clock(&self) -> Arc<dyn crate::clock::Clock> {
         self.hold.engine().clock.clone()
     }

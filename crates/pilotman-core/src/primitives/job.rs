@@ -6,12 +6,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use super::election::newer_record_error;
-use super::records::Records;
+use super::records::{Records, mutex_holders};
 use super::{FencedGuard, Guard, Held, Lock, Mutex};
 use crate::backend::{Holder, NewRecord, RecordKind, RecordVersion};
 use crate::clock::Sleep;
 use crate::engine::select::{Either, either};
-use crate::{Error, Primitive, Result};
+use crate::{Error, Result};
 
 /// An error returned by a job.
 type JobError = Box<dyn std::error::Error + Send + Sync>;
@@ -255,7 +255,8 @@ impl Job {
         Ok(match self.start_with(&guard).await? {
             JobStart::Started(run) => BeginOutcome::Running(guard, run),
             JobStart::Recent(last) => {
-                release(guard).await;
+                // No work ran, so a loss doesn't matter.
+                let _ = guard.release_after_work().await;
                 BeginOutcome::Skipped(JobOutcome::SkippedRecent(last))
             }
         })
@@ -314,11 +315,7 @@ impl Job {
 
     /// Returns `SkippedHeld` with the current holder, if it can be determined.
     async fn skipped_held<T>(&self) -> JobOutcome<T> {
-        let Ok(target) = self.mutex.target().cloned() else { return JobOutcome::SkippedHeld(None) };
-        let engine = self.mutex.engine().clone();
-        let inspected = self.mutex.engine().call_backend(async move { engine.backend.inspect(&target).await }).await;
-        let is_mutex = |holder: &Holder| holder.primitive.is_none_or(|kind| kind == Primitive::Mutex.as_str());
-        JobOutcome::SkippedHeld(inspected.ok().and_then(|inspection| inspection.holders.into_iter().find(is_mutex)))
+        JobOutcome::SkippedHeld(mutex_holders(&self.mutex).await.ok().and_then(|holders| holders.into_iter().next()))
     }
 
     /// Runs `work` under the lock, or skips it.
@@ -366,7 +363,7 @@ impl Job {
             Either::Second(Some(Err(error))) => JobOutcome::Failed(error),
             Either::Second(None) => JobOutcome::Overran(None),
         };
-        Ok(run.end(guard, outcome).await)
+        run.end(guard, outcome).await
     }
 }
 
@@ -390,13 +387,13 @@ impl JobRun {
         self.write(state).await.map(drop)
     }
 
-    /// Records the outcome, and releases the lock.
-    pub(crate) async fn end<T>(self, guard: Guard, outcome: JobOutcome<T>) -> JobOutcome<T> {
+    /// Records the outcome and releases the lock. Fails if the lock was lost.
+    pub(crate) async fn end<T>(self, guard: Guard, outcome: JobOutcome<T>) -> Result<JobOutcome<T>> {
+        guard.ensure_held()?;
         if let Err(error) = self.finish(matches!(outcome, JobOutcome::Ran(_))).await {
             tracing::warn!(%error, "the end of a job could not be recorded, so the run counts as failed");
         }
-        release(guard).await;
-        outcome
+        guard.release_after_work().await.map(|()| outcome)
     }
 
     async fn write(&self, state: State) -> Result<bool> {
@@ -405,12 +402,6 @@ impl JobRun {
         let owner = crate::labels::describe_pid(self.pid, records.engine.labels.as_str());
         let value = format!("{} {owner}", state.as_str());
         records.write(NewRecord { version, value, keep: Some(*at_least) }).await
-    }
-}
-
-async fn release(guard: Guard) {
-    if let Err(error) = guard.release().await {
-        tracing::debug!(%error, "the release after a job failed; retrying in the background");
     }
 }
 

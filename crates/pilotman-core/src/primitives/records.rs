@@ -4,11 +4,11 @@ use std::future::Future;
 use std::sync::Arc;
 
 use super::Lock;
-use crate::backend::{NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion, operation_limit};
+use crate::backend::{Holder, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion, operation_limit};
 use crate::clock::{Sleep, Time};
 use crate::engine::Engine;
 use crate::engine::select::within;
-use crate::{Error, Result};
+use crate::{Error, Primitive, Result};
 
 /// Reads and writes one record, with a timeout on each request.
 #[derive(Clone)]
@@ -54,17 +54,7 @@ impl Records {
         &self,
         request: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        let engine = self.engine.clone();
-        let limited = async move {
-            if let Some(ready) = engine.backend.ready() {
-                ready.await?;
-            }
-            let limit = operation_limit(None);
-            within(&engine.clock, limit, request)
-                .await
-                .unwrap_or_else(|| Err(Error::unavailable(format!("the backend gave no answer within {limit:?}"))))
-        };
-        self.engine.call_backend(limited).await.map_err(|error| self.add_context(error))
+        call_with_timeout(&self.engine, request).await.map_err(|error| self.add_context(error))
     }
 
     pub(super) fn add_context(&self, error: Error) -> Error {
@@ -83,4 +73,31 @@ fn store(engine: &Engine) -> Result<&dyn RecordStore> {
         Error::unsupported("this backend can't store records, which elections and 'at least' intervals need")
             .with_advice("use a backend with the 'records' capability, such as file, redis or postgres")
     })
+}
+
+/// Returns the holders of a mutex, without those of other primitives that have the same name.
+pub(super) async fn mutex_holders(mutex: &Lock) -> Result<Vec<Holder>> {
+    let (engine, target) = (mutex.engine().clone(), mutex.target()?.clone());
+    let inspect = async move { engine.backend.inspect(&target).await };
+    let mut holders = call_with_timeout(mutex.engine(), inspect).await?.holders;
+    holders.retain(|holder| holder.primitive.is_none_or(|primitive| primitive == Primitive::Mutex.as_str()));
+    Ok(holders)
+}
+
+/// Connects if necessary, then gives `request` one operation timeout.
+async fn call_with_timeout<T: Send + 'static>(
+    engine: &Arc<Engine>,
+    request: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
+    let (backend, clock) = (engine.backend.clone(), engine.clock.clone());
+    let limited = async move {
+        if let Some(ready) = backend.ready() {
+            ready.await?;
+        }
+        let limit = operation_limit(None);
+        within(&clock, limit, request)
+            .await
+            .unwrap_or_else(|| Err(Error::unavailable(format!("the backend gave no answer within {limit:?}"))))
+    };
+    engine.call_backend(limited).await
 }

@@ -6,7 +6,7 @@ use std::pin::pin;
 use super::guard::{Guard, Held, HoldState};
 use crate::clock::Sleep;
 use crate::engine::select::{Either, either};
-use crate::{Error, LossReason, Result};
+use crate::{Error, ErrorKind, LossReason, Result};
 
 pub(super) async fn run<F, Fut, T>(guard: Guard, work: F) -> Result<T>
 where
@@ -25,17 +25,23 @@ where
             drop(guard);
             Err(error)
         }
-        Either::Second(done) => {
-            // The work completed under the lock, so a failed release doesn't fail the call. The engine retries it.
-            if let Err(error) = guard.release().await {
-                tracing::debug!(%error, "the release after the work failed; retrying in the background");
-            }
-            Ok(done)
-        }
+        Either::Second(done) => guard.release_after_work().await.map(|()| done),
     }
 }
 
 impl Guard {
+    /// Releases the lock, and fails only if it was lost. The engine retries a release that fails.
+    pub(crate) async fn release_after_work(self) -> Result<()> {
+        self.ensure_held()?;
+        match self.finish().await {
+            Err(error) if error.kind() != ErrorKind::Lost => {
+                tracing::debug!(%error, "the release after the work failed; retrying in the background");
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
     pub(crate) fn backend_kind(&self) -> &'static str {
         self.0.hold().engine().kind
     }
@@ -45,6 +51,8 @@ impl Held {
     /// Completes when the work should stop: less than a sixth of the lease remains, or the lock is lost. Await it to
     /// stop cleanly before being cancelled. Never completes after a release.
     ///
+    /// With a short `hold_at_most`, the work gets at least half of that time.
+    ///
     /// # Cost
     ///
     /// A timer; nothing is sent.
@@ -53,7 +61,7 @@ impl Held {
             self.lost().await;
             return;
         };
-        let grace = lease / 6;
+        let grace = (lease / 6).min(self.hold_limit().unwrap_or(lease) / 2);
         let mut lost = pin!(self.lost());
         loop {
             match self.state() {
