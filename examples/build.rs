@@ -1,8 +1,8 @@
-//! Makes a test of each Rust block in `docs`.
+//! Generates a test from each Rust code block in `docs`.
 //!
-//! A block with `fn main` is a program. Any other block is a part of an async function that has `locks`, a `Locks` in this
-//! process, and the names that `tests/guide/main.rs` imports. A block marked `no_run` is only compiled. A block marked
-//! `postgres` or `redis` also has the `url` of such a server.
+//! A block with `fn main` is a complete program. Any other block is wrapped in an async function, with an in-memory
+//! `locks` and the imports from `tests/guide/main.rs` in scope. A block marked `no_run` is only compiled. A block
+//! marked `postgres` or `redis` also gets the `url` of such a server.
 
 #[path = "tests/guide/blocks.rs"]
 mod blocks;
@@ -36,7 +36,7 @@ fn main() -> io::Result<()> {
 }
 
 fn test(block: &blocks::Block) -> String {
-    // rustdoc hides lines that begin with a number sign, and compiles them.
+    // Like rustdoc, compile the hidden lines that start with `#`.
     let shown = |line: &str| line.strip_prefix("# ").unwrap_or(if line == "#" { "" } else { line }).to_owned() + "\n";
     let code: String = block.code.lines().map(shown).collect();
     let runs = !block.is("no_run");

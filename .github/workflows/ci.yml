@@ -1,5 +1,5 @@
-# The public CI. `.ci/run` is the whole check on one Linux machine; the jobs here add other systems and the oldest
-# compiler that is supported.
+# The public CI. `.ci/run` runs all checks on one Linux machine; these jobs add other platforms and the minimum
+# supported Rust version.
 name: CI
 
 on:

@@ -1,5 +1,5 @@
-# A tag vX.Y.Z makes a release: static binaries and Debian packages for two processors, with checksums. `.ci/release` does
-# the work and runs by hand, too.
+# Pushing a vX.Y.Z tag creates a release: static binaries and Debian packages for two architectures, with checksums. The
+# work is done by `.ci/release`, which you can also run by hand.
 name: Release
 
 on:

@@ -78,13 +78,13 @@ impl Worker {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("worker").args(work.arguments()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn()?;
-        let input = process.stdin.take().ok_or("the worker has no input")?;
-        let output = BufReader::new(process.stdout.take().ok_or("the worker has no output")?);
+        let input = process.stdin.take().ok_or("the worker's stdin is not piped")?;
+        let output = BufReader::new(process.stdout.take().ok_or("the worker's stdout is not piped")?);
         let mut worker = Self { process, input, output };
         let mut line = String::new();
         worker.output.read_line(&mut line)?;
         if line != "ready\n" {
-            return Err(format!("the worker said {line:?} instead of \"ready\"").into());
+            return Err(format!("expected \"ready\" from the worker, got {line:?}").into());
         }
         Ok(worker)
     }
@@ -131,7 +131,7 @@ impl Drop for Worker {
 ///
 /// # Errors
 ///
-/// Any error of `connect` or of a contender.
+/// If `connect` or a contender fails.
 pub fn run<C: Contender, F: Future<Output = Result<Vec<C>, Failure>>>(
     arguments: &[&str],
     connect: impl FnOnce(Work) -> F,
@@ -224,12 +224,12 @@ impl Turns {
     }
 
     /// Returns a quantile of the cross-process hand-off latency, in milliseconds.
-    pub fn elsewhere(&self, share: f64) -> f64 {
+    pub fn cross_process_latency(&self, share: f64) -> f64 {
         quantile(&self.all.elsewhere, share)
     }
 
     /// Returns the number of requests per server and hold.
-    pub fn requests_each(&self) -> f64 {
+    pub fn requests_per_hold(&self) -> f64 {
         self.requests / self.holds as f64
     }
 
@@ -242,7 +242,7 @@ impl Turns {
     /// Prints the absolute figures.
     pub fn report(&self, what: &str) {
         let all = &self.all;
-        figure(&format!("{what}-elsewhere-p50"), self.elsewhere(0.5), "ms");
+        figure(&format!("{what}-elsewhere-p50"), self.cross_process_latency(0.5), "ms");
         figure(&format!("{what}-wait-mean"), all.mean_wait(), "ms");
         figure(&format!("{what}-wait-p99"), quantile(&all.waits, 0.99), "ms");
         figure(&format!("{what}-each"), self.time.as_secs_f64() * 1e3 / self.holds as f64, "ms");
@@ -256,11 +256,11 @@ impl Turns {
 
 /// Prints the standard contention figures for pilotman and a baseline.
 pub fn compare(what: &str, ours: &Turns, other: &Turns, name: &str) {
-    figure(&format!("{what}-p50"), ours.elsewhere(0.5) / other.elsewhere(0.5), "×");
-    figure(&format!("{what}-p99"), ours.elsewhere(0.99), "ms");
+    figure(&format!("{what}-p50"), ours.cross_process_latency(0.5) / other.cross_process_latency(0.5), "×");
+    figure(&format!("{what}-p99"), ours.cross_process_latency(0.99), "ms");
     figure(&format!("{what}-longest-wait"), ours.unfairness(), "× mean");
     ours.report(&format!("{what}-pilotman"));
     other.report(&format!("{what}-{name}"));
-    figure(&format!("{what}-{name}-p99"), other.elsewhere(0.99), "ms");
+    figure(&format!("{what}-{name}-p99"), other.cross_process_latency(0.99), "ms");
     figure(&format!("{what}-{name}-longest-wait"), other.unfairness(), "× mean");
 }

@@ -34,7 +34,7 @@ impl Hold {
     pub fn parse(process: usize, line: &str) -> Result<Self, Failure> {
         let numbers: Vec<u64> = line.split(' ').map(str::parse).collect::<Result<_, _>>()?;
         let [asked, acquired, released, token] = numbers[..] else {
-            return Err(format!("a worker said {line:?}").into());
+            return Err(format!("malformed worker output: {line:?}").into());
         };
         let [asked, acquired, released] = [asked, acquired, released].map(Duration::from_nanos);
         Ok(Self { process, asked, acquired, released, token })
@@ -64,7 +64,7 @@ impl Summary {
         for pair in holds.windows(2) {
             let [before, after] = pair else { continue };
             if after.acquired < before.released {
-                return Err(format!("two held the lock at once: {before:?} and {after:?}").into());
+                return Err(format!("overlapping holds: {before:?} and {after:?}").into());
             }
             if after.token < before.token {
                 return Err(format!("the token decreased: {before:?} and {after:?}").into());
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn hold_round_trips_through_its_line() {
+    fn hold_serialization_round_trips() {
         let read = Hold::parse(3, &hold(0, 1, 2, 3, 4).line()).unwrap();
         assert_eq!((read.process, read.line()), (3, "1000000 2000000 3000000 4".to_owned()));
         assert!(Hold::parse(0, "1 2 3").is_err() && Hold::parse(0, "a b c d").is_err());

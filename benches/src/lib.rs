@@ -13,7 +13,7 @@ pub use sides::{Sides, micros};
 /// An error that aborts a benchmark.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Prints one figure, as `cargo xtask bench` reads it.
+/// Prints one result in the format that `cargo xtask bench` parses.
 pub fn figure(name: &str, value: f64, unit: &str) {
     println!("{}", serde_json::json!({ "name": name, "value": value, "unit": unit }));
 }
@@ -63,24 +63,24 @@ pub fn median(values: &[f64]) -> f64 {
     quantile(values, 0.5)
 }
 
-/// A duration in milliseconds.
+/// Converts a duration to milliseconds.
 pub fn milliseconds(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
 }
 
-/// The time since the machine started, the same for all its processes.
+/// Returns the time since boot, which is comparable across processes.
 #[cfg(unix)]
 pub fn machine_time() -> Duration {
     clock(rustix::time::ClockId::Monotonic)
 }
 
-/// The processor time that this process has used, with all its threads.
+/// Returns the CPU time used by all threads of this process.
 #[cfg(unix)]
 pub fn processor_time() -> Duration {
     clock(rustix::time::ClockId::ProcessCPUTime)
 }
 
-/// The processor time that the calling thread has used.
+/// Returns the CPU time used by the calling thread.
 #[cfg(unix)]
 pub fn thread_time() -> Duration {
     clock(rustix::time::ClockId::ThreadCPUTime)
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_values_that_were_measured() {
+    fn quantiles_are_not_interpolated() {
         let values = [5.0, 1.0, 3.0, 2.0, 4.0];
         assert_eq!((quantile(&values, 0.0), median(&values), quantile(&values, 1.0)), (1.0, 3.0, 5.0));
         assert_eq!(median(&[7.0]), 7.0);

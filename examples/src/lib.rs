@@ -9,8 +9,8 @@ use pilotman_testkit::servers;
 /// Error handling shared by the examples.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Returns the URL in `PILOTMAN_BACKEND`. Without one, starts a server of its own on loopback, which ends with the program:
-/// `redis` or `postgres`.
+/// Returns the URL in `PILOTMAN_BACKEND`. If that is unset, starts a temporary `redis` or `postgres` server on
+/// loopback, which stops when the program exits.
 ///
 /// # Errors
 ///
@@ -22,8 +22,8 @@ pub fn backend(server: &str) -> io::Result<String> {
     }
 }
 
-/// Exits when the parent process does, which closes this process's standard input.
-pub fn end_with_parent() {
+/// Exits when the parent process dies, which is detected by standard input closing.
+pub fn exit_with_parent() {
     thread::spawn(|| {
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
         process::exit(1);

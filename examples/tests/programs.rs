@@ -1,4 +1,4 @@
-//! Each program shows what its first lines promise.
+//! Checks that each example behaves as its doc comment describes.
 
 #![cfg(unix)]
 
@@ -13,14 +13,14 @@ use std::time::Duration;
 use pilotman_testkit::Process;
 use tempfile::TempDir;
 
-/// Starts a program whose files are in `home`.
+/// Starts an example that keeps its files in `home`.
 fn start(program: &str, arguments: &[&str], home: &TempDir) -> Process {
     let mut command = Command::new(program);
     command.args(arguments).env("TMPDIR", home.path()).env_remove("PILOTMAN_BACKEND");
     Process::spawn(program, command, &home.path().join(pilotman_testkit::unique())).unwrap()
 }
 
-/// Runs a program to its end and returns the lines that it has printed.
+/// Runs an example to completion and returns its output lines.
 fn run(program: &str, arguments: &[&str]) -> Vec<String> {
     let home = tempfile::tempdir().unwrap();
     let mut program = start(program, arguments, &home);
@@ -48,7 +48,7 @@ fn threads_get_the_lock() {
 }
 
 #[test]
-fn workers_of_two_processes_share_three_permits() {
+fn workers_share_three_permits_across_processes() {
     let program = env!("CARGO_BIN_EXE_workers");
     let output = run("sh", &["-c", "\"$0\" & \"$0\" && wait $!", program]);
     let (mut sending, mut most) = (0, 0);
@@ -60,7 +60,7 @@ fn workers_of_two_processes_share_three_permits() {
 }
 
 #[test]
-fn service_numbers_the_invoices_of_a_customer_over_all_instances() {
+fn invoice_numbers_are_sequential_across_instances() {
     let home = tempfile::tempdir().unwrap();
     let mut instances = [(); 2].map(|()| start(env!("CARGO_BIN_EXE_service"), &["0"], &home));
     let addresses = instances.each_mut().map(|instance| {
@@ -82,7 +82,7 @@ fn service_numbers_the_invoices_of_a_customer_over_all_instances() {
     assert_eq!(answers, BTreeSet::from(expected.map(str::to_owned)));
 }
 
-/// Sends a request and returns the body of the answer.
+/// Sends a request and returns the response body.
 fn post(address: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "POST {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
@@ -105,13 +105,13 @@ fn set_nx_and_pilotman_exclude_each_other() {
 }
 
 #[test]
-fn quorum_survives_two_of_five_nodes() {
+fn quorum_survives_losing_two_of_five_nodes() {
     let output = run(env!("CARGO_BIN_EXE_quorum"), &[]);
     let expected = [
-        "two nodes are killed",
+        "killed two nodes",
         "two leases later, the lock is still held",
         "three nodes are enough to acquire it again",
-        "a third node is killed",
+        "killed a third node",
     ];
     assert_eq!(output[1..5], expected);
     assert!(output[0].starts_with("the lock is held on ") && output[5].starts_with("NoQuorum: "), "{output:?}");
@@ -133,7 +133,7 @@ fn nightly_job_runs_on_one_of_three_machines() {
 }
 
 #[test]
-fn each_candidate_leads_after_its_predecessor_was_killed() {
+fn new_leader_is_elected_after_each_kill() {
     let output = run(env!("CARGO_BIN_EXE_leader"), &[]);
     let leaders: Vec<&str> = output.iter().filter_map(|line| line.strip_suffix(" leads")).collect();
     assert_eq!(leaders.iter().collect::<BTreeSet<_>>().len(), 3, "{output:?}");
@@ -141,13 +141,13 @@ fn each_candidate_leads_after_its_predecessor_was_killed() {
 }
 
 #[test]
-fn late_write_of_a_stopped_writer_is_refused() {
+fn late_write_from_paused_writer_is_rejected() {
     let output = run(env!("CARGO_BIN_EXE_fenced"), &[]);
     let expected =
         ["first: has the lock", "second: has the lock", "second: has written the report", "first: continues"];
     assert_eq!(output[..4], expected);
     assert!(output[4].contains("the write was rejected"), "{output:?}");
-    assert_eq!(output[5], "the report is by the second writer");
+    assert_eq!(output[5], "the report was written by the second writer");
 }
 
 #[test]

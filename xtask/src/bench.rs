@@ -18,16 +18,16 @@ use crate::{shell, workspace};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// The rows to measure (default: all). `peers` compares with other lock libraries, and is measured by itself.
+    /// The benchmarks to run (default: all). `peers` compares with other lock libraries, and must be run on its own.
     #[arg(value_name = "WHAT")]
     rows: Vec<String>,
-    /// Fail when a measure is above its ceiling in budgets.toml.
+    /// Fail if a result exceeds its ceiling in budgets.toml.
     #[arg(long)]
     check: bool,
-    /// Print JSON instead of a table (it is written to target/bench in any case).
+    /// Print JSON instead of a table. The JSON is always saved in target/bench.
     #[arg(long)]
     json: bool,
-    /// Keep the figures in benches/figures.json, from which `cargo xtask docs` writes its table. Do it on a quiet
+    /// Save the results to benches/figures.json, from which `cargo xtask docs` generates its table. Use an idle
     /// machine.
     #[arg(long)]
     record: bool,
@@ -36,7 +36,7 @@ pub(crate) struct Options {
     no_run: bool,
 }
 
-/// Each benchmark row, and the `pilotman-bench` binary that measures it.
+/// The name of each benchmark (a "row" of the report), and the `pilotman-bench` binary that runs it.
 const ROWS: [(&str, &str); 11] = [
     ("azure", "bench-azure"),
     ("file", "bench-file"),
@@ -51,11 +51,11 @@ const ROWS: [(&str, &str); 11] = [
     ("zookeeper", "bench-zookeeper"),
 ];
 
-/// How many times `--check` measures a row that exceeds a ceiling. The best run counts, because other load on the
+/// How many times `--check` runs a benchmark that exceeds a ceiling. The best run counts, because other load on the
 /// machine can make a figure worse but hardly ever better. The ceilings include no margin for such noise.
 const MAX_RUNS: usize = 3;
 
-/// The row that needs other lock libraries. They are downloaded and built only when it is selected.
+/// The benchmark that needs other lock libraries. They are downloaded and built only when it is selected.
 const PEERS: &str = "peers";
 
 pub(crate) fn run(options: &Options) -> Result<()> {
@@ -76,7 +76,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         let measures = measure(name, &target.join("release").join(program), &budgets, options.check)?;
         let row = Row::new(name, measures, &budgets);
         let file = target.join("bench").join(format!("{name}.json"));
-        fs::create_dir_all(file.parent().unwrap_or(&target)).context("cannot make the directory target/bench")?;
+        fs::create_dir_all(file.parent().unwrap_or(&target)).context("cannot create target/bench")?;
         fs::write(&file, row.json()? + "\n").with_context(|| format!("cannot write {}", file.display()))?;
         done.push(row);
     }
@@ -90,7 +90,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     let above: Vec<String> = done.iter().flat_map(Row::failures).collect();
     if options.check && !above.is_empty() {
-        bail!("above the budget:\n  {}", above.join("\n  "));
+        bail!("budgets exceeded:\n  {}", above.join("\n  "));
     }
     Ok(())
 }
@@ -123,7 +123,7 @@ fn select_rows(names: &[String]) -> Result<Vec<(&'static str, &'static str)>> {
     let find = |name: &String| {
         ROWS.into_iter()
             .find(|(row, _)| row == name)
-            .with_context(|| format!("no row is called {name:?} (known: {})", ROWS.map(|(row, _)| row).join(", ")))
+            .with_context(|| format!("unknown benchmark {name:?} (known: {})", ROWS.map(|(row, _)| row).join(", ")))
     };
     names.iter().map(find).collect()
 }
@@ -132,12 +132,12 @@ fn measure(row: &str, program: &Path, budgets: &Budgets, check: bool) -> Result<
     let mut best = BTreeMap::new();
     for run in 1..=if check { MAX_RUNS } else { 1 } {
         measure::keep_better(&mut best, measure::run(program)?);
-        let above = budgets.above(row, &best);
+        let above = budgets.over_budget(row, &best);
         if above.is_empty() {
             break;
         }
         if check && run < MAX_RUNS {
-            eprintln!("{row}: {} above the ceiling in run {run}; once more", above.join(", "));
+            eprintln!("{row}: {} over budget in run {run}; retrying", above.join(", "));
         }
     }
     Ok(best)
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_row_lists_the_known_ones() {
+    fn unknown_benchmark_error_lists_valid_names() {
         let error = select_rows(&["files".to_owned()]).unwrap_err().to_string();
         let known = ROWS.map(|(row, _)| row).join(", ");
         assert!(error.contains("files") && error.contains(&known), "{error}");

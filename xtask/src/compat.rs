@@ -12,7 +12,7 @@ use crate::{shell, workspace};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Also build the first release, and run its command beside today's on every backend.
+    /// Also build the first release, and test its binary alongside the current one on every backend.
     #[arg(long)]
     full: bool,
 }

@@ -1,4 +1,5 @@
-//! `cargo xtask docs`: builds the API docs with warnings denied, and updates the generated parts of the Markdown files.
+//! `cargo xtask docs`: builds the API docs with warnings denied, and updates the generated blocks of the Markdown
+//! files.
 
 mod backends;
 mod blocks;
@@ -14,7 +15,7 @@ use crate::{shell, workspace};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Change nothing; fail when a generated part is stale.
+    /// Fail if a generated block is out of date, instead of updating it.
     #[arg(long)]
     check: bool,
 }
@@ -40,7 +41,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         stale.push(name);
     }
     if options.check && !stale.is_empty() {
-        bail!("generated parts are stale in {} (`cargo xtask docs` writes them)", stale.join(", "));
+        bail!("generated blocks are out of date in {}; run `cargo xtask docs`", stale.join(", "));
     }
     println!("docs: clean");
     Ok(())

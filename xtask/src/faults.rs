@@ -1,4 +1,4 @@
-//! `cargo xtask faults`: runs the long versions of the tests that break processes, servers and connections.
+//! `cargo xtask faults`: runs the extended fault-injection tests for processes, servers and connections.
 
 use anyhow::{Result, bail};
 use clap::Args;
@@ -7,18 +7,18 @@ use crate::shell;
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// What to run (default: all): os, elections, command, quorum, redis, postgres, mysql.
+    /// The suites to run (default: all): os, elections, command, quorum, redis, postgres, mysql.
     #[arg(value_name = "RUN")]
     runs: Vec<String>,
-    /// How many processes each test of os kills.
+    /// How many processes each `os` test kills.
     #[arg(long, default_value_t = 1500)]
     kills: u32,
-    /// How many seconds each test of elections lasts.
+    /// How long each `elections` test runs, in seconds.
     #[arg(long, default_value_t = 1200)]
     seconds: u32,
 }
 
-/// The name of a run, its crate without `pilotman-`, and its test filters.
+/// A suite's name, its crate name without the `pilotman-` prefix, and its test filters.
 type Run = (&'static str, &'static str, &'static [&'static str]);
 
 const RUNS: [Run; 7] = [
@@ -35,7 +35,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     for (_, program, filters) in select_runs(&options.runs)? {
         let mut test = shell::cargo();
         test.args(["test", "--package", &format!("pilotman-{program}"), "--test", program, "--"]).args(filters);
-        // One test at a time, because they measure how soon others get the lock.
+        // Run one test at a time, because the tests measure how quickly waiters get the lock.
         test.args(["--include-ignored", "--nocapture", "--test-threads=1"]);
         test.env("PILOTMAN_FAULTS_KILLS", options.kills.to_string());
         test.env("PILOTMAN_FAULTS_SECONDS", options.seconds.to_string());
@@ -47,7 +47,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 fn select_runs(names: &[String]) -> Result<Vec<Run>> {
     let known = RUNS.map(|(name, ..)| name);
     if let Some(name) = names.iter().find(|name| !known.contains(&name.as_str())) {
-        bail!("there is no run {name:?} (known: {})", known.join(", "));
+        bail!("unknown suite {name:?} (known: {})", known.join(", "));
     }
     Ok(RUNS.into_iter().filter(|run| names.is_empty() || names.iter().any(|name| name == run.0)).collect())
 }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_are_chosen_by_name() {
+    fn suites_are_selected_by_name() {
         let error = select_runs(&["oss".to_owned()]).unwrap_err().to_string();
         assert!(error.contains("oss") && error.contains("known: os, elections"), "{error}");
         assert_eq!(select_runs(&[]).unwrap(), RUNS);
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn each_filter_names_a_file_of_tests() {
+    fn each_filter_matches_a_test_file() {
         for (_, program, filters) in RUNS {
             let tests = crate::workspace::root().join(format!("crates/pilotman-{program}/tests/{program}"));
             for filter in filters {

@@ -21,10 +21,10 @@ use crate::{shell, workspace};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Only the rules of this repository: no rustfmt, no clippy.
+    /// Run only this repository's own lints, skipping rustfmt and clippy.
     #[arg(long)]
     rules_only: bool,
-    /// Also run clippy with each feature alone.
+    /// Also run clippy on each feature individually.
     #[arg(long)]
     full: bool,
 }
@@ -61,11 +61,11 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         println!("{finding}");
     }
     if !findings.is_empty() {
-        failed.push(format!("{} places break a rule of this repository", findings.len()));
+        failed.push(format!("{} violations of the repository's lints", findings.len()));
     }
     if !options.rules_only {
         let format = shell::run(shell::cargo().args(["fmt", "--all", "--check"]));
-        failed.extend(format.err().map(|error| format!("{error:#} (`cargo fmt --all` repairs it)")));
+        failed.extend(format.err().map(|error| format!("{error:#} (run `cargo fmt --all` to fix)")));
         failed.extend(clippy::run(options.full)?);
     }
     if !failed.is_empty() {

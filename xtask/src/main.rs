@@ -1,4 +1,4 @@
-//! The tasks of this repository: `cargo xtask test | lint | compat | servers | bench | faults | docs | guide`.
+//! Development tasks for this repository: `cargo xtask test | lint | compat | servers | bench | faults | docs | guide`.
 
 #![forbid(unsafe_code)]
 
@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
-#[command(name = "cargo xtask", about = "The tasks of this repository", disable_help_subcommand = true)]
+#[command(name = "cargo xtask", about = "Development tasks for this repository", disable_help_subcommand = true)]
 struct Cli {
     #[command(subcommand)]
     task: Task,
@@ -28,17 +28,17 @@ struct Cli {
 enum Task {
     /// Run the tests, after checking that the required programs and servers are installed.
     Test(test::Options),
-    /// Check format, clippy, and the rules of this repository.
+    /// Run rustfmt, clippy and this repository's own lints.
     Lint(lint::Options),
     /// List the servers that tests use, or start one.
     Servers(servers::Options),
-    /// Measure, and compare with budgets.toml.
+    /// Run the benchmarks and compare the results with budgets.toml.
     Bench(bench::Options),
     /// Run the long fault-injection tests.
     Faults(faults::Options),
     /// Check that code and scripts written for the first release still work.
     Compat(compat::Options),
-    /// Build the API documentation without a warning, and write the generated tables.
+    /// Build the API documentation with warnings denied, and update the generated tables.
     Docs(docs::Options),
     /// Run the examples and the code in the documentation, and build the book.
     Guide(guide::Options),

@@ -25,7 +25,7 @@ pub(crate) fn cargo() -> Command {
     command
 }
 
-/// The command as a user would type it.
+/// Formats the command as a user would type it.
 pub(crate) fn line(command: &Command) -> String {
     let mut words = Vec::new();
     for (name, value) in command.get_envs() {
@@ -64,18 +64,18 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Runs a command and returns what it printed; its errors go to the terminal.
+/// Runs a command and returns its standard output. Standard error is inherited.
 ///
 /// # Errors
 ///
-/// Fails if it can't be started, doesn't succeed, or prints something that is not text.
+/// Fails if it can't be started, doesn't succeed, or prints invalid UTF-8.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let line = line(command);
     let output = command.stderr(Stdio::inherit()).output().with_context(|| format!("cannot start `{line}`"))?;
     if !output.status.success() {
         bail!("`{line}` failed ({})", output.status);
     }
-    String::from_utf8(output.stdout).with_context(|| format!("`{line}` printed something that is not text"))
+    String::from_utf8(output.stdout).with_context(|| format!("`{line}` printed invalid UTF-8"))
 }
 
 #[cfg(test)]
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_can_be_pasted_into_a_shell() {
+    fn command_line_is_shell_quoted() {
         let mut command = Command::new("/opt/bin/cargo");
         command.args(["test", "-p", "it's here", ""]).env("RUSTDOCFLAGS", "-D warnings");
         assert_eq!(line(&command), r"RUSTDOCFLAGS='-D warnings' cargo test -p 'it'\''s here' ''");

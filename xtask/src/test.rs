@@ -26,13 +26,13 @@ use crate::{shell, workspace};
 
 #[derive(Args, Default)]
 pub(crate) struct Options {
-    /// Install what is missing, with apt-get and npm, or into the build directory.
+    /// Install missing prerequisites, either system-wide with apt-get or into the build directory.
     #[arg(long)]
     pub(crate) install: bool,
-    /// Run every test: all cases in all forms, on all servers, and those that take long.
+    /// Run the full matrix: every variant of every case on all servers, plus the slow tests.
     #[arg(long)]
     pub(crate) full: bool,
-    /// Only the tests of this backend (can be given several times).
+    /// Run only this backend's tests (can be repeated).
     #[arg(long, value_name = "BACKEND")]
     pub(crate) backend: Vec<String>,
 }
@@ -42,14 +42,14 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let packages = packages(options, &backends)?;
     let interrupt = Interrupt::catch()?;
     let (done, built) = mpsc::channel();
-    // Programs run as soon as they are linked, while others are built and servers installed.
+    // Run each test binary as soon as it is linked. The build continues while servers are installed and tests run.
     let (build, tests) = thread::scope(|scope| {
         let build = scope.spawn(|| {
             let done = done;
             build::build(&packages, &done, &interrupt)
         });
         let tests = tests(options, &backends, built, &interrupt);
-        (build.join().expect("the build doesn't panic"), tests)
+        (build.join().expect("the build thread panicked"), tests)
     });
     build?;
     let mut summary = tests?;
@@ -58,7 +58,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     if !options.full {
         let ran = summary.passed + summary.failed;
-        println!("\nThis tier ran {ran} of {} tests; `cargo xtask test --full` runs all.", summary.all);
+        println!("\nThis tier ran {ran} of {} tests; `cargo xtask test --full` runs them all.", summary.all);
     }
     println!("{} passed, {} failed, {} skipped", summary.passed, summary.failed, summary.ignored);
     if !summary.programs.is_empty() {
@@ -80,7 +80,8 @@ fn tests(
     let mut environment = servers.environment()?;
     // Tests that need these servers are skipped. Any other missing server is a failure.
     environment.push((SKIP_VARIABLE.to_owned(), skipped.join(",").into()));
-    // Most tests are mostly idle, but the full-tier tests keep two CPUs busy, so run fewer binaries at once there.
+    // Default tests spend most of their time idle, but the full-tier tests keep two CPUs busy, so run fewer binaries at
+    // once there.
     let (arguments, programs): (&[&str], _) = if options.full { (&["--include-ignored"], 2) } else { (&[], 3) };
     run::run(built, &Settings { programs, arguments, environment: &environment, interrupt })
 }
@@ -100,7 +101,7 @@ fn select_backends(names: &[String]) -> Result<Vec<&'static BackendNeeds>> {
     let find = |name: &String| {
         needs::of(name).with_context(|| {
             let known: Vec<&str> = BACKENDS.iter().map(|needs| needs.backend).collect();
-            format!("no backend is called {name:?} (known: {})", known.join(", "))
+            format!("unknown backend {name:?} (known: {})", known.join(", "))
         })
     };
     names.iter().map(find).collect()
@@ -159,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_backend_lists_the_known_ones() {
+    fn unknown_backend_error_lists_valid_names() {
         let error = select_backends(&["redix".to_owned()]).unwrap_err().to_string();
         assert!(error.contains("redix") && error.contains("memory, file"), "{error}");
     }
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_chooses_its_crates_once() {
+    fn backend_crates_are_deduplicated() {
         let options = options(false, &["file", "file"]);
         let crates = ["--package", "pilotman", "--package", "pilotman-cli", "--package", "pilotman-file"];
         assert_eq!(packages(&options, &select_backends(&options.backend).unwrap()).unwrap(), crates);
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_quick_tier_has_every_published_crate_and_the_full_one_everything() {
+    fn quick_tier_covers_published_crates_and_full_tier_covers_all() {
         let quick = packages(&options(false, &[]), &[]).unwrap();
         assert!(quick.iter().any(|name| name == "pilotman-cli") && quick.iter().any(|name| name == "pilotman-core"));
         assert!(quick.iter().all(|name| !name.contains("testkit")), "{quick:?}");

@@ -11,7 +11,7 @@ use crate::shell;
 
 /// The root of the workspace.
 pub(crate) fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the xtask package is a directory of the workspace")
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the xtask package should be inside the workspace")
 }
 
 /// The fields of `cargo metadata` that the tasks use.
@@ -19,7 +19,7 @@ pub(crate) fn root() -> &'static Path {
 pub(crate) struct Metadata {
     /// The members of the workspace.
     pub(crate) packages: Vec<Package>,
-    /// Where cargo builds.
+    /// Cargo's build directory.
     pub(crate) target_directory: PathBuf,
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct Dependency {
     pub(crate) kind: Option<String>,
 }
 
-/// A library, program, test or other thing that a package builds.
+/// A build target, such as a library, binary or test.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Target {
     pub(crate) kind: Vec<String>,
@@ -74,7 +74,7 @@ impl Package {
 /// Fails if cargo fails.
 pub(crate) fn metadata() -> Result<Metadata> {
     let json = shell::output(shell::cargo().args(["metadata", "--no-deps", "--format-version", "1"]))?;
-    serde_json::from_str(&json).context("cargo metadata printed something unexpected")
+    serde_json::from_str(&json).context("cannot parse the output of cargo metadata")
 }
 
 /// Returns the sorted paths of all files that end with `extension`, excluding build output and `.git`.
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_knows_this_package() {
+    fn metadata_includes_this_package() {
         let metadata = metadata().unwrap();
         let this = metadata.packages.iter().find(|package| package.name == "xtask").unwrap();
         assert_eq!(this.directory(), root().join("xtask"));

@@ -1,4 +1,4 @@
-//! Locks of one machine: `flock`, `pilotman` and `named-lock`.
+//! Single-machine locks: `flock`, `pilotman` and `named-lock`.
 
 use std::fs::File;
 use std::process::{Command, Stdio};
@@ -61,7 +61,7 @@ pub(crate) async fn measure() -> Result<Vec<Row>> {
     Ok(vec![pair, fair, fair_os])
 }
 
-/// Measures the command that `cargo xtask bench` has built beside this program.
+/// Benchmarks the `pilotman` binary, which `cargo xtask bench` builds into the same directory as this one.
 pub(crate) fn command() -> Result<[Row; 2]> {
     let directory = tempfile::tempdir()?;
     let mut flock = Command::new("flock");

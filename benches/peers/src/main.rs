@@ -1,4 +1,4 @@
-//! Measures `pilotman` beside the bare commands and beside other lock libraries, interleaved in one run.
+//! Benchmarks `pilotman` against the bare commands and other lock libraries, interleaved in one run.
 
 use std::path::Path;
 
@@ -11,9 +11,9 @@ mod workload;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// How often each side is measured. The sides take turns, so a busy moment affects all of them.
+/// The number of rounds per implementation ("side"). The sides alternate, so background load affects them all equally.
 const ROUNDS: usize = 21;
-/// The same for measurements under contention, which take longer.
+/// The number of rounds for the slower contended benchmarks.
 const CONTENDED_ROUNDS: usize = 5;
 
 #[tokio::main]

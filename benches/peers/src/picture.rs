@@ -3,7 +3,7 @@
 use crate::report::{Kind, PILOTMAN, Row, number};
 
 const WIDTH: u32 = 720;
-/// Where the bars begin, and the length of the longest one in a row.
+/// The x coordinate of the bars, and the length of a row's longest bar.
 const LEFT: f64 = 330.0;
 const LONGEST: f64 = 330.0;
 

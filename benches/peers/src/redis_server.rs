@@ -24,14 +24,14 @@ fn url(nodes: &[Node]) -> String {
     format!("{}://{}", if nodes.len() == 1 { "redis" } else { "redlock" }, hosts.join(","))
 }
 
-/// Opens a connection with the fastest settings of the driver.
+/// Opens a connection with the driver's fastest settings.
 async fn connect(url: &str) -> Result<MultiplexedConnection> {
     let info = url.into_connection_info()?.set_tcp_settings(TcpSettings::default().set_nodelay(true));
     let config = AsyncConnectionConfig::new().set_response_timeout(None);
     Ok(redis::Client::open(info)?.get_multiplexed_async_connection_with_config(&config).await?)
 }
 
-/// `SET NX PX` and a script that deletes, sent to all nodes at once.
+/// `SET NX PX` and a release script, sent to all nodes at once.
 struct Bare {
     nodes: Vec<MultiplexedConnection>,
     script: String,
@@ -41,7 +41,7 @@ struct Bare {
 impl Bare {
     async fn send(&mut self, command: &Cmd) -> Result<()> {
         let replies = try_join_all(self.nodes.iter_mut().map(|node| command.query_async::<bool>(node))).await?;
-        if replies.contains(&false) { Err("the key of the bare commands is in use".into()) } else { Ok(()) }
+        if replies.contains(&false) { Err("the baseline's key is already in use".into()) } else { Ok(()) }
     }
 }
 
@@ -53,7 +53,7 @@ impl Client for Bare {
     }
 }
 
-/// A list with one element, for which all clients wait on the server.
+/// A lock built from a one-element list. Waiters block on the server.
 struct List(MultiplexedConnection);
 
 impl Client for List {
@@ -75,7 +75,7 @@ impl Client for Rslock {
     }
 }
 
-/// New servers, and the tasks of each side on them.
+/// Freshly started servers, and each implementation's clients.
 struct Sides {
     bare: Vec<Bare>,
     ours: Vec<Pilotman>,

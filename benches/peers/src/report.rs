@@ -1,4 +1,4 @@
-//! The figures, their goals, and their tables.
+//! Benchmark results, their goals, and their Markdown tables.
 
 pub(crate) const BARE: &str = "bare";
 pub(crate) const PILOTMAN: &str = "pilotman";
@@ -18,7 +18,7 @@ impl Kind {
     const ALL: [Self; 6] =
         [Self::Latency, Self::Throughput, Self::Fairness, Self::HandOff, Self::Command, Self::Growth];
 
-    /// Returns the heading, and the unit in words.
+    /// Returns the heading and a description of the unit.
     pub(crate) fn title(self) -> (&'static str, &'static str) {
         match self {
             Self::Latency => ("Latency", "Microseconds to acquire and release a free mutex. Less is better."),
@@ -31,12 +31,12 @@ impl Kind {
     }
 }
 
-/// What `pilotman` should reach within one run.
+/// The target for `pilotman`, compared within a single run.
 #[derive(Clone, Copy)]
 pub(crate) enum Goal {
     /// At most this multiple of the bare time.
     Multiple(f64),
-    /// The same, or at most this many microseconds more.
+    /// At most this multiple of the bare time, or at most this many microseconds above it.
     MultipleOr(f64, f64),
     /// At least this share of the bare throughput.
     Share(f64),
@@ -44,7 +44,7 @@ pub(crate) enum Goal {
     None,
 }
 
-/// The same work, done by several sides.
+/// One workload, measured for several implementations.
 pub(crate) struct Row {
     pub(crate) kind: Kind,
     pub(crate) name: String,
@@ -88,7 +88,7 @@ impl Row {
         }
     }
 
-    /// Returns the median of a side, and half the distance between its quartiles.
+    /// Formats a side's median and half its interquartile range.
     fn cell(&self, side: &str) -> String {
         let Some((_, values)) = self.sides.iter().find(|(name, _)| *name == side) else { return String::new() };
         let (median, spread) = (quantile(values, 0.5), (quantile(values, 0.75) - quantile(values, 0.25)) / 2.0);
@@ -117,7 +117,7 @@ impl Row {
     }
 }
 
-/// Returns a section of Markdown for each kind.
+/// Returns a Markdown section for each kind.
 pub(crate) fn tables(rows: &[Row]) -> String {
     let section = |kind: Kind| {
         let (heading, unit) = kind.title();

@@ -1,4 +1,4 @@
-//! The work that every side does.
+//! The workloads that all implementations run.
 
 use std::time::{Duration, Instant};
 
@@ -26,21 +26,21 @@ pub(crate) trait Client: Send + 'static {
     fn run(&mut self, work: impl Future<Output = ()> + Send) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// `pilotman` as users write it: it asks for the mutex by name each time.
+/// Uses `pilotman` the way applications do, looking up the mutex by name each time.
 pub(crate) struct Pilotman {
     pub(crate) locks: Locks,
     name: String,
 }
 
 impl Pilotman {
-    /// Returns the tasks of one program, each with a lock of its own.
+    /// Returns clients that act as the tasks of one process, each using a different lock.
     pub(crate) async fn tasks(url: &str, count: usize) -> Result<Vec<Self>> {
         let locks = Locks::connect(url).await?;
         locks.check().await?;
         Ok((0..count).map(|task| Self { locks: locks.clone(), name: format!("invoice:{task}") }).collect())
     }
 
-    /// Returns clients of one lock that share no connection and no queue.
+    /// Returns clients that contend for one lock, each with its own connection and queue.
     pub(crate) async fn contenders(url: &str, count: usize) -> Result<Vec<Self>> {
         let mut clients = Vec::new();
         for _ in 0..count {
@@ -70,15 +70,15 @@ async fn repeat(client: &mut impl Client, start: Instant, batch: u32) -> Result<
     Ok(pairs.into())
 }
 
-/// Returns the microseconds of one acquire and release.
+/// Returns the time per acquire and release, in microseconds.
 pub(crate) async fn latency(client: &mut impl Client) -> Result<f64> {
     let start = Instant::now();
-    // In batches: reading the clock takes a tenth of a pair on files.
+    // Run in batches, because reading the clock costs a tenth as much as acquiring and releasing a file lock.
     let pairs = repeat(client, start, 50).await?;
     Ok(micros(start.elapsed()) / pairs)
 }
 
-/// Returns the thousands of pairs that all clients together make in a second.
+/// Returns the clients' combined throughput, in thousands of acquire/release pairs per second.
 pub(crate) async fn throughput<C: Client>(clients: &mut Vec<C>) -> Result<f64> {
     let start = Instant::now();
     let task = |mut client: C| async move { (repeat(&mut client, start, 1).await, client) };
@@ -90,11 +90,11 @@ pub(crate) async fn throughput<C: Client>(clients: &mut Vec<C>) -> Result<f64> {
     Ok(pairs / micros(start.elapsed()) * 1e3)
 }
 
-/// The result of a round in which all clients want one lock.
+/// The result of a round in which all clients contend for one lock.
 pub(crate) struct Contention {
     /// The longest wait divided by the mean wait.
     pub(crate) longest_wait: f64,
-    /// The median microseconds from the start of a release until another client holds the lock.
+    /// The median time in microseconds from the start of a release until another client holds the lock.
     pub(crate) hand_off: f64,
 }
 

@@ -11,7 +11,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
         [] => pair::measure(61),
         // A quick run for development.
         ["short"] => pair::measure(5),
-        _ => Err("the only part is: short".into()),
+        _ => Err("unknown argument; expected: short".into()),
     }
 }
 

@@ -24,6 +24,6 @@ fn main() -> Result<(), pilotman_bench::Failure> {
 
 #[cfg(not(unix))]
 fn main() {
-    eprintln!("this measures against flock, which this system doesn't have");
+    eprintln!("this benchmark needs flock, which this platform lacks");
     std::process::exit(1);
 }

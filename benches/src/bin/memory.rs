@@ -5,7 +5,7 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// The system's allocator, counting the bytes that are in use.
+/// Wraps the system allocator and counts the bytes in use.
 struct CountingAllocator;
 
 static IN_USE: AtomicI64 = AtomicI64::new(0);
@@ -33,13 +33,13 @@ static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 #[cfg(unix)]
 fn main() -> Result<(), pilotman_bench::Failure> {
-    held()?;
+    measure_held_locks()?;
     idle()
 }
 
 /// Measures 10 000 locks held at once. The guards are counted, but the input names are not.
 #[cfg(unix)]
-fn held() -> Result<(), pilotman_bench::Failure> {
+fn measure_held_locks() -> Result<(), pilotman_bench::Failure> {
     use pilotman::blocking::{Guard, Locks};
     const COUNT: usize = 10_000;
 
@@ -72,7 +72,7 @@ fn idle() -> Result<(), pilotman_bench::Failure> {
         let mutex = locks.mutex("idle");
         let guard = pollster::block_on(mutex.acquire())?;
         let waited = pollster::block_on(mutex.try_acquire_for(Duration::from_millis(20)))?;
-        assert!(waited.is_none(), "the lock was held");
+        assert!(waited.is_none(), "acquired a lock that is already held");
         drop(guard);
     }
     // Let the background cleanup finish first.

@@ -30,7 +30,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
         match part {
             "pair" => pair::measure(server.port())?,
             "hand-off" => hand_off::measure(server.port())?,
-            _ => return Err("the parts are: pair, hand-off".into()),
+            _ => return Err("unknown argument; expected one of: pair, hand-off".into()),
         }
     }
     Ok(())

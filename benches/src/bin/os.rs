@@ -35,6 +35,6 @@ fn main() -> Result<(), pilotman_bench::Failure> {
 
 #[cfg(not(target_os = "linux"))]
 fn main() {
-    eprintln!("this measures against System V semaphores with undo, as Linux has them");
+    eprintln!("this benchmark needs Linux's System V semaphores with SEM_UNDO");
     std::process::exit(1);
 }

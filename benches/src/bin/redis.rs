@@ -16,7 +16,7 @@ mod pair;
 #[path = "redis/renewal.rs"]
 mod renewal;
 #[cfg(unix)]
-#[allow(dead_code, reason = "the row redlock uses the rest")]
+#[allow(dead_code, reason = "the redlock benchmark uses the rest")]
 #[path = "redis/server.rs"]
 mod server;
 #[cfg(unix)]
@@ -46,7 +46,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
         ["renewal"] => renewal::measure("renewal", 1),
         // The benchmark spawns itself as a worker process.
         ["worker", ref work @ ..] => worker::run(work),
-        _ => Err("the parts are: pair, hand-off, waiters, renewal".into()),
+        _ => Err("unknown argument; expected one of: pair, hand-off, waiters, renewal".into()),
     }
 }
 

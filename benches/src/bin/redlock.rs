@@ -2,7 +2,7 @@
 //! of its code with the `redis` benchmark.
 
 #[cfg(unix)]
-#[allow(dead_code, reason = "the row redis uses the rest")]
+#[allow(dead_code, reason = "the redis benchmark uses the rest")]
 #[path = "redis/bare.rs"]
 mod bare;
 #[cfg(unix)]
@@ -27,7 +27,7 @@ mod renewal;
 #[path = "redis/server.rs"]
 mod server;
 #[cfg(unix)]
-#[allow(dead_code, reason = "the row redis uses the rest")]
+#[allow(dead_code, reason = "the redis benchmark uses the rest")]
 #[path = "redis/worker.rs"]
 mod worker;
 
@@ -55,7 +55,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
                 "hung" => hung::measure(nodes, end)?,
                 "hand-off" => hand_off::measure(&format!("hand-off{end}"), nodes)?,
                 "renewal" => renewal::measure(&format!("renewal{end}"), nodes)?,
-                _ => return Err("the parts are: pair, hung, hand-off, renewal".into()),
+                _ => return Err("unknown argument; expected one of: pair, hung, hand-off, renewal".into()),
             }
         }
     }

@@ -13,18 +13,18 @@ fn main() -> Result<(), Failure> {
     // Cargo puts both programs into one directory.
     let pilotman = std::env::current_exe()?.with_file_name(format!("pilotman{}", std::env::consts::EXE_SUFFIX));
     if !pilotman.exists() {
-        return Err(format!("{} is not there: build the package pilotman-cli first", pilotman.display()).into());
+        return Err(format!("{} not found: build pilotman-cli first", pilotman.display()).into());
     }
     let directory = tempfile::tempdir()?;
     let (mut ratios, mut ours_ms, mut flock_ms) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..WARM_UP + ROUNDS {
         // Alternate the order, so that changes in machine speed affect both sides equally.
         let (ours, flock) = if round % 2 == 0 {
-            let ours = ours(&pilotman, directory.path())?;
+            let ours = time_pilotman(&pilotman, directory.path())?;
             (ours, flock(directory.path())?)
         } else {
             let flock = flock(directory.path())?;
-            (ours(&pilotman, directory.path())?, flock)
+            (time_pilotman(&pilotman, directory.path())?, flock)
         };
         if round >= WARM_UP {
             ratios.push(ours / flock);
@@ -38,7 +38,7 @@ fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-fn ours(pilotman: &Path, directory: &Path) -> Result<f64, Failure> {
+fn time_pilotman(pilotman: &Path, directory: &Path) -> Result<f64, Failure> {
     let backend = format!("file://{}", directory.display());
     timed(Command::new(pilotman).args(["run", "--backend", &backend, "x", "--", "true"]))
 }

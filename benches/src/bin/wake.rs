@@ -77,8 +77,8 @@ impl Holder {
     fn start(url: &str) -> Result<Self, Failure> {
         let mut command = Command::new(std::env::current_exe()?);
         let mut process = command.args(["hold", url]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let input = process.stdin.take().ok_or("the holder has no input")?;
-        let output = BufReader::new(process.stdout.take().ok_or("the holder has no output")?);
+        let input = process.stdin.take().ok_or("the holder's stdin is not piped")?;
+        let output = BufReader::new(process.stdout.take().ok_or("the holder's stdout is not piped")?);
         Ok(Self { process, input, output })
     }
 
@@ -95,7 +95,7 @@ impl Holder {
 
     fn expect(&mut self, word: &str) -> Result<(), Failure> {
         let answer = self.answer()?;
-        if answer == word { Ok(()) } else { Err(format!("the holder said {answer:?} instead of {word:?}").into()) }
+        if answer == word { Ok(()) } else { Err(format!("expected {word:?} from the holder, got {answer:?}").into()) }
     }
 }
 

@@ -18,7 +18,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
         [] => (400, 400),
         // A quick run for development.
         ["short"] => (50, 50),
-        _ => return Err("the only part is: short".into()),
+        _ => return Err("unknown argument; expected: short".into()),
     };
     runtime.block_on(pair::measure(&server.address(), pairs))?;
     runtime.block_on(hand_off::measure(&server.address(), hand_offs))

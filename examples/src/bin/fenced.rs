@@ -1,7 +1,7 @@
-//! Two writers of one file. The first one is stopped for longer than its lease, and its late write is refused.
+//! Two processes write to one file. The first is paused for longer than its lease, so its late write is rejected.
 //!
-//! Start `cargo example fenced`. You see the first writer get the lock and stop, like a machine that is suspended. The second one
-//! gets the lock and writes. Then the first one continues, and knows nothing of this.
+//! Run `cargo example fenced`. The first writer acquires the lock and then freezes, like a suspended machine. The
+//! second acquires the lock and writes. The first then resumes, unaware that it has lost the lock.
 
 use std::path::Path;
 use std::process::{Command, id};
@@ -33,7 +33,7 @@ async fn main() -> Result<(), examples::Error> {
     writer("second")?.wait()?;
     Command::new("kill").args(["-CONT", &first.id().to_string()]).status()?;
     first.wait()?;
-    println!("the report is by the {} writer", fs::read_to_string(report)?);
+    println!("the report was written by the {} writer", fs::read_to_string(report)?);
     Ok(())
 }
 

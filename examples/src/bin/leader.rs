@@ -1,6 +1,6 @@
-//! Three processes campaign, and one of them leads. When it is killed, another one takes over.
+//! Three processes campaign, and one is elected leader. When it is killed, another one takes over.
 //!
-//! Start `cargo example leader`. You see the leader, and a new one after each kill.
+//! Run `cargo example leader`. It prints the first leader, and the new one after each kill.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -36,13 +36,13 @@ async fn main() -> Result<(), examples::Error> {
 }
 
 async fn campaign(name: &str, url: &str) -> Result<(), examples::Error> {
-    examples::end_with_parent();
+    examples::exit_with_parent();
     let locks = Locks::connect(url).await?;
     let mut election = locks.election("scheduler");
     if locks.capabilities().lease.is_some() {
-        // The longest time without a leader. Databases notice a dead leader by themselves.
+        // The lease limits how long there can be no leader. Databases detect a dead leader without one.
         election = election.lease(Duration::from_secs(2));
     }
-    let work = async |_term| std::future::pending().await; // it ends with the term
+    let work = async |_term| std::future::pending().await; // cancelled when the term ends
     Ok(election.run(name, work).await?)
 }

@@ -1,7 +1,7 @@
-//! Migrates a database with sqlx when a service starts, while other instances of the service start, too.
+//! Runs sqlx migrations at startup, while other instances of the service are starting too.
 //!
-//! Start `cargo example migration`. You see three instances, of which one migrates. The others wait, find nothing left to do,
-//! and start.
+//! Run `cargo example migration`. One of three instances applies the migrations. The others wait, find nothing left to
+//! do, and start.
 
 use std::path::Path;
 
@@ -26,8 +26,8 @@ async fn main() -> Result<(), examples::Error> {
 async fn start(instance: u32, url: String) -> Result<(), examples::Error> {
     let pool = PgPool::connect(&url).await?;
     let mut migrator = Migrator::new(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/migrations"))).await?;
-    // sqlx's own lock makes the others wait in a query. `CREATE INDEX CONCURRENTLY` in a migration waits for all queries: a
-    // deadlock.
+    // sqlx's own lock makes the other instances wait inside a query. That deadlocks with `CREATE INDEX CONCURRENTLY`,
+    // which waits for all running queries.
     migrator.set_locking(false);
 
     let locks = Locks::connect(&url).await?;
@@ -41,7 +41,7 @@ async fn start(instance: u32, url: String) -> Result<(), examples::Error> {
     Ok(())
 }
 
-/// How many migrations the database has. The table is missing before the first one.
+/// Returns the number of applied migrations. The table doesn't exist until the first one runs.
 async fn applied(pool: &PgPool) -> i64 {
     sqlx::query_scalar("SELECT count(*) FROM _sqlx_migrations").fetch_one(pool).await.unwrap_or(0)
 }

@@ -1,6 +1,6 @@
 //! Three machines start the same nightly job, because each has it in its crontab. One runs it, and the others skip it.
 //!
-//! Start `cargo example nightly`. You see one run and two skips. Start it again within a minute: nobody runs the job.
+//! Run `cargo example nightly`. It prints one run and two skips. If you run it again within a minute, all three skip.
 
 use std::env;
 use std::time::Duration;
@@ -24,7 +24,7 @@ async fn main() -> Result<(), examples::Error> {
 }
 
 async fn start(machine: u32, url: String) -> Result<(), examples::Error> {
-    time::sleep(machine * Duration::from_millis(300)).await; // their clocks differ a little
+    time::sleep(machine * Duration::from_millis(300)).await; // simulate clock skew
 
     let locks = Locks::connect(&url).await?;
     let job = locks.mutex("nightly").job().skip_if_held().at_least(Duration::from_secs(60));

@@ -1,6 +1,6 @@
 //! Holds a lock on five Redis servers while two of them are killed.
 //!
-//! Start `cargo example quorum`. It starts the servers itself. You see that the lock is still held after two nodes have
+//! Run `cargo example quorum`, which starts its own servers. It shows that the lock is still held after two nodes have
 //! died, that others can acquire it after the release, and what happens when a third node dies.
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ async fn main() -> Result<(), examples::Error> {
     println!("the lock is held on {} of 5 nodes", guard.votes().map_or(0, |votes| votes.granted()));
     nodes[0].kill()?;
     nodes[1].kill()?;
-    println!("two nodes are killed");
+    println!("killed two nodes");
     time::sleep(2 * lease).await;
     guard.ensure_held()?;
     println!("two leases later, the lock is still held");
@@ -30,7 +30,7 @@ async fn main() -> Result<(), examples::Error> {
     mutex.acquire().await?.release().await?;
     println!("three nodes are enough to acquire it again");
     nodes[2].kill()?;
-    println!("a third node is killed");
+    println!("killed a third node");
     match mutex.acquire().await {
         Ok(_) => println!("this can't happen"),
         Err(error) => println!("{:?}: {error}", error.kind()),

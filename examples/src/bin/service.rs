@@ -1,12 +1,13 @@
 //! An HTTP service that writes one invoice at a time for each customer, however many instances of it run.
 //!
-//! Start `cargo example service`, and `cargo example service 3001` in a second terminal. Then send requests to both:
+//! Run `cargo example service`, and `cargo example service 3001` in a second terminal. Then send requests to both:
 //!
 //! ```sh
 //! curl -X POST localhost:3000/customers/ada/invoices & curl -X POST localhost:3001/customers/ada/invoices
 //! ```
 //!
-//! You see `invoice 1 for ada`, and a second later `invoice 2 for ada`. Without the lock, both would be number 1.
+//! The responses are `invoice 1 for ada`, and a second later `invoice 2 for ada`. Without the lock, both would be
+//! number 1.
 
 use std::env;
 use std::path::PathBuf;
@@ -23,7 +24,7 @@ use tokio::{fs, signal, time};
 #[derive(Clone)]
 struct Service {
     locks: Locks,
-    /// A file for each customer, with the number of the last invoice.
+    /// Holds one file per customer, containing the last invoice number.
     ledger: PathBuf,
 }
 
@@ -45,7 +46,7 @@ async fn main() -> Result<(), examples::Error> {
     Ok(())
 }
 
-/// If the client goes away, the wait ends and the lock is released: both live in the future of the request.
+/// If the client disconnects, the request's future is dropped, which cancels the wait or releases the lock.
 async fn write_invoice(
     State(service): State<Service>,
     Path(customer): Path<String>,
@@ -57,7 +58,7 @@ async fn write_invoice(
 
     let file = service.ledger.join(&customer);
     let last: u32 = fs::read_to_string(&file).await.ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    time::sleep(Duration::from_secs(1)).await; // the work
+    time::sleep(Duration::from_secs(1)).await; // simulate work
     fs::write(&file, (last + 1).to_string()).await.map_err(|error| unavailable(error.to_string()))?;
     Ok(format!("invoice {} for {customer}\n", last + 1))
 }

@@ -1,6 +1,6 @@
 //! Shares a lock with a program that doesn't use pilotman and locks with a plain `SET key value NX PX`.
 //!
-//! Start `cargo example set_nx`. You see each side refuse the lock while the other one holds it.
+//! Run `cargo example set_nx`. It shows that neither client can acquire the lock while the other holds it.
 
 use std::time::Duration;
 

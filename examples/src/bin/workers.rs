@@ -1,7 +1,7 @@
-//! Eight workers send mail, but only three at a time: the mail server takes no more connections.
+//! Eight workers send mail, but only three at a time, because the mail server accepts only three connections.
 //!
-//! Start `cargo example workers`. You see at most three mails under way. Start it in two terminals at once: they share
-//! the three permits.
+//! Run `cargo example workers`. At most three messages are in flight at once. If you run it in two terminals, both
+//! processes share the three permits.
 
 use std::env;
 use std::time::Duration;

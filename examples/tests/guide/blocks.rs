@@ -3,7 +3,7 @@
 /// A fenced block.
 #[derive(Debug)]
 pub(crate) struct Block {
-    /// The line of its first fence, from 1.
+    /// The 1-based line number of the opening fence.
     pub(crate) line: usize,
     /// The info string after that fence, such as `rust,no_run`.
     pub(crate) info: String,

@@ -1,4 +1,4 @@
-//! The code of the guide compiles, and runs where it needs no server but Redis or PostgreSQL.
+//! Compiles the guide's code blocks, and runs those that need at most a Redis or PostgreSQL server.
 
 #![allow(dead_code, unused_imports, unused_variables, unreachable_pub)]
 
@@ -22,7 +22,7 @@ mod prelude {
 
 static REDIS: LazyLock<String> = LazyLock::new(|| servers::shared("redis").unwrap().url().to_owned());
 
-/// The URL of a database that has invoice 42.
+/// The URL of a database that contains invoice 42.
 static POSTGRES: LazyLock<String> = LazyLock::new(|| {
     let url = servers::shared("postgres").unwrap().url().to_owned();
     let sql = "CREATE TABLE invoices AS SELECT 42 AS id, false AS paid";
@@ -33,10 +33,10 @@ static POSTGRES: LazyLock<String> = LazyLock::new(|| {
 
 include!(concat!(env!("OUT_DIR"), "/guide.rs"));
 
-/// Programs that the guide runs under a lock: each prints its name.
+/// Stubs for the programs that the guide runs under a lock. Each prints its name.
 const JOBS: [&str; 7] = ["backup.sh", "import", "migrate.sh", "report", "send", "snapshot", "vacuum.sh"];
 
-/// Runs the shell blocks of each page, in their order, in an empty directory with `pilotman` in the path.
+/// Runs each page's shell blocks in order, in an empty directory with `pilotman` on `PATH`.
 #[test]
 fn shell_blocks_run() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
@@ -71,7 +71,7 @@ fn run(page: &Path, script: &str) {
     assert!(status.success(), "{}: {status}\n{}", page.display(), fs::read_to_string(bash.log()).unwrap());
 }
 
-/// `cargo xtask guide` builds the command, into the directory above the one of this program.
+/// Returns a `PATH` that includes `pilotman`, which `cargo xtask guide` builds one directory above this binary.
 fn path_with_pilotman() -> std::ffi::OsString {
     let program = env::current_exe().unwrap();
     let directory = program.ancestors().nth(2).unwrap().to_owned();

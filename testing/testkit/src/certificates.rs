@@ -1,4 +1,4 @@
-//! A certificate authority for tests, with a certificate for a server on loopback and one for a client.
+//! A test CA that issues a loopback server certificate and a client certificate.
 
 use std::fs;
 use std::io;
@@ -12,18 +12,18 @@ use rcgen::{
 /// The host name in the server certificate, which also contains the address 127.0.0.1.
 pub const HOST: &str = "localhost";
 
-/// The PEM files of one authority. They are removed with their directory.
+/// The PEM files of one CA and its certificates. They are removed along with their directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificates {
     /// The CA certificate, which the peer must trust.
     pub ca: PathBuf,
     /// The server certificate, for `localhost` and `127.0.0.1`.
     pub server: PathBuf,
-    /// The key of the server certificate.
+    /// The server's private key.
     pub server_key: PathBuf,
     /// The client certificate.
     pub client: PathBuf,
-    /// The key of the client certificate.
+    /// The client's private key.
     pub client_key: PathBuf,
 }
 

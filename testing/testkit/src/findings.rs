@@ -24,5 +24,5 @@ pub fn assert_all_made(crate_directory: &str, listed: &[(&str, &str, &str)]) {
         }
     }
     let listed: BTreeSet<String> = listed.iter().map(|(about, ..)| (*about).to_owned()).collect();
-    assert_eq!(found, listed, "the findings of the doctor, and those in the table");
+    assert_eq!(found, listed, "the doctor's findings (left) differ from the table (right)");
 }

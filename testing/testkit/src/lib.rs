@@ -1,14 +1,14 @@
-//! Starts and breaks real servers and processes for the tests of `pilotman`.
+//! Starts real servers and processes for `pilotman`'s tests, and injects faults into them.
 //!
 //! - [`needs`](mod@needs): the programs and servers that the tests of each backend need, and their packages.
 //! - [`servers`]: the servers that tests can start, and those that `cargo xtask test` has started.
 //! - [`process`]: a child process that tests can freeze and kill, and that never outlives them.
-//! - [`proxy`]: a TCP proxy that loses, delays and cuts traffic.
+//! - [`proxy`]: a TCP proxy that drops, delays and cuts traffic.
 //! - [`certificates`]: a certificate authority for tests.
 //! - [`findings`]: checks that tests cover every `doctor` finding.
 //! - [`net`]: free loopback ports.
 //! - `plain_lock`: a program that polls for a lock.
-//! - [`timing`]: time limits that hold on a busy machine.
+//! - [`timing`]: timing assertions that tolerate a busy machine.
 //!
 //! Everything here blocks the calling thread. It is only for tests, benchmarks and `cargo xtask`.
 

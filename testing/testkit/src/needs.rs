@@ -46,12 +46,12 @@ impl Program {
     }
 }
 
-/// What the tests of one backend need.
+/// The test prerequisites of one backend.
 #[derive(Debug, Clone, Copy)]
 pub struct BackendNeeds {
     /// The URL scheme of the backend.
     pub backend: &'static str,
-    /// The crates of the workspace whose tests use it.
+    /// The workspace crates whose tests use it.
     pub crates: &'static [&'static str],
     /// Programs that the tests run themselves.
     pub programs: &'static [Program],
@@ -76,7 +76,7 @@ impl BackendNeeds {
     }
 }
 
-/// `flock(1)`, which must exclude holders of the file backend.
+/// `flock(1)`, used to check that it and the file backend exclude each other.
 pub const FLOCK: Program = Program { command: "flock", package: Package::Debian("util-linux"), also_in: &[] };
 
 /// Node.js.
@@ -116,11 +116,11 @@ pub const NSS_WRAPPER: Program = Program {
 pub(crate) const FAKETIME: Program =
     Program { command: "faketime", package: Package::Debian("faketime"), also_in: &[] };
 
-/// A connection pool for PostgreSQL.
+/// A connection pooler for PostgreSQL.
 pub(crate) const PGBOUNCER: Program =
     Program { command: "pgbouncer", package: Package::Debian("pgbouncer"), also_in: &["/usr/sbin"] };
 
-/// The needs of all backends.
+/// The test prerequisites of all backends.
 pub const BACKENDS: &[BackendNeeds] = &[
     BackendNeeds {
         backend: "memory",
@@ -226,7 +226,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
     },
 ];
 
-/// Returns the needs of one backend.
+/// Returns the test prerequisites of one backend.
 pub fn of(backend: &str) -> Option<&'static BackendNeeds> {
     BACKENDS.iter().find(|needs| needs.backend == backend)
 }
@@ -292,13 +292,13 @@ mod tests {
     }
 
     #[test]
-    fn directories_of_the_program_are_searched_last() {
+    fn fallback_directories_are_searched_last() {
         let sh = Program { command: "sh", also_in: &["/bin"], ..PROGRAM };
         assert_eq!(find_in(&sh, std::iter::empty()), Some(PathBuf::from("/bin/sh")));
     }
 
     #[test]
-    fn backends_are_named_once_and_their_servers_exist() {
+    fn backend_names_are_unique_and_their_servers_exist() {
         for needs in BACKENDS {
             assert_eq!(BACKENDS.iter().filter(|other| other.backend == needs.backend).count(), 1, "{}", needs.backend);
             for server in needs.servers_of(true) {

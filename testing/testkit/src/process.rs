@@ -7,7 +7,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long a process may take to end after [`Process::terminate`], before it is killed.
+/// How long a process may take to exit after [`Process::terminate`], before it is killed.
 pub const GRACE: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -28,20 +28,20 @@ pub struct Process {
     children: Option<Children>,
 }
 
-/// How to end a server with children cleanly.
+/// State for cleanly shutting down a server that has child processes.
 #[cfg(unix)]
 #[derive(Debug)]
 struct Children {
-    /// The signal that makes the server end at once, and remove what it shares with its children.
+    /// The signal that makes the server exit immediately and clean up the resources it shares with its children.
     quit: rustix::process::Signal,
-    /// The children that were stopped with it.
+    /// The children that were frozen along with the server.
     stopped: Option<crate::tree::Stopped>,
 }
 
 impl Process {
     /// Starts `command` without input. Its output goes to the file `log`.
     ///
-    /// On Unix, it has its own process group, so that a Ctrl-C in the terminal doesn't end it first.
+    /// On Unix, it has its own process group, so that a Ctrl-C in the terminal doesn't kill it first.
     ///
     /// # Errors
     ///
@@ -55,7 +55,7 @@ impl Process {
         let program = command.get_program().to_string_lossy().into_owned();
         let child =
             command.spawn().map_err(|error| with_context(error, &format!("cannot start {name} ({program})")))?;
-        // From here on, a drop ends the child.
+        // From here on, dropping the handle kills the child.
         let mut process = Self {
             name: name.to_owned(),
             child,
@@ -73,7 +73,7 @@ impl Process {
         self.child.id()
     }
 
-    /// Returns the file with the output of the process.
+    /// Returns the path of the process's log file.
     pub fn log(&self) -> &Path {
         &self.log
     }
@@ -82,7 +82,7 @@ impl Process {
     ///
     /// # Errors
     ///
-    /// Fails if the process ends first, or `within` passes. The error contains the end of its log.
+    /// Fails if the process exits first, or `within` elapses. The error contains the end of its log.
     pub fn wait_ready(&mut self, within: Duration, mut ready: impl FnMut() -> bool) -> io::Result<()> {
         let start = Instant::now();
         loop {
@@ -114,7 +114,7 @@ impl Process {
     ///
     /// # Errors
     ///
-    /// Fails if the process still runs after that time.
+    /// Fails if the process is still running after the timeout.
     pub fn wait_exit(&mut self, within: Duration) -> io::Result<ExitStatus> {
         let start = Instant::now();
         loop {
@@ -122,7 +122,7 @@ impl Process {
                 return Ok(status);
             }
             if start.elapsed() >= within {
-                let message = format!("{} still runs after {within:?}: {}", self.name, self.log_tail());
+                let message = format!("{} is still running after {within:?}: {}", self.name, self.log_tail());
                 return Err(io::Error::new(io::ErrorKind::TimedOut, message));
             }
             thread::sleep(POLL_INTERVAL);
@@ -133,7 +133,7 @@ impl Process {
     ///
     /// # Errors
     ///
-    /// Fails if the system rejects the signal.
+    /// Fails if the signal can't be sent.
     pub fn kill(&mut self) -> io::Result<ExitStatus> {
         if let Some(status) = self.poll()? {
             return Ok(status);
@@ -157,7 +157,7 @@ impl Process {
         Ok(status)
     }
 
-    /// Checks whether the process has ended, and reaps it if so.
+    /// Checks whether the process has exited, and reaps it if so.
     fn poll(&mut self) -> io::Result<Option<ExitStatus>> {
         let status = self.child.try_wait()?;
         if status.is_some() {
@@ -180,7 +180,7 @@ impl Process {
         }
         #[cfg(unix)]
         if let Err(error) = crate::watchdog::forget(self.id()) {
-            eprintln!("can't notify the watchdog that {} has ended: {error}", self.name);
+            eprintln!("can't notify the watchdog that {} has exited: {error}", self.name);
         }
     }
 
@@ -230,7 +230,7 @@ impl Process {
     ///
     /// # Errors
     ///
-    /// Fails if the system rejects the signal.
+    /// Fails if the signal can't be sent.
     pub fn terminate(&mut self) -> io::Result<ExitStatus> {
         if let Some(status) = self.poll()? {
             return Ok(status);
@@ -243,8 +243,8 @@ impl Process {
     }
 
     /// Marks this as a server whose children leave its process group, such as PostgreSQL. [`Self::freeze`],
-    /// [`Self::thaw`] and [`Self::kill`] then signal them one by one (only on Linux). A drop first sends `quit` to the
-    /// server, and gives it [`GRACE`].
+    /// [`Self::thaw`] and [`Self::kill`] then signal them one by one (only on Linux). Dropping it first sends `quit` to
+    /// the server, and gives it [`GRACE`] to exit.
     pub(crate) fn with_children(mut self, quit: rustix::process::Signal) -> Self {
         self.children = Some(Children { quit, stopped: None });
         self
@@ -271,7 +271,7 @@ impl Process {
             return Ok(Some(stopped));
         }
         self.signal_group(rustix::process::Signal::STOP)?;
-        crate::tree::Stopped::below(rustix::process::Pid::from_child(&self.child)).map(Some)
+        crate::tree::Stopped::descendants_of(rustix::process::Pid::from_child(&self.child)).map(Some)
     }
 
     fn signal_running(&mut self, signal: rustix::process::Signal) -> io::Result<()> {
@@ -281,7 +281,7 @@ impl Process {
         }
     }
 
-    // Call this only before the child is reaped: until then, its id and that of its group can't be reused.
+    // Call this only before the child is reaped: until then, its process and group ids can't be reused.
     fn signal_group(&self, signal: rustix::process::Signal) -> io::Result<()> {
         let group = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process_group(group, signal)
@@ -295,7 +295,7 @@ impl Drop for Process {
         if let Some(Children { quit, .. }) = self.children
             && let Err(error) = self.end_with(quit)
         {
-            eprintln!("{} (process {}) didn't end by itself: {error}", self.name, self.child.id());
+            eprintln!("{} (process {}) didn't exit gracefully: {error}", self.name, self.child.id());
         }
         if let Err(error) = self.kill() {
             eprintln!("{} (process {}) was left running: {error}", self.name, self.child.id());

@@ -1,4 +1,4 @@
-//! Time limits that hold even on a busy machine.
+//! Timing assertions that tolerate a busy machine.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 ///
 /// # Panics
 ///
-/// If half of the times or more are longer, or there are none.
+/// If at least half of the times exceed the limit, or there are none.
 #[track_caller]
 pub fn mostly_within(what: &str, limit: Duration, times: &[Duration]) {
     let mut sorted = times.to_vec();
@@ -70,19 +70,19 @@ mod tests {
         let stalls = Stalls::watch();
         let start = Instant::now();
         while stalls.longest().is_zero() {
-            assert!(start.elapsed() < MS * 20_000, "no sleep is exact");
+            assert!(start.elapsed() < MS * 20_000, "no stall was recorded, although every sleep overshoots");
             std::thread::sleep(MS);
         }
     }
 
     #[test]
-    fn single_late_time_is_accepted() {
+    fn single_outlier_is_accepted() {
         mostly_within("a thing", MS * 10, &[MS, MS * 100, MS * 10]);
     }
 
     #[test]
     #[should_panic(expected = "not mostly within 10ms")]
-    fn majority_of_late_times_fails() {
+    fn fails_if_most_samples_exceed_limit() {
         mostly_within("a thing", MS * 10, &[MS, MS * 100, MS * 11]);
     }
 }

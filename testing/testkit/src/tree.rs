@@ -32,12 +32,12 @@ impl Stopped {
     /// Stops all descendants of a process that has received `SIGSTOP`, and waits until all have stopped.
     ///
     /// Registers their groups with the watchdog, because frozen processes can't notice that their server has exited.
-    pub(crate) fn below(root: Pid) -> io::Result<Self> {
+    pub(crate) fn descendants_of(root: Pid) -> io::Result<Self> {
         let (root, start) = (root.as_raw_nonzero().get(), Instant::now());
         let mut stopped = Self::default();
         loop {
             let all = processes()?;
-            let tree = below(&all, root);
+            let tree = descendants_of(&all, root);
             let asleep = start.elapsed() > MAX_DISK_WAIT;
             let mut all_stopped = all.iter().all(|entry| entry.id != root || is_stopped(entry, asleep));
             for entry in tree {
@@ -55,7 +55,7 @@ impl Stopped {
                 return Ok(stopped);
             }
             if start.elapsed() > TIMEOUT {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, format!("not all of process {root} has stopped")));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, format!("timed out stopping process tree {root}")));
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -67,17 +67,17 @@ impl Stopped {
         self.forget()
     }
 
-    /// Kills the processes. Their parents must end before [`Self::wait_gone`] can return.
+    /// Kills the processes. Their parents must exit before [`Self::wait_gone`] can return.
     pub(crate) fn kill(&self) -> io::Result<()> {
         self.entries.iter().try_for_each(|entry| signal(entry.id, Signal::KILL))
     }
 
-    /// Waits until the processes have ended and released their shared resources.
+    /// Waits until the processes have exited and released their shared resources.
     pub(crate) fn wait_gone(self) -> io::Result<()> {
         let start = Instant::now();
-        while self.entries.iter().any(|entry| entry_of(entry.id).is_some_and(|now| now.state != 'Z')) {
+        while self.entries.iter().any(|entry| read_entry(entry.id).is_some_and(|now| now.state != 'Z')) {
             if start.elapsed() > TIMEOUT {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "killed processes are still there"));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for killed processes to exit"));
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -95,19 +95,19 @@ pub(crate) fn wait_stopped(group: Pid) -> io::Result<()> {
     let (group, start) = (group.as_raw_nonzero().get(), Instant::now());
     while processes()?.iter().any(|entry| entry.group == group && !is_stopped(entry, start.elapsed() > MAX_DISK_WAIT)) {
         if start.elapsed() > TIMEOUT {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, format!("not all of group {group} has stopped")));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, format!("timed out stopping process group {group}")));
         }
         thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
-/// Returns whether no thread of a process runs any more. With `asleep`, a long uninterruptible wait also counts: a
-/// parent of a `vfork` whose child was stopped before `exec` never stops, but doesn't run either.
+/// Returns whether all threads of a process have stopped. With `asleep`, a long uninterruptible sleep also counts: if a
+/// `vfork` child is stopped before `exec`, its parent never enters the stopped state, but doesn't run either.
 fn is_stopped(entry: &Entry, asleep: bool) -> bool {
     let is_stopped = |state| matches!(state, 'T' | 't' | 'Z' | 'X') || asleep && state == 'D';
     let threads = || fs::read_dir(format!("/proc/{}/task", entry.id)).into_iter().flatten().flatten();
-    // A thread that can't be read has ended.
+    // If a thread's state can't be read, it has exited.
     let state = |thread: fs::DirEntry| Some(parse(0, &fs::read_to_string(thread.path().join("stat")).ok()?)?.state);
     is_stopped(entry.state) && threads().filter_map(state).all(is_stopped)
 }
@@ -115,14 +115,14 @@ fn is_stopped(entry: &Entry, asleep: bool) -> bool {
 fn signal(id: i32, signal: Signal) -> io::Result<()> {
     let Some(pid) = Pid::from_raw(id) else { return Ok(()) };
     match kill_process(pid, signal) {
-        // The process ended just before its parent stopped.
+        // The process exited just before its parent stopped.
         Err(rustix::io::Errno::SRCH) => Ok(()),
         done => Ok(done?),
     }
 }
 
 /// Returns all descendants of `root`.
-fn below(all: &[Entry], root: i32) -> Vec<Entry> {
+fn descendants_of(all: &[Entry], root: i32) -> Vec<Entry> {
     let mut found: Vec<Entry> = Vec::new();
     let mut parents = vec![root];
     while let Some(parent) = parents.pop() {
@@ -140,10 +140,10 @@ fn processes() -> io::Result<Vec<Entry>> {
         return Ok(Vec::new());
     }
     let names = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    Ok(names.filter_map(entry_of).collect())
+    Ok(names.filter_map(read_entry).collect())
 }
 
-fn entry_of(id: i32) -> Option<Entry> {
+fn read_entry(id: i32) -> Option<Entry> {
     parse(id, &fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
 }
 
@@ -169,7 +169,7 @@ mod tests {
     fn all_descendants_are_found() {
         let entry = |id, parent| Entry { id, state: 'S', parent, group: id };
         let all = [entry(2, 1), entry(3, 2), entry(4, 3), entry(5, 1), entry(6, 2)];
-        let mut ids: Vec<i32> = below(&all, 2).iter().map(|entry| entry.id).collect();
+        let mut ids: Vec<i32> = descendants_of(&all, 2).iter().map(|entry| entry.id).collect();
         ids.sort_unstable();
         assert_eq!(ids, [3, 4, 6]);
     }

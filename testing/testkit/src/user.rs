@@ -10,7 +10,7 @@ use std::process::Command;
 /// The ids of `nobody` on Linux, used if `/etc/passwd` has no such entry.
 const NOBODY: (u32, u32) = (65534, 65534);
 
-/// Returns the user and group of the servers. `None`: this process is not root, so they run as its user.
+/// Returns the user and group to run servers as, or `None` if this process is not root and needn't switch users.
 pub(crate) fn unprivileged() -> Option<(u32, u32)> {
     if !rustix::process::geteuid().is_root() {
         return None;
@@ -42,11 +42,11 @@ pub(crate) fn make_directory(directory: &Path) -> io::Result<()> {
 /// Creates a file that only the server's user can read.
 pub(crate) fn write_secret(file: &Path, text: &str) -> io::Result<()> {
     fs::write(file, text)?;
-    keep_secret(file)
+    restrict_to_server_user(file)
 }
 
 /// Makes a file readable only by the server's user.
-pub(crate) fn keep_secret(file: &Path) -> io::Result<()> {
+pub(crate) fn restrict_to_server_user(file: &Path) -> io::Result<()> {
     fs::set_permissions(file, fs::Permissions::from_mode(0o600))?;
     change_owner(file)
 }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_found_among_the_users() {
+    fn nobody_is_parsed_from_passwd() {
         let users = "root:x:0:0:root:/root:/bin/bash\nnobody:x:99:98:nobody:/:/sbin/nologin\n";
         assert_eq!(parse_nobody(users), Some((99, 98)));
         assert_eq!(parse_nobody("root:x:0:0:root:/root:/bin/bash\n"), None);

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Keeps lists of process groups and directories. When its input ends, this process has ended: the script then kills
+/// Keeps lists of process groups and directories. EOF on its stdin means this process exited: the script then kills
 /// the groups and removes the directories. (Linux's parent-death signal doesn't help: it is sent when the *thread*
-/// that started the child ends.)
+/// that started the child exits.)
 const SCRIPT: &str = r#"
 trap '' HUP INT QUIT TERM
 groups=
@@ -36,7 +36,7 @@ done
 
 static WATCHDOG: Mutex<Option<Child>> = Mutex::new(None);
 
-/// Registers a process group, which is killed if this process ends without calling [`forget`].
+/// Registers a process group, which is killed if this process exits without calling [`forget`].
 pub(crate) fn watch(group: u32) -> io::Result<()> {
     let mut watchdog = lock();
     if watchdog.is_none() {
@@ -45,7 +45,7 @@ pub(crate) fn watch(group: u32) -> io::Result<()> {
     send(watchdog.as_mut(), "watch", group)
 }
 
-/// Registers a directory, which is removed when this process ends, after all groups are killed.
+/// Registers a directory, which is removed when this process exits, after all groups are killed.
 pub(crate) fn remove(directory: &Path) -> io::Result<()> {
     let mut watchdog = lock();
     if watchdog.is_none() {

@@ -1,4 +1,4 @@
-//! Reads `budgets.toml`, which sets a ceiling for each benchmark measure.
+//! Reads `budgets.toml`, which sets a ceiling for each benchmark metric.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use super::measure::Measure;
 
-/// All ceilings, by row and measure.
+/// All ceilings, by benchmark and metric.
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Budgets {
@@ -21,14 +21,14 @@ pub(crate) struct Budgets {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Budget {
     pub(crate) about: String,
-    /// Whether the README shows this measure.
+    /// Whether the documentation shows this metric as a headline figure.
     #[serde(default)]
     pub(crate) headline: bool,
     pub(crate) unit: String,
     pub(crate) design: f64,
     pub(crate) at_most: f64,
     pub(crate) reason: Option<String>,
-    /// Another measure of the same row. If that measure is low enough, this ceiling doesn't apply.
+    /// Another metric of the same benchmark. If that metric is low enough, this ceiling doesn't apply.
     pub(crate) or: Option<Alternative>,
 }
 
@@ -56,7 +56,7 @@ impl Budgets {
     /// Fails if it can't be read or parsed, or a ceiling was raised without a reason.
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-        Self::parse(&text).with_context(|| format!("{} is not right", path.display()))
+        Self::parse(&text).with_context(|| format!("{} is invalid", path.display()))
     }
 
     fn parse(text: &str) -> Result<Self> {
@@ -64,25 +64,25 @@ impl Budgets {
         for (row, name, budget) in budgets.iter() {
             let reason = budget.reason.as_deref().is_some_and(|reason| !reason.trim().is_empty());
             if budget.at_most > budget.design && !reason {
-                bail!("{row}.{name} is raised above the design's {} without a reason", budget.design);
+                bail!("{row}.{name} exceeds the design target of {} without a reason", budget.design);
             }
         }
         Ok(budgets)
     }
 
-    /// All ceilings in the order of their names.
+    /// Returns all budgets, sorted by name.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str, &Budget)> {
         self.rows.iter().flat_map(|(row, measures)| {
             measures.iter().map(move |(name, budget)| (row.as_str(), name.as_str(), budget))
         })
     }
 
-    /// The ceiling of a measure.
+    /// Returns the budget for a metric.
     pub(crate) fn find_budget(&self, row: &str, name: &str) -> Option<&Budget> {
         self.rows.get(row)?.get(name)
     }
 
-    /// Checks that every row with a budget has a benchmark.
+    /// Checks that every budget belongs to an existing benchmark.
     ///
     /// # Errors
     ///
@@ -90,13 +90,13 @@ impl Budgets {
     pub(super) fn check_rows(&self, known: &[&str]) -> Result<()> {
         let unknown: Vec<&str> = self.rows.keys().map(String::as_str).filter(|row| !known.contains(row)).collect();
         if !unknown.is_empty() {
-            bail!("budgets.toml has rows that nothing measures: {}", unknown.join(", "));
+            bail!("budgets.toml refers to unknown benchmarks: {}", unknown.join(", "));
         }
         Ok(())
     }
 
-    /// Returns the names of this row's measures that exceed their ceilings, or were not measured at all.
-    pub(super) fn above(&self, row: &str, measures: &BTreeMap<String, Measure>) -> Vec<String> {
+    /// Returns the names of this benchmark's metrics that exceed their ceilings, or were not measured at all.
+    pub(super) fn over_budget(&self, row: &str, measures: &BTreeMap<String, Measure>) -> Vec<String> {
         let budgets = self.rows.get(row).into_iter().flatten();
         budgets.filter(|(name, budget)| !budget.is_met(name, measures)).map(|(name, _)| name.clone()).collect()
     }
@@ -121,29 +121,29 @@ pub(super) mod tests {
 
     #[test]
     fn exceeded_and_missing_measures_are_reported() {
-        assert!(sample().above("file", &measured(1.5)).is_empty());
-        assert_eq!(sample().above("file", &measured(1.6)), ["pair"]);
-        assert_eq!(sample().above("file", &measured(f64::NAN)), ["pair"]);
-        assert_eq!(sample().above("file", &BTreeMap::new()), ["pair"]);
-        assert!(sample().above("other", &measured(9.0)).is_empty());
+        assert!(sample().over_budget("file", &measured(1.5)).is_empty());
+        assert_eq!(sample().over_budget("file", &measured(1.6)), ["pair"]);
+        assert_eq!(sample().over_budget("file", &measured(f64::NAN)), ["pair"]);
+        assert_eq!(sample().over_budget("file", &BTreeMap::new()), ["pair"]);
+        assert!(sample().over_budget("other", &measured(9.0)).is_empty());
     }
 
     #[test]
-    fn the_looser_of_two_ceilings_counts() {
+    fn meeting_either_ceiling_is_enough() {
         let or = "or = { measure = \"over\", at_most = 15 }\n";
         let head = "[redis.pair]\nabout = \"\"\nunit = \"×\"\ndesign = 1.1\nat_most = 1.1\n";
         let budgets = Budgets::parse(&format!("{head}{or}")).unwrap();
-        let above = |pair: f64, over: f64| {
+        let over_budget = |pair: f64, over: f64| {
             let measure = |value, unit: &str| Measure { value, unit: unit.to_owned() };
             let all = [("pair".to_owned(), measure(pair, "×")), ("over".to_owned(), measure(over, "µs"))];
-            budgets.above("redis", &BTreeMap::from(all))
+            budgets.over_budget("redis", &BTreeMap::from(all))
         };
-        assert!(above(1.05, 40.0).is_empty());
-        assert!(above(1.5, 14.0).is_empty());
-        assert_eq!(above(1.5, 16.0), ["pair"]);
-        assert_eq!(above(1.5, f64::NAN), ["pair"]);
+        assert!(over_budget(1.05, 40.0).is_empty());
+        assert!(over_budget(1.5, 14.0).is_empty());
+        assert_eq!(over_budget(1.5, 16.0), ["pair"]);
+        assert_eq!(over_budget(1.5, f64::NAN), ["pair"]);
         let alone = BTreeMap::from([("over".to_owned(), Measure { value: 1.0, unit: "µs".to_owned() })]);
-        assert_eq!(budgets.above("redis", &alone), ["pair"], "it was not measured");
+        assert_eq!(budgets.over_budget("redis", &alone), ["pair"], "a missing metric must be reported");
     }
 
     #[test]
@@ -155,7 +155,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_row_that_nothing_measures_is_refused() {
+    fn budget_for_unknown_benchmark_is_rejected() {
         assert!(sample().check_rows(&["file", "run"]).is_ok());
         assert!(sample().check_rows(&["run"]).is_err());
     }

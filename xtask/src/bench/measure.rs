@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::shell;
 
-/// A figure. Smaller is better.
+/// A measured value. Lower is better.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct Measure {
     pub(super) value: f64,
@@ -30,7 +30,7 @@ struct Line {
 /// Fails if the program fails or its output can't be parsed.
 pub(super) fn run(program: &Path) -> Result<BTreeMap<String, Measure>> {
     let text = shell::output(&mut Command::new(program))?;
-    parse(&text).with_context(|| format!("{} printed something unexpected", program.display()))
+    parse(&text).with_context(|| format!("cannot parse the output of {}", program.display()))
 }
 
 fn parse(text: &str) -> Result<BTreeMap<String, Measure>> {
@@ -38,13 +38,13 @@ fn parse(text: &str) -> Result<BTreeMap<String, Measure>> {
     for line in text.lines() {
         let Line { name, value, unit } = serde_json::from_str(line)?;
         if measures.insert(name.clone(), Measure { value, unit }).is_some() {
-            bail!("{name} comes twice");
+            bail!("duplicate metric {name}");
         }
     }
     Ok(measures)
 }
 
-/// Merges in the figures of another run that are better or new.
+/// Merges in another run's results, keeping the best value of each metric.
 pub(super) fn keep_better(best: &mut BTreeMap<String, Measure>, run: BTreeMap<String, Measure>) {
     for (name, measure) in run {
         match best.get(&name) {
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_read() {
+    fn output_is_parsed() {
         let measures = parse("{\"name\":\"pair\",\"value\":1.5,\"unit\":\"×\"}\n").unwrap();
         assert_eq!(measures["pair"], Measure { value: 1.5, unit: "×".to_owned() });
         assert!(parse("pair 1.5\n").is_err());
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_of_each_is_kept() {
+    fn merge_keeps_the_best_value_of_each_metric() {
         let run = |a, b| {
             let measure = |value| Measure { value, unit: "ms".to_owned() };
             BTreeMap::from([("a".to_owned(), measure(a)), ("b".to_owned(), measure(b))])

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::budgets::Budgets;
 use super::measure::Measure;
 
-/// The figures of one row beside their ceilings.
+/// One benchmark's results and their ceilings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Row {
     row: String,
@@ -21,7 +21,7 @@ pub(crate) struct Row {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Figure {
     name: String,
-    /// `None`: there is a ceiling, but nothing was measured.
+    /// `None` if the metric has a ceiling but was not measured.
     value: Option<f64>,
     unit: String,
     /// `None` if the figure is informational and has no ceiling.
@@ -30,9 +30,9 @@ struct Figure {
 }
 
 impl Row {
-    /// Puts figures and ceilings together.
+    /// Pairs each result with its ceiling.
     pub(super) fn new(row: &str, measures: BTreeMap<String, Measure>, budgets: &Budgets) -> Self {
-        let above = budgets.above(row, &measures);
+        let above = budgets.over_budget(row, &measures);
         let unmeasured = above.iter().filter(|name| !measures.contains_key(*name)).map(|name| (name.clone(), None));
         let unmeasured: Vec<_> = unmeasured.collect();
         let all = measures.into_iter().map(|(name, measure)| (name, Some(measure))).chain(unmeasured);
@@ -57,7 +57,7 @@ impl Row {
         Self { row: row.to_owned(), figures }
     }
 
-    /// One line for each figure above its ceiling.
+    /// Returns one line for each result that exceeds its ceiling.
     pub(super) fn failures(&self) -> Vec<String> {
         let above = self.figures.iter().filter(|figure| !figure.within);
         above
@@ -73,7 +73,7 @@ impl Row {
             .collect()
     }
 
-    /// The row as JSON.
+    /// Serializes the row as JSON.
     ///
     /// # Errors
     ///
@@ -83,7 +83,7 @@ impl Row {
     }
 }
 
-/// A Markdown table of all rows.
+/// Formats all rows as a Markdown table.
 pub(crate) fn table(rows: &[Row]) -> String {
     let mut lines = vec![["measure", "figure", "at most", ""].map(str::to_owned)];
     for row in rows {
@@ -108,7 +108,7 @@ pub(crate) fn table(rows: &[Row]) -> String {
     lines.iter().enumerate().map(|(at, line)| if at == 0 { format(line) + &rule } else { format(line) }).collect()
 }
 
-/// Returns a Markdown table of the README's figures and their descriptions.
+/// Returns a Markdown table of the headline figures and their descriptions.
 pub(crate) fn headlines(rows: &[Row], budgets: &Budgets) -> String {
     let mut table = "| | what is measured | figure | at most |\n|---|---|---|---|\n".to_owned();
     for row in rows {
@@ -129,14 +129,14 @@ pub(crate) fn headlines(rows: &[Row], budgets: &Budgets) -> String {
     table
 }
 
-/// The rows in a file of recorded figures: none if it doesn't exist yet.
+/// Reads the recorded results. Returns an empty list if the file doesn't exist yet.
 ///
 /// # Errors
 ///
 /// Fails if it can't be read or parsed.
 pub(crate) fn read(file: &Path) -> Result<Vec<Row>> {
     match fs::read_to_string(file) {
-        Ok(text) => serde_json::from_str(&text).with_context(|| format!("{} is not as expected", file.display())),
+        Ok(text) => serde_json::from_str(&text).with_context(|| format!("cannot parse {}", file.display())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error).with_context(|| format!("cannot read {}", file.display())),
     }
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn headlines_say_what_was_measured() {
+    fn headlines_include_descriptions() {
         let budgets = sample();
         assert!(headlines(&[row(1.25)], &budgets).ends_with("|---|\n"), "none of them is a headline");
         let table = headlines(&[row(1.25)], &headline_sample());
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_named_with_figure_and_ceiling() {
+    fn failures_report_name_value_and_ceiling() {
         assert_eq!(row(1.75).failures(), ["file.pair: 1.75 ×, at most 1.50 ×"]);
         assert!(table(&[row(1.75)]).contains("ABOVE"));
         assert!(row(1.5).failures().is_empty());

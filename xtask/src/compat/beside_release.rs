@@ -11,12 +11,12 @@ use pilotman_testkit::servers::SKIP_VARIABLE;
 
 use crate::{shell, test, workspace};
 
-/// The first release with users.
+/// The commit of the first release.
 const COMMIT: &str = "83581d7";
 /// Both binaries need every tested backend. Oracle is the only one that isn't a default feature.
 const FEATURES: [&str; 2] = ["--features", "oracle"];
 
-/// Runs the tests that start both commands.
+/// Runs the tests that use both binaries.
 ///
 /// # Errors
 ///
@@ -39,13 +39,13 @@ fn released_command(directory: &Path) -> Result<PathBuf> {
     }
     let (source, build) = (directory.join("source"), directory.join("build"));
     check_out(directory, &source).with_context(|| {
-        format!("cannot check out {COMMIT}; a shallow clone lacks it: `git fetch --unshallow` gets the whole history")
+        format!("cannot check out {COMMIT}; if this is a shallow clone, run `git fetch --unshallow`")
     })?;
     let mut cargo = shell::cargo();
     cargo.args(["build", "--locked", "--package", "pilotman-cli"]).args(FEATURES);
     cargo.arg("--manifest-path").arg(source.join("Cargo.toml")).arg("--target-dir").arg(&build);
     shell::run(&mut cargo)?;
-    fs::rename(build.join("debug/pilotman"), &program).context("cannot keep the released command")?;
+    fs::rename(build.join("debug/pilotman"), &program).context("cannot move the released binary into place")?;
     for directory in [source, build] {
         fs::remove_dir_all(&directory).with_context(|| format!("cannot remove {}", directory.display()))?;
     }
@@ -54,7 +54,7 @@ fn released_command(directory: &Path) -> Result<PathBuf> {
 
 /// Writes the files of the release to `source`. Neither the work tree nor its index changes.
 fn check_out(directory: &Path, source: &Path) -> Result<()> {
-    fs::create_dir_all(directory).with_context(|| format!("cannot make {}", directory.display()))?;
+    fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let index = directory.join("index");
     let git = || {
         let mut git = Command::new("git");
@@ -63,5 +63,5 @@ fn check_out(directory: &Path, source: &Path) -> Result<()> {
     };
     shell::run(git().args(["read-tree", COMMIT]))?;
     shell::run(git().args(["checkout-index", "--all", "--force"]).arg(format!("--prefix={}/", source.display())))?;
-    fs::remove_file(&index).context("cannot remove the index of the release")
+    fs::remove_file(&index).context("cannot remove the temporary git index")
 }

@@ -22,7 +22,7 @@ pub(super) fn check(directory: &Path) -> Result<()> {
     let missing: BTreeSet<&str> = surface.lines().flat_map(names).filter(|name| !used.contains(*name)).collect();
     ensure!(
         missing.is_empty(),
-        "no program in {} uses these names of the first release: {missing:?}",
+        "no program in {} uses these public names from the first release: {missing:?}",
         directory.display()
     );
     Ok(())
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_inventory_is_read() {
+    fn names_are_extracted_from_inventory_lines() {
         assert_eq!(names("use Error, blocking::Guard"), ["Error", "blocking", "Guard"]);
         assert_eq!(names("    async fn acquire(&self) -> Result<Guard>"), ["acquire"]);
         assert_eq!(names("    const fn get(self) -> u64"), ["get"]);

@@ -7,7 +7,7 @@ use serde::Deserialize;
 struct Backend {
     kind: String,
     example_url: String,
-    /// `None`: not in this build.
+    /// `None` if the backend is not compiled in.
     capabilities: Option<Capabilities>,
 }
 
@@ -51,7 +51,7 @@ pub(super) enum Table {
 }
 
 impl Table {
-    fn head(self) -> &'static [&'static str] {
+    fn column_titles(self) -> &'static [&'static str] {
         match self {
             Self::Locks => &["backend", "URL", "locks", "waiting", "order between processes"],
             Self::Holds => {
@@ -62,7 +62,7 @@ impl Table {
         }
     }
 
-    /// The cells after the backend's name. `None`: it has no row in this table.
+    /// Returns the cells after the backend's name, or `None` if the backend has no row in this table.
     fn row(self, backend: &Backend, caps: &Capabilities) -> Option<Vec<String>> {
         Some(match self {
             Self::Locks => vec![
@@ -109,19 +109,19 @@ impl Lease {
     }
 }
 
-/// Makes one of the tables.
+/// Generates one of the tables.
 ///
 /// # Errors
 ///
-/// Fails if the JSON is not as expected, or a backend is not in this build.
+/// Fails if the JSON is malformed, or a backend is not compiled in.
 pub(super) fn table(json: &str, table: Table) -> Result<String> {
-    let all: Vec<Backend> = serde_json::from_str(json).context("`pilotman backends --json` is not as expected")?;
+    let all: Vec<Backend> = serde_json::from_str(json).context("cannot parse `pilotman backends --json`")?;
     let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
-    let head: Vec<String> = table.head().iter().map(|title| (*title).to_owned()).collect();
+    let head: Vec<String> = table.column_titles().iter().map(|title| (*title).to_owned()).collect();
     let mut text = line(&head) + &format!("|{}\n", "---|".repeat(head.len()));
     for backend in &all {
         let caps = backend.capabilities.as_ref();
-        let caps = caps.with_context(|| format!("the backend {} is not in a build with all features", backend.kind))?;
+        let caps = caps.with_context(|| format!("backend {} is missing from the all-features build", backend.kind))?;
         if let Some(cells) = table.row(backend, caps) {
             text.push_str(&line(&[vec![backend.kind.clone()], cells].concat()));
         }
@@ -160,11 +160,11 @@ mod tests {
         assert_eq!(last(JSON, Table::Locks), "| file | `file:///locks` | mutex, reader-writer | queue | none |");
         assert_eq!(last(JSON, Table::Holds), "| file | none | within 250 ms | `status`, `release --force` | yes |");
         assert_eq!(last(JSON, Table::Tokens), "| file | always | the file |");
-        assert_eq!(last(JSON, Table::Unverified), "|---|---|", "all of it is verified");
+        assert_eq!(last(JSON, Table::Unverified), "|---|---|", "a fully verified backend must have no row");
     }
 
     #[test]
-    fn leases_and_what_was_not_verified_are_shown() {
+    fn leases_and_unverified_notes_are_shown() {
         let json = JSON
             .replace(r#""lease_ms": null"#, r#""lease_ms": {"min": 100.0, "max": 604800000.0, "default": 30000.0}"#)
             .replace(r#""unverified": null"#, r#""unverified": "NFS""#);

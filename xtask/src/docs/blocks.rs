@@ -5,24 +5,24 @@ use anyhow::{Context, Result, bail};
 const START: &str = "<!-- generated: ";
 const END: &str = "<!-- end of generated: ";
 
-/// Replaces each generated part of `text` with what `generate` returns for its name.
+/// Replaces each generated block of `text` with what `generate` returns for its name.
 ///
 /// # Errors
 ///
-/// Fails if a part has no start or no end, or `generate` fails.
+/// Fails if a block's start or end marker is missing, or `generate` fails.
 pub(super) fn fill(text: &str, mut generate: impl FnMut(&str) -> Result<String>) -> Result<String> {
     let mut new = String::new();
     let mut lines = text.split_inclusive('\n');
     while let Some(line) = lines.next() {
         new.push_str(line);
         if let Some(name) = marker(line, END) {
-            bail!("the part {name} has an end and no start");
+            bail!("generated block {name} has no start marker");
         }
         let Some(name) = marker(line, START) else { continue };
-        // Stop at the next marker of any kind: a part whose end is missing must not swallow what follows it.
+        // Stop at the next marker of any kind, so that an unterminated block can't swallow the next one.
         let next = lines.find(|line| marker(line, START).or(marker(line, END)).is_some());
         let end = next.filter(|line| marker(line, END) == Some(name));
-        let end = end.with_context(|| format!("the part {name} has no `{END}{name} -->`"))?;
+        let end = end.with_context(|| format!("generated block {name} is missing `{END}{name} -->`"))?;
         // Without the blank lines, Markdown wouldn't recognize a table next to the comment.
         new.push_str(&format!("\n{}\n\n", generate(name)?.trim_end()));
         new.push_str(end);
@@ -30,7 +30,7 @@ pub(super) fn fill(text: &str, mut generate: impl FnMut(&str) -> Result<String>)
     Ok(new)
 }
 
-/// The name in a marker, if the line is one.
+/// Returns the block name if the line is a marker.
 fn marker<'a>(line: &'a str, start: &str) -> Option<&'a str> {
     line.trim_end().strip_prefix(start)?.strip_suffix(" -->")
 }
@@ -39,30 +39,30 @@ fn marker<'a>(line: &'a str, start: &str) -> Option<&'a str> {
 mod tests {
     use super::*;
 
-    fn shout(name: &str) -> Result<String> {
+    fn uppercase_name(name: &str) -> Result<String> {
         Ok(format!("{}!\n", name.to_uppercase()))
     }
 
     #[test]
-    fn parts_are_replaced_and_the_rest_is_kept() {
+    fn only_generated_blocks_are_replaced() {
         let text = "a\n<!-- generated: x -->\nold\n<!-- end of generated: x -->\nb";
-        let new = fill(text, shout).unwrap();
+        let new = fill(text, uppercase_name).unwrap();
         assert_eq!(new, "a\n<!-- generated: x -->\n\nX!\n\n<!-- end of generated: x -->\nb");
-        assert_eq!(fill(&new, shout).unwrap(), new, "filling twice changes nothing");
-        assert_eq!(fill("no part\r\n", shout).unwrap(), "no part\r\n");
+        assert_eq!(fill(&new, uppercase_name).unwrap(), new, "filling twice changes nothing");
+        assert_eq!(fill("no part\r\n", uppercase_name).unwrap(), "no part\r\n");
     }
 
     #[test]
-    fn a_part_without_an_end_or_a_start_is_an_error() {
-        assert!(fill("<!-- generated: x -->\nold\n", shout).is_err());
-        assert!(fill("old\n<!-- end of generated: x -->\n", shout).is_err());
-        assert!(fill("<!-- generated: x -->\n<!-- end of generated: y -->\n", shout).is_err());
+    fn unmatched_marker_is_an_error() {
+        assert!(fill("<!-- generated: x -->\nold\n", uppercase_name).is_err());
+        assert!(fill("old\n<!-- end of generated: x -->\n", uppercase_name).is_err());
+        assert!(fill("<!-- generated: x -->\n<!-- end of generated: y -->\n", uppercase_name).is_err());
         let open = "<!-- generated: x -->\nkept\n<!-- generated: x -->\n<!-- end of generated: x -->\n";
-        assert!(fill(open, shout).is_err());
+        assert!(fill(open, uppercase_name).is_err());
     }
 
     #[test]
-    fn an_unknown_part_is_an_error() {
+    fn unknown_block_is_an_error() {
         let text = "<!-- generated: x -->\n<!-- end of generated: x -->\n";
         assert!(fill(text, |name| bail!("no {name}")).is_err());
     }

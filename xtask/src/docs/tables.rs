@@ -12,14 +12,14 @@ use crate::bench::budgets::Budgets;
 use crate::bench::report::{self, Row};
 use crate::{bench, shell, workspace};
 
-/// Generates and caches the parts.
+/// Generates and caches the blocks.
 #[derive(Default)]
 pub(super) struct Tables {
     cache: BTreeMap<String, String>,
 }
 
 impl Tables {
-    /// Returns the generated part with this name.
+    /// Returns the generated block with this name.
     ///
     /// # Errors
     ///
@@ -28,13 +28,13 @@ impl Tables {
         if let Some(part) = self.cache.get(name) {
             return Ok(part.clone());
         }
-        let part = make(name)?;
+        let part = generate(name)?;
         self.cache.insert(name.to_owned(), part.clone());
         Ok(part)
     }
 }
 
-fn make(name: &str) -> Result<String> {
+fn generate(name: &str) -> Result<String> {
     let json = || pilotman(&["backends", "--json"]);
     let backends = |table| backends::table(&json()?, table);
     match name.split(' ').collect::<Vec<_>>()[..] {
@@ -57,7 +57,7 @@ fn make(name: &str) -> Result<String> {
         ["exit-status"] => exit_status(&pilotman(&["--help"])?),
         ["help", ref command @ ..] => Ok(code_block(&pilotman(&[command, &["--help"]].concat())?)),
         _ => bail!(
-            "nothing generates {name:?} (known: backends [holds | tokens | unverified], bench [headlines | results | summary], \
+            "unknown block {name:?} (known: backends [holds | tokens | unverified], bench [headlines | results | summary], \
              example NAME, metrics, exit-status, help [COMMAND], urls [BACKEND])"
         ),
     }
@@ -69,7 +69,7 @@ fn all_budgets() -> Result<Budgets> {
 
 fn bench(rows: &[Row]) -> Result<String> {
     if rows.is_empty() {
-        return Ok("No figures are recorded yet: `cargo xtask bench --record` does it.\n".to_owned());
+        return Ok("No figures are recorded yet: run `cargo xtask bench --record`.\n".to_owned());
     }
     Ok(report::table(rows))
 }
@@ -80,7 +80,7 @@ fn example(name: &str) -> Result<String> {
     let read = |directory: &str| fs::read_to_string(workspace::root().join(directory).join(format!("{name}.rs")));
     let (info, text) = match read("crates/pilotman/examples") {
         Ok(text) => ("rust", text),
-        Err(_) => ("rust,no_run", read("examples/src/bin").with_context(|| format!("no example is called {name}"))?),
+        Err(_) => ("rust,no_run", read("examples/src/bin").with_context(|| format!("unknown example {name}"))?),
     };
     Ok(format!("```{info}\n{}\n```\n", text.trim_end()))
 }
@@ -95,12 +95,12 @@ fn pilotman(arguments: &[&str]) -> Result<String> {
     if !output.status.success() {
         bail!("`{}` failed: {}", shell::line(&command), String::from_utf8_lossy(&output.stderr).trim_end());
     }
-    String::from_utf8(output.stdout).context("pilotman printed something that is not text")
+    String::from_utf8(output.stdout).context("pilotman printed invalid UTF-8")
 }
 
 /// Extracts the exit status table from the end of the help text.
 fn exit_status(help: &str) -> Result<String> {
-    let start = help.find("Exit status:").context("the help of pilotman has no table of exit statuses")?;
+    let start = help.find("Exit status:").context("pilotman's help has no exit status table")?;
     Ok(code_block(&help[start..]))
 }
 
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_parts_are_made_and_others_refused() {
+    fn only_known_blocks_are_generated() {
         let mut tables = Tables::default();
         let headlines = tables.get("bench headlines").unwrap();
         assert!(headlines.contains("| zookeeper | "), "{headlines}");
@@ -123,14 +123,14 @@ mod tests {
     }
 
     #[test]
-    fn examples_are_shown_whole() {
+    fn examples_are_included_in_full() {
         let program = example("invoice").unwrap();
         assert!(program.contains("async fn main()") && program.ends_with("}\n```\n"), "{program}");
         assert!(example("nonsense").is_err());
     }
 
     #[test]
-    fn the_table_of_exit_statuses_is_cut_from_the_help() {
+    fn exit_status_table_is_extracted_from_help() {
         let table = exit_status("Usage: …\n\nExit status:\n  64  usage  \n").unwrap();
         assert_eq!(table, "```text\nExit status:\n  64  usage\n```\n");
         assert!(exit_status("Usage: …").is_err());

@@ -42,7 +42,7 @@ pub(super) fn all(json: &str) -> Result<String> {
 /// Returns the tables for the page of one backend.
 pub(super) fn one(json: &str, kind: &str) -> Result<String> {
     let backend = parse(json)?.into_iter().find(|backend| backend.kind == kind);
-    let urls = backend.with_context(|| format!("no backend is called {kind}"))?.urls;
+    let urls = backend.with_context(|| format!("unknown backend {kind}"))?.urls;
     let shared: Vec<String> = urls.lock_options.iter().filter_map(|option| option.names.first()).cloned().collect();
     Ok(format!(
         "{}\nThe page of the crate `pilotman` has the general options: `{}`.\n",
@@ -52,7 +52,7 @@ pub(super) fn one(json: &str, kind: &str) -> Result<String> {
 }
 
 fn parse(json: &str) -> Result<Vec<Backend>> {
-    serde_json::from_str(json).context("`pilotman backends --json` doesn't have the URLs of all backends")
+    serde_json::from_str(json).context("`pilotman backends --json` has missing or malformed URL descriptions")
 }
 
 fn tables(urls: &Urls) -> String {

@@ -23,7 +23,7 @@ pub(super) fn build(install: bool) -> Result<()> {
         eprintln!("warning: {error:#}");
     }
     let Some(mdbook) = needs::find(&MDBOOK, &search) else {
-        eprintln!("warning: the book is not built, because mdBook is missing: `cargo xtask guide --install`");
+        eprintln!("warning: skipping the book because mdBook is not installed; run `cargo xtask guide --install`");
         return Ok(());
     };
     let book = workspace::metadata()?.target_directory.join("book");

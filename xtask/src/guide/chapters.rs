@@ -14,7 +14,7 @@ use super::site::normalize;
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// `supports RENDERER`. Without arguments, reads the book from standard input.
+    /// mdBook passes `supports RENDERER` here. Without arguments, the book is read from standard input.
     question: Vec<String>,
 }
 
@@ -23,7 +23,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         return Ok(());
     }
     let (_, mut book): (Value, Value) =
-        serde_json::from_reader(io::stdin().lock()).context("mdBook sent something unexpected")?;
+        serde_json::from_reader(io::stdin().lock()).context("cannot parse the input from mdBook")?;
     let mut page_names = BTreeMap::new();
     for_each_chapter(&mut book["items"], &mut |chapter| {
         if let Some(source) = chapter["source_path"].as_str().map(PathBuf::from) {
@@ -36,7 +36,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         chapter["content"] = relink(content, |link| target(&source, link, &page_names)).into();
         chapter["path"] = page_name(&source).into();
     });
-    serde_json::to_writer(io::stdout().lock(), &book).context("cannot answer mdBook")
+    serde_json::to_writer(io::stdout().lock(), &book).context("cannot send the book to mdBook")
 }
 
 /// Calls `change` for all chapters.
@@ -54,7 +54,7 @@ fn from_root(source: &Path) -> PathBuf {
     normalize(&Path::new("docs").join(source))
 }
 
-/// Returns a page's name in the book, which is flat. A crate's `README.md` is named after the crate.
+/// Returns a page's name in the book, which has no subdirectories. A crate's `README.md` is named after the crate.
 fn page_name(source: &Path) -> String {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     match (name(source).as_str(), source.parent()) {
@@ -89,7 +89,7 @@ fn page_for_docs_rs_link<'a>(link: &str, page_names: &'a BTreeMap<PathBuf, Strin
     page_names.values().find(is_named).map(String::as_str)
 }
 
-/// Replaces the targets of all links outside of code. A link without a target becomes its text.
+/// Replaces the targets of all links outside of code. A link without a target becomes plain text.
 fn relink(text: &str, target: impl Fn(&str) -> Option<String>) -> String {
     let mut new = text.to_owned();
     for separator in link_separators(text).into_iter().rev() {
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_follow_pages_into_the_book() {
+    fn links_are_rewritten_for_the_book() {
         let page = |path: &str| (from_root(Path::new(path)), page_name(Path::new(path)));
         let page_names = BTreeMap::from([page("a.md"), page("../crates/x/README.md"), page("../crates/x/b.md")]);
         let relinked = |source: &str, text: &str| relink(text, |link| target(Path::new(source), link, &page_names));

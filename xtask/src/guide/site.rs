@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::Result;
 
-/// Returns the links that lead to no page of the book, or to no heading of that page.
+/// Returns the links whose target page or heading doesn't exist.
 pub(super) fn broken_links(book: &Path) -> Result<Vec<String>> {
     let mut pages = BTreeMap::new();
     collect(book, &mut pages)?;
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_need_a_page_and_a_heading() {
+    fn missing_pages_and_headings_are_reported() {
         let book = tempfile::tempdir().unwrap();
         fs::create_dir(book.path().join("a")).unwrap();
         fs::write(book.path().join("index.html"), r#"<h1 id="top">x</h1>"#).unwrap();

@@ -19,7 +19,7 @@ const EXTRA: [&[&str]; 3] = [
 /// The crates whose features users select.
 const USER_FACING_CRATES: [&str; 2] = ["pilotman", "pilotman-cli"];
 
-/// Runs clippy on everything, and with `full` in all other combinations; returns what failed.
+/// Runs clippy with all features, and with `full` also on the other feature combinations. Returns the failures.
 ///
 /// # Errors
 ///

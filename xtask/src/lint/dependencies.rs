@@ -72,18 +72,23 @@ fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
     usual || (for_tests && tests)
 }
 
-/// Checks which crate of the workspace depends on which.
+/// Checks that dependencies between workspace crates respect the layering.
 pub(super) fn check_directions(packages: &[Package]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for package in packages {
         let Some(from) = role(&package.name) else {
-            findings.push(Finding::new(&package.manifest_path, 0, format!("{} has no place here", package.name)));
+            findings.push(Finding::new(
+                &package.manifest_path,
+                0,
+                format!("{} is not assigned to a layer", package.name),
+            ));
             continue;
         };
         for kind in [None, Some("build"), Some("dev")] {
             for name in package.depends_on(kind).filter(|name| *name != package.name) {
                 if role(name).is_some_and(|to| !allowed(from, to, kind == Some("dev"))) {
-                    let message = format!("{} must not depend on {name}: imports point one way", package.name);
+                    let message =
+                        format!("{} must not depend on {name}: that would break the crate layering", package.name);
                     findings.push(Finding::new(&package.manifest_path, 0, message));
                 }
             }
@@ -137,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn imports_point_one_way() {
+    fn layering_is_enforced() {
         assert_eq!(directions("pilotman-file", "pilotman-core", None), 0);
         assert_eq!(directions("pilotman-postgres", "pilotman-session", None), 0);
         assert_eq!(directions("pilotman", "pilotman-file", None), 0);
@@ -146,14 +151,14 @@ mod tests {
 
         assert_eq!(directions("pilotman-core", "pilotman-session", None), 1);
         assert_eq!(directions("pilotman-file", "pilotman", None), 1);
-        assert_eq!(directions("pilotman-file", "pilotman-redis", None), 1, "no backend knows another");
+        assert_eq!(directions("pilotman-file", "pilotman-redis", None), 1, "backends must not depend on each other");
         assert_eq!(directions("pilotman-cli", "pilotman-file", None), 1);
         assert_eq!(directions("pilotman", "pilotman-conformance", None), 1);
         assert_eq!(directions("stranger", "serde", None), 1);
     }
 
     #[test]
-    fn tests_may_use_the_suite_and_the_kit_but_not_another_backend() {
+    fn tests_may_depend_on_test_crates_but_not_other_backends() {
         assert_eq!(directions("pilotman-file", "pilotman-conformance", Some("dev")), 0);
         assert_eq!(directions("pilotman-core", "pilotman-testkit", Some("dev")), 0);
         assert_eq!(directions("pilotman-file", "pilotman-redis", Some("dev")), 1);

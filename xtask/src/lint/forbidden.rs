@@ -6,18 +6,22 @@ use super::Finding;
 use super::source::{self, Source, bracketed, is_ident, is_punct};
 
 /// The marker for broken code, split in two so that this file passes its own lint.
-const REMARK: &str = concat!("FIX", "ME");
+const FIX_MARKER: &str = concat!("FIX", "ME");
 
 /// Checks one file.
 pub(super) fn check(source: &Source) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (index, line) in source.text.lines().enumerate() {
-        if line.contains(REMARK) {
-            findings.push(Finding::new(&source.path, index + 1, format!("a {REMARK} remark: repair it")));
+        if line.contains(FIX_MARKER) {
+            findings.push(Finding::new(
+                &source.path,
+                index + 1,
+                format!("{FIX_MARKER} comments are not allowed: fix the problem"),
+            ));
         }
     }
     // Scan tokens rather than text, to ignore mentions in strings but still find uses in macro bodies.
-    source::each_list(&source.tokens, &mut |list| {
+    source::for_each_token_list(&source.tokens, &mut |list| {
         for (at, tree) in list.iter().enumerate() {
             if let Some(message) = forbidden(list, at) {
                 findings.push(Finding::new(&source.path, source::line_of(tree), message));
@@ -30,7 +34,7 @@ pub(super) fn check(source: &Source) -> Vec<Finding> {
 fn forbidden(list: &[TokenTree], at: usize) -> Option<String> {
     for name in ["todo", "unimplemented"] {
         if is_ident(list.get(at), name) && is_punct(list.get(at + 1), '!') {
-            return Some(format!("`{name}!`: write the code"));
+            return Some(format!("`{name}!` is not allowed: finish the implementation"));
         }
     }
     if is_punct(list.get(at), '#') {
@@ -41,9 +45,7 @@ fn forbidden(list: &[TokenTree], at: usize) -> Option<String> {
         // Tests that are merely slow run in the full tier.
         let is_long = matches!(attribute.get(2), Some(reason) if reason.to_string().starts_with("\"long: "));
         if (is_ident(attribute.first(), "ignore") && !is_long) || conditional {
-            return Some(
-                "an ignored test: make it run, or say `#[ignore = \"long: …\"]` if it is just slow".to_owned(),
-            );
+            return Some("test is ignored: enable it, or use `#[ignore = \"long: …\"]` if it is just slow".to_owned());
         }
     }
     None
@@ -62,7 +64,7 @@ mod tests {
         assert_eq!(found("fn f() { todo!() }"), 1);
         assert_eq!(found("fn f() { std::unimplemented!(\"later\") }"), 1);
         assert_eq!(found("macro_rules! m { () => { todo!() } }"), 1);
-        assert_eq!(found(&format!("// {REMARK}: wrong\nfn f() {{}}")), 1);
+        assert_eq!(found(&format!("// {FIX_MARKER}: wrong\nfn f() {{}}")), 1);
     }
 
     #[test]
@@ -75,13 +77,13 @@ mod tests {
     }
 
     #[test]
-    fn words_alone_are_fine() {
+    fn identifiers_and_strings_are_not_flagged() {
         assert_eq!(found("fn todo() { let ignore = \"todo!()\"; }"), 0);
         assert_eq!(found("#[allow(unused)] fn ignore(list: [u8; 2]) {}"), 0);
     }
 
     #[test]
-    fn the_line_is_right() {
+    fn finding_has_the_correct_line_number() {
         assert_eq!(check(&source::sample("\nfn f() {\n    todo!()\n}"))[0].line, 3);
     }
 }

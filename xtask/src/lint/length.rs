@@ -8,7 +8,7 @@ const MAX_LINES: usize = 600;
 /// Checks one file.
 pub(super) fn check(source: &Source) -> Option<Finding> {
     let lines = source.text.lines().count();
-    let message = format!("{lines} lines, more than {MAX_LINES}: part it by ideas");
+    let message = format!("file has {lines} lines, but the limit is {MAX_LINES}: split it by topic");
     (lines > MAX_LINES).then(|| Finding::new(&source.path, 0, message))
 }
 
@@ -18,7 +18,7 @@ mod tests {
     use crate::lint::source::sample;
 
     #[test]
-    fn a_file_may_have_the_limit_and_no_more() {
+    fn line_limit_is_inclusive() {
         assert_eq!(check(&sample(&"\n".repeat(MAX_LINES))), None);
         assert!(check(&sample(&"\n".repeat(MAX_LINES + 1))).is_some());
     }

@@ -56,16 +56,16 @@ fn check_link(file: &Path, target: &str) -> Result<Option<String>> {
     let (path, anchor) = target.split_once('#').map_or((target, None), |(path, anchor)| (path, Some(anchor)));
     let linked = if path.is_empty() { file.to_owned() } else { file.with_file_name("").join(path) };
     if !linked.exists() {
-        return Ok(Some(format!("the link to {target} leads nowhere")));
+        return Ok(Some(format!("broken link to {target}: no such file")));
     }
     let Some(anchor) = anchor.filter(|_| linked.extension().is_some_and(|extension| extension == "md")) else {
         return Ok(None);
     };
     let text = fs::read_to_string(&linked).with_context(|| format!("cannot read {}", linked.display()))?;
-    Ok((!anchors(&text).contains(&anchor.to_owned())).then(|| format!("the link to {target}: no such heading there")))
+    Ok((!anchors(&text).contains(&anchor.to_owned())).then(|| format!("broken link to {target}: no such heading")))
 }
 
-/// The targets of `[text](target)` and `[label]: target`, outside of code, with their lines.
+/// Returns the targets and line numbers of `[text](target)` and `[label]: target` links outside code.
 fn links(text: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     for (number, line) in prose(text) {
@@ -99,7 +99,7 @@ fn anchors(text: &str) -> Vec<String> {
     found
 }
 
-/// The lines outside of fenced code, with their numbers.
+/// Returns the lines outside fenced code blocks, with their line numbers.
 fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut fenced = false;
     text.lines().enumerate().filter_map(move |(index, line)| {
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn headings_have_the_anchors_of_code_hosts() {
+    fn heading_anchors_match_github() {
         assert_eq!(
             anchors("# The `run` command, v2\n## A\n```\n# no\n```\n## A\n"),
             ["the-run-command-v2", "a", "a-1"]

@@ -11,7 +11,7 @@ use super::source::{self, Source, is_ident, is_punct};
 use crate::workspace;
 
 /// Modules below `crates/`, each with its retired identifiers and their replacements. Submodules are included.
-/// With a keyword before it, a name is retired only for that kind of item.
+/// A name prefixed with a keyword is retired only for that kind of item.
 const RETIRED: &[(&str, &[(&str, &str)])] = &[
     (
         "pilotman-core/src/engine",
@@ -125,7 +125,7 @@ pub(super) fn check(source: &Source) -> Vec<Finding> {
     let retired: Vec<_> =
         RETIRED.iter().filter(|(path, _)| module.starts_with(path)).flat_map(|(_, names)| *names).collect();
     let mut findings = Vec::new();
-    source::each_list(&source.tokens, &mut |list| {
+    source::for_each_token_list(&source.tokens, &mut |list| {
         for (at, tree) in list.iter().enumerate().filter(|(at, _)| !is_qualified(&list[..*at])) {
             if let Some((old, new)) =
                 retired.iter().find(|(old, _)| old.split(' ').zip(at..).all(|(word, at)| is_ident(list.get(at), word)))

@@ -31,7 +31,7 @@ impl Source {
     ///
     /// Fails if it is not Rust.
     pub(super) fn parse(path: &Path, text: String) -> Result<Self> {
-        let parse_error = |line: usize, what: String| anyhow!("{}:{line}: not understood: {what}", path.display());
+        let parse_error = |line: usize, what: String| anyhow!("{}:{line}: syntax error: {what}", path.display());
         let tokens: TokenStream = text
             .parse()
             .map_err(|error: proc_macro2::LexError| parse_error(error.span().start().line, error.to_string()))?;
@@ -41,12 +41,12 @@ impl Source {
 }
 
 /// Calls `visit` for every list of sibling tokens: the file's own, and those inside each pair of brackets.
-pub(super) fn each_list(tokens: &TokenStream, visit: &mut impl FnMut(&[TokenTree])) {
+pub(super) fn for_each_token_list(tokens: &TokenStream, visit: &mut impl FnMut(&[TokenTree])) {
     let list: Vec<TokenTree> = tokens.clone().into_iter().collect();
     visit(&list);
     for tree in &list {
         if let TokenTree::Group(group) = tree {
-            each_list(&group.stream(), visit);
+            for_each_token_list(&group.stream(), visit);
         }
     }
 }

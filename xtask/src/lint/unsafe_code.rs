@@ -6,11 +6,11 @@ use crate::workspace::Package;
 
 /// The crates that may contain unsafe code, and why.
 const ALLOWED: [(&str, &str); 5] = [
-    ("pilotman-bench", "an allocator that counts"),
+    ("pilotman-bench", "a counting allocator"),
     ("pilotman-cli", "code that runs between fork and exec in the child"),
-    ("pilotman-core", "noticing a fork"),
-    ("pilotman-file", "a token that is read through a mapping"),
-    ("pilotman-os", "a table that processes share, the kernel's list of what a thread owns, kernel objects of Windows"),
+    ("pilotman-core", "fork detection"),
+    ("pilotman-file", "reading a token through a memory map"),
+    ("pilotman-os", "the shared-memory lock table, the kernel's robust futex list, Windows kernel objects"),
 ];
 
 /// Checks all packages; `sources` are the files of the whole workspace.
@@ -19,7 +19,7 @@ pub(super) fn check(packages: &[Package], sources: &[Source]) -> Vec<Finding> {
     for package in packages.iter().filter(|package| ALLOWED.iter().all(|(name, _)| *name != package.name)) {
         let package_sources = || sources.iter().filter(|source| source.path.starts_with(package.directory()));
         findings.extend(package_sources().flat_map(|source| find_unsafe(source, &package.name)));
-        // Tests, benchmarks and examples are crates of their own; for them the search above is enough.
+        // Tests, benchmarks and examples are separate crates; for them the search above is enough.
         if package.name == "examples" {
             continue;
         }
@@ -35,9 +35,9 @@ pub(super) fn check(packages: &[Package], sources: &[Source]) -> Vec<Finding> {
 
 fn find_unsafe(source: &Source, package: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
-    source::each_list(&source.tokens, &mut |list| {
+    source::for_each_token_list(&source.tokens, &mut |list| {
         for tree in list.iter().filter(|tree| is_ident(Some(tree), "unsafe")) {
-            let message = format!("unsafe code in {package}, which is not on the list of crates that may have it");
+            let message = format!("unsafe code in {package}, which is not on the allowlist");
             findings.push(Finding::new(&source.path, source::line_of(tree), message));
         }
     });
@@ -51,7 +51,9 @@ fn root_without_forbid(source: &Source) -> Option<Finding> {
         }
         _ => false,
     });
-    (!forbids).then(|| Finding::new(&source.path, 0, "makes no system call, so it needs `#![forbid(unsafe_code)]`"))
+    (!forbids).then(|| {
+        Finding::new(&source.path, 0, "this crate makes no system calls, so it needs `#![forbid(unsafe_code)]`")
+    })
 }
 
 #[cfg(test)]
@@ -74,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crate_without_system_calls_must_forbid() {
+    fn unlisted_crates_must_forbid_unsafe_code() {
         assert_eq!(found("a", "#![forbid(unsafe_code)] fn f() {}"), 0);
         assert_eq!(found("a", "#![forbid(missing_docs, unsafe_code)] fn f() {}"), 0);
         assert_eq!(found("a", "fn f() {}"), 1);

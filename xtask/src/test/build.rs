@@ -1,4 +1,4 @@
-//! Builds the test programs and hands each over as soon as it is linked.
+//! Builds the test binaries and passes each to the runner as soon as it is linked.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ pub(super) struct Program {
     /// The package and the target, as in `pilotman-file::conformance`.
     pub(super) name: String,
     pub(super) path: PathBuf,
-    /// The directory of its package, where cargo runs it.
+    /// The package directory, which cargo uses as the working directory for tests.
     pub(super) directory: PathBuf,
 }
 
@@ -41,7 +41,7 @@ struct Profile {
     test: bool,
 }
 
-/// Builds the test programs of these packages and sends each one that is done.
+/// Builds these packages' test binaries, and sends each one to the channel as soon as it is ready.
 ///
 /// # Errors
 ///
@@ -53,7 +53,7 @@ pub(super) fn build(packages: &[String], done: &Sender<Program>, interrupt: &Int
     let line = shell::line(&command);
     eprintln!("$ {line}");
     let mut child = command.stdout(Stdio::piped()).spawn().with_context(|| format!("cannot start `{line}`"))?;
-    let output = child.stdout.take().context("cargo has no output")?;
+    let output = child.stdout.take().context("cargo's stdout is not piped")?;
     let reader = std::thread::spawn({
         let done = done.clone();
         move || {
@@ -71,7 +71,7 @@ pub(super) fn build(packages: &[String], done: &Sender<Program>, interrupt: &Int
         }
     });
     let status = interrupt.wait(&mut child, None)?;
-    reader.join().expect("reading lines doesn't panic");
+    reader.join().expect("the reader thread panicked");
     interrupt.check()?;
     if !status.success() {
         bail!("`{line}` failed ({status})");
@@ -87,7 +87,7 @@ struct ReadyQueue {
 }
 
 impl ReadyQueue {
-    /// The test programs that can run now that cargo has printed this line.
+    /// Processes a line of cargo's output, and returns the test binaries that are now ready to run.
     fn handle_line(&mut self, line: &str) -> Vec<Program> {
         let Some((program, is_test)) = program(line) else { return Vec::new() };
         if is_test {
@@ -164,7 +164,7 @@ mod tests {
         assert_eq!(
             ready.handle_line(&line(directory, "compiler-artifact", false, "/t/x")),
             [],
-            "a program of the package"
+            "a regular binary is not a test"
         );
         assert_eq!(ready.handle_line(&line(directory, "compiler-artifact", true, "")), [], "not linked");
         assert_eq!(ready.handle_line(&line(directory, "build-finished", true, "")), []);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn tests_of_a_command_wait_for_it() {
+    fn tests_wait_until_their_package_binary_is_linked() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join("src")).unwrap();
         std::fs::write(directory.path().join("src/main.rs"), "").unwrap();

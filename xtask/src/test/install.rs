@@ -18,7 +18,7 @@ use crate::shell;
 pub(crate) fn install(packages: &BTreeSet<Package>) -> Result<()> {
     let (build, mut outcome) = (programs::build()?, Ok(()));
     for mut command in commands(packages, &build) {
-        let ran = shell::run(&mut command).context("cannot install what the tests need");
+        let ran = shell::run(&mut command).context("cannot install the test prerequisites");
         outcome = outcome.and(ran);
     }
     outcome

@@ -21,7 +21,7 @@ impl Interrupt {
     ///
     /// # Errors
     ///
-    /// Fails if the system refuses the handlers.
+    /// Fails if a handler can't be registered.
     pub(super) fn catch() -> Result<Self> {
         let is_interrupted = Arc::new(AtomicBool::new(false));
         // A script's background job starts with some of these signals ignored, and its children would ignore them too.
@@ -33,7 +33,7 @@ impl Interrupt {
             // The order matters: the first signal must see the flag unset.
             signal_hook::flag::register_conditional_default(signal, is_interrupted.clone())
                 .and_then(|_| signal_hook::flag::register(signal, is_interrupted.clone()))
-                .context("cannot wait for Ctrl-C")?;
+                .context("cannot install the signal handlers")?;
         }
         Ok(Self { is_interrupted })
     }
@@ -91,11 +91,14 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn a_signal_ends_the_child_and_is_reported() {
+    fn signal_terminates_the_child_and_is_reported() {
         let interrupt = Interrupt::default();
         let sleep = || Command::new("sleep").arg("600").spawn().unwrap();
         assert!(interrupt.wait(&mut Command::new("true").spawn().unwrap(), None).unwrap().success());
-        assert!(!interrupt.wait(&mut sleep(), Some(Duration::from_millis(50))).unwrap().success(), "it was killed");
+        assert!(
+            !interrupt.wait(&mut sleep(), Some(Duration::from_millis(50))).unwrap().success(),
+            "the child must be killed"
+        );
         interrupt.check().unwrap();
 
         interrupt.is_interrupted.store(true, Ordering::SeqCst);

@@ -69,7 +69,7 @@ impl Missing {
         self.required.is_empty() && self.optional.is_empty()
     }
 
-    /// The packages that must be installed, each once.
+    /// Returns the packages that must be installed, without duplicates.
     pub(super) fn packages(&self) -> BTreeSet<Package> {
         self.required.iter().map(|(program, _)| program.package).collect()
     }
@@ -79,7 +79,7 @@ impl Missing {
         self.optional.iter().map(|program| program.package).collect()
     }
 
-    /// Lists the missing required programs, and the commands that install it.
+    /// Lists the missing required programs, and the commands that install them.
     pub(super) fn report(&self) -> String {
         let mut text = "the tests need programs that are not installed:\n".to_owned();
         for (program, user) in &self.required {
@@ -89,7 +89,7 @@ impl Missing {
         for line in install::lines(&self.packages()) {
             text.push_str(&format!("  {line}\n"));
         }
-        text.push_str("or allow a server's tests to be skipped, with the reason, in skips.toml\n");
+        text.push_str("to skip a server's tests instead, list it in skips.toml with a reason\n");
         text
     }
 }
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_server_is_required_and_the_report_says_how_to_get_it() {
+    fn missing_server_is_reported_with_install_instructions() {
         let missing = find_missing("", &[]);
         assert_eq!(missing.required.len(), 2, "each once: {missing:?}");
         assert_eq!(missing.packages(), BTreeSet::from([CLIENT.package, SERVER.package]));
@@ -145,22 +145,22 @@ mod tests {
     }
 
     #[test]
-    fn a_listed_server_is_skipped_but_still_worth_installing() {
-        let missing = find_missing("[[skip]]\nserver = \"db-server\"\nreason = \"can't be had\"\n", &[CLIENT]);
+    fn skippable_server_is_an_optional_install() {
+        let missing = find_missing("[[skip]]\nserver = \"db-server\"\nreason = \"unavailable\"\n", &[CLIENT]);
         assert_eq!((missing.required.len(), &missing.skipped[..]), (0, &["db-server".to_owned()][..]));
         assert!(missing.packages().is_empty());
         assert_eq!(missing.optional_packages(), BTreeSet::from([SERVER.package]));
     }
 
     #[test]
-    fn a_listed_server_that_is_there_is_not_skipped() {
-        let missing = find_missing("[[skip]]\nserver = \"db-server\"\nreason = \"can't be had\"\n", &[CLIENT, SERVER]);
+    fn skippable_server_is_not_skipped_if_installed() {
+        let missing = find_missing("[[skip]]\nserver = \"db-server\"\nreason = \"unavailable\"\n", &[CLIENT, SERVER]);
         assert!(missing.skipped.is_empty());
     }
 
     #[test]
-    fn a_listed_server_does_not_excuse_a_program_of_the_tests() {
-        let missing = find_missing("[[skip]]\nserver = \"db-server\"\nreason = \"can't be had\"\n", &[]);
+    fn skipping_a_server_still_requires_other_programs() {
+        let missing = find_missing("[[skip]]\nserver = \"db-server\"\nreason = \"unavailable\"\n", &[]);
         assert_eq!(missing.required.len(), 1);
         assert_eq!(missing.required[0].0, CLIENT);
     }

@@ -7,7 +7,7 @@ use pilotman_testkit::servers;
 
 use crate::workspace;
 
-/// The directory that cargo builds in, and that packages are installed into.
+/// Returns cargo's target directory, which is also where packages are installed.
 ///
 /// # Errors
 ///

@@ -53,17 +53,17 @@ pub(super) fn run(programs: Receiver<Program>, settings: &Settings<'_>) -> Resul
     thread::scope(|scope| {
         let work = || -> Result<()> {
             loop {
-                let next = programs.lock().expect("no worker panics").recv();
+                let next = programs.lock().expect("a worker thread panicked").recv();
                 let Ok(program) = next else { return Ok(()) };
                 settings.interrupt.check()?;
                 let one = run_one(&program, settings)?;
-                summary.lock().expect("no worker panics").add(one);
+                summary.lock().expect("a worker thread panicked").add(one);
             }
         };
         let workers: Vec<_> = (0..settings.programs).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().try_for_each(|worker| worker.join().expect("no worker panics"))
+        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker thread panicked"))
     })?;
-    Ok(summary.into_inner().expect("no worker panics"))
+    Ok(summary.into_inner().expect("a worker thread panicked"))
 }
 
 fn run_one(program: &Program, settings: &Settings<'_>) -> Result<Summary> {
@@ -139,7 +139,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn closing_lines_are_added_up() {
+    fn summary_lines_are_added_up() {
         let text = "test a ... ok\ntest result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.00s\n\
                     test result: FAILED. 10 passed; 2 failed; 0 ignored; 0 measured; 5 filtered out\n";
         let summary = Summary::from_output(text);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_fails_is_named_and_counted() {
+    fn failing_binary_is_reported_and_counted() {
         let directory = tempfile::tempdir().unwrap();
         let program = |name: &str, script: &str| {
             let path = directory.path().join(name);

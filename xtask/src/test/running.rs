@@ -57,7 +57,7 @@ impl Servers {
     ///
     /// Fails if the search directories can't be joined into a `PATH`-style list.
     pub(super) fn environment(&self) -> Result<Vec<(String, OsString)>> {
-        let search = std::env::join_paths(&self.search).context("the build directory's path can't be in a PATH")?;
+        let search = std::env::join_paths(&self.search).context("cannot add the build directory to PATH")?;
         let mut variables = vec![(SEARCH_VARIABLE.to_owned(), search)];
         variables.extend(self.running.iter().flat_map(|(name, running)| servers::variables(name, running)));
         Ok(variables)
@@ -70,7 +70,7 @@ mod tests {
     use pilotman_testkit::needs;
 
     #[test]
-    fn a_server_is_started_once_and_not_when_it_is_skipped() {
+    fn needed_servers_exclude_duplicates_and_skips() {
         let Some(needs) = needs::of("redis").filter(|needs| !needs.servers.is_empty()) else { return };
         let names = |skipped: &[String]| -> Vec<&str> {
             needed(&[needs, needs], false, skipped).iter().map(|kind| kind.name).collect()
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn no_server_is_no_work() {
+    fn starting_no_servers_is_a_no_op() {
         let servers = Servers::start(&[], vec![PathBuf::from("/some/where")]).unwrap();
         let expected = vec![(SEARCH_VARIABLE.to_owned(), OsString::from("/some/where"))];
         assert_eq!(servers.environment().unwrap(), expected);

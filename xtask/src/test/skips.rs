@@ -28,7 +28,7 @@ struct Skip {
 /// Fails if the file can't be read, is malformed, or an entry gives no reason.
 pub(super) fn read(path: &Path) -> Result<Skips> {
     let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    Skips::parse(&text).with_context(|| format!("{} is not right", path.display()))
+    Skips::parse(&text).with_context(|| format!("{} is invalid", path.display()))
 }
 
 impl Skips {
@@ -41,18 +41,18 @@ impl Skips {
         let skips: Self = toml::from_str(text)?;
         for skip in &skips.skip {
             if skip.reason.trim().is_empty() {
-                bail!("the skip of {} has no reason", skip.server);
+                bail!("the entry for {} has no reason", skip.server);
             }
         }
         Ok(skips)
     }
 
-    /// Whether the tests of this server may be left out when it is missing.
+    /// Whether the tests of this server may be skipped when it is missing.
     pub(super) fn allows(&self, server: &str) -> bool {
         self.servers().any(|name| name == server)
     }
 
-    /// The servers of the list.
+    /// Returns the names of the listed servers.
     pub(super) fn servers(&self) -> impl Iterator<Item = &str> {
         self.skip.iter().map(|skip| skip.server.as_str())
     }

@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 
 // Short, so that most rounds are not disturbed by other work on the machine.
 const PAIRS: u32 = 20;
-/// The lease of both sides, in seconds.
+/// The lease duration for pilotman and the baseline, in seconds.
 const LEASE: i32 = 30;
 
 pub(crate) fn measure(rounds: usize) -> Result<(), Failure> {
@@ -24,7 +24,7 @@ pub(crate) fn measure(rounds: usize) -> Result<(), Failure> {
     let endpoint = server.endpoint();
     let runtime = Runtime::new()?;
     // Measure in a spawned task, like a real caller, and not on the `block_on` thread.
-    runtime.block_on(async { tokio::spawn(alone(endpoint, rounds)).await? })
+    runtime.block_on(async { tokio::spawn(measure_single_task(endpoint, rounds)).await? })
 }
 
 /// Creates an SDK client. Both sides use the same configuration.
@@ -38,7 +38,7 @@ fn client(endpoint: &str) -> Result<BlobContainerClient, Failure> {
     Ok(BlobContainerClient::new(url, None, None)?)
 }
 
-async fn alone(endpoint: String, rounds: usize) -> Result<(), Failure> {
+async fn measure_single_task(endpoint: String, rounds: usize) -> Result<(), Failure> {
     let bare = client(&endpoint)?;
     bare.create(None).await?;
     let blob = bare.blob_client("bare");
@@ -66,7 +66,7 @@ async fn alone(endpoint: String, rounds: usize) -> Result<(), Failure> {
         let made = micros(start);
         let start = Instant::now();
         for _ in 0..PAIRS {
-            released(with_token.acquire().await?.release().await?)?;
+            check_released(with_token.acquire().await?.release().await?)?;
         }
         let token = micros(start);
         // The first round is a warm-up.
@@ -88,16 +88,16 @@ async fn alone(endpoint: String, rounds: usize) -> Result<(), Failure> {
 
 async fn bare_lease(blob: &BlobClient) -> Result<(), Failure> {
     let taken = blob.acquire_lease(LEASE, None).await?;
-    let id = taken.lease_id()?.ok_or("a lease has no id")?;
+    let id = taken.lease_id()?.ok_or("the response contains no lease id")?;
     blob.release_lease(id, None).await?;
     Ok(())
 }
 
 async fn acquire_and_release(mutex: &Mutex) -> Result<(), Failure> {
-    released(mutex.acquire().await?.release().await?)
+    check_released(mutex.acquire().await?.release().await?)
 }
 
-fn released(release: Release) -> Result<(), Failure> {
+fn check_released(release: Release) -> Result<(), Failure> {
     match release {
         Release::Released => Ok(()),
         Release::AlreadyLost(reason) => Err(format!("the lock was lost: {reason:?}").into()),

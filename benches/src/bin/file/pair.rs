@@ -11,7 +11,7 @@ const ROUNDS: usize = 2001;
 // A round is much shorter than a time slice, so most rounds run uninterrupted even on a busy machine.
 const PAIRS: u32 = 50;
 
-/// Runs both sides in each round, and prints the medians.
+/// Runs pilotman and the baseline in each round, and prints the medians.
 pub(crate) fn measure() -> Result<(), Failure> {
     let directory = tempfile::tempdir()?;
     let file = File::create(directory.path().join("bare"))?;
@@ -19,16 +19,16 @@ pub(crate) fn measure() -> Result<(), Failure> {
     let mutex = locks.mutex("pair");
     // Warm up.
     bare(&file)?;
-    ours(&mutex)?;
+    time_pilotman(&mutex)?;
 
     let (mut ratios, mut ours_ns, mut bare_ns) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..ROUNDS {
         // Alternate the order, so that changes in machine speed affect both sides equally.
         let (bare, ours) = if round % 2 == 0 {
             let bare = bare(&file)?;
-            (bare, ours(&mutex)?)
+            (bare, time_pilotman(&mutex)?)
         } else {
-            let ours = ours(&mutex)?;
+            let ours = time_pilotman(&mutex)?;
             (bare(&file)?, ours)
         };
         ratios.push(ours / bare);
@@ -50,7 +50,7 @@ fn bare(file: &File) -> Result<f64, Failure> {
     Ok(nanos_per_pair(start))
 }
 
-fn ours(mutex: &Mutex) -> Result<f64, Failure> {
+fn time_pilotman(mutex: &Mutex) -> Result<f64, Failure> {
     let start = Instant::now();
     for _ in 0..PAIRS {
         release_blocking(mutex.acquire()?)?;

@@ -16,20 +16,20 @@ impl Bare {
     }
 
     pub(crate) async fn try_pair(&mut self, name: &str) -> Result<(), Failure> {
-        self.is_one(&format!("SELECT GET_LOCK('{name}',0)")).await?;
+        self.query_expecting_one(&format!("SELECT GET_LOCK('{name}',0)")).await?;
         self.unlock(name).await
     }
 
     pub(crate) async fn lock(&mut self, name: &str) -> Result<(), Failure> {
-        self.is_one(&format!("SELECT GET_LOCK('{name}',1000)")).await
+        self.query_expecting_one(&format!("SELECT GET_LOCK('{name}',1000)")).await
     }
 
     pub(crate) async fn unlock(&mut self, name: &str) -> Result<(), Failure> {
-        self.is_one(&format!("SELECT RELEASE_LOCK('{name}')")).await
+        self.query_expecting_one(&format!("SELECT RELEASE_LOCK('{name}')")).await
     }
 
-    async fn is_one(&mut self, sql: &str) -> Result<(), Failure> {
+    async fn query_expecting_one(&mut self, sql: &str) -> Result<(), Failure> {
         let answer: Option<Option<u8>> = self.0.query_first(sql).await?;
-        if answer == Some(Some(1)) { Ok(()) } else { Err("somebody else uses the name of the bare statements".into()) }
+        if answer == Some(Some(1)) { Ok(()) } else { Err("the baseline's lock is already in use".into()) }
     }
 }

@@ -8,7 +8,7 @@ use pilotman_mysql::{MySql, MySqlBackend};
 use pilotman_testkit::servers::mysql::{DATABASE, LOCKER, PASSWORD};
 use tokio::runtime::Handle;
 
-/// Returns new locks and a function that counts their sessions. Without `runtime`, they use the I/O thread.
+/// Returns a new `Locks` and a function that counts its sessions. Without `runtime`, it uses the I/O thread.
 pub(crate) async fn locks(
     port: u16,
     runtime: Option<Handle>,

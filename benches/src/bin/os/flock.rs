@@ -24,7 +24,7 @@ fn after_crash(path: &Path, round: u64) -> Result<f64, Failure> {
     let mut command = Command::new(std::env::current_exe()?);
     let mut holder = command.arg("flock").arg(path).stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
     let mut line = String::new();
-    BufReader::new(holder.stdout.take().ok_or("the holder has no output")?).read_line(&mut line)?;
+    BufReader::new(holder.stdout.take().ok_or("the holder's stdout is not piped")?).read_line(&mut line)?;
     let killer = thread::spawn(move || -> Result<Duration, Failure> {
         thread::sleep(Duration::from_micros(10_000 + round * 7_919 % 20_000));
         let killed = machine_time();

@@ -33,7 +33,7 @@ impl Drop for Semaphore {
         #[allow(unsafe_code)]
         let result = unsafe { libc::semctl(self.0, 0, libc::IPC_RMID) };
         if result != 0 {
-            eprintln!("the semaphore {} stays behind: {}", self.0, std::io::Error::last_os_error());
+            eprintln!("failed to remove semaphore {}: {}", self.0, std::io::Error::last_os_error());
         }
     }
 }

@@ -14,14 +14,14 @@ impl Bare {
         let (client, connection) = config.connect(NoTls).await?;
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                eprintln!("a bare connection has failed: {error}");
+                eprintln!("a baseline connection failed: {error}");
             }
         });
         Ok(Self(client))
     }
 
     pub(crate) async fn try_pair(&mut self, name: &str) -> Result<(), Failure> {
-        self.is_true(&format!("select pg_try_advisory_lock({})", key(name))).await?;
+        self.query_expecting_true(&format!("select pg_try_advisory_lock({})", key(name))).await?;
         self.unlock(name).await
     }
 
@@ -31,20 +31,20 @@ impl Bare {
     }
 
     pub(crate) async fn unlock(&mut self, name: &str) -> Result<(), Failure> {
-        self.is_true(&format!("select pg_advisory_unlock({})", key(name))).await
+        self.query_expecting_true(&format!("select pg_advisory_unlock({})", key(name))).await
     }
 
-    async fn is_true(&self, sql: &str) -> Result<(), Failure> {
+    async fn query_expecting_true(&self, sql: &str) -> Result<(), Failure> {
         let messages = self.0.simple_query(sql).await?;
         let row = messages.iter().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.get(0),
             _ => None,
         });
-        if row == Some("t") { Ok(()) } else { Err("somebody else uses the key of the bare statements".into()) }
+        if row == Some("t") { Ok(()) } else { Err("the baseline's key is already in use".into()) }
     }
 }
 
-/// Hashes a name to an advisory lock key. Any key will do that nothing else uses.
+/// Hashes a name to an advisory lock key. Any otherwise unused key will do.
 fn key(name: &str) -> i64 {
     name.bytes().fold(0, |key, byte| key * 31 + i64::from(byte))
 }

@@ -16,7 +16,7 @@ pub(crate) async fn connect(port: u16) -> Result<MultiplexedConnection, Failure>
     let info = format!("redis://127.0.0.1:{port}").into_connection_info()?;
     let settings = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP3);
     let info = info.set_redis_settings(settings).set_tcp_settings(TcpSettings::default().set_nodelay(true));
-    // A timeout would cost a timer for each command, and would end a `BLPOP`.
+    // A timeout would cost a timer for each command, and would interrupt a `BLPOP`.
     let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
     Ok(Client::open(info)?.get_multiplexed_async_connection_with_config(&config).await?)
 }
@@ -36,8 +36,8 @@ impl BareLock {
     }
 
     /// Creates one lock per key, all on one connection.
-    pub(crate) async fn some(ports: &[u16], keys: &[String]) -> Result<Vec<Self>, Failure> {
-        let [port] = ports else { return Err("this row has one server".into()) };
+    pub(crate) async fn for_keys(ports: &[u16], keys: &[String]) -> Result<Vec<Self>, Failure> {
+        let [port] = ports else { return Err("this benchmark needs exactly one server".into()) };
         let connection = connect(*port).await?;
         let mut locks = Vec::with_capacity(keys.len());
         for key in keys {
@@ -71,7 +71,7 @@ impl BareLock {
     pub(crate) async fn pair(&mut self) -> Result<(), Failure> {
         match (self.take().await?, self.release().await?) {
             (true, true) => Ok(()),
-            _ => Err("somebody else uses the key of the bare commands".into()),
+            _ => Err("the baseline's key is already in use".into()),
         }
     }
 }

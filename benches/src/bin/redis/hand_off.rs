@@ -11,17 +11,17 @@ use crate::worker::{LIST, Side};
 
 const PROCESSES: usize = 4;
 const TASKS: usize = 4;
-/// How many times the two sides alternate.
+/// How many times to alternate between the two configurations being compared.
 const TURNS: usize = 3;
 const TURN: Duration = Duration::from_millis(600);
 
 /// Runs the benchmark on `nodes` servers. Every hand-off involves all of them, but the baseline uses only one.
 pub(crate) fn measure(what: &str, nodes: usize) -> Result<(), Failure> {
-    variant(what, nodes, Duration::ZERO)?;
-    variant(&format!("{what}-1ms"), nodes, Duration::from_millis(1))
+    measure_with_hold_time(what, nodes, Duration::ZERO)?;
+    measure_with_hold_time(&format!("{what}-1ms"), nodes, Duration::from_millis(1))
 }
 
-fn variant(what: &str, nodes: usize, hold: Duration) -> Result<(), Failure> {
+fn measure_with_hold_time(what: &str, nodes: usize, hold: Duration) -> Result<(), Failure> {
     let servers = server::start(nodes)?;
     servers[0].command(&["RPUSH", LIST, "token"])?;
     let ports = server::ports(&servers);
@@ -32,7 +32,7 @@ fn variant(what: &str, nodes: usize, hold: Duration) -> Result<(), Failure> {
         ours.take(PROCESSES, &work(Side::Pilotman, &ports), || server::requests(&servers))?;
     }
     contend::compare(what, &ours, &list, "list");
-    figure(&format!("{what}-requests"), ours.requests_each(), "requests");
-    figure(&format!("{what}-list-requests"), list.requests_each(), "requests");
+    figure(&format!("{what}-requests"), ours.requests_per_hold(), "requests");
+    figure(&format!("{what}-list-requests"), list.requests_per_hold(), "requests");
     Ok(())
 }

@@ -6,7 +6,7 @@ use pilotman_redis::{RedisBackend, RedisNode};
 
 /// Creates a `Locks` with its own connection.
 pub(crate) async fn locks(ports: &[u16]) -> Result<Locks, Failure> {
-    let [port] = ports else { return Err("this row has one server".into()) };
+    let [port] = ports else { return Err("this benchmark needs exactly one server".into()) };
     let locks = Locks::new(RedisBackend::new(RedisNode::endpoint(format!("127.0.0.1:{port}"))?)?);
     locks.check().await?;
     Ok(locks)

@@ -14,7 +14,7 @@ const ROUNDS: usize = 61;
 // Short, so that most rounds are not disturbed by other work on the machine.
 const PAIRS: u32 = 40;
 const TASKS: usize = 64;
-const PAIRS_OF_TASK: u32 = 10;
+const PAIRS_PER_TASK: u32 = 10;
 
 /// Runs the benchmark on `nodes` servers, and appends `suffix` to the name of each figure.
 pub(crate) fn measure(nodes: usize, suffix: &'static str) -> Result<(), Failure> {
@@ -22,14 +22,14 @@ pub(crate) fn measure(nodes: usize, suffix: &'static str) -> Result<(), Failure>
     let runtime = Runtime::new()?;
     let ports = server::ports(&servers);
     // Measure in a spawned task, like a real caller, and not on the `block_on` thread.
-    runtime.block_on(async { tokio::spawn(alone(ports.clone(), suffix)).await? })?;
-    runtime.block_on(async { tokio::spawn(together(ports.clone(), suffix)).await? })
+    runtime.block_on(async { tokio::spawn(measure_single_task(ports.clone(), suffix)).await? })?;
+    runtime.block_on(async { tokio::spawn(measure_concurrent_tasks(ports.clone(), suffix)).await? })
 }
 
-async fn alone(ports: Vec<u16>, suffix: &str) -> Result<(), Failure> {
+async fn measure_single_task(ports: Vec<u16>, suffix: &str) -> Result<(), Failure> {
     let locks = ours::locks(&ports).await?;
     let mutex = locks.mutex("pair");
-    let mut bare = Bare::some(&ports, &["bare".to_owned()]).await?.remove(0);
+    let mut bare = Bare::for_keys(&ports, &["bare".to_owned()]).await?.remove(0);
     let (mut bare_us, mut once, mut waiting) = (Vec::new(), Sides::default(), Sides::default());
     for round in 0..=ROUNDS {
         let bare = {
@@ -67,21 +67,21 @@ async fn try_pair(mutex: &Mutex) -> Result<(), Failure> {
     release(mutex.try_acquire().await?.ok_or("the lock was not free")?).await
 }
 
-async fn together(ports: Vec<u16>, suffix: &str) -> Result<(), Failure> {
+async fn measure_concurrent_tasks(ports: Vec<u16>, suffix: &str) -> Result<(), Failure> {
     let locks = ours::locks(&ports).await?;
     let keys: Vec<String> = (0..TASKS).map(|task| format!("bare:{task}")).collect();
-    let mut bare_locks = Bare::some(&ports, &keys).await?;
+    let mut bare_locks = Bare::for_keys(&ports, &keys).await?;
     let (mut ratios, mut bare_us, mut ours_us) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..=ROUNDS {
         let bare;
-        (bare, bare_locks) = all(bare_locks.into_iter().map(|mut bare| async move {
-            for _ in 0..PAIRS_OF_TASK {
+        (bare, bare_locks) = time_concurrently(bare_locks.into_iter().map(|mut bare| async move {
+            for _ in 0..PAIRS_PER_TASK {
                 bare.pair().await?;
             }
             Ok(bare)
         }))
         .await?;
-        let (ours, _) = all((0..TASKS).map(|task| our_pairs(locks.clone(), task))).await?;
+        let (ours, _) = time_concurrently((0..TASKS).map(|task| our_pairs(locks.clone(), task))).await?;
         if round > 0 {
             ratios.push(ours / bare);
             bare_us.push(bare);
@@ -97,14 +97,14 @@ async fn together(ports: Vec<u16>, suffix: &str) -> Result<(), Failure> {
 
 async fn our_pairs(locks: Locks, task: usize) -> Result<(), Failure> {
     let mutex = locks.mutex(format!("pair:{task}"));
-    for _ in 0..PAIRS_OF_TASK {
+    for _ in 0..PAIRS_PER_TASK {
         release(mutex.acquire().await?).await?;
     }
     Ok(())
 }
 
 /// Runs all tasks concurrently. Returns the mean time per pair and the tasks' results.
-async fn all<F, T>(work: impl Iterator<Item = F> + Send) -> Result<(f64, Vec<T>), Failure>
+async fn time_concurrently<F, T>(work: impl Iterator<Item = F> + Send) -> Result<(f64, Vec<T>), Failure>
 where
     F: Future<Output = Result<T, Failure>> + Send + 'static,
     T: Send + 'static,
@@ -115,5 +115,5 @@ where
     while let Some(ended) = tasks.join_next().await {
         left.push(ended??);
     }
-    Ok((micros(start, PAIRS_OF_TASK) / left.len() as f64, left))
+    Ok((micros(start, PAIRS_PER_TASK) / left.len() as f64, left))
 }

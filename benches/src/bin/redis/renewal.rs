@@ -53,7 +53,7 @@ pub(crate) fn measure(what: &str, nodes: usize) -> Result<(), Failure> {
     let (mut connections, mut scripts) = (0, Vec::new());
     for server in &servers {
         connections = connections.max(server.connections()?);
-        scripts.extend(keys_of_scripts(server)?);
+        scripts.extend(script_key_counts(server)?);
     }
     let lost = guards.iter().filter(|guard| guard.state() != HoldState::Held).count();
 
@@ -98,13 +98,13 @@ async fn acquire_all(locks: &Locks) -> Result<Vec<Guard>, Failure> {
 }
 
 /// Returns the key count of each script call since the slow log was reset.
-fn keys_of_scripts(server: &Server) -> Result<Vec<i64>, Failure> {
+fn script_key_counts(server: &Server) -> Result<Vec<i64>, Failure> {
     let log = server.command(&["SLOWLOG", "GET", "-1"])?;
     let mut keys = Vec::new();
     for entry in log.items() {
-        let command = entry.items().get(3).map(Reply::items).ok_or("SLOWLOG is not as expected")?;
+        let command = entry.items().get(3).map(Reply::items).ok_or("unexpected SLOWLOG reply")?;
         if command.first().and_then(Reply::text).is_some_and(|name| name.starts_with("EVAL")) {
-            keys.push(command.get(2).and_then(Reply::integer).ok_or("a script without a number of keys")?);
+            keys.push(command.get(2).and_then(Reply::integer).ok_or("a script call in SLOWLOG has no key count")?);
         }
     }
     Ok(keys)

@@ -94,7 +94,7 @@ impl Server {
         for line in text.lines().filter_map(|line| line.strip_prefix("cmdstat_")) {
             let number =
                 line.split_once(":calls=").and_then(|(command, rest)| Some((command, rest.split_once(',')?.0)));
-            let (command, number) = number.ok_or("INFO commandstats is not as expected")?;
+            let (command, number) = number.ok_or("unexpected INFO commandstats reply")?;
             calls.insert(command.to_owned(), number.parse()?);
         }
         Ok(calls)

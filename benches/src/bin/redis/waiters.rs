@@ -19,13 +19,13 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) fn measure() -> Result<(), Failure> {
     let runtime = Runtime::new()?;
     for count in COUNTS {
-        chain(&runtime, count)?;
+        measure_with_waiters(&runtime, count)?;
     }
     Ok(())
 }
 
 /// Holds the lock until `count` waiters have queued, then lets it circulate several times.
-fn chain(runtime: &Runtime, count: usize) -> Result<(), Failure> {
+fn measure_with_waiters(runtime: &Runtime, count: usize) -> Result<(), Failure> {
     let server = Server::start()?;
     let processes = if count == 2 { 2 } else { 4 };
     let rounds = (HAND_OFFS / count).max(2) + 1;
@@ -61,8 +61,8 @@ fn chain(runtime: &Runtime, count: usize) -> Result<(), Failure> {
     let total = holds.len();
     let requests = server.requests()? - before - own_requests;
     let summary = Summary::of(holds, count)?;
-    // Every waiter is a process of its own as far as the library can tell.
-    let gaps: Vec<f64> = summary.elsewhere.into_iter().chain(summary.here).collect();
+    // To the library, each waiter looks like a separate process.
+    let gaps: Vec<f64> = summary.elsewhere.into_iter().measure_with_waiters(summary.here).collect();
     figure(&format!("waiters-{count}-requests"), requests as f64 / total as f64, "requests");
     figure(&format!("waiters-{count}-p50"), quantile(&gaps, 0.5), "ms");
     figure(&format!("waiters-{count}-p99"), quantile(&gaps, 0.99), "ms");

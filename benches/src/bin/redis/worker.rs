@@ -26,7 +26,7 @@ pub(crate) enum Side {
 }
 
 impl Side {
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Pilotman => "pilotman",
             Self::PilotmanEach => "pilotman-each",
@@ -35,7 +35,7 @@ impl Side {
     }
 
     pub(crate) fn work(self, ports: Vec<u16>, tasks: usize, hold: Duration, time: Duration, rounds: usize) -> Work {
-        Work { side: self.word().to_owned(), ports, tasks, hold, time, rounds }
+        Work { side: self.as_str().to_owned(), ports, tasks, hold, time, rounds }
     }
 }
 
@@ -46,8 +46,8 @@ pub(crate) fn run(arguments: &[&str]) -> Result<(), Failure> {
 
 async fn contenders(work: Work) -> Result<Vec<LockClient>, Failure> {
     let sides = [Side::Pilotman, Side::PilotmanEach, Side::List];
-    let side = sides.into_iter().find(|side| side.word() == work.side).ok_or("the side is not known")?;
-    let first = work.ports.first().ok_or("there is no server")?;
+    let side = sides.into_iter().find(|side| side.as_str() == work.side).ok_or("unknown side")?;
+    let first = work.ports.first().ok_or("no server port was given")?;
     let shared = match side {
         Side::Pilotman => Some(ours::locks(&work.ports).await?),
         _ => None,
@@ -73,7 +73,7 @@ impl Contender for LockClient {
         match self {
             Self::Pilotman(mutex, held) => {
                 let guard = held.insert(mutex.acquire().await?);
-                Ok(guard.token().ok_or("Redis gives a token with each lock")?)
+                Ok(guard.token().ok_or("the Redis guard has no fencing token")?)
             }
             Self::List(queue) => queue.take().await.map(|()| 0),
         }

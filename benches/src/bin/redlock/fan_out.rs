@@ -17,7 +17,7 @@ pub(crate) struct BareQuorum {
 
 impl BareQuorum {
     /// Creates one lock per key. The locks share one connection to each node.
-    pub(crate) async fn some(ports: &[u16], keys: &[String]) -> Result<Vec<Self>, Failure> {
+    pub(crate) async fn for_keys(ports: &[u16], keys: &[String]) -> Result<Vec<Self>, Failure> {
         let mut connections = Vec::with_capacity(ports.len());
         for port in ports {
             connections.push(bare::connect(*port).await?);
@@ -54,8 +54,7 @@ impl BareQuorum {
     async fn quorum(&mut self) -> Result<(), Failure> {
         let mut yes = 0;
         while yes <= self.nodes.len() / 2 {
-            let (round, reply) =
-                self.in_flight.next().await.ok_or("somebody else uses the key of the bare commands")?;
+            let (round, reply) = self.in_flight.next().await.ok_or("the baseline's key is already in use")?;
             if reply? && round == self.round {
                 yes += 1;
             }

@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 use crate::ours;
 use crate::server::{self, Server};
 
-/// How many times the two sides alternate.
+/// How many times to alternate between the two configurations being compared.
 const TURNS: usize = 3;
 const PAIRS: usize = 250;
 /// The pause between pairs, which makes each hang outlast the library's request timeout.
@@ -21,15 +21,15 @@ pub(crate) fn measure(nodes: usize, end: &str) -> Result<(), Failure> {
     let mut servers = server::start(nodes)?;
     let runtime = Runtime::new()?;
     let locks = runtime.block_on(ours::locks(&server::ports(&servers)))?;
-    let (mut all_up, mut one_hung) = (Sides::default(), Sides::default());
+    let (mut all_up, mut one_hung) = (Latencies::default(), Latencies::default());
     // Warm up.
-    acquires(&runtime, locks.mutex("hung"), &mut Sides::default())?;
+    sample_latencies(&runtime, locks.mutex("hung"), &mut Latencies::default())?;
     for turn in 0..TURNS {
-        acquires(&runtime, locks.mutex("hung"), &mut all_up)?;
+        sample_latencies(&runtime, locks.mutex("hung"), &mut all_up)?;
         // Hang a different node each time.
         let at = turn % nodes;
         hang(&mut servers, at, true)?;
-        acquires(&runtime, locks.mutex("hung"), &mut one_hung)?;
+        sample_latencies(&runtime, locks.mutex("hung"), &mut one_hung)?;
         hang(&mut servers, at, false)?;
         std::thread::sleep(RECOVERY);
     }
@@ -48,21 +48,21 @@ pub(crate) fn measure(nodes: usize, end: &str) -> Result<(), Failure> {
 }
 
 fn hang(servers: &mut [Server], at: usize, frozen: bool) -> Result<(), Failure> {
-    Ok(servers.get_mut(at).ok_or("there is no such server")?.freeze(frozen)?)
+    Ok(servers.get_mut(at).ok_or("server index out of range")?.freeze(frozen)?)
 }
 
 /// Latencies in milliseconds.
 #[derive(Default)]
-struct Sides {
+struct Latencies {
     acquires: Vec<f64>,
     releases: Vec<f64>,
 }
 
-fn acquires(runtime: &Runtime, mutex: Mutex, into: &mut Sides) -> Result<(), Failure> {
+fn sample_latencies(runtime: &Runtime, mutex: Mutex, into: &mut Latencies) -> Result<(), Failure> {
     let measured = runtime.block_on(async {
         // Measure in a spawned task, like a real caller, and not on the `block_on` thread.
         tokio::spawn(async move {
-            let mut sides = Sides::default();
+            let mut sides = Latencies::default();
             for _ in 0..PAIRS {
                 let start = Instant::now();
                 let guard = mutex.acquire().await?;

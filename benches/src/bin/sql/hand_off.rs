@@ -11,7 +11,7 @@ use crate::ours;
 
 const PROCESSES: usize = 4;
 const TASKS: usize = 4;
-/// How many times the two sides alternate.
+/// How many times to alternate between the two configurations being compared.
 const TURNS: usize = 3;
 const TURN: Duration = Duration::from_millis(600);
 const NAME: &str = "contended";
@@ -19,11 +19,11 @@ const BARE: &str = "bare";
 const PILOTMAN: &str = "pilotman";
 
 pub(crate) fn measure(port: u16) -> Result<(), Failure> {
-    variant("hand-off", port, Duration::ZERO)?;
-    variant("hand-off-1ms", port, Duration::from_millis(1))
+    measure_with_hold_time("hand-off", port, Duration::ZERO)?;
+    measure_with_hold_time("hand-off-1ms", port, Duration::from_millis(1))
 }
 
-fn variant(what: &str, port: u16, hold: Duration) -> Result<(), Failure> {
+fn measure_with_hold_time(what: &str, port: u16, hold: Duration) -> Result<(), Failure> {
     let work = |side: &str| Work {
         side: side.to_owned(),
         ports: vec![port],
@@ -48,7 +48,7 @@ pub(crate) fn work(arguments: &[&str]) -> Result<(), Failure> {
 }
 
 async fn contenders(work: Work) -> Result<Vec<LockClient>, Failure> {
-    let port = *work.ports.first().ok_or("there is no server")?;
+    let port = *work.ports.first().ok_or("no server port was given")?;
     let (locks, _) = ours::locks(port, None).await?;
     let mut clients = Vec::new();
     for _ in 0..work.tasks {

@@ -18,11 +18,11 @@ const HELD: usize = 1000;
 pub(crate) fn measure(port: u16) -> Result<(), Failure> {
     let runtime = Runtime::new()?;
     // Measure in a spawned task, like a real caller, and not on the `block_on` thread.
-    runtime.block_on(async { tokio::spawn(alone(port)).await? })?;
-    runtime.block_on(async { tokio::spawn(held(port)).await? })
+    runtime.block_on(async { tokio::spawn(measure_single_task(port)).await? })?;
+    runtime.block_on(async { tokio::spawn(measure_held_locks(port)).await? })
 }
 
-async fn alone(port: u16) -> Result<(), Failure> {
+async fn measure_single_task(port: u16) -> Result<(), Failure> {
     let (locks, _) = ours::locks(port, None).await?;
     let (locks_here, _) = ours::locks(port, Some(Handle::current())).await?;
     let (mutex, here) = (locks.mutex("pair"), locks_here.mutex("pair"));
@@ -65,7 +65,7 @@ async fn pairs(mutex: &Mutex) -> Result<f64, Failure> {
     Ok(micros(start, PAIRS))
 }
 
-async fn held(port: u16) -> Result<(), Failure> {
+async fn measure_held_locks(port: u16) -> Result<(), Failure> {
     let (locks, sessions) = ours::locks(port, None).await?;
     let mut guards = Vec::with_capacity(HELD);
     for nth in 0..HELD {

@@ -11,9 +11,9 @@ use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode, LockOptions
 use crate::pair::{connect, locks};
 
 const SESSIONS: usize = 8;
-/// How many times the two sides alternate.
+/// How many times to alternate between the two configurations being compared.
 const TURNS: usize = 3;
-const THEIRS: &str = "/theirs";
+const BASELINE_PATH: &str = "/theirs";
 
 /// Records the time from the start of each release to the next acquire.
 #[derive(Clone, Default)]
@@ -40,8 +40,8 @@ impl Times {
 }
 
 pub(crate) async fn measure(address: &str, each: usize) -> Result<(), Failure> {
-    let maker = connect(address).await?;
-    maker.create(THEIRS, b"", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
+    let setup_client = connect(address).await?;
+    setup_client.create(BASELINE_PATH, b"", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
     let clients: Vec<Client> = try_join_all((0..SESSIONS).map(|_| connect(address))).await?;
     let everybody: Vec<Locks> = (0..SESSIONS).map(|_| locks(address)).collect::<Result<_, _>>()?;
     let (mut theirs, mut ours) = (Vec::new(), Vec::new());
@@ -64,7 +64,7 @@ pub(crate) async fn measure(address: &str, each: usize) -> Result<(), Failure> {
 
 async fn run_baseline(client: Client, times: Times, count: usize) {
     for _ in 0..count {
-        let prefix = LockPrefix::new_curator(THEIRS, "lock-").expect("invalid lock path");
+        let prefix = LockPrefix::new_curator(BASELINE_PATH, "lock-").expect("invalid lock path");
         let options = LockOptions::new(Acls::anyone_all());
         let lock = client.lock(prefix, b"", options).await.expect("acquire failed");
         times.on_acquire();

@@ -7,7 +7,7 @@ use pilotman_core::{Locks, Release};
 use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode};
 use pilotman_zookeeper::{ZooKeeper, ZooKeeperBackend};
 
-/// How many times the two sides alternate.
+/// How many times to alternate between the two configurations being compared.
 const TURNS: usize = 5;
 const SESSION: Duration = Duration::from_secs(30);
 const BARE: &str = "/bare";
@@ -53,7 +53,7 @@ async fn bare_pair(client: &Client) -> Result<(), Failure> {
         client.create(&prefix, b"", &CreateMode::EphemeralSequential.with_acls(Acls::anyone_all())).await?;
     let children = client.list_children(BARE).await?;
     if children.len() != 1 {
-        return Err("somebody else uses the node of the bare requests".into());
+        return Err("the baseline's node is already in use".into());
     }
     Ok(client.delete(&format!("{prefix}{number}"), None).await?)
 }

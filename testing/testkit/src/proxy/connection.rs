@@ -1,4 +1,4 @@
-//! A connection with a reading and a writing thread for each direction, so that a delay doesn't limit the throughput.
+//! A proxied connection. Each direction has a reader and a writer thread, so that delays don't limit throughput.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::{Cut, Direction, Flow, POLL_INTERVAL, State};
 
-/// A server that is silent for this long has sent its complete reply.
+/// A reply is considered complete once the server has been silent for this long.
 const QUIET_PERIOD: Duration = Duration::from_millis(20);
 /// How often a blocked write checks whether the connection was cut.
 const WRITE_SLICE: Duration = Duration::from_millis(20);
@@ -23,9 +23,9 @@ pub(super) struct Connection {
     is_cut: AtomicBool,
     /// Whether all traffic is blocked, whatever the rules are.
     is_stuck: AtomicBool,
-    /// Whether replies are lost, for [`super::Proxy::lose_reply`].
+    /// Whether replies are discarded, for [`super::Proxy::lose_reply`].
     is_dropping_replies: AtomicBool,
-    // The last field, so that the connection counts as open until its sockets are closed.
+    // Must be the last field, so that the connection counts as open until its sockets are closed.
     open: OpenGuard,
 }
 
@@ -78,11 +78,11 @@ impl Connection {
             return;
         }
         for stream in [&self.client, &self.server] {
-            // An error means that the peer has closed the connection, so it is cut.
+            // An error means that the peer has already closed the connection.
             let _ = match how {
                 Cut::Close => stream.shutdown(Shutdown::Both),
                 // The reset is sent when the threads exit and close the socket. Until then, only wake the readers.
-                Cut::Reset => reset_at_close(stream).and_then(|()| stream.shutdown(Shutdown::Read)),
+                Cut::Reset => reset_on_close(stream).and_then(|()| stream.shutdown(Shutdown::Read)),
             };
         }
     }
@@ -122,7 +122,7 @@ impl Connection {
                 Err(_) => return self.cut(Cut::Reset),
             };
             let is_end = matches!(chunk, Chunk::End);
-            // The writer has ended if the connection was cut.
+            // If the connection was cut, the writer has already exited.
             if chunks.send(chunk).is_err() || is_end || self.is_cut() {
                 return;
             }
@@ -147,7 +147,7 @@ impl Connection {
                     if direction == Direction::Replies && self.is_dropping_replies.load(Ordering::SeqCst) {
                         has_replied = true;
                     } else if passes {
-                        if direction == Direction::Requests && search.finds(&self.open.0, &bytes) {
+                        if direction == Direction::Requests && search.matches_needle(&self.open.0, &bytes) {
                             // Set this before the server gets the request, and so before it can reply.
                             self.is_dropping_replies.store(true, Ordering::SeqCst);
                         }
@@ -158,7 +158,7 @@ impl Connection {
                 }
                 Ok(Chunk::End) => {
                     if self.wait_open(direction) {
-                        // This fails if the peer has closed the connection, too.
+                        // This fails if the peer has already closed the connection.
                         let _ = self.destination(direction).shutdown(Shutdown::Write);
                     }
                     return;
@@ -167,8 +167,8 @@ impl Connection {
         }
     }
 
-    /// Waits until bytes that were read at `read_at` can be forwarded. `Some(false)`: they are lost. `None`: the
-    /// connection was cut.
+    /// Waits until the bytes read at `read_at` can be forwarded. Returns `Some(false)` if they should be discarded, or
+    /// `None` if the connection was cut.
     fn wait_turn(&self, direction: Direction, read_at: Instant) -> Option<bool> {
         loop {
             if self.is_cut() {
@@ -185,7 +185,7 @@ impl Connection {
         }
     }
 
-    /// Waits until a close can be forwarded. `false`: the connection was cut.
+    /// Waits until a close can be forwarded. Returns `false` if the connection was cut.
     fn wait_open(&self, direction: Direction) -> bool {
         while self.flow(direction) != Flow::Pass {
             if self.is_cut() {
@@ -216,14 +216,14 @@ impl Connection {
     }
 }
 
-/// Searches for the needle, even if it arrives in two pieces.
+/// Searches for the needle, even if it is split across reads.
 #[derive(Debug, Default)]
 struct Search {
     before: Vec<u8>,
 }
 
 impl Search {
-    fn finds(&mut self, state: &State, bytes: &[u8]) -> bool {
+    fn matches_needle(&mut self, state: &State, bytes: &[u8]) -> bool {
         let mut rules = state.rules();
         let Some(lose) = &mut rules.lose else {
             self.before.clear();
@@ -244,11 +244,11 @@ impl Search {
 }
 
 #[cfg(unix)]
-fn reset_at_close(stream: &TcpStream) -> io::Result<()> {
+fn reset_on_close(stream: &TcpStream) -> io::Result<()> {
     Ok(rustix::net::sockopt::set_socket_linger(stream, Some(Duration::ZERO))?)
 }
 
 #[cfg(not(unix))]
-fn reset_at_close(_: &TcpStream) -> io::Result<()> {
+fn reset_on_close(_: &TcpStream) -> io::Result<()> {
     Ok(())
 }

@@ -22,9 +22,9 @@ pub enum Flow {
     /// Bytes are forwarded.
     #[default]
     Pass,
-    /// Bytes wait until the state changes, as in a short network outage. A close waits, too.
+    /// Data and closes are held back until the state changes, as in a short network outage.
     Hold,
-    /// Bytes are lost. A close waits.
+    /// Data is discarded, and closes are held back.
     Drop,
 }
 
@@ -75,7 +75,7 @@ struct State {
 /// A proxy on a port on 127.0.0.1. It forwards everything at first. Changes apply to existing and new connections.
 /// Dropping it closes all connections.
 ///
-/// If the server is down, the proxy accepts clients and cuts them at once.
+/// If the server is down, the proxy accepts clients and disconnects them immediately.
 #[derive(Debug)]
 pub struct Proxy {
     state: Arc<State>,
@@ -112,7 +112,8 @@ impl Proxy {
         self.port
     }
 
-    /// Forwards everything again, at once: both directions and new connections. Cancels a pending [`Self::lose_reply`].
+    /// Resumes normal forwarding in both directions, and accepts new connections again. Cancels a pending
+    /// [`Self::lose_reply`].
     ///
     /// # Errors
     ///
@@ -137,7 +138,7 @@ impl Proxy {
         self.state.rules().delay = [requests, replies];
     }
 
-    /// Loses the reply to a request, although the server receives the request. The target is the first request that
+    /// Delivers a request to the server but drops its reply. The target is the first request that
     /// contains `needle` after `skip` earlier matches. From then on, all replies on its connection are lost. The
     /// connection is cut when the server has replied and then been silent for 20 ms. This happens once; see
     /// [`Self::lost_replies`].
@@ -156,7 +157,7 @@ impl Proxy {
         self.state.lost_replies.load(Ordering::SeqCst)
     }
 
-    /// Waits until [`Self::lose_reply`] has lost this many replies. Returns `false` on timeout.
+    /// Waits until [`Self::lose_reply`] has dropped this many replies. Returns `false` on timeout.
     pub fn wait_lost_replies(&self, count: usize, within: Duration) -> bool {
         wait(within, || self.lost_replies() >= count)
     }
@@ -172,7 +173,10 @@ impl Proxy {
         for connection in lock(&self.state.connections).drain(..).filter_map(|connection| connection.upgrade()) {
             connection.cut(how);
         }
-        assert!(wait(TIMEOUT, || self.open_connections() == 0), "the proxy's connections don't end");
+        assert!(
+            wait(TIMEOUT, || self.open_connections() == 0),
+            "timed out waiting for the proxy's connections to close"
+        );
     }
 
     /// Blocks all existing connections until [`Self::unstick`]. New ones work.
@@ -180,7 +184,7 @@ impl Proxy {
         self.for_each_connection(|connection| connection.set_stuck(true));
     }
 
-    /// Forwards the waiting bytes of blocked connections.
+    /// Unblocks the connections and forwards their buffered data.
     pub fn unstick(&self) {
         self.for_each_connection(|connection| connection.set_stuck(false));
     }
@@ -248,7 +252,7 @@ impl Drop for Proxy {
             connection.cut(Cut::Close);
         }
         if !wait(TIMEOUT, || self.open_connections() == 0) {
-            eprintln!("{} connections of the proxy don't end", self.open_connections());
+            eprintln!("{} proxy connections failed to close", self.open_connections());
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Starts Azurite, the Azure Storage emulator. Most tests share one instance; fault tests start their own.
 //!
-//! It keeps everything in memory, so its data is lost when it ends.
+//! It keeps everything in memory, so its data is lost when it exits.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -53,7 +53,7 @@ pub enum Mode {
 /// port, but a restart loses its data.
 #[derive(Debug)]
 pub struct Azurite {
-    // The order matters: the process must end before its directory is removed.
+    // Drop order matters: the process must exit before its directory is removed.
     process: Process,
     programs: [std::path::PathBuf; 2],
     mode: Mode,
@@ -81,7 +81,7 @@ impl Azurite {
     ) -> io::Result<Self> {
         user::make_directory(directory)?;
         if mode == Mode::Tokens {
-            user::keep_secret(&Certificates::make(directory)?.server_key)?;
+            user::restrict_to_server_user(&Certificates::make(directory)?.server_key)?;
         }
         let (process, port) = port::on_free(|port| run(&programs, mode, directory, port))?;
         Ok(Self { process, programs, mode, port, home })
@@ -101,7 +101,7 @@ impl Azurite {
         endpoint(self.mode, self.port)
     }
 
-    /// Returns the TCP port on 127.0.0.1. A restart keeps it.
+    /// Returns the TCP port on 127.0.0.1, which stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -134,7 +134,7 @@ impl Azurite {
     ///
     /// # Errors
     ///
-    /// Fails if the system rejects the signal.
+    /// Fails if the signal can't be sent.
     pub fn kill(&mut self) -> io::Result<ExitStatus> {
         self.process.kill()
     }
@@ -192,10 +192,7 @@ fn run(programs: &[std::path::PathBuf; 2], mode: Mode, directory: &Path, port: u
 fn write_no_gc_script(program: &Path, directory: &Path) -> io::Result<std::path::PathBuf> {
     let constants = program.with_file_name("utils").join("constants.js");
     if !constants.exists() {
-        return Err(io::Error::other(format!(
-            "{} is missing: this is another version of Azurite",
-            constants.display()
-        )));
+        return Err(io::Error::other(format!("{} is missing: unsupported Azurite version", constants.display())));
     }
     let script = directory.join("without-collection.js");
     // The `Debug` form of these paths is a valid JavaScript string. The value is the longest delay that Node.js allows.
@@ -208,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_endpoint_is_found_in_a_url() {
+    fn endpoint_is_parsed_from_url() {
         assert_eq!(endpoint_of("azblob://c?endpoint=http://127.0.0.1:1/a&x=y"), Some("http://127.0.0.1:1/a"));
         assert_eq!(endpoint_of("redis://h"), None);
     }

@@ -1,7 +1,6 @@
 //! The servers that tests can start. A backend that needs a new one adds a [`ServerKind`] to [`SERVERS`].
 //!
-//! A test that only uses a server takes a [`shared`] one. A test that breaks it starts its own with the types of these
-//! modules.
+//! Most tests use a [`shared`] server. A test that injects faults starts its own, using the types in the submodules.
 
 #[cfg(unix)]
 pub mod azurite;
@@ -100,7 +99,7 @@ impl fmt::Debug for ServerKind {
 pub struct Started {
     /// The processes of the server.
     pub processes: Vec<Process>,
-    /// Returns the URLs for `Locks::connect`, one for each endpoint.
+    /// The URLs for `Locks::connect`, one for each endpoint.
     pub urls: Vec<String>,
 }
 
@@ -148,7 +147,7 @@ fn home(what: &str) -> io::Result<std::sync::Arc<TempDir>> {
 
 fn not_installed(program: &Program) -> io::Error {
     let message = format!(
-        "{} is not installed; the package {} has it: `cargo xtask test --install`",
+        "{} is not installed; install the package {}, or run `cargo xtask test --install`",
         program.command, program.package
     );
     io::Error::new(io::ErrorKind::NotFound, message)
@@ -157,7 +156,7 @@ fn not_installed(program: &Program) -> io::Error {
 /// A server that runs until this is dropped, which also removes its data.
 #[derive(Debug)]
 pub struct Running {
-    // The order matters: the processes must end before their data is removed.
+    // Drop order matters: the processes must exit before their data is removed.
     started: Started,
     scratch: Scratch,
 }
@@ -178,7 +177,7 @@ impl Running {
         self.scratch.path()
     }
 
-    /// Makes the watchdog remove the data if this process ends without a drop.
+    /// Makes the watchdog remove the data if this process exits without running destructors.
     fn remove_at_exit(&self) -> io::Result<()> {
         #[cfg(unix)]
         crate::watchdog::remove(self.directory())?;

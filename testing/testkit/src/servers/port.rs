@@ -11,7 +11,7 @@ const MAX_TRIES: usize = 5;
 /// How long a restarted server waits for its port.
 const PORT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Starts a server on a free port, and tries another one if that was taken in between.
+/// Starts a server on a free port, and tries another one if another process takes it first.
 pub(super) fn on_free<T>(mut start: impl FnMut(u16) -> io::Result<T>) -> io::Result<(T, u16)> {
     let mut tries = 1;
     loop {
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_port_is_tried_and_other_errors_are_final() {
+    fn only_port_conflicts_are_retried() {
         let mut ports = Vec::new();
         let (count, port) = on_free(|port| {
             ports.push(port);

@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::{Running, find, start};
 
-/// The environment variable with the servers whose tests are skipped, separated by commas.
+/// The environment variable that lists the servers whose tests are skipped, separated by commas.
 pub const SKIP_VARIABLE: &str = "PILOTMAN_TEST_SKIP";
 /// The environment variable with directories to search before `PATH`, in the same format.
 pub const SEARCH_VARIABLE: &str = "PILOTMAN_TEST_PATH";
 
-/// A server that a test may use but not break, because others may use it at the same time.
+/// A server that tests use concurrently, so they must not inject faults into it.
 #[derive(Debug, Clone)]
 pub struct Shared {
     urls: Vec<String>,
@@ -38,7 +38,7 @@ impl Shared {
         self.urls.iter().flat_map(|url| ports(url)).collect()
     }
 
-    /// Returns the directory of the server, with its certificates if it has any. For
+    /// Returns the server's directory, which contains its certificates, if any. Pass it to
     /// [`Certificates::of`](crate::certificates::Certificates::of).
     pub fn directory(&self) -> &Path {
         &self.directory
@@ -53,8 +53,8 @@ impl Shared {
 /// Returns [`Unsupported`](io::ErrorKind::Unsupported) if its tests are skipped, because it is not installed and
 /// `skips.toml` allows that. Returns other kinds if it is unknown, not installed, or doesn't start.
 pub fn shared(name: &str) -> io::Result<Shared> {
-    let kind = find(name)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("there is no server {name:?}")))?;
+    let kind =
+        find(name).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("unknown server {name:?}")))?;
     if is_skipped(name) {
         let message = format!("{name} is not installed, and {SKIP_VARIABLE} skips its tests");
         return Err(io::Error::new(io::ErrorKind::Unsupported, message));
@@ -67,9 +67,9 @@ pub fn shared(name: &str) -> io::Result<Shared> {
         }
         return Ok(Shared { urls, directory: directory.into() });
     }
-    // Never dropped: the watchdog ends the servers and removes their data when this process ends.
+    // Never dropped: the watchdog kills the servers and removes their data when this process exits.
     static STARTED: Mutex<BTreeMap<&str, Arc<Mutex<Option<Running>>>>> = Mutex::new(BTreeMap::new());
-    // The outer lock is free while a server starts, so that other servers can start, too.
+    // The outer lock isn't held while a server starts, so that other servers can start concurrently.
     let slot = STARTED.lock().unwrap_or_else(PoisonError::into_inner).entry(kind.name).or_default().clone();
     let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
     let running = match &mut *slot {
@@ -83,7 +83,7 @@ pub fn shared(name: &str) -> io::Result<Shared> {
     Ok(Shared { urls: running.urls().to_vec(), directory: running.directory().to_owned() })
 }
 
-/// Returns the [`shared`] server with this name. If its tests are skipped, prints that and returns `None`.
+/// Returns the [`shared`] server with this name. If its tests are skipped, prints a notice and returns `None`.
 ///
 /// # Panics
 ///
@@ -95,7 +95,7 @@ pub fn shared_or_skip(name: &str) -> Option<Shared> {
             println!("skipped: {error}");
             None
         }
-        Err(error) => panic!("no server {name}: {error}"),
+        Err(error) => panic!("server {name} is unavailable: {error}"),
     }
 }
 
@@ -104,7 +104,7 @@ pub fn is_skipped(name: &str) -> bool {
     env::var(SKIP_VARIABLE).is_ok_and(|list| list.split(',').any(|skipped| skipped.trim() == name))
 }
 
-/// Returns the environment variables with which [`shared`] finds a running server.
+/// Returns the environment variables that point [`shared`] to a running server.
 pub fn variables(name: &str, server: &Running) -> [(String, OsString); 2] {
     let [urls, directory] = variable_names(name);
     [(urls, server.urls().join(" ").into()), (directory, server.directory().into())]
@@ -116,9 +116,8 @@ fn variable_names(name: &str) -> [String; 2] {
     [urls, directory]
 }
 
-/// Returns the directories to search before `PATH`: those in [`SEARCH_VARIABLE`], and those created by
-/// `cargo xtask test
-/// --install` in the build directory that contains this program.
+/// Returns the directories to search before `PATH`: those in [`SEARCH_VARIABLE`], and those that
+/// `cargo xtask test --install` created in this binary's build directory.
 pub fn search() -> Vec<PathBuf> {
     let mut directories: Vec<PathBuf> =
         env::var_os(SEARCH_VARIABLE).map(|list| env::split_paths(&list).collect()).unwrap_or_default();
@@ -149,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_found_in_all_forms_of_urls() {
+    fn ports_are_parsed_from_every_url_form() {
         assert_eq!(ports("redis://127.0.0.1:6379"), [6379]);
         assert_eq!(ports("rediss://locker:a:b@127.0.0.1:7000/0?lease=5s"), [7000]);
         assert_eq!(ports("redis-sentinel://127.0.0.1:1,127.0.0.1:2,127.0.0.1:3/mymaster"), [1, 2, 3]);

@@ -1,4 +1,4 @@
-//! Tests that Azurite starts, and can be broken and repaired as in the fault tests.
+//! Tests that Azurite starts, and can be put through faults and recovered.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -25,7 +25,7 @@ fn a_shared_server_answers_at_its_url() {
     let server = shared("azurite").unwrap();
     let endpoint = endpoint_of(server.url()).unwrap();
     let port = endpoint.rsplit(':').next().unwrap().trim_end_matches("/locker").parse().unwrap();
-    // Without credentials, the service hides what exists.
+    // Without credentials, the service doesn't reveal whether a resource exists.
     assert!(status_line(port).unwrap().starts_with("HTTP/1.1 40"), "{:?}", status_line(port));
 }
 

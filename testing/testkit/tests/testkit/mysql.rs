@@ -1,4 +1,4 @@
-//! Tests that MariaDB and MySQL start, and can be broken and repaired as in the fault tests.
+//! Tests that MariaDB and MySQL start, and can be put through faults and recovered.
 
 use std::fs;
 use std::io::Read;
@@ -36,7 +36,7 @@ fn shared_servers_answer_at_their_urls() {
     }
 }
 
-/// Runs a statement as the locker, with the server's own client.
+/// Runs a statement as the `locker` user, with the server's own client.
 fn as_locker(server: &MySql, arguments: &[&str], text: &str) -> Result<String, String> {
     let mut command = server.client();
     command.args(["--host=127.0.0.1", "--protocol=tcp", &format!("--port={}", server.port())]);
@@ -47,7 +47,7 @@ fn as_locker(server: &MySql, arguments: &[&str], text: &str) -> Result<String, S
 }
 
 #[test]
-fn the_locker_may_only_lock_with_and_without_tls() {
+fn lock_user_has_restricted_privileges_with_and_without_tls() {
     for flavour in flavours() {
         let server = MySql::start(flavour, &["--wait-timeout=77"]).unwrap();
         let ask = |text| as_locker(&server, &["--ssl"][..usize::from(flavour == Flavour::MariaDb)], text);
@@ -55,7 +55,7 @@ fn the_locker_may_only_lock_with_and_without_tls() {
         ask("CREATE TABLE t (a INT PRIMARY KEY); INSERT INTO t VALUES (1); DROP TABLE t").unwrap();
         assert!(ask("SELECT * FROM mysql.user").unwrap_err().contains("denied"));
         let killed = ask("KILL QUERY CONNECTION_ID()").unwrap_err();
-        assert!(killed.contains("interrupted"), "the locker may kill queries, and this one ends itself: {killed}");
+        assert!(killed.contains("interrupted"), "the locker may kill queries, and this query kills itself: {killed}");
         let locks = "SELECT GET_LOCK('seen', 0); SELECT object_name, lock_status FROM performance_schema.metadata_locks \
                      WHERE object_type = 'USER LEVEL LOCK'";
         assert_eq!(server.sql(locks).unwrap(), "1\nseen\tGRANTED");
@@ -113,7 +113,7 @@ fn check_tls(server: &MySql, encryption: Encryption) {
     assert_eq!(without.is_ok(), encryption != Encryption::Demanded, "{case}");
     assert!(with.is_err() || with == Ok("1".to_owned()), "{case}");
     assert!(without.is_err() || without == Ok("0".to_owned()), "{case}");
-    assert_eq!(server.sql("SELECT 1").unwrap(), "1", "administration needs no TLS");
+    assert_eq!(server.sql("SELECT 1").unwrap(), "1", "admin connections must work without TLS");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests that PostgreSQL and PgBouncer start in all modes, and can be broken and repaired as in the fault tests.
+//! Tests that PostgreSQL and PgBouncer start in all modes, and can be put through faults and recovered.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -47,7 +47,7 @@ impl Session {
         Self(client(url).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap())
     }
 
-    /// Returns the only value of the result. Hangs if there is none, until the time limit of the tests.
+    /// Returns the single value that the query yields. If there is none, hangs until the test times out.
     fn query(&mut self, text: &str) -> String {
         writeln!(self.0.stdin.as_mut().unwrap(), "{text};").unwrap();
         let (mut line, mut byte) = (Vec::new(), [0]);
@@ -94,7 +94,7 @@ fn shared_servers_answer_at_their_urls() {
 }
 
 #[test]
-fn a_pool_in_transaction_mode_breaks_exclusion() {
+fn transaction_pooling_breaks_exclusion() {
     let server = shared("pgbouncer").unwrap();
     let [pooled, direct] = server.urls() else { panic!("{server:?}") };
     let key = std::process::id();
@@ -104,7 +104,7 @@ fn a_pool_in_transaction_mode_breaks_exclusion() {
         assert_eq!(
             (&first.query(&attempt)[..], &second.query(&attempt)[..]),
             ("t", "f"),
-            "without the pool, the lock must exclude"
+            "without the pooler, the lock must be exclusive"
         );
         assert_eq!(first.query(&format!("SELECT pg_advisory_unlock({key})")), "t");
     }
@@ -117,7 +117,7 @@ fn a_pool_in_transaction_mode_breaks_exclusion() {
 }
 
 #[test]
-fn a_pool_in_session_mode_keeps_exclusion() {
+fn session_pooling_preserves_exclusion() {
     let server = Postgres::start(&[]).unwrap();
     let mut pool = PgBouncer::start(Pooling::Session, &server).unwrap();
     let url = pool.url();
@@ -145,7 +145,7 @@ fn a_killed_server_keeps_its_port_settings_and_data() {
     let mut session = Session::open(&server.url());
     assert_eq!(session.query("SELECT 1"), "1");
     server.kill().unwrap();
-    assert_eq!(session.query("SELECT 1"), "", "the connection must end");
+    assert_eq!(session.query("SELECT 1"), "", "the connection must be closed");
     assert!(server.sql("SELECT 1").is_err());
     for _ in 0..2 {
         server.restart().unwrap();
@@ -178,14 +178,14 @@ fn freeze_stops_all_connections() {
 
     server.freeze().unwrap();
     server.restart().unwrap();
-    assert_eq!(session.query("SELECT 3"), "", "the frozen connection must end");
+    assert_eq!(session.query("SELECT 3"), "", "the frozen connection must be closed");
     server.freeze().unwrap();
     let (pid, directory) = (server.process().id(), server.directory().to_owned());
     drop(server);
     assert!(!Path::new(&format!("/proc/{pid}")).exists() && !directory.exists());
 }
 
-/// Returns the id of the shared memory by which a server locks its data directory.
+/// Returns the id of the shared memory segment that a server uses to lock its data directory.
 fn memory_id(directory: &Path) -> String {
     let file = fs::read_to_string(directory.join("data/postmaster.pid")).unwrap();
     file.lines().nth(6).unwrap().split_whitespace().nth(1).unwrap().to_owned()
@@ -235,7 +235,7 @@ fn tls_is_required_offered_or_refused() {
         } else {
             encrypted.unwrap_err();
         }
-        assert_eq!(server.sql("SELECT 1").unwrap(), "1", "administration needs no TLS");
+        assert_eq!(server.sql("SELECT 1").unwrap(), "1", "admin connections must work without TLS");
     }
     let [_, (_, offered), (_, demanded), _] = &servers;
     let foreign = offered.certificates().unwrap().ca;
@@ -252,7 +252,7 @@ fn a_standby_is_a_read_only_copy() {
     assert_eq!(standby.sql("SELECT pg_is_in_recovery()").unwrap(), "t");
     assert_eq!(primary.sql("SELECT pg_is_in_recovery()").unwrap(), "f");
     primary.sql("INSERT INTO copied VALUES (2)").unwrap();
-    eventually("the copy is complete", || standby.sql("SELECT count(*) FROM copied").unwrap() == "2");
+    eventually("the standby has caught up", || standby.sql("SELECT count(*) FROM copied").unwrap() == "2");
     let refusal = query(&standby.url(), "INSERT INTO copied VALUES (3)").unwrap_err();
     assert!(refusal.contains("read-only transaction"), "{refusal}");
     let url = format!(
@@ -269,7 +269,7 @@ fn a_standby_is_a_read_only_copy() {
 }
 
 #[test]
-fn frozen_connections_end_with_a_killed_test() {
+fn frozen_connections_are_killed_with_the_test_process() {
     const CHILD: &str = "PILOTMAN_TESTKIT_CHILD_PIDS";
     // The test runs itself again in a child process, which can be killed.
     if let Some(file) = std::env::var_os(CHILD) {
@@ -283,9 +283,11 @@ fn frozen_connections_end_with_a_killed_test() {
     }
     let directory = tempfile::tempdir().unwrap();
     let (file, mut command) = (directory.path().join("pids"), Command::new(std::env::current_exe().unwrap()));
-    command.args(["--exact", "postgres::frozen_connections_end_with_a_killed_test"]).env(CHILD, &file);
+    command.args(["--exact", "postgres::frozen_connections_are_killed_with_the_test_process"]).env(CHILD, &file);
     let mut test = pilotman_testkit::Process::spawn("test", command, &directory.path().join("log")).unwrap();
-    eventually("the other test has its server", || fs::read_to_string(&file).unwrap_or_default().ends_with('.'));
+    eventually("the child test has started its server", || {
+        fs::read_to_string(&file).unwrap_or_default().ends_with('.')
+    });
     let text = fs::read_to_string(&file).unwrap();
     let fields: Vec<&str> = text.split(' ').collect();
     test.kill().unwrap();

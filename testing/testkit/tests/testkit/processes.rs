@@ -1,4 +1,4 @@
-//! Tests that processes are started, watched, frozen and ended as the backends' tests need it.
+//! Tests starting, monitoring, freezing and killing processes.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -28,7 +28,7 @@ fn wait_until_ready(process: &mut Process) {
     process.wait_ready(TIMEOUT, || log_contains(&log, "ready")).unwrap();
 }
 
-/// Returns the kernel's letter for the state of a process, or `None` if there is no such process.
+/// Returns a process's one-letter state code, or `None` if there is no such process.
 fn state(pid: u32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat[stat.rfind(')')? + 1..].trim_start().chars().next()
@@ -43,7 +43,7 @@ fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 #[test]
-fn the_error_for_a_failed_start_has_the_log() {
+fn startup_error_includes_the_log() {
     let directory = tempfile::tempdir().unwrap();
     let mut process =
         Process::spawn("sick", shell("echo no disk left >&2; exit 3"), &directory.path().join("log")).unwrap();
@@ -61,7 +61,7 @@ fn waiting_for_a_process_times_out() {
 }
 
 #[test]
-fn the_error_for_a_missing_program_names_it() {
+fn missing_program_error_names_the_program() {
     let directory = tempfile::tempdir().unwrap();
     let command = Command::new("/nonexistent/server");
     let error = Process::spawn("server", command, &directory.path().join("log")).unwrap_err();
@@ -77,7 +77,7 @@ fn terminate_lets_a_process_clean_up() {
     wait_until_ready(&mut process);
     assert_eq!(process.terminate().unwrap().code(), Some(7));
     assert!(log_contains(process.log(), "bye"));
-    assert_eq!(process.terminate().unwrap().code(), Some(7), "a second call returns the same");
+    assert_eq!(process.terminate().unwrap().code(), Some(7), "a second call must return the same status");
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn kill_ends_a_frozen_process_that_ignores_signals() {
 #[test]
 fn a_shell_that_keeps_starting_programs_can_be_frozen() {
     let directory = tempfile::tempdir().unwrap();
-    // A shell that uses `vfork` waits for its child without interruption, and the child may be stopped first.
+    // A shell that uses `vfork` sleeps uninterruptibly while it waits for its child, which may be stopped first.
     let script = "echo ready; while :; do /bin/true; done";
     let mut process = Process::spawn("busy", shell(script), &directory.path().join("log")).unwrap();
     wait_until_ready(&mut process);
@@ -121,7 +121,7 @@ fn freeze_and_thaw_stop_and_resume_a_process() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn drop_ends_child_processes_too() {
+fn drop_also_kills_child_processes() {
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("log");
     let mut process = Process::spawn("parent", shell("sleep 600 & echo child=$!; echo ready; wait"), &log).unwrap();
@@ -137,7 +137,7 @@ fn drop_ends_child_processes_too() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn processes_end_with_a_killed_test() {
+fn children_are_killed_with_the_test_process() {
     const CHILD: &str = "PILOTMAN_TESTKIT_CHILD_LOG";
     // The test runs itself again in a child process, which can be killed.
     if let Some(log) = std::env::var_os(CHILD) {
@@ -151,10 +151,10 @@ fn processes_end_with_a_killed_test() {
     }
     let directory = tempfile::tempdir().unwrap();
     let (log, mut command) = (directory.path().join("log"), Command::new(std::env::current_exe().unwrap()));
-    command.args(["--exact", "processes::processes_end_with_a_killed_test"]).env(CHILD, &log);
+    command.args(["--exact", "processes::children_are_killed_with_the_test_process"]).env(CHILD, &log);
     let mut test = Process::spawn("test", command, &directory.path().join("test")).unwrap();
     let pid_file = log.with_extension("pid");
-    eventually("the process of the other test runs", || log_contains(&pid_file, " "));
+    eventually("the child test has spawned its process", || log_contains(&pid_file, " "));
     let pid: u32 = fs::read_to_string(pid_file).unwrap().trim().parse().unwrap();
     assert!(state(pid).is_some_and(|state| state != 'Z'));
     // Its children are in groups of their own, so this signal doesn't reach them.
@@ -185,7 +185,7 @@ fn dropping_a_server_removes_its_data() {
 }
 
 #[test]
-fn the_error_for_a_missing_program_names_its_package() {
+fn missing_program_error_names_the_package() {
     const GHOST: Program = Program { command: "ghost-server", package: Package::Debian("ghostd"), also_in: &[] };
     fn start_ghost(scratch: &Scratch) -> std::io::Result<Started> {
         scratch.program(&GHOST)?;

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a client must receive nothing.
+/// How long to wait when asserting that a client receives nothing.
 const SILENCE: Duration = Duration::from_millis(150);
 
-/// Replies to each line with the line in capitals, and records it.
+/// An echo server that records each line and returns it in upper case.
 struct Server {
     port: u16,
     lines: Arc<Mutex<Vec<String>>>,
@@ -110,7 +110,7 @@ fn server_and_proxy() -> (Server, Proxy) {
 }
 
 #[test]
-fn everything_passes_and_is_counted() {
+fn traffic_is_forwarded_and_counted() {
     let (server, proxy) = server_and_proxy();
     let mut clients = [Client::connect(&proxy), Client::connect(&proxy)];
     for client in &mut clients {
@@ -120,7 +120,7 @@ fn everything_passes_and_is_counted() {
     assert_eq!((proxy.request_bytes(), proxy.reply_bytes()), (12, 12));
     assert_eq!(server.lines(), ["hello", "hello"]);
     drop(clients);
-    eventually("the server sees the ends", || server.ended.load(Ordering::SeqCst) == 2);
+    eventually("the server sees both connections close", || server.ended.load(Ordering::SeqCst) == 2);
     eventually("nothing is open", || proxy.open_connections() == 0);
     assert_eq!(proxy.connections(), 2);
 }
@@ -196,12 +196,12 @@ fn a_delay_does_not_limit_throughput() {
         thread::sleep(Duration::from_millis(1));
     }
     assert_eq!(client.receive(200, TIMEOUT).unwrap(), "X\n".repeat(100));
-    // In sequence, they would take 15 seconds.
+    // If the delays added up, this would take 15 seconds.
     assert!(start.elapsed() < Duration::from_secs(7), "{:?}", start.elapsed());
 }
 
 #[test]
-fn a_cut_ends_all_connections_but_new_ones_work() {
+fn cut_closes_only_existing_connections() {
     let (server, proxy) = server_and_proxy();
     for (how, seen) in [(Cut::Close, ErrorKind::UnexpectedEof), (Cut::Reset, ErrorKind::ConnectionReset)] {
         let mut clients = [Client::connect(&proxy), Client::connect(&proxy)];
@@ -215,14 +215,14 @@ fn a_cut_ends_all_connections_but_new_ones_work() {
             let end = client.end();
             assert!(end == seen || (cfg!(not(unix)) && how == Cut::Reset), "{how:?}: {end:?}");
         }
-        eventually("the server's side ends", || server.ended.load(Ordering::SeqCst) == before + 2);
+        eventually("the server side is closed", || server.ended.load(Ordering::SeqCst) == before + 2);
         Client::connect(&proxy).request("again");
         eventually("no connection is open", || proxy.open_connections() == 0);
     }
 }
 
 #[test]
-fn a_cut_ends_held_and_delayed_connections() {
+fn cut_closes_held_and_delayed_connections() {
     let (_server, proxy) = server_and_proxy();
     let mut client = Client::connect(&proxy);
     client.request("one");
@@ -266,7 +266,7 @@ fn lose_reply_drops_one_reply_and_its_connection() {
 }
 
 #[test]
-fn connections_to_a_stopped_server_end() {
+fn clients_are_disconnected_if_the_server_is_down() {
     let closed_address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
     let proxy = Proxy::start(closed_address).unwrap();
     let end = Client::connect(&proxy).end();
@@ -283,7 +283,7 @@ fn a_dropped_proxy_closes_its_port_and_connections() {
     let port = proxy.port();
     drop(proxy);
     assert!(matches!(client.end(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset));
-    eventually("the server's side ends", || server.ended.load(Ordering::SeqCst) == 1);
+    eventually("the server side is closed", || server.ended.load(Ordering::SeqCst) == 1);
     let refused = TcpStream::connect((Ipv4Addr::LOCALHOST, port));
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::ConnectionRefused);
     assert_eq!(server.lines(), ["one"]);

@@ -1,4 +1,4 @@
-//! Tests that Redis servers start in all topologies, and can be broken and repaired as in the fault tests.
+//! Tests that Redis servers start in all topologies, and can be put through faults and recovered.
 
 use std::path::Path;
 use std::process::Command;
@@ -91,7 +91,7 @@ fn redis_cli(port: u16, certificates: &Certificates, user: &str, password: &str,
 }
 
 #[test]
-fn the_locker_may_only_lock_over_tls() {
+fn lock_user_connects_over_tls_with_restricted_permissions() {
     let server = Tls::start(&[]).unwrap();
     let ask = |command: &[&str]| {
         redis_cli(server.node.port(), &server.certificates, LOCKER, LOCKER_PASSWORD, command).trim().to_owned()
@@ -214,7 +214,7 @@ fn a_cluster_grows_and_a_replica_takes_over() {
     assert_eq!(cluster.nodes[replica].cli(&["GET", "key"]).unwrap(), text("value"));
 
     cluster.nodes[owner].restart().unwrap();
-    eventually("the old owner copies the new one", || {
+    eventually("the old owner replicates from the new one", || {
         cluster.nodes[owner].info("master_link_status").is_ok_and(|status| status == "up")
     });
     cluster.failover(owner).unwrap();
@@ -243,7 +243,7 @@ fn the_clock_of_a_running_server_can_be_set() {
 }
 
 #[test]
-fn the_newest_servers_are_newer() {
+fn newest_releases_report_newer_versions() {
     for (name, field, oldest) in [("redis-newest", "redis_version:", 8), ("valkey-newest", "valkey_version:", 8)] {
         if servers::is_skipped(name) {
             continue;

@@ -1,4 +1,4 @@
-//! The differences between MariaDB and MySQL: how to create their data, and where their files are.
+//! The differences between MariaDB and MySQL: how to initialize their data directories, and where their files are.
 
 use std::ffi::OsString;
 use std::io;
@@ -44,7 +44,7 @@ impl Programs {
         Ok(Self { flavour, server: find(&server)?, client: find(&client)?, install })
     }
 
-    /// Creates the files of a server in `data`. The administrator has no password yet.
+    /// Initializes the data directory `data`. The administrator has no password yet.
     pub(super) fn initialize(&self, directory: &Path, data: &Path) -> io::Result<()> {
         let mut command = match &self.install {
             Some(program) => {

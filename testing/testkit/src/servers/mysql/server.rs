@@ -34,7 +34,7 @@ pub enum Encryption {
 /// the machine.
 #[derive(Debug)]
 pub struct MySql {
-    // The order matters: the process must end before its directory is removed.
+    // Drop order matters: the process must exit before its directory is removed.
     process: Process,
     programs: Programs,
     extra: Vec<String>,
@@ -76,7 +76,7 @@ impl MySql {
     ) -> io::Result<Self> {
         user::make_directory(directory)?;
         if encryption != Encryption::Off {
-            user::keep_secret(&Certificates::make(directory)?.server_key)?;
+            user::restrict_to_server_user(&Certificates::make(directory)?.server_key)?;
         }
         programs.initialize(directory, &data(directory))?;
         let extra: Vec<String> = extra.iter().map(|&argument| argument.to_owned()).collect();
@@ -97,7 +97,7 @@ impl MySql {
         format!("mysql://{LOCKER}:{PASSWORD}@{}:{}/{DATABASE}", certificates::HOST, self.port)
     }
 
-    /// Returns the URL with the user that has all permissions.
+    /// Returns a URL that logs in as the administrator.
     pub fn admin_url(&self) -> String {
         format!("mysql://{ADMIN}:{ADMIN_PASSWORD}@127.0.0.1:{}/{DATABASE}", self.port)
     }
@@ -107,7 +107,7 @@ impl MySql {
         self.programs.flavour
     }
 
-    /// Returns the TCP port on 127.0.0.1. A restart keeps it.
+    /// Returns the TCP port on 127.0.0.1, which stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -122,7 +122,7 @@ impl MySql {
         socket(&self.directory)
     }
 
-    /// Returns the log file, which each start truncates.
+    /// Returns the log file, which is truncated on each start.
     pub fn log(&self) -> &Path {
         self.process.log()
     }
@@ -142,8 +142,7 @@ impl MySql {
         process::output(&mut self.programs.admin(&self.socket(), text))
     }
 
-    /// Returns the command-line client of the server, without the current user's settings, and without host and
-    /// user.
+    /// Returns a command for the server's CLI client. It ignores the current user's settings, and sets no host or user.
     pub fn client(&self) -> Command {
         self.programs.bare_client()
     }
@@ -170,7 +169,7 @@ impl MySql {
     ///
     /// # Errors
     ///
-    /// Fails if the system rejects the signal.
+    /// Fails if the signal can't be sent.
     pub fn kill(&mut self) -> io::Result<ExitStatus> {
         self.process.kill()
     }
@@ -179,7 +178,7 @@ impl MySql {
     ///
     /// # Errors
     ///
-    /// Fails if the system rejects the signal.
+    /// Fails if the signal can't be sent.
     pub fn terminate(&mut self) -> io::Result<ExitStatus> {
         self.process.terminate()
     }

@@ -21,11 +21,11 @@ pub const LOCKER: &str = "locker";
 pub const PASSWORD: &str = "pw-locker";
 /// The database in all URLs.
 pub const DATABASE: &str = "postgres";
-/// Set to `postgres-oldest` or `postgres-newest`, this variable makes [`Postgres`] start that release instead of
+/// Set this variable to `postgres-oldest` or `postgres-newest` to make [`Postgres`] start that release instead of
 /// Debian's.
 pub const RELEASE_VARIABLE: &str = "PILOTMAN_TEST_POSTGRES_RELEASE";
 
-/// The directories of PostgreSQL on Debian 12, and then on related distributions.
+/// PostgreSQL's binary directories on Debian 12, followed by those on related distributions.
 const DEBIAN: &[&str] = &[
     "/usr/lib/postgresql/15/bin",
     "/usr/lib/postgresql/16/bin",

@@ -21,7 +21,7 @@ use crate::{servers, user};
 pub enum Pooling {
     /// Until the client disconnects.
     Session,
-    /// For one transaction, so that clients share the locks of a session.
+    /// For one transaction, so clients end up sharing session-level locks.
     Transaction,
 }
 
@@ -29,7 +29,7 @@ pub enum Pooling {
 /// restarted on the same port.
 #[derive(Debug)]
 pub struct PgBouncer {
-    // The order matters: the process must end before its directory is removed.
+    // Drop order matters: the process must exit before its directory is removed.
     process: Process,
     program: PathBuf,
     directory: PathBuf,
@@ -68,7 +68,7 @@ impl PgBouncer {
         super::url("127.0.0.1", self.port)
     }
 
-    /// Returns the TCP port on 127.0.0.1. A restart keeps it.
+    /// Returns the TCP port on 127.0.0.1, which stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -78,7 +78,7 @@ impl PgBouncer {
         &self.directory
     }
 
-    /// Returns the log file, which each start truncates.
+    /// Returns the log file, which is truncated on each start.
     pub fn log(&self) -> &Path {
         self.process.log()
     }
@@ -105,7 +105,7 @@ impl PgBouncer {
     ///
     /// # Errors
     ///
-    /// Fails if the system rejects the signal.
+    /// Fails if the signal can't be sent.
     pub fn kill(&mut self) -> io::Result<ExitStatus> {
         self.process.kill()
     }

@@ -30,7 +30,7 @@ impl Release {
         Ok(Self { initdb: find(initdb)?, server: find(server)?, psql })
     }
 
-    /// Creates the files of a server in `data`.
+    /// Initializes the data directory `data`.
     pub(super) fn initialize(&self, directory: &Path, data: &Path) -> io::Result<()> {
         let password = directory.join("password");
         user::write_secret(&password, &format!("{PASSWORD}\n"))?;
@@ -70,7 +70,7 @@ impl Release {
     }
 }
 
-/// Sets up a client to connect through the socket in `directory`, without TLS and host rules.
+/// Sets up a client to connect through the socket in `directory`, bypassing TLS and the host rules.
 pub(super) fn connection(command: &mut Command, directory: &Path, port: u16) {
     for (name, _) in std::env::vars_os() {
         // Remove settings of the current user, such as PGOPTIONS.

@@ -29,9 +29,9 @@ pub enum Encryption {
     Off,
     /// With optional TLS.
     Offered,
-    /// With TLS, but `pg_hba.conf` has no rule for clients without it.
+    /// TLS is enabled, and `pg_hba.conf` accepts only TLS clients.
     Demanded,
-    /// With TLS, but `pg_hba.conf` has no rule for clients with it.
+    /// TLS is enabled, but `pg_hba.conf` accepts only plaintext clients.
     Refused,
 }
 
@@ -40,7 +40,7 @@ pub enum Encryption {
 /// machine.
 #[derive(Debug)]
 pub struct Postgres {
-    // The order matters: the process must end before its directory is removed.
+    // Drop order matters: the process must exit before its directory is removed.
     process: Process,
     release: Release,
     settings: Vec<String>,
@@ -87,8 +87,8 @@ impl Postgres {
         Self::launch(release, Encryption::Off, settings, home.path(), Some(home.clone()))
     }
 
-    /// Starts a read-only replica of this server. It has the same TLS mode and certificates, and continues if this one
-    /// ends.
+    /// Starts a read-only replica of this server. It has the same TLS mode and certificates, and keeps running if this
+    /// server stops.
     ///
     /// # Errors
     ///
@@ -107,7 +107,7 @@ impl Postgres {
             for (from, to) in [(from.ca, to.ca), (from.server, to.server), (from.server_key, to.server_key)] {
                 fs::copy(from, to)?;
             }
-            user::keep_secret(&Certificates::of(directory).server_key)?;
+            user::restrict_to_server_user(&Certificates::of(directory).server_key)?;
         }
         let settings = settings.iter().map(|&setting| setting.to_owned()).collect();
         let release = self.release.clone();
@@ -126,7 +126,7 @@ impl Postgres {
         release.initialize(directory, &data(directory))?;
         fs::write(data(directory).join("pg_hba.conf"), rules(encryption))?;
         if encryption != Encryption::Off {
-            user::keep_secret(&Certificates::make(directory)?.server_key)?;
+            user::restrict_to_server_user(&Certificates::make(directory)?.server_key)?;
         }
         let settings = settings.iter().map(|&setting| setting.to_owned()).collect();
         Self::run_in(directory.to_owned(), release, encryption, settings, home)
@@ -153,7 +153,7 @@ impl Postgres {
         super::url(certificates::HOST, self.port)
     }
 
-    /// Returns the TCP port on 127.0.0.1. A restart keeps it.
+    /// Returns the TCP port on 127.0.0.1, which stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -163,7 +163,7 @@ impl Postgres {
         &self.directory
     }
 
-    /// Returns the log file, which each start truncates.
+    /// Returns the log file, which is truncated on each start.
     pub fn log(&self) -> &Path {
         self.process.log()
     }
@@ -173,8 +173,8 @@ impl Postgres {
         (self.encryption != Encryption::Off).then(|| Certificates::of(&self.directory))
     }
 
-    /// Runs statements as the superuser on a new connection, without TLS and the rules of `pg_hba.conf`. Returns the
-    /// rows of the result: one on each line, with `|` between the columns.
+    /// Runs statements as the superuser on a new connection, bypassing TLS and the host rules of `pg_hba.conf`. Returns
+    /// the rows of the result: one on each line, with `|` between the columns.
     ///
     /// # Errors
     ///
@@ -205,7 +205,7 @@ impl Postgres {
     ///
     /// # Errors
     ///
-    /// Fails if the system rejects the signal.
+    /// Fails if the signal can't be sent.
     pub fn kill(&mut self) -> io::Result<ExitStatus> {
         let status = self.process.kill()?;
         remove_shared_memory(&data(&self.directory));
@@ -216,7 +216,7 @@ impl Postgres {
     ///
     /// # Errors
     ///
-    /// Fails if the system rejects the signal.
+    /// Fails if the signal can't be sent.
     pub fn terminate(&mut self) -> io::Result<ExitStatus> {
         self.process.end_with(Signal::INT)
     }
@@ -297,7 +297,7 @@ fn run(
         command.args(["-c", setting]);
     }
     let mut process = Process::spawn("postgres", command, &directory.join("log"))?.with_children(Signal::QUIT);
-    // Only this server has its socket in this directory.
+    // No other server has a socket in this directory.
     process.wait_ready(STARTUP_TIMEOUT, || {
         directory.join(format!(".s.PGSQL.{port}")).exists()
             && process::output(&mut release.psql(directory, port, "SELECT 1")).is_ok()

@@ -10,7 +10,7 @@ use crate::needs::FAKETIME;
 /// The thread-safe build of libfaketime.
 const LIBRARY: &str = "libfaketimeMT.so.1";
 
-/// The clock of a server, as an offset in seconds. A restart keeps it.
+/// The clock of a server, as an offset in seconds. It persists across restarts.
 #[derive(Debug, Clone)]
 pub(super) struct Clock {
     file: PathBuf,
@@ -39,8 +39,7 @@ impl Clock {
         text.trim().trim_end_matches('s').parse().map_err(io::Error::other)
     }
 
-    /// Returns the environment variables with which a process uses this clock. Its monotonic clock stays that of the
-    /// system.
+    /// Returns the environment variables that make a process use this clock. The monotonic clock is not affected.
     pub(super) fn variables(&self) -> [(&'static str, OsString); 4] {
         // Redis's allocator reads the time before libfaketime can allocate memory, which deadlocks. Use libc's `malloc`
         // instead.
@@ -56,9 +55,9 @@ impl Clock {
 }
 
 /// Removes libfaketime's shared memory, which remains after a kill.
-pub(super) fn tidy_up(process: u32) {
+pub(super) fn remove_shared_memory(process: u32) {
     for name in [format!("faketime_shm_{process}"), format!("sem.faketime_sem_{process}")] {
-        // Another version of the library may have none.
+        // Other versions of the library may not create any.
         let _ = fs::remove_file(Path::new("/dev/shm").join(name));
     }
 }

@@ -15,7 +15,7 @@ use crate::servers::{Scratch, Started};
 /// The number of slots in a cluster.
 pub const SLOTS: u16 = 16_384;
 const PRIMARIES: u16 = 3;
-/// The time after which a requested failover has failed.
+/// The time after which a requested failover is considered to have failed.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A cluster. It starts with three primaries, each with a third of the slots, and without replicas.
@@ -85,8 +85,8 @@ impl Cluster {
             if self.nodes[replica].info("role")? == "master" {
                 return Ok(true);
             }
-            // The node rejects this until it knows that it is a replica. On a busy machine, the others may not vote
-            // within the five seconds after which it gives up.
+            // The node rejects this until it knows that it is a replica. It also gives up if the others don't vote
+            // within five seconds, which can happen on a busy machine.
             if requested_at.is_none_or(|requested_at| requested_at.elapsed() > FAILOVER_TIMEOUT) {
                 self.nodes[replica].cli(&["CLUSTER", "FAILOVER"])?;
                 requested_at = Some(Instant::now());
@@ -116,7 +116,7 @@ impl Cluster {
         slot.ok_or_else(|| io::Error::other(format!("no slot: {reply}")))
     }
 
-    /// Returns the index in `nodes` of the primary that has a slot, as the first living node sees it.
+    /// Returns the index in `nodes` of the primary that owns a slot, according to the first live node.
     ///
     /// # Errors
     ///
@@ -158,7 +158,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Moves the keys of a slot whose move has started.
+    /// Moves the keys of a slot that is being migrated.
     ///
     /// # Errors
     ///
@@ -190,7 +190,7 @@ impl Cluster {
         for node in [to, from] {
             self.nodes[node].cli(&["CLUSTER", "SETSLOT", &slot, "NODE", &target])?;
         }
-        // The other nodes would learn it later by themselves. A replica rejects the command.
+        // The other nodes would eventually find out through gossip. Replicas reject the command.
         for node in (0..self.nodes.len()).filter(|node| *node != to && *node != from) {
             if self.nodes[node].info("role").is_ok_and(|role| role == "master") {
                 self.nodes[node].cli(&["CLUSTER", "SETSLOT", &slot, "NODE", &target])?;

@@ -151,7 +151,7 @@ fn eventually(what: &str, mut check: impl FnMut() -> io::Result<bool>) -> io::Re
             let last = found.err().map_or_else(|| "the check returned false".to_owned(), |error| error.to_string());
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("not within {STARTUP_TIMEOUT:?}: {what}: {last}"),
+                format!("timed out after {STARTUP_TIMEOUT:?} waiting until {what}: {last}"),
             ));
         }
         thread::sleep(Duration::from_millis(10));

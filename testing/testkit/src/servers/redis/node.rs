@@ -31,9 +31,9 @@ pub(super) struct Setup {
     pub(super) sentinel: Option<PathBuf>,
     /// Whether it is part of a cluster. If so, it has a second port for the other nodes.
     pub(super) cluster: bool,
-    /// Whether the port uses TLS. Administration then uses the socket.
+    /// Whether the port uses TLS. If so, admin connections use the Unix socket.
     pub(super) tls: bool,
-    /// The password for administration.
+    /// The admin password.
     pub(super) password: Option<&'static str>,
     /// A clock that a test can set, instead of the system clock.
     pub(super) clock: Option<Clock>,
@@ -54,7 +54,7 @@ impl Setup {
 /// restarted on the same port. By default, it keeps nothing on disk.
 #[derive(Debug)]
 pub struct Node {
-    // The order matters: the process must end before its directory is removed.
+    // Drop order matters: the process must exit before its directory is removed.
     process: Process,
     setup: Setup,
     directory: PathBuf,
@@ -113,12 +113,12 @@ impl Node {
         }
     }
 
-    /// Returns the TCP port on 127.0.0.1. A restart keeps it.
+    /// Returns the TCP port on 127.0.0.1, which stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Returns the port for the other nodes of a cluster.
+    /// Returns the cluster bus port.
     pub(super) fn bus_port(&self) -> u16 {
         self.bus_port
     }
@@ -133,7 +133,7 @@ impl Node {
         &self.directory
     }
 
-    /// Opens a connection for administration, with all permissions and without TLS.
+    /// Opens an admin connection, with all permissions and without TLS.
     ///
     /// # Errors
     ///
@@ -166,7 +166,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails if the system rejects the signal.
+    /// Fails if the signal can't be sent.
     pub fn kill(&mut self) -> io::Result<ExitStatus> {
         self.process.kill()
     }
@@ -175,7 +175,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails if the system rejects the signal.
+    /// Fails if the signal can't be sent.
     pub fn terminate(&mut self) -> io::Result<ExitStatus> {
         self.process.terminate()
     }
@@ -210,8 +210,8 @@ impl Node {
         self.process.thaw()
     }
 
-    /// Kills the server if it is running, and restarts it with the same port, arguments and directory. It loses the
-    /// data in its memory, unless its arguments make it write that to disk.
+    /// Kills the server if it is running, and restarts it with the same port, arguments and directory. Its data is lost
+    /// unless the arguments enable persistence.
     ///
     /// # Errors
     ///
@@ -273,7 +273,7 @@ fn run(setup: &Setup, directory: &Path, port: u16, bus_port: u16) -> io::Result<
         command.args(["--port", &port_text]);
     }
     if setup.sentinel.is_none() {
-        // Send replicas their first copy at once, not after five seconds.
+        // Start a replica's initial sync immediately instead of after five seconds.
         command.args(["--save", "", "--appendonly", "no", "--repl-diskless-sync-delay", "0"]);
     }
     if setup.cluster {
@@ -290,7 +290,7 @@ fn run(setup: &Setup, directory: &Path, port: u16, bus_port: u16) -> io::Result<
     let pid = process.id();
     let ready = process.wait_ready(STARTUP_TIMEOUT, || is_ready(setup, directory, port, pid));
     if setup.clock.is_some() {
-        super::clock::tidy_up(pid);
+        super::clock::remove_shared_memory(pid);
     }
     ready?;
     Ok(process)

@@ -108,7 +108,7 @@ impl Sentinels {
     ///
     /// Fails if that takes more than 30 seconds.
     pub fn wait_failed_over(&self, old: u16) -> io::Result<()> {
-        eventually("every sentinel names the new primary", || {
+        eventually("every sentinel reports the new primary", || {
             for sentinel in &self.sentinels {
                 if primary_of(sentinel)? == old {
                     return Ok(false);
@@ -151,7 +151,7 @@ fn primary_of(sentinel: &Node) -> io::Result<u16> {
 }
 
 fn unknown_port(port: u16) -> io::Error {
-    io::Error::other(format!("the sentinels name port {port}, where no server of this test runs"))
+    io::Error::other(format!("the sentinels report port {port}, which is not one of this test's servers"))
 }
 
 pub(super) fn start(scratch: &Scratch) -> io::Result<Started> {

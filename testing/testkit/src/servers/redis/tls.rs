@@ -17,14 +17,14 @@ pub const ADMIN_PASSWORD: &str = "admin-secret";
 pub const LOCKER: &str = "locker";
 /// The password of [`LOCKER`].
 pub const LOCKER_PASSWORD: &str = "locker-secret";
-/// The name of the socket for administration without TLS, in the directory of the server. Connect with
+/// The name of the plaintext admin socket in the server's directory. Connect with
 /// [`Client::connect_unix`](super::Client::connect_unix), and send `AUTH` with [`ADMIN_PASSWORD`].
 pub const ADMIN_SOCKET: &str = "admin.sock";
 
-/// A Redis node with required TLS and passwords. It checks client certificates if there are any.
+/// A Redis node that requires TLS and a password. It verifies the client certificate if one is presented.
 #[derive(Debug)]
 pub struct Tls {
-    /// The server. Its methods use no TLS.
+    /// The server. Its methods connect without TLS.
     pub node: Node,
     /// The certificates, with the CA that a client must trust.
     pub certificates: Certificates,
@@ -42,7 +42,7 @@ impl Tls {
         launch(setup, extra, &home.path().join("node"), Some(home.clone()))
     }
 
-    /// Returns `rediss://USER:PASSWORD@127.0.0.1:PORT` for the user that can only lock.
+    /// Returns `rediss://USER:PASSWORD@127.0.0.1:PORT` for the user that has only locking permissions.
     pub fn url(&self) -> String {
         format!("rediss://{LOCKER}:{LOCKER_PASSWORD}@127.0.0.1:{}", self.node.port())
     }
