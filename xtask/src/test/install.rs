@@ -51,8 +51,14 @@ fn commands(packages: &BTreeSet<Package>, build: &Path) -> Vec<Command> {
         command.args(["install", "--no-audit", "--no-fund", "--prefix"]).arg(build.join("npm")).args(npm);
         commands.push(command);
     }
-    // Each version of a program needs its own conda prefix.
+    // Each version of a program needs its own directory.
     for package in packages {
+        if let Package::ZooKeeper(name) = package {
+            let mut command = Command::new("sh");
+            command.arg(crate::workspace::root().join("testing/testkit/src/servers/zookeeper/install.sh"));
+            command.arg(name).arg(build.join("conda").join(name));
+            commands.push(command);
+        }
         if let Package::Conda(package) = package {
             let mut command = Command::new("micromamba");
             command.args(["create", "--quiet", "--yes", "--channel", "conda-forge", "--prefix"]);
