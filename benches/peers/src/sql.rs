@@ -2,7 +2,7 @@
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Opts, OptsBuilder};
-use pilotman_testkit::servers::mysql::{Flavour, MySql};
+use pilotman_testkit::servers::mysql::{Encryption, Flavour, MySql};
 use pilotman_testkit::servers::postgres::Postgres;
 use sqlx::postgres::{PgAdvisoryLock, PgPool, PgPoolOptions};
 use tokio_postgres::NoTls;
@@ -82,7 +82,8 @@ pub(crate) async fn postgres() -> Result<[Row; 3]> {
 }
 
 pub(crate) async fn mariadb() -> Result<[Row; 2]> {
-    let server = MySql::start(Flavour::MariaDb, &[])?;
+    // If the server offered TLS, pilotman would use it and the bare client wouldn't.
+    let server = MySql::start_with(Flavour::MariaDb, Encryption::Off, &[])?;
     let url = server.url();
     let (mut bare, mut ours) = (Vec::new(), Pilotman::contenders(&url, CONTENDERS).await?);
     for _ in 0..CONTENDERS {

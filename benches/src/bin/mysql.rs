@@ -15,7 +15,7 @@ mod pair;
 
 #[cfg(unix)]
 fn main() -> Result<(), pilotman_bench::Failure> {
-    use pilotman_testkit::servers::mysql::{Flavour, MySql};
+    use pilotman_testkit::servers::mysql::{Encryption, Flavour, MySql};
 
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
@@ -23,7 +23,8 @@ fn main() -> Result<(), pilotman_bench::Failure> {
         // The benchmark spawns itself as a worker process.
         return hand_off::work(work);
     }
-    let server = MySql::start(Flavour::MariaDb, &[])?;
+    // If the server offered TLS, pilotman would use it and the bare client wouldn't.
+    let server = MySql::start_with(Flavour::MariaDb, Encryption::Off, &[])?;
     // Parts can be run individually during development.
     let parts = if arguments.is_empty() { vec!["pair", "hand-off"] } else { arguments };
     for part in parts {
