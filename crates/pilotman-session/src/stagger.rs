@@ -40,7 +40,7 @@ where
 {
     let mut items = items.into_iter().enumerate().peekable();
     let mut running = JoinSet::new();
-    let mut failed: Option<((u8, usize), Error)> = None;
+    let mut failures = Vec::new();
     loop {
         if let Some((nth, item)) = items.next() {
             let attempt = attempt(item);
@@ -54,14 +54,20 @@ where
         };
         match ended {
             Some(Ok((_, Ok(found)))) => return Some(Ok(found)),
-            Some(Ok((nth, Err(error)))) if failed.as_ref().is_none_or(|(before, _)| (rank(&error), nth) < *before) => {
-                failed = Some(((rank(&error), nth), error));
-            }
+            Some(Ok((nth, Err(error)))) => failures.push((nth, error)),
             // The task's runtime has ended.
-            Some(_) => {}
-            None => return failed.map(|(_, error)| Err(error)),
+            Some(Err(_)) => {}
+            None => return select_error(&failures).map(Err),
         }
     }
+}
+
+/// Returns the error that explains most. It is retryable if an earlier item may recover.
+fn select_error(failures: &[(usize, Error)]) -> Option<Error> {
+    let (selected, error) = failures.iter().min_by_key(|(nth, error)| (rank(error), *nth))?;
+    let may_recover = |error: &Error| error.is_retryable() && error.advice() != Some(STANDBY_ADVICE);
+    let is_retryable = error.is_retryable() || failures.iter().any(|(nth, error)| nth < selected && may_recover(error));
+    Some(error.clone().retryable(is_retryable))
 }
 
 /// Orders errors by how much they explain. A host that is down must not hide another's refusal of the password.

@@ -131,3 +131,18 @@ async fn wait_on_a_unix_socket_is_cancelled_with_kill() {
         until("KILL is sent", async || admin.0.query_first::<(String, u64), _>(sql).await.unwrap().is_some()).await;
     }
 }
+
+/// A replica may refuse the user. That must not end an election while the primary restarts.
+#[tokio::test]
+async fn refusal_is_retryable_while_an_earlier_host_is_down() {
+    for port in server_ports() {
+        let down = pilotman_testkit::proxy::Proxy::before(port).unwrap();
+        down.refuse();
+        for (ports, is_retryable) in [([down.port(), port], true), ([port, down.port()], false)] {
+            let both = MySql::hosts(ports.map(|port| format!("127.0.0.1:{port}"))).unwrap();
+            let error = locks_with(both.user(LOCKER).password("wrong")).check().await.unwrap_err();
+            assert_error(&error, ErrorKind::Misconfigured, "refuses the user");
+            assert_eq!(error.is_retryable(), is_retryable, "{error}");
+        }
+    }
+}
