@@ -34,6 +34,13 @@ impl<'a> Certificate<'a> {
         Some(Self { subject: subject.value, key: key.whole, has_alternative_names })
     }
 
+    /// Returns the algorithm identifier and the bytes of the public key.
+    pub(crate) fn split_key(&self) -> Option<(&'a [u8], &'a [u8])> {
+        let algorithm = Element::read(Element::read(self.key)?.value)?;
+        // A bit string starts with the number of unused bits.
+        Some((algorithm.value, Element::read(algorithm.after)?.value.strip_prefix(&[0])?))
+    }
+
     /// Returns whether the common name matches this host. The common name is ignored if there are alternative names.
     pub(crate) fn matches_host(&self, host: &str) -> bool {
         let Some(name) = self.common_name().filter(|_| !self.has_alternative_names) else { return false };

@@ -11,6 +11,7 @@ use rustls::crypto::{
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme, SupportedProtocolVersion,
@@ -232,6 +233,17 @@ impl ServerCertVerifier for Verifier {
         match verify_tls12_signature(message, cert, signed, &self.algorithms) {
             // Unreadable certificates are accepted if nothing is checked.
             Err(_) if self.check == CertificateCheck::Nothing => Ok(HandshakeSignatureValid::assertion()),
+            // The TLS library can't read X.509 version 1, and has no raw key check for TLS 1.2.
+            Err(error) if ParsedCertificate::try_from(cert).is_err() => {
+                let (kind, key) =
+                    Certificate::read(cert).and_then(|certificate| certificate.split_key()).ok_or(error)?;
+                let schemes = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+                let is_valid = schemes
+                    .flat_map(|(_, algorithms)| *algorithms)
+                    .filter(|algorithm| algorithm.public_key_alg_id().as_ref() == kind)
+                    .any(|algorithm| algorithm.verify_signature(key, message, signed.signature()).is_ok());
+                is_valid.then(HandshakeSignatureValid::assertion).ok_or(CertificateError::BadSignature.into())
+            }
             verified => verified,
         }
     }
@@ -256,6 +268,8 @@ impl ServerCertVerifier for Verifier {
 
 #[cfg(test)]
 mod tests {
+    use rustls::{ClientConnection, Connection, ServerConfig, ServerConnection};
+
     use super::*;
 
     #[test]
@@ -269,5 +283,34 @@ mod tests {
             assert!(error.to_string().contains("authority") && !error.to_string().contains("hunter2"), "{error}");
         }
         assert!(certificates.config(CertificateCheck::Nothing, rustls::ALL_VERSIONS).is_ok());
+    }
+
+    /// Shakes hands with a server that shows a pinned certificate, and signs with `key`.
+    fn handshake(pinned: &[u8], key: &[u8], version: &'static SupportedProtocolVersion) -> Result<(), rustls::Error> {
+        install_crypto_provider();
+        let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&PrivateKeyDer::from_pem_slice(key).unwrap())?;
+        let shown = SingleCertAndKey::from(CertifiedKey::new(read(pinned, "the pin").unwrap(), key));
+        let server = ServerConfig::builder().with_no_client_auth().with_cert_resolver(Arc::new(shown));
+        let client = Certificates { authorities: Some(Source::given(pinned.to_vec())), ..Certificates::default() };
+        let client = client.config(CertificateCheck::AuthorityAndName, &[version]).unwrap();
+        let mut from = Connection::from(ClientConnection::new(client.into(), "db".try_into().unwrap())?);
+        let mut to = Connection::from(ServerConnection::new(server.into())?);
+        while from.is_handshaking() || to.is_handshaking() {
+            let mut bytes = Vec::new();
+            from.write_tls(&mut bytes).unwrap();
+            assert_eq!(to.read_tls(&mut &bytes[..]).unwrap(), bytes.len().max(1));
+            to.process_new_packets()?;
+            std::mem::swap(&mut from, &mut to);
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn pinned_version_1_certificate_is_accepted_only_with_its_key() {
+        let (pinned, other) = (include_bytes!("../tests/version-1.pem"), include_bytes!("../tests/other-key.pem"));
+        for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
+            assert_eq!(handshake(pinned, pinned, version), Ok(()), "{version:?}");
+            assert_eq!(handshake(pinned, other, version), Err(CertificateError::BadSignature.into()), "{version:?}");
+        }
     }
 }
