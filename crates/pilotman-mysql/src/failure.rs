@@ -136,6 +136,11 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
             error if is_certificate(error) => {
                 misconfigured("has a certificate that is not trusted").with_advice(certificate_advice(error))
             }
+            error
+                if tls_cause(error) == Some(&rustls::Error::AlertReceived(rustls::AlertDescription::InternalError)) =>
+            {
+                Error::unavailable(format!("TLS with {host} failed")).with_advice("check the server's log")
+            }
             error if is_tls(error) => Error::misconfigured(format!("TLS with {host} failed")).with_advice(
                 "check that the server supports TLS 1.3, or TLS 1.2 with ECDHE and AES-GCM, and that it trusts the \
                  client certificate",

@@ -57,7 +57,8 @@ impl Connector {
         loop {
             let error = match self.log_in_over(server, transport).await? {
                 Ok(conn) => {
-                    if transport != first {
+                    // One failed handshake must not turn off encryption for all later sessions.
+                    if transport != first && tls_error.is_none() {
                         *fallback() = Some((server.clone(), transport));
                     }
                     return Ok(conn);

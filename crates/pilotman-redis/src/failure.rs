@@ -195,11 +195,11 @@ const CERTIFICATES: [(&str, &str); 11] = [
 pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error {
     let text = error.to_string();
     let broken = is_broken(&error) || error.is_io_error();
-    // A connection that merely closes during the handshake may work next time.
+    // A handshake that ends with a close or an internal error may work next time.
     let is_rejected = ["fatal alert", "corrupt message", "ertificate", "peer is incompatible"]
         .iter()
         .any(|words| text.contains(words));
-    if tls && is_rejected {
+    if tls && is_rejected && !text.contains("alert: InternalError") {
         let known = CERTIFICATES.iter().find(|(words, _)| text.contains(words)).map(|(_, advice)| *advice);
         let refused = Error::misconfigured(format!("the TLS handshake with Redis at {server} failed")).with_advice(
             known.unwrap_or("check that the port speaks TLS, the authority that is trusted, and the server's name"),

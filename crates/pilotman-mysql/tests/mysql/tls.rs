@@ -1,6 +1,8 @@
 //! Tests certificates that other clients accept, and that the driver alone would refuse.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -111,18 +113,50 @@ async fn server_without_a_common_cipher_is_a_misconfiguration() {
     assert!(format!("{error:?}").contains("HandshakeFailure"), "{error:?}");
 }
 
-/// The server logs each aborted handshake, and counts it towards `max_connect_errors`.
 #[tokio::test]
 #[ignore = "long: starts its own server"]
-async fn server_without_tls_is_asked_for_it_once() {
-    let server = Server::start_with(Flavour::MariaDb, Encryption::Off, &[]).unwrap();
+async fn default_mode_tries_tls_again_after_a_failed_handshake() {
+    let arguments = ["--tls-version=TLSv1.2", "--ssl-cipher=ECDHE-ECDSA-AES128-SHA256"];
+    let failed = failed_handshakes_in_three_sessions(&Server::start(Flavour::MariaDb, &arguments).unwrap()).await;
+    assert!(failed >= 3, "{failed}");
+}
+
+async fn failed_handshakes_in_three_sessions(server: &Server) -> u32 {
     let locks = locks(server.port());
     for _ in 0..3 {
         let guard = locks.mutex("m").acquire().await.unwrap();
         server.sql("KILL CONNECTION IS_USED_LOCK('m')").unwrap();
         with_timeout("the loss is reported", guard.lost()).await;
     }
-    assert_eq!(server.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'").unwrap().trim(), "Aborted_connects\t1");
+    let status = server.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'").unwrap();
+    status.split_whitespace().last().unwrap().parse().unwrap()
+}
+
+/// The server logs each aborted handshake, and counts it towards `max_connect_errors`.
+#[tokio::test]
+#[ignore = "long: starts its own server"]
+async fn server_without_tls_is_asked_for_it_once() {
+    let server = Server::start_with(Flavour::MariaDb, Encryption::Off, &[]).unwrap();
+    assert_eq!(failed_handshakes_in_three_sessions(&server).await, 1);
+}
+
+#[tokio::test]
+async fn internal_error_alert_is_unavailable() {
+    const GREETING: &[u8] =
+        b"\x0a8.0.0\0\x01\0\0\0saltsalt\0\xff\xff\x21\x02\0\x08\0\x15\0\0\0\0\0\0\0\0\0\0saltsaltsalt\0mysql_native_password\0";
+    const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 80];
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let refuse = |mut client: TcpStream| {
+        client.write_all(&[&GREETING.len().to_le_bytes()[..4], GREETING].concat())?;
+        // The TLS request.
+        client.read_exact(&mut [0; 36])?;
+        client.write_all(&ALERT)?;
+        client.read_to_end(&mut Vec::new())
+    };
+    std::thread::spawn(move || listener.incoming().for_each(|client| drop(client.and_then(refuse))));
+    let error = locks_with(options(port).tls(TlsMode::Require)).check().await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, "InternalError");
 }
 
 /// MySQL 5.7.20 needs an RSA key, and then offers only TLS versions that the backend refuses.

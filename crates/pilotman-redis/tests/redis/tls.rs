@@ -1,6 +1,6 @@
 //! Tests which certificates are accepted, and the errors for the others.
 
-use std::io::Read;
+use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::process::Command;
 
@@ -104,6 +104,21 @@ async fn close_during_the_handshake_is_unavailable() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || listener.incoming().for_each(|client| drop(client.unwrap().read(&mut [0; 16_384]))));
+    let error = lock_once(at(port).tls(true)).await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, &["server runs"]);
+}
+
+/// A TLS proxy sends this alert while it has no certificate or no memory.
+#[tokio::test]
+async fn internal_error_alert_is_unavailable() {
+    const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 80];
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let _ = client.write_all(&ALERT).and_then(|()| client.read_to_end(&mut Vec::new()));
+        }
+    });
     let error = lock_once(at(port).tls(true)).await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, &["server runs"]);
 }
