@@ -1,6 +1,6 @@
 //! Parses `azblob://` URLs.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use pilotman_core::address::{Address, Query, UrlFormat, secret, tls};
 use pilotman_core::{Error, Result};
@@ -29,6 +29,7 @@ pilotman_core::url_options! {
     /// `https://contoso.blob.core.usgovcloudapi.net`.
     ENDPOINT = "endpoint";
     /// A connection string, or the variable or file that contains it. Its key or signature is read for each request.
+    /// If that fails, the last one stays in use.
     CONNECTION_STRING = "connection-string" | "connection-string-env" | "connection-string-file";
     /// Uses Azurite on its default port, with its default key.
     EMULATOR = "emulator", default "`false`";
@@ -141,7 +142,17 @@ fn location(container: &str, query: &mut Query) -> Result<AzureBlob> {
 fn from_connection_string(source: secret::Secret, container: &str) -> Result<AzureBlob> {
     let text = source.read()?;
     let azure = AzureBlob::connection_string(&text, container)?;
-    let current = move || ConnectionString::parse(&source.read()?);
+    let last = Mutex::new(text.clone());
+    let current = move || {
+        let read = source.read();
+        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        match read {
+            Ok(text) => *last = text,
+            // A program may remove the file or variable once it has started.
+            Err(error) => tracing::debug!(%error, "using the last connection string"),
+        }
+        ConnectionString::parse(&last)
+    };
     let missing = |part| Error::misconfigured(format!("the connection string no longer contains {part}"));
     Ok(match ConnectionString::parse(&text)? {
         ConnectionString { emulator: false, key: Some(_), .. } => {

@@ -211,6 +211,8 @@ async fn secret_in_connection_string_file_can_change() {
         locks.check().await.unwrap_err();
         save(&format!("{part}={new}"));
         locks.check().await.unwrap();
+        std::fs::remove_file(&file).unwrap();
+        locks.check().await.expect("the last secret stays in use");
     }
 }
 
