@@ -11,6 +11,7 @@ const EACH: Faults =
 const NO_FAULTS: Setup = Setup {
     clients: 2,
     attempts: [1; 3],
+    without_token: 0,
     faults: Faults { disconnect: 0, lose_push: 0, lose_reply: 0, give_up: 0, crash: 0, cancel: 0, step_back: 0 },
     max_total_faults: 0,
     prompt: false,
@@ -109,6 +110,30 @@ fn abandoned_attempt_releases_its_grant() {
 #[test]
 fn tokens_need_a_counter() {
     assert_caught(Mutant::TokenByClock, TOKENS, PROMPT);
+}
+
+/// One client without a token and one with a token.
+const MIXED: Setup = Setup { without_token: 1, faults: EACH, max_total_faults: 1, ..NO_FAULTS };
+
+#[test]
+#[ignore = "long: 1.7 million states"]
+fn clients_without_tokens() {
+    assert_safe("2 clients, 1 without a token, any fault, slow", MIXED);
+    assert_safe("2 clients without tokens, any fault, slow", Setup { without_token: 2, ..MIXED });
+    assert_safe("3 clients, 1 without a token, any fault", Setup { without_token: 1, ..PROMPT });
+}
+
+#[test]
+fn plain_set_checks_the_queue() {
+    assert_caught(Mutant::IgnoresQueue, "overtaken a waiter", Setup { without_token: 1, ..PROMPT });
+}
+
+#[test]
+fn attempt_ends_after_a_repeated_undo() {
+    let faults = Faults { disconnect: 2, ..NO_FAULTS.faults };
+    let setup = Setup { faults, max_total_faults: 2, prompt: true, ..MIXED };
+    assert_safe("2 clients, 1 without a token, two lost connections", setup);
+    assert_caught(Mutant::ContinuesAfterRepeatedUndo, TWO_HOLDERS, setup);
 }
 
 /// A held the lock. C queued and died. The server's clock was set back. B queued after C and was handed the lock.

@@ -26,7 +26,7 @@ impl State {
                     }
                 }
                 Phase::Listening { ticket: ticket_value, .. } => ticket(ticket_value),
-                Phase::Idle | Phase::Holding { .. } | Phase::Dead => {}
+                Phase::Idle | Phase::Setting { .. } | Phase::Undoing { .. } | Phase::Holding { .. } | Phase::Dead => {}
             }
             for message in client.inbox.iter_mut() {
                 match message {
@@ -36,7 +36,12 @@ impl State {
                         ticket(ticket_value);
                         token(token_value);
                     }
-                    Message::Renewed | Message::Gone | Message::Free { .. } => {}
+                    Message::Set { .. }
+                    | Message::Queue { .. }
+                    | Message::Undone
+                    | Message::Renewed
+                    | Message::Gone
+                    | Message::Free { .. } => {}
                 }
             }
         }

@@ -10,7 +10,7 @@ impl Client {
     }
 
     pub(super) fn waits(&self) -> bool {
-        matches!(self.phase, Phase::Asking { .. } | Phase::Listening { .. })
+        !matches!(self.phase, Phase::Idle | Phase::Holding { .. } | Phase::Dead)
     }
 
     /// Returns whether an awaited reply may be in flight.
@@ -60,7 +60,7 @@ impl Client {
         self.half_open = true;
     }
 
-    fn disconnect(&mut self) {
+    fn disconnect(&mut self, repeats_undo: bool) {
         // The request may be lost, so the client sends it again.
         for request in
             self.out.iter().filter(|request| matches!(request.what, RequestKind::Release | RequestKind::Abandon))
@@ -69,6 +69,9 @@ impl Client {
         }
         self.cut_off();
         match &mut self.phase {
+            // The first undo may still arrive, and would end a later hold of this attempt.
+            Phase::Undoing { is_sent: true } if !repeats_undo => self.end(RequestKind::Abandon),
+            Phase::Setting { .. } | Phase::Undoing { .. } => self.phase = Phase::Undoing { is_sent: false },
             Phase::Listening { .. } => self.phase = Phase::Asking { sent: None, mail: Mail::default() },
             Phase::Asking { sent, .. } => *sent = None,
             Phase::Holding { renewing, .. } => *renewing = None,
@@ -79,7 +82,7 @@ impl Client {
     fn tick(&mut self) {
         match &mut self.phase {
             Phase::Asking { sent: Some(sent), .. } => *sent = (*sent + 1).min(LEASE),
-            Phase::Listening { sent, .. } => *sent = (*sent + 1).min(LEASE),
+            Phase::Listening { sent, .. } | Phase::Setting { sent, .. } => *sent = (*sent + 1).min(LEASE),
             Phase::Holding { left, renewing } => {
                 *left -= 1;
                 if let Some(sent) = renewing {
@@ -89,7 +92,7 @@ impl Client {
                     self.end(RequestKind::Release);
                 }
             }
-            Phase::Idle | Phase::Asking { sent: None, .. } | Phase::Dead => {}
+            Phase::Idle | Phase::Undoing { .. } | Phase::Asking { sent: None, .. } | Phase::Dead => {}
         }
     }
 }
@@ -111,7 +114,8 @@ impl HandOff {
         let left = state.left;
         match client.phase {
             Phase::Idle => when(client.attempts_left > 0, Act::Begin),
-            Phase::Asking { sent: None, .. } => when(true, Act::Ask),
+            Phase::Asking { sent: None, .. } | Phase::Undoing { is_sent: false } => when(true, Act::Ask),
+            Phase::Setting { .. } | Phase::Undoing { is_sent: true } => when(!client.awaits_reply(), Act::GiveUp),
             Phase::Asking { sent: Some(sent), .. } => {
                 when(!client.awaits_reply() || sent > 0 && state.can_inject(left.give_up), Act::GiveUp);
             }
@@ -147,8 +151,18 @@ impl HandOff {
             Act::Begin => {
                 client.attempts_left -= 1;
                 client.attempt += 1;
-                client.phase = Phase::Asking { sent: Some(0), mail: Mail::default() };
-                client.send(RequestKind::Acquire);
+                if client.needs_token {
+                    client.phase = Phase::Asking { sent: Some(0), mail: Mail::default() };
+                    client.send(RequestKind::Acquire);
+                } else {
+                    client.phase = Phase::Setting { sent: 0, succeeded: None };
+                    client.send(RequestKind::Set);
+                    client.send(RequestKind::CheckQueue);
+                }
+            }
+            Act::Ask if matches!(client.phase, Phase::Undoing { .. }) => {
+                client.phase = Phase::Undoing { is_sent: true };
+                client.send(RequestKind::Undo);
             }
             Act::Ask => {
                 let mail = match client.phase {
@@ -165,7 +179,7 @@ impl HandOff {
             }
             Act::ServeStray => {
                 if let Some(request) = client.stray.remove(0) {
-                    state.strayed |= request.what == RequestKind::Acquire;
+                    state.strayed |= matches!(request.what, RequestKind::Acquire | RequestKind::Set);
                     self.run(state, number, request);
                 }
             }
@@ -179,6 +193,7 @@ impl HandOff {
                 match &mut client.phase {
                     Phase::Asking { sent, .. } => *sent = None,
                     Phase::Holding { renewing, .. } => *renewing = None,
+                    Phase::Setting { .. } | Phase::Undoing { .. } => client.end(RequestKind::Abandon),
                     _ => {}
                 }
             }
@@ -196,7 +211,7 @@ impl HandOff {
                     client.out.push(back);
                 }
             }
-            Act::Break => client.disconnect(),
+            Act::Break => client.disconnect(self.has_mutant(Mutant::ContinuesAfterRepeatedUndo)),
             Act::Notice => client.half_open = false,
             Act::LosePush => lose(client, true),
             Act::LoseReply => lose(client, false),
@@ -229,9 +244,25 @@ impl HandOff {
 
     /// Delivers a message to a client.
     fn receive(&self, state: &mut State, number: usize, message: Message) -> Result<(), String> {
+        let has_overtaken = state.queue.iter().any(|entry| entry.is_overtaken);
         let client = state.client(number);
-        let mut begun = None;
+        let (mut begun, needs_token) = (None, client.needs_token);
         match (message, &mut client.phase) {
+            (Message::Set { succeeded: reply }, Phase::Setting { succeeded, .. }) => *succeeded = Some(reply),
+            (Message::Queue { .. }, Phase::Setting { succeeded: Some(false), .. })
+            | (Message::Undone, Phase::Undoing { .. }) => {
+                client.phase = Phase::Asking { sent: None, mail: Mail::default() };
+            }
+            (Message::Queue { exists }, Phase::Setting { sent, succeeded: Some(true) })
+                if !exists || self.has_mutant(Mutant::IgnoresQueue) =>
+            {
+                match LEASE - *sent {
+                    0 => client.end(RequestKind::Release),
+                    _ if has_overtaken => return Err("a plain SET has overtaken a waiter".to_owned()),
+                    left => begun = Some((left, 0)),
+                }
+            }
+            (Message::Queue { .. }, Phase::Setting { .. }) => client.phase = Phase::Undoing { is_sent: false },
             (Message::Ours { token }, Phase::Asking { sent: Some(sent), .. }) => match LEASE - *sent {
                 // The reply took longer than the lease.
                 0 => client.end(RequestKind::Release),
@@ -268,6 +299,9 @@ impl HandOff {
         let holders = state.clients.iter().filter(Client::holds).count();
         if holders > 1 {
             return Err(format!("{holders} clients hold the lock at the same time"));
+        }
+        if !needs_token {
+            return Ok(());
         }
         if token <= state.highest {
             return Err("a token is not larger than that of the holder before".to_owned());

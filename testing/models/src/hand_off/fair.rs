@@ -68,7 +68,7 @@ impl HandOff {
                     self.act(state, Action { client: client as u8, act })?;
                     happened += 1;
                     if happened > MAX_STEPS_PER_TICK {
-                        return Err("without end something happens at once".to_owned());
+                        return Err("the clients loop forever within one tick".to_owned());
                     }
                 }
             }
@@ -100,9 +100,11 @@ impl HandOff {
             return Some(Act::Return);
         }
         match client.phase {
-            Phase::Asking { sent: None, .. } => return Some(Act::Ask),
+            Phase::Asking { sent: None, .. } | Phase::Undoing { is_sent: false } => return Some(Act::Ask),
             // Nothing is in flight.
-            Phase::Asking { sent: Some(_), .. } => return Some(Act::GiveUp),
+            Phase::Asking { sent: Some(_), .. } | Phase::Setting { .. } | Phase::Undoing { is_sent: true } => {
+                return Some(Act::GiveUp);
+            }
             Phase::Listening { sent, .. } if sent > 0 && !self.has_mutant(Mutant::NoTimer) => return Some(Act::Ask),
             _ if !client.stray.is_empty() => return Some(Act::ServeStray),
             Phase::Holding { .. } => return Some(Act::Release),

@@ -48,6 +48,10 @@ pub enum Mutant {
     TokenByClock,
     /// A ticket is the server's time, or the last ticket in the queue plus one.
     TicketByClock,
+    /// An acquire without a token keeps the lock even if there are waiters.
+    IgnoresQueue,
+    /// An acquire without a token goes on under the same id after it had to send its undo twice.
+    ContinuesAfterRepeatedUndo,
 }
 
 /// The parameters of a search.
@@ -57,6 +61,8 @@ pub struct Setup {
     pub clients: usize,
     /// The number of attempts that each client makes.
     pub attempts: [u8; 3],
+    /// How many of the clients need no token, and so start each attempt with a plain `SET`.
+    pub without_token: usize,
     /// How many faults of each kind there can be.
     pub faults: Faults,
     /// The maximum number of faults of all kinds combined.

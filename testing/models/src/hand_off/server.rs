@@ -5,11 +5,17 @@ use super::state::{Entry, Id, Lock, Message, Request, RequestKind, State};
 use super::{HAND_OFFS, HandOff, INITIAL_LEASE, LEASE, Mutant, STEP};
 
 impl HandOff {
-    /// Runs a script.
+    /// Runs a script or a command.
     pub(super) fn run(&self, state: &mut State, client: usize, request: Request) {
         let id = Id { client: client as u8, attempt: request.attempt };
         let answer = match request.what {
             RequestKind::Acquire => Some(self.acquire(state, id)),
+            RequestKind::Set => Some(Message::Set { succeeded: set_if_free(state, id) }),
+            RequestKind::CheckQueue => Some(Message::Queue { exists: !state.queue.is_empty() }),
+            RequestKind::Undo => {
+                self.release(state, id, false);
+                Some(Message::Undone)
+            }
             RequestKind::Renew => Some(self.renew(state, id)),
             RequestKind::Release | RequestKind::Abandon => {
                 self.release(state, id, request.what == RequestKind::Abandon);
@@ -104,7 +110,7 @@ impl HandOff {
             // Leave a gap for the "last ticket plus one" case above.
             state.highest_ticket() + 2
         };
-        state.queue.push(Entry { id, ticket, left: INITIAL_LEASE });
+        state.queue.push(Entry { id, ticket, left: INITIAL_LEASE, is_overtaken: false });
         ticket
     }
 
@@ -140,6 +146,15 @@ impl HandOff {
             at += 1;
         }
     }
+}
+
+fn set_if_free(state: &mut State, id: Id) -> bool {
+    let is_free = state.lock.is_none();
+    if is_free {
+        state.lock = Some(Lock { owner: id, token: 0, left: LEASE, count: 0 });
+        state.queue.iter_mut().for_each(|entry| entry.is_overtaken = true);
+    }
+    is_free
 }
 
 fn place_of(state: &State, id: Id) -> Option<usize> {

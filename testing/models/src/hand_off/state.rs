@@ -31,6 +31,8 @@ pub(super) struct Entry {
     pub(super) ticket: u8,
     /// The ticks until the entry expires. At 0 it has expired but is still queued.
     pub(super) left: u8,
+    /// A plain `SET` took the lock while this entry was queued. Only the checks use this.
+    pub(super) is_overtaken: bool,
 }
 
 /// What a client sends.
@@ -49,6 +51,12 @@ pub(super) enum RequestKind {
     Release,
     /// A release that leaves the queue as well.
     Abandon,
+    /// `SET NX PX`.
+    Set,
+    /// The `EXISTS` that follows a `SET`. Other clients' requests can run between the two.
+    CheckQueue,
+    /// The release of a `SET` that may have overtaken a waiter.
+    Undo,
 }
 
 /// A message to a client. A reply always belongs to the last request of its current attempt.
@@ -60,6 +68,13 @@ pub(super) enum Message {
     Others {
         ticket: u8,
     },
+    Set {
+        succeeded: bool,
+    },
+    Queue {
+        exists: bool,
+    },
+    Undone,
     Renewed,
     Gone,
     /// A push that hands the lock to a waiter.
@@ -91,6 +106,15 @@ pub(super) struct Mail {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
     Idle,
+    /// The client has sent `SET` and `EXISTS`. `succeeded` is the reply to the former.
+    Setting {
+        sent: u8,
+        succeeded: Option<bool>,
+    },
+    /// The client undoes its `SET`.
+    Undoing {
+        is_sent: bool,
+    },
     /// The client sends a request. `sent` is its age.
     Asking {
         sent: Option<u8>,
@@ -115,6 +139,7 @@ pub(super) struct Client {
     /// The number of the present attempt, or of the last one.
     pub(super) attempt: u8,
     pub(super) attempts_left: u8,
+    pub(super) needs_token: bool,
     /// Whether the client has a connection.
     pub(super) connected: bool,
     /// The server has not noticed that the connection closed.
@@ -233,10 +258,11 @@ pub struct Action {
 
 impl State {
     pub(super) fn new(setup: &Setup) -> Self {
-        let client = |attempts_left| Client {
+        let client = |attempts_left, needs_token| Client {
             phase: Phase::Idle,
             attempt: 0,
             attempts_left,
+            needs_token,
             connected: true,
             half_open: false,
             out: List::default(),
@@ -246,7 +272,7 @@ impl State {
         };
         let mut all = List::default();
         for &attempts in &setup.attempts[..setup.clients] {
-            all.push(client(attempts));
+            all.push(client(attempts, all.len() >= setup.without_token));
         }
         Self {
             lock: None,
@@ -273,7 +299,7 @@ impl State {
     ///
     /// Panics if the index is out of range.
     pub(super) fn client(&mut self, client: usize) -> &mut Client {
-        self.clients.get_mut(client).expect("actions name clients that there are")
+        self.clients.get_mut(client).expect("the client of an action exists")
     }
 }
 
@@ -318,6 +344,8 @@ impl fmt::Display for State {
             write!(f, " | {name} ")?;
             match client.phase {
                 Phase::Idle => write!(f, "idle")?,
+                Phase::Setting { sent, .. } => write!(f, "sets for {sent}")?,
+                Phase::Undoing { .. } => write!(f, "undoes")?,
                 Phase::Asking { sent: None, .. } => write!(f, "to ask")?,
                 Phase::Asking { sent: Some(sent), mail } => {
                     write!(f, "asks for {sent}")?;
