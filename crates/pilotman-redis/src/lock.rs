@@ -188,6 +188,11 @@ impl RedisLock {
     /// Tries to acquire a free mutex with plain commands, which cost the server far less than a script. The token is 0.
     /// Returns `None` if nothing was acquired, in which case the caller falls back to [`Self::acquire`].
     pub(crate) async fn acquire_without_token(&self, node: &Arc<Node>, attempt: &Attempt) -> Result<Option<Arc<Live>>> {
+        let live = node.live().await?;
+        // A share of a batch is cheaper still.
+        if live.is_batching() {
+            return Ok(None);
+        }
         let Keys { lock, queue, details: free_turn, .. } = &self.keys;
         let value = [&format_id(attempt.id), ":0:0:", node.process()].concat();
         let mut commands = redis::Pipeline::with_capacity(2);
@@ -196,7 +201,6 @@ impl RedisLock {
         // This needs no transaction. A waiter from before the `SET` is still queued after it, unless it has given up.
         exists.arg("EXISTS").arg(queue).arg(free_turn);
         commands.add_command(set).add_command(exists);
-        let live = node.live().await?;
         match node.pipeline(&live, &commands).await.as_deref() {
             Ok([Value::Okay, Value::Int(0)]) => return Ok(Some(live)),
             Ok([Value::Nil | Value::ServerError(_), _]) => return Ok(None),

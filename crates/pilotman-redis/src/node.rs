@@ -18,12 +18,14 @@ use crate::failure;
 use crate::incident::IncidentKind;
 use crate::options::RedisNode;
 use crate::push::Pushes;
-use crate::scripts::Script;
+use crate::scripts::{BatchScript, Script};
 
+mod batch;
 mod cluster;
 mod confirm;
 mod connect;
 mod connector;
+mod dispatch;
 mod health;
 mod loan;
 mod router;
@@ -34,8 +36,8 @@ mod survey;
 
 use cluster::{Cluster, Replacement};
 use confirm::Confirmer;
+use dispatch::Dispatcher;
 use health::Health;
-use loan::Lender;
 use silence::Silence;
 pub(crate) use survey::{Login, Primary, ServerConnection};
 
@@ -88,8 +90,6 @@ type ConnectResult = watch::Receiver<Option<Result<Arc<Live>>>>;
 /// An established connection that is not known to have failed.
 pub(crate) struct Live {
     conn: Conn,
-    /// `None` if the connection can't be lent to a caller's runtime.
-    lender: Option<Lender>,
     /// The server's name in messages.
     pub(crate) server: String,
     /// Changes with each server start. Empty if the user may not read it.
@@ -112,7 +112,7 @@ struct Session {
 }
 
 enum Conn {
-    One(MultiplexedConnection),
+    One(Dispatcher),
     Cluster(Cluster),
 }
 
@@ -139,11 +139,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Live {
-    async fn send(&self, slot: u16, cmd: &Cmd) -> RedisResult<Value> {
+    async fn send(&self, slot: u16, cmd: &Cmd, batch: Option<&'static BatchScript>) -> RedisResult<Value> {
         match &self.conn {
-            Conn::One(connection) => {
-                self.count_request();
-                let answer = exchange(connection, cmd).await;
+            Conn::One(dispatcher) => {
+                let answer = dispatcher.send(cmd, batch).await;
                 self.silence.answered();
                 answer
             }
@@ -152,10 +151,9 @@ impl Live {
         }
     }
 
-    fn count_request(&self) {
-        if let Some(lender) = &self.lender {
-            lender.count_request();
-        }
+    /// Returns whether a script call would probably be merged with those of other tasks.
+    pub(crate) fn is_batching(&self) -> bool {
+        matches!(&self.conn, Conn::One(dispatcher) if dispatcher.is_batching())
     }
 }
 
@@ -328,20 +326,25 @@ impl Node {
     }
 
     /// Sends one request, and watches the connection for silence.
-    async fn send(self: &Arc<Self>, live: &Arc<Live>, slot: u16, cmd: &Cmd) -> RedisResult<Value> {
+    async fn send(
+        self: &Arc<Self>,
+        live: &Arc<Live>,
+        slot: u16,
+        cmd: &Cmd,
+        batch: Option<&'static BatchScript>,
+    ) -> RedisResult<Value> {
         if self.spec.is_clustered() {
             return Box::pin(self.send_to_cluster(live, slot, cmd)).await;
         }
         self.watch_silence(live);
-        live.send(slot, cmd).await
+        live.send(slot, cmd, batch).await
     }
 
     /// Sends a pipeline to a single server, without retries. Server errors are returned as reply values.
     pub(crate) async fn pipeline(self: &Arc<Self>, live: &Arc<Live>, commands: &Pipeline) -> Result<Vec<Value>> {
-        let Conn::One(connection) = &live.conn else { return Err(Error::unsupported("a cluster takes no pipelines")) };
+        let Conn::One(dispatcher) = &live.conn else { return Err(Error::unsupported("a cluster takes no pipelines")) };
         self.watch_silence(live);
-        live.count_request();
-        let replies = connection.clone().send_packed_commands(commands, 0, commands.len()).await;
+        let replies = dispatcher.pipeline(commands).await;
         live.silence.answered();
         replies.map_err(|error| {
             self.drop_connection(live, &error);
@@ -358,7 +361,7 @@ impl Node {
         arguments: &[&str],
     ) -> Result<Answer> {
         let build = |name: &str, script: &str| {
-            let mut cmd = Cmd::with_capacity(3 + keys.len() + arguments.len(), 256);
+            let mut cmd = Cmd::with_capacity(3 + keys.len() + arguments.len(), 512);
             cmd.arg(name).arg(script).arg(keys.len());
             for key in keys {
                 cmd.arg(*key);
@@ -374,12 +377,12 @@ impl Node {
         loop {
             // The earlier request may have been executed.
             let live = self.live().await.map_err(|error| if repeated { error.no_effect(false) } else { error })?;
-            let mut result = self.send(&live, slot, &cmd).await;
+            let mut result = self.send(&live, slot, &cmd, script.batch).await;
             if let Err(error) = &result
                 && failure::code(error) == Some("NOSCRIPT")
             {
                 tracing::debug!(script = script.name, server = live.server, "loading a script");
-                result = Box::pin(self.send(&live, slot, &build("EVAL", &script.body))).await;
+                result = Box::pin(self.send(&live, slot, &build("EVAL", &script.body), None)).await;
             }
             let error = match result {
                 Ok(value) => {
@@ -422,7 +425,7 @@ impl Node {
     /// Sends a plain command.
     pub(crate) async fn command(self: &Arc<Self>, cmd: &Cmd) -> Result<Value> {
         let live = self.live().await?;
-        match self.send(&live, 0, cmd).await {
+        match self.send(&live, 0, cmd, None).await {
             Ok(value) => Ok(value),
             Err(error) => {
                 if failure::is_broken(&error) {

@@ -10,13 +10,47 @@ pub(crate) struct Script {
     pub(crate) hash: String,
     /// Whether the script is safe to retry when its outcome is unknown.
     pub(crate) repeatable: bool,
+    /// The script that runs several of these requests at once, if any.
+    pub(crate) batch: Option<&'static BatchScript>,
+}
+
+/// A script that runs requests for several locks; see `batch.lua`.
+#[derive(Debug)]
+pub(crate) struct BatchScript {
+    pub(crate) script: Script,
+    /// The number of keys in one request.
+    pub(crate) key_count: usize,
+    columns: String,
+}
+
+impl BatchScript {
+    /// Returns whether all requests of a batch must have the same key or argument at this position.
+    pub(crate) fn is_shared(&self, column: usize) -> bool {
+        self.columns.as_bytes().get(column) != Some(&b'n')
+    }
 }
 
 impl Script {
     pub(crate) fn new(name: &'static str, parts: &[&str]) -> Self {
         let body = parts.concat();
         let hash = redis::Script::new(&body).get_hash().to_owned();
-        Self { name, body, hash, repeatable: true }
+        Self { name, body, hash, repeatable: true, batch: None }
+    }
+
+    /// Adds a batch script with the fast path `run_all`. `keys` and `arguments` have one letter per position: `n` if each
+    /// request has its own value, and `1` if they share it. Further arguments are shared.
+    pub(crate) fn with_batch(self, keys: &str, arguments: &str, run_all: &[&str]) -> Self {
+        let (run_one, run_all) = (&self.body, run_all.concat());
+        let definitions = format!(
+            "local KEYS, ARGV, KEY_COLUMNS, ARGUMENT_COLUMNS = KEYS, ARGV, '{keys}', '{arguments}'\n\
+             local N = tonumber(table.remove(ARGV))\n\
+             local function run_one(KEYS, ARGV)\n{run_one}end\n\
+             local function run_all()\n{run_all}end\n"
+        );
+        let script = Self::new(self.name, &[&definitions, include_str!("scripts/batch.lua")]);
+        let batch = BatchScript { script, key_count: keys.len(), columns: [keys, arguments].concat() };
+        // Scripts are statics, so this happens once.
+        Self { batch: Some(Box::leak(Box::new(batch))), ..self }
     }
 }
 
@@ -25,18 +59,21 @@ pub(crate) const SHOWN: &str = include_str!("scripts/shown.lua");
 /// Detects a repeated release.
 pub(crate) const RELEASED: &str = include_str!("scripts/released.lua");
 pub(crate) const COMMON: &str = include_str!("scripts/common.lua");
+pub(crate) const RELEASE_BATCH: &str = include_str!("scripts/mutex_release_batch.lua");
+const ACQUIRE_BATCH: &str = include_str!("scripts/mutex_acquire_batch.lua");
 const MUTEX_KEYS: &str = "local LOCK, QUEUE, WAITERS, COUNTER, TURN, DONE = unpack(KEYS)\n";
 const MUTEX_HAND_OFF: &str = include_str!("scripts/mutex_hand_off.lua");
 const SHARED_KEYS: &str = "local HOLDERS, QUEUE, WAITERS, COUNTER, DETAILS, DONE = unpack(KEYS)\n";
 const SHARED_HAND_OFF: &str = include_str!("scripts/shared_hand_off.lua");
 
 macro_rules! mutex {
-    ($($name:ident = $file:literal $(after $fast:literal)? $(with $more:expr)?;)*) => {$(
+    ($($name:ident = $file:literal $(after $fast:literal)? $(with $more:ident)? $(, batch $batch:expr)?;)*) => {$(
         #[doc = concat!("`", $file, ".lua`.")]
         pub(crate) static $name: LazyLock<Script> = LazyLock::new(|| {
             let fast = concat!($(include_str!(concat!("scripts/", $fast, ".lua")))?);
             let body = include_str!(concat!("scripts/", $file, ".lua"));
             Script::new($file, &[fast, MUTEX_KEYS, $($more,)? SHOWN, COMMON, MUTEX_HAND_OFF, body])
+                $(.with_batch("nnn1n", "n", &$batch))?
         });
     )*};
 }
@@ -52,8 +89,10 @@ macro_rules! shared {
 }
 
 mutex! {
-    MUTEX_ACQUIRE = "mutex_acquire" after "mutex_acquire_fast";
-    MUTEX_RELEASE = "mutex_release" after "mutex_release_fast" with RELEASED;
+    MUTEX_ACQUIRE = "mutex_acquire" after "mutex_acquire_fast",
+        batch ["local COUNTER = KEYS[3 * N + 1]\n", COMMON, ACQUIRE_BATCH];
+    MUTEX_RELEASE = "mutex_release" after "mutex_release_fast" with RELEASED,
+        batch ["local IDS = 0\n", RELEASE_BATCH];
     MUTEX_NEXT_TOKEN = "mutex_next_token";
     MUTEX_BREAK = "mutex_break";
     MUTEX_INSPECT = "mutex_inspect";

@@ -77,7 +77,7 @@ const LOCK: &[RequiredCommand] = &[
     only_for("health checks", &["PING"]),
     // No client has this address.
     only_for("closing a silent connection", &["CLIENT", "KILL", "ID", "2147483647", "ADDR", "none"]),
-    only_for("the fast acquire on a quorum", &["MGET", KEY]),
+    only_for("faster acquires and releases", &["MGET", KEY]),
     // The script would stay in the server's cache.
     with_side_effect(only_for("preloading scripts", &["SCRIPT", "LOAD", "return 1"])),
 ];

@@ -130,7 +130,7 @@ impl Node {
         cmd: &Cmd,
     ) -> RedisResult<Value> {
         let mut guard = RequestGuard { node: self, live, slot, is_answered: false };
-        let answer = live.send(slot, cmd).await;
+        let answer = live.send(slot, cmd, None).await;
         // `MOVED` counts as unanswered: the driver falls back to another node when it can't reach the right one.
         guard.is_answered = !answer.as_ref().is_err_and(|error| matches!(failure::code(error), None | Some("MOVED")));
         drop(guard);
@@ -148,7 +148,7 @@ impl Node {
         let open = with_timeout(&self.spec, PROBE_TIMEOUT.saturating_add(self.spec.connect_timeout), async {
             sleep(PROBE_TIMEOUT).await;
             let new = self.open_cluster().await?;
-            new.send(slot, &probe).await.map_err(failed)?;
+            new.send(slot, &probe, None).await.map_err(failed)?;
             Ok(new)
         });
         let new = tokio::select! {
@@ -217,7 +217,6 @@ impl Node {
         cluster.identify(CHECK_INTERVAL.min(self.spec.connect_timeout / 5)).await;
         let live = Arc::new(Live {
             conn: Conn::Cluster(cluster),
-            lender: None,
             server: "the cluster".to_owned(),
             run_id: String::new(),
             generation: self.generation.fetch_add(1, Ordering::Relaxed) + 1,

@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 
 use super::confirm::{ConfirmRequest, Confirmer};
 use super::connector::Connector;
+use super::dispatch::Dispatcher;
 use super::health::{self, ServerIdentity, text};
 use super::loan::Lender;
 use super::silence::Silence;
@@ -171,8 +172,7 @@ impl Node {
         let silence = Silence::new(self.now().since(sent));
         tracing::debug!(server, "connected");
         Ok(Arc::new(Live {
-            conn: Conn::One(connection),
-            lender,
+            conn: Conn::One(Dispatcher::new(connection, lender)),
             server,
             run_id,
             generation,

@@ -26,8 +26,9 @@ use crate::options::{Password, RedisNode, Tls};
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The timeout for reconnecting to find out why a server closes new connections.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum number of commands queued for writing.
-const BUFFER: usize = 4096;
+/// The driver's queue has no limit, because requests that wait for room could change their order. A connection that
+/// stops draining it is replaced.
+const BUFFER: usize = tokio::sync::Semaphore::MAX_PERMITS;
 
 /// A connection, and the future that does its I/O unless the driver has spawned it.
 type Opened = (MultiplexedConnection, Option<BoxFuture<'static, ()>>);

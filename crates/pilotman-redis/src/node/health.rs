@@ -172,7 +172,7 @@ impl Node {
 
     /// Starts a health check if one is due.
     pub(super) fn check_if_due(self: &Arc<Self>, live: &Arc<Live>) {
-        let Conn::One(connection) = &live.conn else { return };
+        let Conn::One(dispatcher) = &live.conn else { return };
         let now = self.now();
         let last_check = live.last_check.load(Ordering::Relaxed);
         if now < Time::from_nanos(last_check).after(CHECK_INTERVAL)
@@ -184,7 +184,7 @@ impl Node {
             return;
         }
         self.health_checked.notify_one();
-        let (node, live, connection) = (self.clone(), live.clone(), connection.clone());
+        let (node, live, connection) = (self.clone(), live.clone(), dispatcher.connection.clone());
         self.spawn(async move {
             if tokio::time::timeout(CHECK_INTERVAL, node.check_health(&live, &connection)).await.is_err() {
                 tracing::debug!(server = live.server, "a health check timed out");

@@ -65,6 +65,10 @@ impl Lender {
         Self { owner: Handle::current().id(), streak: Mutex::new(streak), borrower }
     }
 
+    pub(super) fn is_lent(&self) -> bool {
+        self.borrower.borrow().is_some()
+    }
+
     /// Counts a request of the current task, which may begin or end a loan.
     pub(super) fn count_request(&self) {
         // A caller in `block_on` needs a thread switch in any case. A current-thread runtime often has no I/O driver,

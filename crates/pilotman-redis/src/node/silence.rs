@@ -71,7 +71,7 @@ impl Node {
         let (node, live) = (self.clone(), live.clone());
         self.spawn(async move {
             let ping = redis::cmd("PING");
-            match tokio::time::timeout(PROBE_TIMEOUT + 2 * live.silence.round_trip, live.send(0, &ping)).await {
+            match tokio::time::timeout(PROBE_TIMEOUT + 2 * live.silence.round_trip, live.send(0, &ping, None)).await {
                 Ok(Ok(_)) => live.silence.answered(),
                 Ok(Err(error)) => tracing::debug!(%error, server = live.server, "a silent connection has ended"),
                 Err(_) => {

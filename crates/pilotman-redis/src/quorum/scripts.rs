@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use crate::dotnet;
-use crate::scripts::{MUTEX_RENEW, RELEASED, SHARED_RENEW, SHOWN, Script};
+use crate::scripts::{MUTEX_RENEW, RELEASE_BATCH, RELEASED, SHARED_RENEW, SHOWN, Script};
 
 macro_rules! lua {
     ($name:literal) => {
@@ -40,7 +40,13 @@ const DOTNET_KEYS: &str =
     "local LOCK, QUEUE, WAITERS, COUNTER, RECORD, DETAILS, WRITER, DONE = unpack(KEYS)\nlocal READERS = LOCK\n";
 
 static MUTEX: LazyLock<Scripts> = LazyLock::new(|| {
-    Scripts::new(KEYS, &[SHOWN, lua!("mutex")], [lua!("acquire_fast"), lua!("release_fast")], &MUTEX_RENEW)
+    let scripts =
+        Scripts::new(KEYS, &[SHOWN, lua!("mutex")], [lua!("acquire_fast"), lua!("release_fast")], &MUTEX_RENEW);
+    Scripts {
+        acquire: scripts.acquire.with_batch("nnnn1n", "1nn", &[lua!("acquire_batch")]),
+        release: scripts.release.with_batch("nnnn1n", "nn", &["local IDS = N\n", RELEASE_BATCH]),
+        ..scripts
+    }
 });
 static SHARED: LazyLock<Scripts> =
     LazyLock::new(|| Scripts::new(KEYS, &[lua!("details"), lua!("shared")], [""; 2], &SHARED_RENEW));

@@ -4,6 +4,7 @@
 mod common;
 
 mod bad_input;
+mod batches;
 mod breaking;
 mod cluster;
 mod confirm;

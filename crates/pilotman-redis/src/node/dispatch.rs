@@ -1,0 +1,66 @@
+//! Chooses how a request reaches a single server: directly, or in a [batch](super::batch) if many are pending.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use redis::aio::MultiplexedConnection;
+use redis::{Cmd, Pipeline, RedisResult, Value};
+
+use super::batch::Batcher;
+use super::exchange;
+use super::loan::Lender;
+use crate::scripts::BatchScript;
+
+/// The number of pending requests at which batching starts.
+const BATCH_THRESHOLD: usize = 4;
+
+/// The connection to a single server.
+pub(super) struct Dispatcher {
+    pub(super) connection: MultiplexedConnection,
+    /// `None` if the connection can't be lent to a caller's runtime.
+    lender: Option<Lender>,
+    batcher: Batcher,
+    /// The number of requests whose replies haven't been read.
+    pending: AtomicUsize,
+}
+
+/// Counts a request as pending until it is dropped.
+struct PendingGuard<'a>(&'a AtomicUsize);
+
+impl Drop for PendingGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Dispatcher {
+    pub(super) fn new(connection: MultiplexedConnection, lender: Option<Lender>) -> Self {
+        Self { batcher: Batcher::start(connection.clone()), connection, lender, pending: AtomicUsize::new(0) }
+    }
+
+    pub(super) fn is_batching(&self) -> bool {
+        self.pending.load(Ordering::Relaxed) >= BATCH_THRESHOLD && !self.lender.as_ref().is_some_and(Lender::is_lent)
+    }
+
+    /// Sends a command after all earlier ones for the same lock.
+    pub(super) async fn send(&self, cmd: &Cmd, batch: Option<&'static BatchScript>) -> RedisResult<Value> {
+        let _pending = self.count_request();
+        if !self.batcher.is_empty() || batch.is_some() && self.is_batching() {
+            return self.batcher.send(cmd.clone(), batch).await;
+        }
+        exchange(&self.connection, cmd).await
+    }
+
+    /// Sends a pipeline. It may overtake queued requests, so it must be the first request of its attempt.
+    pub(super) async fn pipeline(&self, commands: &Pipeline) -> RedisResult<Vec<Value>> {
+        let (_pending, mut connection) = (self.count_request(), self.connection.clone());
+        connection.send_packed_commands(commands, 0, commands.len()).await
+    }
+
+    fn count_request(&self) -> PendingGuard<'_> {
+        if let Some(lender) = &self.lender {
+            lender.count_request();
+        }
+        self.pending.fetch_add(1, Ordering::Relaxed);
+        PendingGuard(&self.pending)
+    }
+}

@@ -1,0 +1,26 @@
+-- Runs N requests for distinct locks. `run_one` is the script of a single request. `run_all` is the fast path for
+-- uncontended locks, which returns nil if it doesn't apply.
+-- KEYS and ARGV hold the requests column by column: N words for a column marked 'n', and one shared word for any other.
+-- Returns an array of N replies, or one reply that applies to all requests.
+local succeeded, reply = pcall(run_all)
+if succeeded and reply then return reply end
+
+local function row(words, columns, nth)
+  local found, at = {}, 1
+  while words[at] do
+    local column = #found + 1
+    local is_shared = string.sub(columns, column, column) ~= 'n'
+    found[column] = words[is_shared and at or at + nth - 1]
+    at = at + (is_shared and 1 or N)
+  end
+  return found
+end
+
+-- If `run_all` failed halfway, `run_one` recognizes the holds that it granted.
+local replies = {}
+for nth = 1, N do
+  succeeded, reply = pcall(run_one, row(KEYS, KEY_COLUMNS, nth), row(ARGV, ARGUMENT_COLUMNS, nth))
+  if not succeeded then reply = {err = 'ERR ' .. (type(reply) == 'table' and reply.err or reply)} end
+  replies[nth] = reply or false
+end
+return replies

@@ -1,0 +1,9 @@
+-- Releases N mutexes if the callers hold all of them and none has waiters; see batch.lua. The ids follow ARGV[IDS].
+if redis.call('EXISTS', unpack(KEYS, N + 1, 2 * N)) > 0 then return end
+local values = redis.call('MGET', unpack(KEYS, 1, N))
+for nth = 1, N do
+  local value, id = values[nth], ARGV[IDS + nth]
+  if not value or value:sub(1, #id) ~= id then return end
+end
+redis.call('DEL', unpack(KEYS, 1, N))
+return 1

@@ -1,0 +1,167 @@
+//! Tests concurrent acquires and releases, which share script calls.
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use pilotman_core::{ErrorKind, Guard, Locks, Release, Result};
+use pilotman_redis::{RedisBackend, RedlockBackend};
+use pilotman_testkit::servers::redis::{Node, ServerRelease};
+use tokio::runtime::Handle;
+
+use crate::common::{LONG, SHORT_TIMEOUT, at, eventually, get, granted, waiter};
+use crate::redlock::quorum::{redlock, scripts_run};
+
+const COUNT: usize = 20;
+
+/// Runs a test on a single server and on a quorum. The locks use the test's thread, so batches are deterministic.
+async fn on_both_backends(test: impl AsyncFn(&Node, Locks, Locks)) {
+    for (release, is_quorum) in ServerRelease::available().into_iter().flat_map(|one| [(one, false), (one, true)]) {
+        let node = Node::start_release(release, &[]).unwrap();
+        let connect = async || {
+            let builder = match is_quorum {
+                true => Locks::builder(RedlockBackend::new(redlock([at(node.port())])).unwrap()),
+                false => Locks::builder(RedisBackend::new(at(node.port())).unwrap()),
+            };
+            let locks = builder.runtime(Handle::current()).build();
+            locks.check().await.unwrap();
+            locks
+        };
+        test(&node, connect().await, connect().await).await;
+    }
+}
+
+async fn try_all(locks: &Locks) -> Vec<Result<Option<Guard>>> {
+    join_all((0..COUNT).map(async |nth| locks.mutex(format!("m{nth}")).try_acquire().await)).await
+}
+
+fn guards(results: Vec<Result<Option<Guard>>>) -> Vec<Guard> {
+    results.into_iter().map(|result| result.unwrap().unwrap()).collect()
+}
+
+async fn release_all(guards: Vec<Guard>) -> Vec<bool> {
+    join_all(guards.into_iter().map(async |guard| guard.release().await.unwrap() == Release::Released)).await
+}
+
+fn matching(node: &Node, pattern: &str) -> Vec<String> {
+    node.cli(&["KEYS", pattern]).unwrap().items().iter().map(|key| key.text().unwrap().to_owned()).collect()
+}
+
+#[tokio::test]
+#[ignore = "long: it starts each server release"]
+async fn concurrent_requests_share_scripts_and_the_fast_path() {
+    on_both_backends(async |node, ours, _| {
+        node.cli(&["CONFIG", "RESETSTAT"]).unwrap();
+        let held = guards(try_all(&ours).await);
+        for (nth, guard) in held.iter().enumerate() {
+            let key = format!("m{nth}");
+            assert_eq!(get(node, &key).unwrap().split(':').nth(2).unwrap().parse().ok(), guard.token());
+            assert!(node.cli(&["PTTL", &key]).unwrap().integer() > Some(0));
+        }
+        assert_eq!(release_all(held).await, [true; COUNT]);
+        assert!(matching(node, "m*").is_empty());
+        assert!(scripts_run(node) < 20, "{} scripts", scripts_run(node));
+        let stats = node.cli(&["INFO", "commandstats"]).unwrap().to_string();
+        let checks = stats.split_once("cmdstat_exists:calls=").unwrap().1.split(',').next().unwrap();
+        assert!(checks.parse::<usize>().unwrap() < COUNT, "{stats}");
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "long: it starts each server release"]
+async fn tokens_exceed_a_counter_that_is_ahead_of_the_clock() {
+    on_both_backends(async |node, ours, _| {
+        let mut last = 8_000_000_000_000_000;
+        for counter in ["pilotman:token", "pilotman:quorum:token:mutex:{m19}"] {
+            node.cli(&["SET", counter, &last.to_string()]).unwrap();
+        }
+        for _ in 0..2 {
+            let held = guards(try_all(&ours).await);
+            let token = held[19].token().unwrap();
+            assert!(token > std::mem::replace(&mut last, token));
+            release_all(held).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "long: it starts each server release"]
+async fn each_request_gets_its_own_outcome() {
+    on_both_backends(async |node, ours, others| {
+        node.cli(&["RPUSH", "m10", "data"]).unwrap();
+        let _held = others.mutex("m11").acquire().await.unwrap();
+        let mut results = try_all(&ours).await;
+        assert!(results.remove(11).unwrap().is_none());
+        let alone = ours.mutex("m10").try_acquire().await.unwrap_err();
+        assert_eq!(results.remove(10).unwrap_err().kind(), alone.kind());
+        node.cli(&["SET", "m9", "another holder"]).unwrap();
+        assert_eq!(release_all(guards(results)).await, (0..COUNT - 2).map(|nth| nth != 9).collect::<Vec<_>>());
+        assert_eq!(matching(node, "m*").len(), 3);
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "long: it starts each server release"]
+async fn batches_hand_off_and_overtake_no_waiter() {
+    on_both_backends(async |node, ours, others| {
+        let queued = || eventually("the waiter is queued", LONG, || !matching(node, "*queue*").is_empty());
+        let held = guards(try_all(&ours).await);
+        let waiting = waiter(&others.mutex("m19"));
+        queued().await;
+        assert_eq!(release_all(held).await, [true; COUNT]);
+        assert_eq!(matching(node, "m*"), ["m19"]);
+        let _expired = granted("the hand-off", SHORT_TIMEOUT, waiting).await;
+
+        // Different options bypass the local queue.
+        let waiting = waiter(&others.mutex("m19").retry(LONG));
+        queued().await;
+        node.cli(&["DEL", "m19"]).unwrap();
+        assert!(try_all(&ours).await.remove(19).unwrap().is_none());
+        drop(granted("the waiter is first", SHORT_TIMEOUT, waiting).await);
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "long: it starts each server release"]
+async fn batches_survive_flushed_scripts_and_missing_permissions() {
+    on_both_backends(async |node, ours, _| {
+        for command in [&["PING"][..], &["SCRIPT", "FLUSH"], &["ACL", "SETUSER", "default", "-mget"]] {
+            node.cli(command).unwrap();
+            assert_eq!(release_all(guards(try_all(&ours).await)).await, [true; COUNT], "{command:?}");
+        }
+        node.cli(&["ACL", "SETUSER", "default", "resetkeys", "~pilotman:*", "~m?", "~m1[0-8]"]).unwrap();
+        let mut results = try_all(&ours).await;
+        assert_eq!(results.remove(19).unwrap_err().kind(), ErrorKind::Misconfigured);
+        assert_eq!(release_all(guards(results)).await, [true; COUNT - 1]);
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "long: it starts each server release"]
+async fn cancelled_batch_leaves_nothing_behind() {
+    on_both_backends(async |node, ours, _| {
+        assert!(try_all(&ours).now_or_never().is_none());
+        release_all(guards(try_all(&ours).await)).await;
+        let mut attempts = Box::pin(try_all(&ours));
+        assert!(attempts.as_mut().now_or_never().is_none());
+        eventually("the grants", LONG, || matching(node, "m*").len() == COUNT).await;
+        drop(attempts);
+        ours.close().await;
+        assert!(matching(node, "m*").is_empty());
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "long: it starts each server release"]
+async fn batch_checks_the_membership_record() {
+    on_both_backends(async |node, ours, _| {
+        let Some(record) = get(node, "pilotman:quorum") else { return };
+        node.cli(&["SET", "pilotman:quorum", &format!("another-{record}")]).unwrap();
+        assert!(try_all(&ours).await.iter().all(Result::is_err));
+    })
+    .await;
+}
