@@ -62,7 +62,7 @@ fn measure_with_waiters(runtime: &Runtime, count: usize) -> Result<(), Failure> 
     let requests = server.requests()? - before - own_requests;
     let summary = Summary::of(holds, count)?;
     // To the library, each waiter looks like a separate process.
-    let gaps: Vec<f64> = summary.elsewhere.into_iter().measure_with_waiters(summary.here).collect();
+    let gaps: Vec<f64> = summary.elsewhere.into_iter().chain(summary.here).collect();
     figure(&format!("waiters-{count}-requests"), requests as f64 / total as f64, "requests");
     figure(&format!("waiters-{count}-p50"), quantile(&gaps, 0.5), "ms");
     figure(&format!("waiters-{count}-p99"), quantile(&gaps, 0.99), "ms");
