@@ -46,6 +46,9 @@ pub(crate) fn open_or_create(path: &Path, trust: Trust) -> Result<OwnedFd> {
             None => create(path, trust)?,
         }
     }
+    if let Some(link) = path.ancestors().find(|path| path.is_symlink() && !path.exists()) {
+        return Err(unusable(link, "is a symbolic link to a missing directory", "create that directory"));
+    }
     Err(Error::unavailable(format!("the lock directory {} keeps being removed", path.display())).no_effect(true))
 }
 
@@ -127,16 +130,9 @@ fn create(path: &Path, trust: Trust) -> Result<()> {
         create_parents(parent, trust).map_err(|error| fail(parent, error))?;
     }
     let mode = if trust.shared { SHARED_MODE } else { PRIVATE_MODE };
-    match DirBuilder::new().mode(mode).create(path) {
-        // The umask may have removed bits from the mode.
-        Ok(()) => match rustix::fs::chmod(path, Mode::from_raw_mode(mode as _)) {
-            Ok(()) | Err(Errno::NOENT) => Ok(()),
-            Err(errno) => Err(failed("can't set the mode of", path, errno)),
-        },
-        Err(error) if matches!(error.kind(), std::io::ErrorKind::AlreadyExists | std::io::ErrorKind::NotFound) => {
-            Ok(())
-        }
-        Err(error) => Err(fail(path, error)),
+    match create_one(path, mode) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(fail(path, error)),
+        _ => Ok(()),
     }
 }
 
@@ -144,12 +140,40 @@ fn create_parents(path: &Path, trust: Trust) -> std::io::Result<()> {
     if let Some(parent) = path.parent().filter(|parent| !parent.exists()) {
         create_parents(parent, trust)?;
     }
-    let mode = if trust.shared { PARENT_MODE } else { PRIVATE_MODE };
-    match DirBuilder::new().mode(PRIVATE_MODE).create(path) {
+    create_one(path, if trust.shared { PARENT_MODE } else { PRIVATE_MODE })
+}
+
+/// Creates a directory with this mode. Succeeds if another process created it first.
+fn create_one(path: &Path, mode: u32) -> std::io::Result<()> {
+    // Some file systems can't rename without replacing. Any other error occurs again below.
+    #[cfg(target_os = "linux")]
+    if mode != PRIVATE_MODE && create_atomically(path, mode).is_ok() {
+        return Ok(());
+    }
+    match DirBuilder::new().mode(mode).create(path) {
+        // The umask may have removed bits from the mode.
         Ok(()) => rustix::fs::chmod(path, Mode::from_raw_mode(mode as _)).map_err(std::io::Error::from),
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error),
     }
+}
+
+/// Creates a directory that appears with its final mode, so that it never refuses another user.
+#[cfg(target_os = "linux")]
+fn create_atomically(path: &Path, mode: u32) -> rustix::io::Result<()> {
+    use pilotman_core::random::{Random, SystemRandom};
+
+    let temporary =
+        path.with_file_name(format!(".pilotman-new-{}-{:x}", std::process::id(), SystemRandom::new().next()));
+    rustix::fs::mkdir(&temporary, Mode::RWXU)?;
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let result = rustix::fs::open(&temporary, flags, Mode::empty())
+        .and_then(|directory| rustix::fs::fchmod(directory, Mode::from_raw_mode(mode)))
+        .and_then(|()| rustix::fs::renameat_with(CWD, &temporary, CWD, path, rustix::fs::RenameFlags::NOREPLACE));
+    if result.is_err() {
+        rustix::fs::rmdir(&temporary)?;
+    }
+    result
 }
 
 /// Returns the type of a file.
@@ -219,6 +243,38 @@ mod tests {
         if rustix::process::geteuid().is_root() {
             std::os::unix::fs::lchown(&link, Some(65534), None).unwrap();
             assert_eq!(open(&link, trust(false)).unwrap_err().kind(), ErrorKind::Misconfigured);
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn shared_directory_appears_with_its_final_mode() {
+        use rustix::fs::inotify;
+
+        for (path, wanted) in [("new", SHARED_MODE), ("new/locks", PARENT_MODE)] {
+            let root = tempfile::tempdir().unwrap();
+            let watcher = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC).unwrap();
+            inotify::add_watch(&watcher, root.path(), inotify::WatchFlags::ATTRIB).unwrap();
+            open_or_create(&root.path().join(path), trust(true)).unwrap();
+            let mut buffer = [std::mem::MaybeUninit::uninit(); 1024];
+            let mut events = inotify::Reader::new(&watcher, &mut buffer);
+            while let Ok(event) = events.next() {
+                assert_ne!(event.file_name(), Some(c"new"), "the mode changed after the directory appeared");
+            }
+            // The loser of a race leaves nothing behind.
+            create(&root.path().join("new"), trust(true)).unwrap();
+            assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 1);
+            assert_eq!(mode(&root.path().join("new")), wanted);
+        }
+    }
+
+    #[test]
+    fn dangling_link_is_misconfigured() {
+        let root = tempfile::tempdir().unwrap();
+        symlink("missing", root.path().join("link")).unwrap();
+        for path in ["link", "link/locks"] {
+            let error = open_or_create(&root.path().join(path), trust(false)).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
         }
     }
 
