@@ -101,16 +101,23 @@ const fn letter(primitive: Primitive) -> char {
 }
 
 /// Returns hashes that identify a lock. Two invocations get a matching hash if they write the server address
-/// identically.
+/// identically, apart from a trailing slash or Redis's default database.
 fn identities(locks: &Locks, backend: &Backend, name: &str, primitive: Primitive) -> Result<Vec<u64>> {
-    let mut hasher = DefaultHasher::new();
-    locks.backend_kind().hash(&mut hasher);
-    if !is_local(locks) {
-        backend.server().hash(&mut hasher);
-    }
     let physical = locks.physical_name(name, primitive)?;
-    physical.hash(&mut hasher);
-    let mut all = vec![hasher.finish()];
+    let hash = |server: &str| {
+        let mut hasher = DefaultHasher::new();
+        locks.backend_kind().hash(&mut hasher);
+        if !is_local(locks) {
+            server.hash(&mut hasher);
+        }
+        physical.hash(&mut hasher);
+        hasher.finish()
+    };
+    let server = backend.server();
+    let without_database = server.strip_suffix("/0").filter(|_| locks.backend_kind() == "redis");
+    // Older versions hash only the address as it is written.
+    let mut all = vec![hash(&server), hash(without_database.unwrap_or(server.trim_end_matches('/')))];
+    all.dedup();
     if backend.origin == Origin::Default {
         // The default backend has two directories, and the other call may see only one.
         let mut hasher = DefaultHasher::new();

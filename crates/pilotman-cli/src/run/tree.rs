@@ -68,6 +68,11 @@ fn has_own_proc() -> bool {
 
 /// Kills all descendants and waits for them to exit. Skips processes that this user may not signal.
 pub(super) fn kill_all() {
+    kill_all_except(None);
+}
+
+/// Like [`kill_all`], but spares the processes in `group`.
+pub(super) fn kill_all_except(group: Option<Pid>) {
     let mut pause = FIRST_PAUSE;
     let mut empty_searches = 0;
     while empty_searches < EMPTY_SEARCHES {
@@ -79,7 +84,7 @@ pub(super) fn kill_all() {
         }
         // A child exists. If /proc doesn't show it, keep waiting until it exits.
         let is_hidden = || cfg!(target_os = "linux") && children(Pid::this()).is_empty();
-        let is_empty = signal_all(Signal::SIGKILL, None) == 0 && !is_hidden();
+        let is_empty = signal_all(Signal::SIGKILL, group) == 0 && !is_hidden();
         empty_searches = if is_empty { empty_searches + 1 } else { 0 };
         thread::sleep(pause);
         pause = (pause * 2).min(LONGEST_PAUSE);

@@ -203,7 +203,8 @@ impl Relay {
             };
             if !Signal::try_from(signal).is_ok_and(|signal| Signals::is_ending(signal) && signal != Signal::SIGABRT) {
                 // The guardian was killed, or aborted for lack of memory. Other signals are deliberate.
-                tree::kill_all();
+                // The job has its own group. Children in this one predate it: `sidecar & exec pilotman run`.
+                tree::kill_all_except(Some(getpgrp()));
             }
             return Some(Ending::Signal(signal));
         }

@@ -308,3 +308,16 @@ fn killed_wrapper_ends_job_that_changed_its_credentials() {
         Running::start(jobs.pilotman(&["--close"], "exec setpriv --regid=65534 --clear-groups sh tree"), "held ");
     jobs.assert_next_runs_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn killed_guardian_spares_processes_started_before_exec() {
+    let scratch = Scratch::new();
+    let script = r#"
+        (for i in $(seq 3000); do [ -e go ] && break; sleep 0.01; done; echo alive >sidecar) &
+        exec "$0" --backend "$1" run x sh -c 'kill -9 $PPID; sleep 30'"#;
+    let arguments = ["-c", script, env!("CARGO_BIN_EXE_pilotman"), &scratch.url()];
+    assert!(!Command::new("sh").args(arguments).current_dir(scratch.path("")).status().unwrap().success());
+    scratch.write("go", "");
+    until("the sidecar's answer", || scratch.read("sidecar") == "alive\n");
+}

@@ -108,3 +108,17 @@ fn outer_lock_is_recognized_in_new_directory_below_symlink() {
     let output = command.env("PILOTMAN_BACKEND", scratch.url().replace("/locks", "/link/new/locks")).output().unwrap();
     assert!(err(&output).contains("an outer job holds the lock"), "{output:?}");
 }
+
+#[cfg(feature = "redis")]
+#[test]
+fn outer_lock_is_recognized_with_default_database_in_url() {
+    let scratch = Scratch::new();
+    let server = pilotman_testkit::servers::shared("redis").unwrap();
+    let url = |path| format!("{}{path}?prefix=spelling-{}:", server.url(), std::process::id());
+    for (path, is_same) in [("/", true), ("/0", true), ("/1", false)] {
+        let output =
+            nested(&scratch, &["--backend", &url(""), "x"], &format!("ME --backend '{}' run -n x true", url(path)));
+        assert_eq!(code(&output), if is_same { 75 } else { 0 }, "{output:?}");
+        assert_eq!(err(&output).contains("an outer job holds the lock"), is_same, "{output:?}");
+    }
+}
