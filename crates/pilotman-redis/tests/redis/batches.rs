@@ -13,6 +13,7 @@ use crate::redlock::quorum::{redlock, scripts_run};
 const COUNT: usize = 20;
 
 /// Runs a test on a single server and on a quorum. The locks use the test's thread, so batches are deterministic.
+#[expect(clippy::future_not_send, reason = "the future of an async closure can't be required to be Send")]
 async fn on_both_backends(test: impl AsyncFn(&Node, Locks, Locks)) {
     for (release, is_quorum) in ServerRelease::available().into_iter().flat_map(|one| [(one, false), (one, true)]) {
         let node = Node::start_release(release, &[]).unwrap();
