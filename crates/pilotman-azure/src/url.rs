@@ -1,6 +1,6 @@
 //! Parses `azblob://` URLs.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use pilotman_core::address::{Address, Query, UrlFormat, secret, tls};
 use pilotman_core::{Error, Result};
@@ -142,17 +142,7 @@ fn location(container: &str, query: &mut Query) -> Result<AzureBlob> {
 fn from_connection_string(source: secret::Secret, container: &str) -> Result<AzureBlob> {
     let text = source.read()?;
     let azure = AzureBlob::connection_string(&text, container)?;
-    let last = Mutex::new(text.clone());
-    let current = move || {
-        let read = source.read();
-        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
-        match read {
-            Ok(text) => *last = text,
-            // A program may remove the file or variable once it has started.
-            Err(error) => tracing::debug!(%error, "using the last connection string"),
-        }
-        ConnectionString::parse(&last)
-    };
+    let current = move || ConnectionString::parse(&source.read()?);
     let missing = |part| Error::misconfigured(format!("the connection string no longer contains {part}"));
     Ok(match ConnectionString::parse(&text)? {
         ConnectionString { emulator: false, key: Some(_), .. } => {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use pilotman_core::address::Reloadable;
+use pilotman_core::address::tls::MAX_PEM_SIZE;
 use pilotman_core::{Error, Result};
 
 use crate::options::{Host, MsSql, TlsMode};
@@ -157,12 +159,9 @@ pub(crate) fn read(text: &str) -> Result<MsSql> {
                     .with_advice("remove Authentication, and set a token (MsSql::entra_token_from)"));
             }
             Key::Certificate => {
-                let read = move || {
-                    std::fs::read(value.trim())
-                        .map_err(|error| invalid("ServerCertificate", "a readable file").with_source(error))
-                };
-                read()?;
-                mssql = mssql.ca_from(read);
+                let file = Reloadable::file("ServerCertificate", value.trim().to_owned(), MAX_PEM_SIZE);
+                file.read()?;
+                mssql = mssql.ca_from(move || file.read());
             }
             Key::Unsupported(what) if parse_bool("a keyword", &value)? => {
                 return Err(Error::misconfigured(format!(

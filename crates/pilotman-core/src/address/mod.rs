@@ -8,6 +8,7 @@ mod endpoints;
 mod format;
 mod pem;
 mod query;
+mod reload;
 pub mod secret;
 mod text;
 pub mod tls;
@@ -21,6 +22,7 @@ pub use self::duration::{parse_duration, show_duration};
 pub use self::endpoints::EndpointList;
 pub use self::format::{UrlFormat, UrlOption};
 pub use self::query::{LOCK_OPTIONS, Query};
+pub use self::reload::Reloadable;
 pub use self::text::unquote;
 use crate::{Error, Result};
 

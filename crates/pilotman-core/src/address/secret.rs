@@ -1,11 +1,8 @@
 //! URL options for credentials. A secret can come from the URL, an environment variable or a file.
 
-use std::env::{self, VarError};
 use std::fmt;
-use std::fs::File;
-use std::io::Read;
 
-use super::{Query, UrlOption, text};
+use super::{Query, Reloadable, UrlOption, text};
 use crate::{Error, Result};
 
 /// The maximum size of a secret file, in bytes.
@@ -25,10 +22,10 @@ crate::url_options! {
 pub enum Secret {
     /// The secret itself.
     Given(String),
-    /// The option, and the environment variable that it names.
-    Variable(&'static str, String),
-    /// The option, and the path that it names.
-    File(&'static str, String),
+    /// An environment variable.
+    Variable(Reloadable),
+    /// A file.
+    File(Reloadable),
 }
 
 impl fmt::Debug for Secret {
@@ -38,27 +35,14 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// Reads a pipe such as `/dev/stdin` or `<(…)` now, because a second read would find it empty.
-    fn read_if_pipe(self) -> Result<Self> {
-        match &self {
-            Self::File(_, path) if is_pipe(path) => self.read().map(Self::Given),
-            _ => Ok(self),
-        }
-    }
-
-    /// Returns the current secret, or `Misconfigured` if its variable or file is missing, unreadable or empty.
+    /// Returns the current secret, or `Misconfigured` if its variable or file is empty or has never been readable.
     pub fn read(&self) -> Result<String> {
-        let (option, text) = match self {
+        let source = match self {
             Self::Given(secret) => return Ok(secret.clone()),
-            Self::Variable(option, variable) => (*option, from_variable(option, variable)?),
-            Self::File(option, path) => {
-                let bytes = read_file(option, path, MAX_SECRET_SIZE)?;
-                let text = text::decode(&bytes).map_err(|what| {
-                    invalid(option, &format!("names a file that {what}")).with_advice("save it as UTF-8")
-                })?;
-                (*option, text)
-            }
+            Self::Variable(source) | Self::File(source) => source,
         };
+        let text =
+            text::decode(&source.read()?).map_err(|problem| source.invalid(problem).with_advice("save it as UTF-8"))?;
         let mut secret = text.as_str();
         // Editors and `echo` add trailing empty lines. Quotes and spaces belong to the secret.
         while let Some((before, last)) = secret.rsplit_once(['\r', '\n'])
@@ -67,8 +51,7 @@ impl Secret {
             secret = before;
         }
         match secret {
-            "" if matches!(self, Self::File(..)) => Err(invalid(option, "names a file that is empty")),
-            "" => Err(invalid(option, "names an environment variable that is empty")),
+            "" => Err(source.invalid("is empty")),
             secret => Ok(secret.to_owned()),
         }
     }
@@ -89,13 +72,13 @@ pub fn take(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Res
 /// `Misconfigured` if there are several sources. No error quotes a value, because it may be a misplaced secret.
 pub fn find(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Result<Option<Secret>> {
     let options = query.take_all(option).into_iter().map(|(name, value)| match name.rsplit_once('-') {
-        Some((_, "env")) => Secret::Variable(name, value),
-        Some((_, "file")) => Secret::File(name, value),
+        Some((_, "env")) => Secret::Variable(Reloadable::variable(name, value)),
+        Some((_, "file")) => Secret::File(Reloadable::file(name, value, MAX_SECRET_SIZE)),
         _ => Secret::Given(value),
     });
     let mut sources = in_url.map(Secret::Given).into_iter().chain(options);
     match (sources.next(), sources.count()) {
-        (secret, 0) => secret.map(Secret::read_if_pipe).transpose(),
+        (secret, 0) => Ok(secret),
         (_, more) => Err(Error::misconfigured(format!("the {} is given {} times", option.names[0], more + 1))
             .with_advice(format!("give it in the URL, or in one of the options {}", option.names.join(", ")))),
     }
@@ -104,32 +87,6 @@ pub fn find(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Res
 /// Takes the user name. `in_url` is the name from the URL's `user:password@` part.
 pub fn take_username(query: &mut Query, in_url: Option<String>) -> Result<Option<String>> {
     query.take_or(USERNAME, in_url, "user name")
-}
-
-fn from_variable(option: &'static str, variable: &str) -> Result<String> {
-    env::var(variable).map_err(|error| match error {
-        VarError::NotUnicode(_) => invalid(option, "names an environment variable that is not UTF-8"),
-        VarError::NotPresent => invalid(option, "names an environment variable that is not set"),
-    })
-}
-
-pub(super) fn is_pipe(path: &str) -> bool {
-    std::fs::metadata(path).is_ok_and(|found| !found.is_file() && !found.is_dir())
-}
-
-pub(super) fn read_file(option: &'static str, path: &str, max_size: u64) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    // The extra byte reveals a file that is too long.
-    let read = File::open(path).and_then(|file| file.take(max_size + 1).read_to_end(&mut bytes));
-    read.map_err(|error| invalid(option, "names a file that can't be read").with_source(error))?;
-    match bytes.len() as u64 > max_size {
-        true => Err(invalid(option, "names a file that is too long")),
-        false => Ok(bytes),
-    }
-}
-
-pub(super) fn invalid(option: &'static str, how: &str) -> Error {
-    Error::misconfigured(format!("the option '{option}' {how}"))
 }
 
 #[cfg(test)]
@@ -142,7 +99,8 @@ mod tests {
         let path = directory.path().join("my password");
         let read = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
-            Secret::File("password-file", path.display().to_string()).read().map_err(|error| error.to_string())
+            let file = Reloadable::file("password-file", path.display().to_string(), MAX_SECRET_SIZE);
+            Secret::File(file).read().map_err(|error| error.to_string())
         };
         let password = " \"hunter 2ß\" ";
         for after in ["", "\n", "\r\n", "\r", "\n\n", "\n  \n"] {
@@ -154,29 +112,5 @@ mod tests {
         }
         assert!(read(b"hunter2\xDF").unwrap_err().contains("save it as UTF-8"));
         assert!(read(b"\r\n").unwrap_err().contains("is empty"));
-    }
-
-    #[cfg(target_os = "linux")]
-    #[test]
-    fn secret_in_a_pipe_is_read_once() {
-        use std::io::Write;
-        use std::os::fd::AsRawFd;
-
-        let (reader, mut writer) = std::io::pipe().unwrap();
-        writer.write_all(b"hunter2\n").unwrap();
-        drop(writer);
-        let path = format!("/proc/self/fd/{}", reader.as_raw_fd());
-        let secret = Secret::File("password-file", path).read_if_pipe().unwrap();
-        assert_eq!((secret.read().unwrap(), secret.read().unwrap()), ("hunter2".into(), "hunter2".into()));
-    }
-
-    #[test]
-    fn secret_in_a_file_is_read_again() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, "old").unwrap();
-        let secret = Secret::File("password-file", file.path().display().to_string());
-        assert_eq!(secret.read().unwrap(), "old");
-        std::fs::write(&file, "new").unwrap();
-        assert_eq!(secret.read().unwrap(), "new");
     }
 }

@@ -87,8 +87,10 @@ async fn ado_certificate_is_read_for_each_session() {
     let mssql = MsSql::ado(text).unwrap();
     assert_can_lock(mssql.clone()).await;
     std::fs::remove_file(server.ca_file()).unwrap();
+    assert_can_lock(mssql.clone()).await;
+    std::fs::write(server.ca_file(), "").unwrap();
     let error = locks_with(mssql).check().await.unwrap_err();
-    assert_error(&error, ErrorKind::Misconfigured, &["readable file"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["certificate"]);
     assert!(!error.to_string().contains("in common"), "{error}");
 }
 

@@ -245,8 +245,9 @@ async fn wallet_password_file_is_read_for_each_session() {
     std::fs::write(&file, "old").unwrap();
     let oracle = Oracle::from_url(&format!("{}?wallet-password-file={file}", stand_in.url())).unwrap();
     let locks = Locks::new(OracleBackend::new(oracle).unwrap());
-    std::fs::remove_file(&file).unwrap();
+    std::fs::write(&file, "").unwrap();
     let error = locks.check().await.unwrap_err();
+    std::fs::remove_file(&file).unwrap();
     assert!(error.to_string().contains("wallet-password"), "{error}");
 }
 
