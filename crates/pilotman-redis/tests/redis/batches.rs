@@ -166,3 +166,14 @@ async fn batch_checks_the_membership_record() {
     })
     .await;
 }
+
+/// The scripts for single requests are preloaded, so they only need `EVALSHA`.
+#[tokio::test]
+#[ignore = "long: it starts each server release"]
+async fn concurrent_requests_work_without_eval() {
+    on_both_backends(async |node, ours, _| {
+        node.cli(&["ACL", "SETUSER", "default", "-eval"]).unwrap();
+        assert_eq!(release_all(guards(try_all(&ours).await)).await, [true; COUNT]);
+    })
+    .await;
+}

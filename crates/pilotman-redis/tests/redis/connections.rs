@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use pilotman_core::{ErrorKind, Release};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::certificates::Certificates;
-use pilotman_testkit::proxy::Proxy;
+use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{ADMIN_PASSWORD, Cluster, Node, Tls};
 
 use crate::common::{LONG, assert_error, at, cluster_at, eventually, get, locks, ms};
@@ -157,4 +157,18 @@ async fn silent_connection_is_killed_without_the_right_to_info() {
 async fn unlimited_connect_timeout_does_not_panic() {
     let node = Node::start(&[]).unwrap();
     locks(at(node.port()).connect_timeout(std::time::Duration::MAX)).check().await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "long: a cluster has to form, and its seed is slow"]
+async fn slow_cluster_seed_gets_the_whole_connect_timeout() {
+    let cluster = Cluster::start(&[]).unwrap();
+    let proxy = Proxy::before(cluster.nodes[0].port()).unwrap();
+    proxy.replies(Flow::Hold);
+    let mutex = locks(cluster_at(proxy.port()).connect_timeout(ms(9000))).mutex("m");
+    let (guard, ()) = tokio::join!(mutex.try_acquire(), async {
+        tokio::time::sleep(ms(3500)).await;
+        proxy.replies(Flow::Pass);
+    });
+    assert!(guard.unwrap().is_some());
 }

@@ -52,3 +52,13 @@ async fn uncontended_pair_takes_the_short_scripts() {
     drop(mutex.try_acquire().await.unwrap().unwrap());
     eventually("the release", LONG, || get(node, "m").is_none()).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts a server"]
+async fn first_acquire_of_a_client_takes_one_round() {
+    let quorum = Quorum::enrolled(1).await;
+    quorum.0[0].cli(&["CONFIG", "RESETSTAT"]).unwrap();
+    let _guard = quorum.locks().mutex("m").acquire().await.unwrap();
+    let stats = quorum.0[0].cli(&["INFO", "commandstats"]).unwrap().to_string();
+    assert!(stats.contains("cmdstat_exists:calls=1,"), "{stats}");
+}

@@ -12,7 +12,7 @@ use pilotman_redis::Redlock;
 use pilotman_testkit::servers::redis::{Node, Reply};
 use tokio::task::JoinHandle;
 
-use crate::common::{LONG, eventually, ms, run_isolated, within};
+use crate::common::{LONG, SAFE_LEASE, eventually, ms, run_isolated, within};
 use crate::redlock::history::{History, HoldTracker};
 use crate::redlock::quorum::{Proxies, Quorum, quorum_locks, start};
 
@@ -224,7 +224,8 @@ async fn one_node_hung_during_contended_rounds(counts: &[usize]) {
             let (locks, history) = (quorum.ready().await, history.clone());
             clients.push(tokio::spawn(async move {
                 for round in 0..25 {
-                    let mutex = locks.mutex("m").lease(LEASE);
+                    // A request may only take an eighth of the lease.
+                    let mutex = locks.mutex("m").lease(SAFE_LEASE);
                     // Mix in single attempts, which block nobody.
                     if round % 5 == nth {
                         drop(mutex.try_acquire().await.unwrap());
@@ -252,6 +253,9 @@ async fn one_node_hung_during_contended_rounds(counts: &[usize]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_three_nodes_hung_during_contended_rounds() {
+    if !run_isolated(module_path!(), "one_of_three_nodes_hung_during_contended_rounds") {
+        return;
+    }
     one_node_hung_during_contended_rounds(&[3]).await;
 }
 
@@ -283,9 +287,14 @@ async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
     const LEASE: Duration = Duration::from_secs(6);
     let mut quorum = Quorum::enrolled(5).await;
     let (locks, rival) = (quorum.ready().await, quorum.ready().await);
+    // `ready` only guarantees a majority, and an acquire skips the nodes that are still connecting.
+    let probe = locks.mutex("probe").lease(LEASE).retry_unreachable().acquire_timeout(LONG).await.unwrap();
+    eventually("all nodes vote", LONG, || probe.votes().is_some_and(|votes| votes.granted() == 5)).await;
+    drop(probe);
     let mut holds: Vec<(Guard, History, HoldTracker)> = Vec::new();
     for nth in 0..locks_held {
-        let guard = locks.mutex(format!("m{nth}")).lease(LEASE).acquire().await.unwrap();
+        let guard =
+            locks.mutex(format!("m{nth}")).lease(LEASE).retry_unreachable().acquire_timeout(LONG).await.unwrap();
         let history = History::default();
         let tracker = history.acquired("the holder", &guard);
         holds.push((guard, history, tracker));
@@ -298,8 +307,10 @@ async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
     let stopped = stop.clone();
     let rival = tokio::spawn(async move {
         let mut kept = Vec::new();
-        let mut tries = 0;
-        while !stopped.load(Ordering::Relaxed) {
+        let (mut tries, mut is_last_pass) = (0, false);
+        // However slow the rival is, it tries every lock again after the nodes have come back.
+        while !is_last_pass {
+            is_last_pass = stopped.load(Ordering::Relaxed);
             for (nth, history) in histories.iter().enumerate() {
                 // It may fail without a quorum.
                 if let Ok(Some(guard)) = rival.mutex(format!("m{nth}")).lease(LEASE).try_acquire().await {
@@ -333,6 +344,9 @@ async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
 /// All five nodes have granted each lock, although the acquire waited for only three.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_holds_survive_losing_two_of_five_nodes() {
+    if !run_isolated(module_path!(), "new_holds_survive_losing_two_of_five_nodes") {
+        return;
+    }
     let kept = two_of_five_lost(10, false).await;
     assert!(kept >= 6, "{kept}");
 }

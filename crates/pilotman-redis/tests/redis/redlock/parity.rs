@@ -10,8 +10,10 @@ use pilotman_redis::{RedisNode, Redlock, RedlockBackend, redis};
 use pilotman_testkit::servers::redis::{LOCKER, LOCKER_PASSWORD, Node, Reply, Tls};
 use tokio::runtime::Runtime;
 
-use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, assert_error, at, eventually, get, granted, ms, waiter, within};
-use crate::redlock::quorum::{Quorum, quorum_locks, redlock, start, vote_counts};
+use crate::common::{
+    LONG, SAFE_LEASE, SHORT_TIMEOUT, assert_error, at, eventually, get, granted, ms, run_isolated, waiter, within,
+};
+use crate::redlock::quorum::{Quorum, checked, quorum_locks, redlock, start, vote_counts};
 
 /// Starts nodes for a blocking test.
 fn enrolled(count: usize) -> Quorum {
@@ -363,13 +365,17 @@ fn test_factory_has_at_least_one_end_point() {
 /// `TestExistingMultiplexers`: caller-supplied clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_existing_multiplexers() {
-    let quorum = Quorum::start(3);
+    if !run_isolated(module_path!(), "test_existing_multiplexers") {
+        return;
+    }
+    let quorum = Quorum::enrolled(3).await;
     let client = |port| RedisNode::client(redis::Client::open(format!("redis://127.0.0.1:{port}/")).unwrap());
-    let locks = quorum_locks(redlock(quorum.ports().into_iter().map(client)));
+    let locks = checked(quorum_locks(redlock(quorum.ports().into_iter().map(client)))).await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
-    let next = waiter(&quorum.locks().mutex("m"));
+    let next = waiter(&quorum.ready().await.mutex("m"));
     tokio::time::sleep(SAFE_LEASE).await;
+    assert!(!next.is_finished());
     guard.ensure_held().unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     drop(granted("a lock by other means is the same", SHORT_TIMEOUT, next).await);

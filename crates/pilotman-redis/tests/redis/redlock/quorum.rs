@@ -39,7 +39,7 @@ pub(crate) fn quorum_locks(redlock: Redlock) -> Locks {
 }
 
 /// Connects all nodes, which may take several attempts on a busy machine.
-async fn checked(locks: Locks) -> Locks {
+pub(crate) async fn checked(locks: Locks) -> Locks {
     let start = Instant::now();
     while let Err(error) = locks.check().await {
         assert!(error.is_retryable() && start.elapsed() < LONG, "{error}");

@@ -170,3 +170,12 @@ async fn follow_up_keeps_the_lease_of_each_hold() {
         assert!(left > 0 && (left > 20_000) == (lease > 20_000), "{left} ms are left of {lease}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts three servers"]
+async fn reading_a_record_reports_a_configuration_error() {
+    let quorum = Quorum::enrolled(3).await;
+    let locks = quorum_locks(quorum.redlock().name("another"));
+    let error = locks.election("e").leader().await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["another set of nodes"]);
+}

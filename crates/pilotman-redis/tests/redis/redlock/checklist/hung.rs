@@ -12,7 +12,7 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::timing::mostly_within;
 
 use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, at, eventually, granted, waiter, within};
-use crate::redlock::quorum::{FAST_LIMIT, Quorum, queued, quorum_locks, redlock};
+use crate::redlock::quorum::{FAST_LIMIT, Quorum, queued, quorum_locks, redlock, scripts_run};
 
 /// Returns the best of several runs. A hung node would delay all of them, and a busy machine only some.
 async fn best<F: Future<Output = Duration>>(times: usize, mut work: impl FnMut() -> F) -> Duration {
@@ -238,4 +238,17 @@ async fn connections_that_fall_silent_are_replaced() {
     let before = held.renewals();
     eventually("it is renewed", LONG, || held.renewals() > before || held.ensure_held().is_err()).await;
     assert_eq!(held.release().await.unwrap(), Release::Released);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts three servers"]
+async fn hung_membership_check_does_not_block_other_nodes() {
+    let mut quorum = Quorum::enrolled(3).await;
+    let locks =
+        Locks::builder(RedlockBackend::new(quorum.redlock()).unwrap()).clock(Arc::new(NoTimeouts::default())).build();
+    locks.check().await.unwrap();
+    quorum.0[0].freeze().unwrap();
+    let before = scripts_run(&quorum.0[2]);
+    tokio::spawn(async move { locks.check().await });
+    eventually("the last node is checked", SHORT_TIMEOUT, || scripts_run(&quorum.0[2]) > before).await;
 }

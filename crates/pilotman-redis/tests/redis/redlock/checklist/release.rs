@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use pilotman_core::{HoldState, LossReason, Release};
+use pilotman_core::{Guard, HoldState, LossReason, Release};
 use pilotman_testkit::proxy::Flow;
 
-use crate::common::{LONG, SHORT_TIMEOUT, ms, within};
-use crate::redlock::quorum::{Quorum, scripts_run};
+use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, ms, within};
+use crate::redlock::quorum::{FAST_LIMIT, Quorum, scripts_run};
 
 const LEASE: Duration = Duration::from_secs(2);
 
@@ -92,4 +92,67 @@ async fn release_with_one_vote_gone_is_a_release() {
         assert_eq!(guard.release().await.unwrap(), Release::Released);
         quorum.nothing_left(SHORT_TIMEOUT).await;
     }
+}
+
+/// Returns a hold on the first two of three nodes. Another program has the lock on the third.
+async fn bare_majority() -> (Quorum, Guard) {
+    let quorum = Quorum::enrolled(3).await;
+    quorum.0[2].cli(&["SET", "m", "another holder", "PX", "600000"]).unwrap();
+    let guard = quorum.ready().await.mutex("m").acquire().await.unwrap();
+    (quorum, guard)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts three servers for each case"]
+async fn bare_majority_with_a_failed_voter_is_released() {
+    let mut times = Vec::new();
+    for _ in 0..3 {
+        let (mut quorum, guard) = bare_majority().await;
+        quorum.0[1].freeze().unwrap();
+        let start = Instant::now();
+        assert_eq!(guard.release().await.unwrap(), Release::Released);
+        times.push(start.elapsed());
+        quorum.0[1].thaw().unwrap();
+        quorum.held_on("m", 1).await;
+    }
+    assert!(times.iter().any(|time| *time < FAST_LIMIT), "each release waited for the hung node: {times:?}");
+    let (mut quorum, guard) = bare_majority().await;
+    quorum.0[1].kill().unwrap();
+    assert_eq!(guard.release().await.unwrap(), Release::Released);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: a request has to time out"]
+async fn bare_majority_with_a_deleted_key_is_lost() {
+    for hung in [1, 2] {
+        let (mut quorum, guard) = bare_majority().await;
+        quorum.0[hung].freeze().unwrap();
+        quorum.0[0].cli(&["DEL", "m"]).unwrap();
+        assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
+    }
+}
+
+/// After `NOSCRIPT`, a fill is sent again, and so can arrive after the release.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it waits for two renewals"]
+async fn fill_that_follows_the_release_is_undone() {
+    let quorum = Quorum::enrolled(3).await;
+    let (proxies, node) = (quorum.proxies(), &quorum.0[2]);
+    let locks = proxies.ready().await;
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
+    let other = locks.mutex("other").acquire().await.unwrap();
+    quorum.held_on("m", 3).await;
+    // Reload the scripts for releases and renewals, but not the one for fills.
+    node.cli(&["SCRIPT", "FLUSH"]).unwrap();
+    other.release().await.unwrap();
+    eventually("a renewal", LONG, || guard.renewals() > 0).await;
+    tokio::time::sleep(ms(300)).await;
+    node.cli(&["CONFIG", "RESETSTAT"]).unwrap();
+    proxies.0[2].delay(ms(0), ms(200));
+    node.cli(&["DEL", "m"]).unwrap();
+    let reports = |text| node.cli(&["INFO", "all"]).unwrap().to_string().contains(text);
+    eventually("the fill fails", LONG, || reports("errorstat_NOSCRIPT")).await;
+    assert_eq!(guard.release().await.unwrap(), Release::Released);
+    eventually("the fill is repeated", LONG, || reports("cmdstat_eval:")).await;
+    quorum.nothing_left(SAFE_LEASE / 2).await;
 }
