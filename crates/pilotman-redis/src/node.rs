@@ -378,6 +378,9 @@ impl Node {
             // The earlier request may have been executed.
             let live = self.live().await.map_err(|error| if repeated { error.no_effect(false) } else { error })?;
             let mut result = self.send(&live, slot, &cmd, script.batch).await;
+            if result.as_ref().is_err_and(batch::is_refusal) {
+                result = Box::pin(self.send(&live, slot, &cmd, None)).await;
+            }
             if let Err(error) = &result
                 && failure::code(error) == Some("NOSCRIPT")
             {

@@ -61,8 +61,8 @@ impl Batcher {
         self.state.unsent.load(Ordering::Acquire) == 0
     }
 
-    /// Queues a command. With `script`, it may be merged with others. If the server refuses such a batch, the error is
-    /// `NOSCRIPT`, so that the caller sends its own script.
+    /// Queues a command. With `script`, it may be merged with others. If the server refuses such a batch, the caller
+    /// must send the command again; see [`is_refusal`].
     pub(super) fn send(
         &self,
         cmd: Cmd,
@@ -161,7 +161,7 @@ impl State {
             Some("NOPERM" | "CROSSSLOT" | "NOCOMMAND") => {
                 tracing::debug!(%error, "the server refused a batch; sending requests separately");
                 self.is_disabled.store(true, Ordering::Relaxed);
-                return (ErrorKind::Server(redis::ServerErrorKind::NoScript), "the server refused a batch").into();
+                return refusal();
             }
             _ => {}
         }
@@ -182,6 +182,15 @@ impl Request {
             && self.words().len() == other.words().len()
             && columns.all(|(column, (ours, theirs))| !script.is_shared(column) || ours == theirs)
     }
+}
+
+/// Returns whether a request wasn't run, because the server refused its batch.
+pub(super) fn is_refusal(error: &RedisError) -> bool {
+    *error == refusal()
+}
+
+fn refusal() -> RedisError {
+    (ErrorKind::Client, "the server refused a batch").into()
 }
 
 /// Groups requests into batches, in the order in which to send them.

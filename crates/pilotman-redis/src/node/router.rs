@@ -4,8 +4,10 @@
 //! driver carries in place of the user name. The id never reaches a server.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
 
 use pilotman_core::{Error, ErrorKind, Result};
 use redis::aio::{AsyncPushSender, ConnectionLike, MultiplexedConnection};
@@ -16,6 +18,7 @@ use redis::{
     AsyncConnectionConfig, Cmd, ConnectionAddr, IntoConnectionInfo, Pipeline, ProtocolVersion, RedisFuture,
     RedisResult, Value,
 };
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::connect::{set_name, with_timeout};
@@ -55,13 +58,16 @@ pub(super) struct Dialer {
     spec: RedisNode,
     /// The driver discards connect errors, or reduces them to text.
     error: Mutex<Option<Error>>,
+    /// How long the first successful connect took.
+    first_connect: watch::Sender<Option<Duration>>,
 }
 
 impl Dialer {
     pub(super) fn new(spec: RedisNode) -> Arc<Self> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed).to_string();
-        let dialer = Arc::new(Self { id: id.clone(), spec, error: Mutex::default() });
+        let dialer =
+            Arc::new(Self { id: id.clone(), spec, error: Mutex::default(), first_connect: watch::Sender::new(None) });
         lock(&DIALERS).insert(id, Arc::downgrade(&dialer));
         dialer
     }
@@ -93,6 +99,22 @@ impl Dialer {
         Ok(Router::Own { connection: client.get_async_generic_connection().await?, _dialer: self.clone() })
     }
 
+    /// Limits the time for connecting to one node. The driver waits for all seeds, and then for all nodes, so a hung node
+    /// may only use a third of the timeout. But a node only counts as hung once another has been much faster.
+    async fn with_node_timeout<T>(&self, open: impl Future<Output = Result<T>>) -> Result<T> {
+        let (started, limit) = (Instant::now(), self.spec.connect_timeout);
+        let mut open = pin!(with_timeout(&self.spec, limit, open));
+        let mut changes = self.first_connect.subscribe();
+        let first_connect = async { *changes.wait_for(Option::is_some).await.ok()? };
+        tokio::select! {
+            biased;
+            Some(time) = first_connect => with_timeout(&self.spec, (limit / 3).max(time * 2), open).await,
+            opened = &mut open => opened.inspect(|_| {
+                self.first_connect.send_replace(Some(started.elapsed()));
+            }),
+        }
+    }
+
     async fn dial(&self, address: ConnectionAddr, config: AsyncConnectionConfig) -> Result<NodeConnection> {
         let open = async {
             let (connection, io) = Connector::for_server(address, &self.spec)?.open_with(config).await?;
@@ -100,8 +122,7 @@ impl Dialer {
             set_name(&connection, &self.spec).await;
             Ok(NodeConnection { connection, _task: task })
         };
-        // The driver waits for all seeds, and then for all nodes. A hung seed costs this time twice.
-        with_timeout(&self.spec, self.spec.connect_timeout / 3, open).await.inspect_err(|error| {
+        self.with_node_timeout(open).await.inspect_err(|error| {
             let mut kept = lock(&self.error);
             if kept.is_none() || error.kind() == ErrorKind::Misconfigured {
                 *kept = Some(error.clone());

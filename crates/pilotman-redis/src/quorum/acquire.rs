@@ -26,7 +26,7 @@ use crate::lock::{first_lease, grant_deadline};
 use crate::push::{Mail, Registration};
 use crate::waiting::{
     EXPIRY_DELAY, LEAVE_FREE, POLL_FIRST, POLL_LONGEST, REFRESH_INTERVAL, RETRY_FIRST, RETRY_LONGEST, WAITER_STAGGER,
-    no_answer,
+    no_answer, within,
 };
 
 mod tally;
@@ -131,6 +131,7 @@ pub(super) async fn attempt(quorum: &Arc<Quorum>, attempt: &Attempt) -> Result<O
 /// Waits in the queues until a quorum grants the lock.
 pub(super) async fn wait(quorum: &Arc<Quorum>, attempt: &Attempt) -> Result<Grant> {
     let mut acquire = QuorumAcquire::new(quorum, attempt, false)?;
+    acquire.wait_for_admission().await;
     quorum.check_clocks(acquire.limit).await;
     acquire.take_ticket();
     loop {
@@ -175,6 +176,16 @@ impl<'a> QuorumAcquire<'a> {
             last_vote_count: 0,
             poll: POLL_FIRST,
         })
+    }
+
+    /// Lets a new client admit a majority. Earlier votes wouldn't count, and the ticket needs the nodes' clocks.
+    async fn wait_for_admission(&mut self) {
+        let quorum = self.quorum;
+        let is_new = quorum.members.iter().filter(|member| member.was_ever_admitted()).count() < quorum.majority();
+        if is_new && Box::pin(within(&quorum.members[0].node, self.limit, quorum.ready())).await.is_err() {
+            // This counts as a timed-out request, so the acquire gives up no later.
+            self.nodes.iter_mut().for_each(|node| node.failing = Some((quorum.now(), RETRY_FIRST)));
+        }
     }
 
     /// Takes a ticket, so that later requests join the nodes' queues.

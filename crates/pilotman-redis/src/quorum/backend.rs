@@ -14,7 +14,7 @@ use pilotman_core::{
 };
 
 use super::hold::QuorumHold;
-use super::lock::{NodeSet, QuorumLock, needed, request_limit};
+use super::lock::{QuorumLock, needed, request_limit};
 use super::nodes::Quorum;
 use super::options::Redlock;
 use super::status::QuorumStatus;
@@ -72,9 +72,7 @@ impl RedlockBackend {
     }
 
     async fn release_one(&self, holding: &Holding) -> Result<Released> {
-        let touched = hold_of(holding).map_or(NodeSet::MAX, |hold| hold.touched());
-        let queued = hold_of(holding).map_or(NodeSet::MAX, |hold| hold.end());
-        release::everywhere(&self.quorum, &holding.attempt, touched, queued).await
+        release::everywhere(&self.quorum, &holding.attempt, hold_of(holding).map(Arc::as_ref)).await
     }
 
     fn lock(&self, target: &Target) -> Result<QuorumLock> {
@@ -203,9 +201,11 @@ impl Backend for RedlockBackend {
     }
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
-        Box::pin(join_all(attempts.iter().map(|attempt| async move {
-            release::everywhere(&self.quorum, attempt, NodeSet::MAX, NodeSet::MAX).await.map(drop)
-        })))
+        Box::pin(join_all(
+            attempts
+                .iter()
+                .map(|attempt| async move { release::everywhere(&self.quorum, attempt, None).await.map(drop) }),
+        ))
     }
 
     fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {

@@ -84,10 +84,6 @@ impl Background {
     /// Runs `work` in a batch after [`BATCH_DELAY`]. Beyond [`MAX_JOBS`] it is dropped, and the keys are left to
     /// expire.
     pub(super) fn defer(&self, work: BoxFuture<'static, ()>) {
-        if self.state.count.load(Ordering::Acquire) >= MAX_JOBS {
-            tracing::debug!(lock.backend = "redlock", "too many background jobs; a release is not retried");
-            return;
-        }
         let mut deferred = self.state.deferred.lock().unwrap_or_else(PoisonError::into_inner);
         deferred.push(work);
         let is_first = deferred.len() == 1;
@@ -97,6 +93,11 @@ impl Background {
             self.run(async move {
                 tokio::time::sleep(BATCH_DELAY).await;
                 let due = std::mem::take(&mut *state.deferred.lock().unwrap_or_else(PoisonError::into_inner));
+                // Dropping the work any earlier would cancel its unsent requests, even those to healthy nodes.
+                if state.count.load(Ordering::Acquire) >= MAX_JOBS {
+                    tracing::debug!(lock.backend = "redlock", "too many background jobs; releases are not retried");
+                    return;
+                }
                 for mut work in due {
                     // Nearly all jobs have their replies by now, and need no task.
                     if tokio::task::unconstrained(&mut work).now_or_never().is_none() {
@@ -118,5 +119,20 @@ impl Background {
             }
             idle.await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn excess_work_is_dropped_only_after_the_delay() {
+        let background = Background::default();
+        (0..MAX_JOBS).for_each(|_| background.run(std::future::pending()));
+        let (mut reply, request) = oneshot::channel::<()>();
+        background.start(request.map(drop));
+        assert!(!reply.is_closed(), "the request was cancelled before it could be sent");
+        tokio::time::timeout(Duration::from_secs(30), reply.closed()).await.unwrap();
     }
 }

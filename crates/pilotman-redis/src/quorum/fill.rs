@@ -11,8 +11,9 @@ use pilotman_core::backend::operation_limit;
 use redis::Value;
 
 use super::hold::{QuorumHold, Round};
-use super::lock::{QuorumLock, lease};
+use super::lock::{QuorumLock, bit, lease};
 use super::nodes::Quorum;
+use super::release;
 use crate::lock::millis;
 use crate::waiting::within;
 
@@ -29,6 +30,10 @@ pub(super) fn missing_nodes(quorum: &Arc<Quorum>, hold: &Arc<QuorumHold>, round:
                 tracing::debug!(%error, server = filling.members[at].label, "can't fill a node");
             }
             hold.end_fill(at);
+            // The fill may have arrived after the release.
+            if hold.is_ended() {
+                release::in_background(&filling, &hold.attempt, bit(at), true);
+            }
         });
     }
 }

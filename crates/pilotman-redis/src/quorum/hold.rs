@@ -200,6 +200,12 @@ impl QuorumHold {
         self.state().filling &= !bit(at);
     }
 
+    /// Returns the nodes that count toward the quorum.
+    pub(super) fn counted(&self) -> NodeSet {
+        self.count_late_replies();
+        self.state().counted
+    }
+
     /// Returns the nodes that may have a grant or a queue entry.
     pub(super) fn touched(&self) -> NodeSet {
         let state = self.state();
@@ -219,6 +225,10 @@ impl QuorumHold {
         let late = || self.late.lock().unwrap_or_else(PoisonError::into_inner);
         // Polling may call observers, so it happens outside the mutex.
         let Some(mut pending) = late().take() else { return };
+        // Polling repeats a request that got `NOSCRIPT`, and that must not follow the release.
+        if self.is_ended() {
+            return;
+        }
         let mut cx = Context::from_waker(Waker::noop());
         while let Poll::Ready(answer) = pending.poll_next_unpin(&mut cx) {
             let Some(NodeReply { at, reply, .. }) = answer else { return };
@@ -416,6 +426,15 @@ mod tests {
         let hold = self::hold(&[0, 1], 3);
         hold.end();
         assert_eq!(hold.begin_fill(&Round::default(), 2), None);
+    }
+
+    #[test]
+    fn ended_hold_does_not_resume_its_acquire_requests() {
+        let (hold, late) = (hold(&[0, 1], 3), PendingReplies::new());
+        late.push(Box::pin(async { panic!("the request was resumed") }));
+        *hold.late.lock().unwrap() = Some(late);
+        hold.end();
+        assert!(hold.is_complete(0b111));
     }
 
     #[test]

@@ -3,13 +3,13 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use pilotman_core::backend::{BoxFuture, NewRecord, OPERATION_LIMIT, Record, RecordKey, RecordStore, RecordVersion};
-use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_core::{Result, Vote};
 
 use super::backend::RedlockBackend;
-use super::nodes::Quorum;
+use super::nodes::{Quorum, no_quorum};
 use crate::node::Node;
 use crate::records;
 use crate::waiting::within;
@@ -23,30 +23,25 @@ impl Quorum {
         let mut pending: FuturesUnordered<_> = (0..self.members.len())
             .map(|at| {
                 let (quorum, reply) = (self.clone(), request(self.members[at].node.clone()));
-                self.background.finish(async move {
-                    quorum.admit(at).await?;
-                    within(&quorum.members[at].node, OPERATION_LIMIT, reply).await
-                })
+                self.background
+                    .finish(async move {
+                        quorum.admit(at).await?;
+                        within(&quorum.members[at].node, OPERATION_LIMIT, reply).await
+                    })
+                    .map(move |answer| (at, answer))
             })
             .collect();
-        let (mut answers, mut failed) = (Vec::new(), None);
-        while let Some(answer) = pending.next().await {
+        let (mut answers, mut votes) = (Vec::new(), vec![Vote::Granted; self.members.len()]);
+        while let Some((at, answer)) = pending.next().await {
             match answer {
                 Ok(answer) => answers.push(answer),
-                Err(error) => failed = Some(error),
+                Err(error) => votes[at] = Vote::Failed(error),
             }
             if answers.len() >= self.majority() {
                 return Ok(answers);
             }
         }
-        let error = Error::new(
-            ErrorKind::NoQuorum,
-            format!("{} of {} nodes answered, and {} are needed", answers.len(), self.members.len(), self.majority()),
-        );
-        Err(match failed {
-            Some(failed) => error.with_source(failed),
-            None => error,
-        })
+        Err(no_quorum(self.votes(self.majority(), votes)))
     }
 }
 

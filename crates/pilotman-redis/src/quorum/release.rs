@@ -14,6 +14,7 @@ use pilotman_core::clock::Sleep;
 use pilotman_core::{LossReason, Result, Vote};
 use redis::Value;
 
+use super::hold::QuorumHold;
 use super::lock::{NodeSet, Parts, QuorumLock, bit, lease, request_limit};
 use super::nodes::{Quorum, no_quorum};
 use crate::failure::{not_released, unexpected_reply};
@@ -22,6 +23,8 @@ use crate::waiting::within;
 /// The pause after a failed release. It doubles up to [`RETRY_LONGEST`].
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_LONGEST: Duration = Duration::from_secs(2);
+/// If a slow node is unlikely to change the outcome, a release waits this long for it.
+const SLOW_NODE_GRACE: Duration = Duration::from_millis(50);
 
 /// The state shared by a release's per-node requests.
 struct QuorumRelease {
@@ -106,13 +109,13 @@ pub(super) fn in_background(quorum: &Arc<Quorum>, attempt: &Attempt, nodes: Node
     }
 }
 
-/// Releases on all nodes, and returns when enough have replied. Retries on the `touched` nodes continue in the background.
-pub(super) async fn everywhere(
-    quorum: &Arc<Quorum>,
-    attempt: &Attempt,
-    touched: NodeSet,
-    queued: NodeSet,
-) -> Result<Released> {
+/// Releases on all nodes, and returns when enough have replied. Retries continue in the background.
+///
+/// As in a renewal, only the nodes that count toward the hold can report it gone. A silent node proves nothing, and
+/// neither does one that never had the hold.
+pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Option<&QuorumHold>) -> Result<Released> {
+    let (counted, touched, queued) =
+        hold.map_or((0, NodeSet::MAX, NodeSet::MAX), |hold| (hold.counted(), hold.touched(), hold.end()));
     let (needed, limit) = (attempt.spec.prepared::<QuorumLock>().needed, request_limit(attempt));
     let release = QuorumRelease::new(quorum, attempt, queued);
     let send = |at| {
@@ -120,7 +123,7 @@ pub(super) async fn everywhere(
         async move { (at, release.send(at).await) }
     };
     let mut pending: FuturesUnordered<_> = (0..quorum.members.len()).map(send).collect();
-    let (mut held, mut replied) = (0, 0);
+    let (mut held, mut replied, mut missing) = (0, 0, 0);
     let mut votes = vec![Vote::Open; quorum.members.len()];
     let mut unfinished = touched & (NodeSet::MAX >> (NodeSet::BITS as usize - votes.len()));
     let mut timer = pin!(Sleep::new(quorum.clock()?, limit));
@@ -144,10 +147,16 @@ pub(super) async fn everywhere(
             Ok(was_held) => {
                 replied += 1;
                 held += usize::from(was_held);
+                missing |= if was_held { 0 } else { bit(at) };
                 if was_held { Vote::Granted } else { Vote::Conflicted }
             }
             Err(error) => Vote::Failed(error),
         };
+        let is_likely_decided = counted & missing == 0 || replied - held > votes.len() - needed;
+        if held < needed && replied >= needed && is_likely_decided {
+            let until = timer.deadline().min(quorum.now().after(SLOW_NODE_GRACE));
+            timer.set(Sleep::until(quorum.clock()?, until));
+        }
     }
     if unfinished != 0 {
         quorum.background.defer(Box::pin(async move {
@@ -164,7 +173,7 @@ pub(super) async fn everywhere(
             join_all(release.quorum.indices(unfinished).map(|at| release.clone().send_until_done(at))).await;
         }));
     }
-    if held >= needed {
+    if held >= needed || replied >= needed && (counted & !missing).count_ones() as usize >= needed {
         // The nodes have already handed the lock off.
         return Ok(Released::Free { others_wait: false });
     }

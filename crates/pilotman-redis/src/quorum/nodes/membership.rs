@@ -58,13 +58,21 @@ impl Quorum {
     pub(in crate::quorum) async fn join(self: &Arc<Self>, at: usize) -> Result<()> {
         let quorum = self.clone();
         // A caller may stop polling, so its future must not hold the mutex.
-        self.background.finish(async move { quorum.join_exclusively(at).await }).await
+        self.background.finish(async move { quorum.join_if_needed(at).await }).await
     }
 
-    async fn join_exclusively(&self, at: usize) -> Result<()> {
-        let _turn = self.joining.lock().await;
+    async fn has_joined(&self, at: usize) -> Result<bool> {
         let record = self.update_record(at, Action::Check).await?;
-        if record.membership != Membership::Absent && (record.nonce.is_none() || !self.options.quarantine) {
+        Ok(record.membership != Membership::Absent && (record.nonce.is_none() || !self.options.quarantine))
+    }
+
+    async fn join_if_needed(&self, at: usize) -> Result<()> {
+        // Check without the mutex first, so that a hung node doesn't block the others.
+        if self.has_joined(at).await? {
+            return Ok(());
+        }
+        let _turn = self.joining.lock().await;
+        if self.has_joined(at).await? {
             return Ok(());
         }
         let nonce = format!("{:016x}", self.random() | 1);
