@@ -1,16 +1,18 @@
 //! Selects the backend from the command line, the environment or the default, and redacts its URL for display.
 
+use std::collections::BTreeMap;
 use std::env;
 use std::ffi::OsStr;
 
 use pilotman::blocking::Locks;
 use pilotman::{Error, Labels, plain_url};
 
-use crate::connection::Connection;
+use crate::connection::{Connection, LOCAL_BACKENDS};
 use crate::events::say;
 use crate::exit::{Code, Failure};
 
 mod default;
+mod namespace;
 mod secret;
 
 pub(crate) use pilotman::BACKEND_VARIABLE as VARIABLE;
@@ -37,6 +39,7 @@ pub(crate) enum Origin {
 }
 
 /// The chosen backend.
+#[derive(Clone)]
 pub(crate) struct Backend {
     url: String,
     pub(crate) origin: Origin,
@@ -82,6 +85,11 @@ impl Backend {
         backend.url = default::with_holder(backend.url, program);
         backend.labels = labels;
         Ok(backend)
+    }
+
+    /// Returns whether the locks are on this machine, without opening the backend.
+    pub(crate) fn is_local(&self) -> bool {
+        self.url.split_once(':').is_some_and(|(scheme, _)| LOCAL_BACKENDS.contains(&scheme))
     }
 
     pub(crate) fn connect(&self) -> Result<Connection, Failure> {
@@ -132,6 +140,11 @@ impl Backend {
             Some((server, _)) if !server.ends_with("//") => server.to_owned(),
             _ => shown,
         }
+    }
+
+    /// Returns the URL options that select a server, database or account.
+    pub(crate) fn namespace(&self) -> BTreeMap<String, String> {
+        namespace::options(&self.url)
     }
 
     /// Returns the URL without secrets, and its origin. Use it only for a valid URL: an invalid one may hide secrets

@@ -10,6 +10,9 @@ use pilotman::blocking::Locks;
 
 use crate::args::Kind;
 
+/// The backends whose locks are on this machine. Their kinds are also their URL schemes.
+pub(crate) const LOCAL_BACKENDS: [&str; 3] = ["file", "memory", "os"];
+
 /// The total time for the requests after a job: recording its end, releasing the lock and closing the connection.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(375);
 
@@ -48,8 +51,13 @@ impl Connection {
         }
         let (start, left) = (Instant::now(), self.cleanup_time.get());
         let result = within(limit.min(left), step);
-        self.cleanup_time.set(left.saturating_sub(start.elapsed().min(limit)));
+        self.shorten_cleanup_time(start.elapsed().min(limit));
         result
+    }
+
+    /// Counts `spent` against the cleanup time.
+    pub(crate) fn shorten_cleanup_time(&self, spent: Duration) {
+        self.cleanup_time.set(self.cleanup_time.get().saturating_sub(spent));
     }
 
     /// Gives the next job the full cleanup time.
@@ -91,7 +99,7 @@ impl Drop for Connection {
 
 /// Returns whether the locks are on this machine. Then calls are short and need no time limit.
 pub(crate) fn is_local(locks: &Locks) -> bool {
-    matches!(locks.backend_kind(), "file" | "memory" | "os")
+    LOCAL_BACKENDS.contains(&locks.backend_kind())
 }
 
 /// Returns the result of `work`, or `None` after `limit`. The work then continues in the background.

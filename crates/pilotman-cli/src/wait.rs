@@ -4,7 +4,7 @@ use crate::args::Wait;
 use crate::backend::Backend;
 use crate::events::{Event, Reporter};
 use crate::exit::{Ending, Failure};
-use crate::run::acquire::Acquire;
+use crate::run::acquire::{self, Acquire};
 use crate::run::clock::Moment;
 use crate::run::lock_request::LockRequest;
 use crate::run::nested::OuterHolds;
@@ -30,13 +30,22 @@ fn until_free(args: &Wait, backend: Option<String>, reporter: &mut Reporter) -> 
     if let Some(warning) = backend.warning() {
         reporter.warn(&warning);
     }
-    let locks = backend.connect_to_wait(args.wait_options.retry_unreachable)?.named_as(args.kind);
+    let start = Moment::now();
+    let locks = match acquire::open(&backend, args.wait_options, &signals, &wrapper)? {
+        Ok(locks) => locks.named_as(args.kind),
+        Err(ending) => return Ok(ending),
+    };
     reporter.explain(|| format!("backend: {}", backend.shown()));
     let request = LockRequest::free(args.name.clone(), args.kind.primitive());
-    let start = Moment::now();
     let nested_limit = OuterHolds::from_env().limit(&request, &locks, &backend)?;
-    let acquire =
-        Acquire { locks: &locks, wait_options: args.wait_options, signals: &signals, wrapper: &wrapper, nested_limit };
+    let acquire = Acquire {
+        locks: &locks,
+        wait_options: args.wait_options,
+        start,
+        signals: &signals,
+        wrapper: &wrapper,
+        nested_limit,
+    };
     acquire.run(&request, reporter).and_then(|acquired| match acquired {
         Ok(hold) => {
             hold.release(&locks).transpose()?;

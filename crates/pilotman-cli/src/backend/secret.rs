@@ -100,7 +100,7 @@ fn secret_value(pair: &str) -> Option<&str> {
 }
 
 /// Percent-decodes the text. Keeps invalid escapes, and text that doesn't decode to UTF-8.
-fn decoded(text: &str) -> String {
+pub(super) fn decoded(text: &str) -> String {
     percent_encoding::percent_decode_str(text).decode_utf8().unwrap_or(text.into()).into_owned()
 }
 

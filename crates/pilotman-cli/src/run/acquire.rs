@@ -11,18 +11,20 @@ use pilotman::blocking::{CancelToken, Locks};
 
 use super::clock::Moment;
 use super::hold::Hold;
+use super::interrupt::{CANCEL_TIMEOUT, Completion, Interrupts};
 use super::lock_request::LockRequest;
 use super::nested::REFUSAL;
-use super::signals::{Notice, Signals};
+use super::signals::Signals;
 use super::waiting::{Report, Waiting, is_outage, retries};
-use super::wrapper::{Scope, Wrapper};
+use super::wrapper::Wrapper;
 use crate::args::WaitOptions;
-use crate::connection::{is_local, within};
+use crate::backend::Backend;
+use crate::connection::{Connection, is_local, within};
 use crate::events::{Event, Reporter};
 use crate::exit::{Code, Ending, Failure};
 
-/// How long a cancelled wait may take to clean up.
-const CANCEL_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a single attempt waits for the files that the URL names. It equals the default connect timeout.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Extra time for the backend to respond after the wait limit. The backend enforces that limit too, so it is considered
 /// hung after this.
@@ -52,6 +54,14 @@ impl From<WaitOptions> for WaitLimit {
 }
 
 impl WaitLimit {
+    /// Returns when a wait that began at `start` ends. A single attempt has no deadline.
+    pub(super) fn deadline(self, start: Moment) -> Option<Moment> {
+        match self {
+            Self::For(limit) => start.checked_add(limit),
+            Self::Zero | Self::Endless => None,
+        }
+    }
+
     fn at_most(self, limit: Option<Duration>) -> Self {
         match (self, limit) {
             (Self::Zero, _) | (_, Some(Duration::ZERO)) => Self::Zero,
@@ -59,6 +69,34 @@ impl WaitLimit {
             (Self::Endless, Some(limit)) => Self::For(limit),
             (own, None) => own,
         }
+    }
+}
+
+/// Opens the backend, or returns how the command ends without it. Parsing a server's URL reads password and certificate
+/// files, which may hang.
+pub(crate) fn open(
+    backend: &Backend,
+    wait_options: WaitOptions,
+    signals: &Signals,
+    wrapper: &Wrapper,
+) -> Result<Result<Connection, Ending>, Failure> {
+    let retries = wait_options.retry_unreachable;
+    if backend.is_local() {
+        return backend.connect_to_wait(retries).map(Ok);
+    }
+    let limit = match WaitLimit::from(wait_options) {
+        WaitLimit::For(limit) => limit.saturating_add(ANSWER_TIMEOUT),
+        WaitLimit::Zero if !(wait_options.no_wait && retries) => OPEN_TIMEOUT,
+        WaitLimit::Zero | WaitLimit::Endless => Duration::MAX,
+    };
+    let (backend, deadline) = (backend.clone(), Moment::now().checked_add(limit));
+    match Interrupts::new(signals, wrapper).run(deadline, move || backend.connect_to_wait(retries))? {
+        Completion::Done(locks) => Ok(Ok(locks)),
+        Completion::Interrupted(signal, _) => Ok(Err(Ending::Signal(signal as i32))),
+        Completion::TimedOut => Err(Failure::new(
+            Code::Unavailable,
+            "timed out opening the backend; check that its password and certificate files can be read",
+        )),
     }
 }
 
@@ -77,6 +115,8 @@ enum Acquired {
 pub(crate) struct Acquire<'a> {
     pub(crate) locks: &'a Locks,
     pub(crate) wait_options: WaitOptions,
+    /// When the wait began. It includes opening the backend.
+    pub(crate) start: Moment,
     pub(crate) signals: &'a Signals,
     pub(crate) wrapper: &'a Wrapper,
     /// Caps the wait if an outer job holds the lock, since that job is itself waiting for this process.
@@ -86,7 +126,7 @@ pub(crate) struct Acquire<'a> {
 impl Acquire<'_> {
     /// Acquires the lock, or returns how the command ends without it.
     pub(crate) fn run(self, request: &LockRequest, reporter: &mut Reporter) -> Result<Result<Hold, Ending>, Failure> {
-        let start = Moment::now();
+        let start = self.start;
         let limit = WaitLimit::from(self.wait_options).at_most(self.nested_limit);
         Ok(match self.acquire(request, start, limit, reporter)? {
             Acquired::Held(hold) => Ok(hold),
@@ -137,10 +177,7 @@ impl Acquire<'_> {
             .name("pilotman-wait".into())
             .spawn(move || waiting.run(is_contended))
             .map_err(Failure::no_thread)?;
-        let until = match limit {
-            WaitLimit::For(limit) => start.checked_add(limit),
-            WaitLimit::Zero | WaitLimit::Endless => None,
-        };
+        let until = limit.deadline(start);
         let mut progress = Progress { seen: is_contended.then_some(None), outage: None };
         self.await_result(request, &reports, &cancel, until, &mut progress, reporter)
     }
@@ -155,11 +192,9 @@ impl Acquire<'_> {
         reporter: &mut Reporter,
     ) -> Result<Acquired, Failure> {
         let last = until.and_then(|until| until.checked_add(ANSWER_TIMEOUT));
-        // The job must not start while the wrapper is about to stop this process, or it would run unsupervised.
-        let mut is_stopping = false;
+        let mut interrupts = Interrupts::new(self.signals, self.wrapper);
         loop {
-            let report = if is_stopping { Err(TryRecvError::Empty) } else { reports.try_recv() };
-            match report {
+            match interrupts.try_recv(reports) {
                 Ok(Report::Contended(inspection)) => {
                     reporter.report(&Event::Waiting {
                         backend: self.locks.backend_kind(),
@@ -197,20 +232,7 @@ impl Acquire<'_> {
                 cancel.cancel();
                 return progress.without_answer(self.no_answer());
             }
-            let signal = match self.signals.next(self.wrapper, left)? {
-                Some(Notice::Signal(signal)) if Signals::is_ending(signal) => signal,
-                Some(Notice::Orphaned) => Signal::SIGKILL,
-                Some(Notice::Signal(Signal::SIGTSTP)) if !is_stopping => {
-                    self.wrapper.stop(Signal::SIGTSTP, Scope::Guardian)?;
-                    is_stopping = self.wrapper.link().is_some();
-                    continue;
-                }
-                Some(Notice::Resumed { .. }) => {
-                    is_stopping = false;
-                    continue;
-                }
-                _ => continue,
-            };
+            let Some(signal) = interrupts.wait(left)? else { continue };
             cancel.cancel();
             await_cancellation(reports);
             return Ok(Acquired::Interrupted(signal));

@@ -21,6 +21,7 @@ pub(crate) mod clock;
 mod command;
 mod environment;
 mod hold;
+mod interrupt;
 pub(crate) mod lock_request;
 pub(crate) mod loss;
 pub(crate) mod nested;
@@ -34,10 +35,11 @@ mod tree;
 mod waiting;
 pub(crate) mod wrapper;
 
-use acquire::Acquire;
+use acquire::{Acquire, WaitLimit};
 use child::{Child, Status};
 use clock::Moment;
 use environment::{Environment, LockVariables};
+use interrupt::Completion;
 use lock_request::LockRequest;
 use loss::Watchdog;
 use nested::OuterHolds;
@@ -102,12 +104,14 @@ fn request(args: &Run) -> Result<LockRequest, Failure> {
 
 /// Does the guardian's work, from checking the options to reporting the exit.
 fn run_guardian(job: Job<'_>, backend: Option<String>, blocked: Blocked, mut reporter: Reporter) -> Ending {
+    let wrapper = job.wrapper;
     let ending = panics::catch(|| job.run(backend, blocked, &mut reporter)).flatten().unwrap_or_else(|failure| {
         reporter.report(&Event::Failed(&failure));
         failure.code.into()
     });
     reporter.report(&Event::Exit(ending));
     reporter.finish();
+    wrapper.resume();
     ending
 }
 
@@ -141,15 +145,19 @@ impl Job<'_> {
                  can't be killed, so pilotman waits for them before it releases a lost lock",
             );
         }
-        let locks = backend.connect_to_wait(self.args.wait_options.retry_unreachable)?.named_as(self.args.kind);
+        let mut start = Moment::now();
+        let locks = match acquire::open(&backend, self.wait_options(), &signals, self.wrapper)? {
+            Ok(locks) => locks.named_as(self.args.kind),
+            Err(ending) => return Ok(ending),
+        };
+        self.check_hold_limit(locks.default_options().hold_at_most, "the URL's hold-at-most")?;
         reporter.explain(|| format!("backend: {}", backend.shown()));
         if !locks.capabilities().cross_process {
             reporter.warn(&format!("a {} lock doesn't exclude other processes", locks.backend_kind()));
         }
         let restarts = self.campaign.as_ref().is_some_and(|campaign| campaign.restart);
         loop {
-            let start = Moment::now();
-            match self.run_once(&locks, &backend, &file, &signals, reporter) {
+            match self.run_once(&locks, &backend, &file, &signals, start, reporter) {
                 Ok((_, false)) if restarts => {}
                 // A failure between acquiring the lock and publishing the value ends only this term.
                 Err(failure) if restarts && matches!(failure.code, Code::Unavailable | Code::Lost) => {
@@ -157,10 +165,12 @@ impl Job<'_> {
                 }
                 result => return result.map(|(ending, _)| ending),
             }
+            self.wrapper.resume();
             // Pause, so that other candidates get a chance to lead.
-            if let Some(signal) = self.sleep_until_elapsed(start.elapsed() + TERM_PAUSE, start, &signals)? {
+            if let Some(signal) = self.sleep_until_elapsed(TERM_PAUSE, Moment::now(), &signals)? {
                 return Ok(Ending::Signal(signal as i32));
             }
+            start = Moment::now();
         }
     }
 
@@ -181,6 +191,7 @@ impl Job<'_> {
         backend: &Backend,
         file: &Path,
         signals: &Signals,
+        start: Moment,
         reporter: &mut Reporter,
     ) -> Result<(Ending, bool), Failure> {
         // The library enforces a hold limit set in the URL, so the child must be dead by that limit too.
@@ -191,17 +202,32 @@ impl Job<'_> {
         let outer = OuterHolds::from_env();
         let nested_limit = outer.limit(&self.request, locks, backend)?;
         let held = outer.with(&self.request, locks, backend)?;
-        let start = Moment::now();
         let acquire =
-            Acquire { locks, wait_options: self.wait_options(), signals, wrapper: self.wrapper, nested_limit };
+            Acquire { locks, wait_options: self.wait_options(), start, signals, wrapper: self.wrapper, nested_limit };
         let hold = match acquire.run(&self.request, reporter)? {
             Ok(hold) => hold,
             Err(ending) => return Ok((ending, true)),
         };
         let value = self.campaign.as_ref().map(|campaign| campaign.value.as_str());
-        let record = match Record::begin(&self.args, value, &hold, locks, self.wrapper)? {
-            Ok(record) => record,
-            Err(last) => {
+        let deadline = WaitLimit::from(self.wait_options()).deadline(start);
+        let (record, hold) = match Record::begin(&self.args, value, hold, locks, signals, self.wrapper, deadline)? {
+            Completion::Done((Ok(record), hold)) => (record, hold),
+            Completion::TimedOut => {
+                return Err(Failure::new(
+                    Code::Unavailable,
+                    "the command was not started: timed out recording its start",
+                ));
+            }
+            Completion::Interrupted(signal, late) => {
+                if let Some((record, hold)) = late {
+                    // The process exits whatever the results are. At worst, the lease expires.
+                    locks.shorten_cleanup_time(interrupt::CANCEL_TIMEOUT);
+                    let _ = record.unwrap_or(Record::Nothing).end(false, locks);
+                    let _ = hold.release(locks);
+                }
+                return Ok((Ending::Signal(signal as i32), true));
+            }
+            Completion::Done((Err(last), hold)) => {
                 reporter.report(&Event::Skipped(&last));
                 // The command is skipped whatever the result is.
                 let _ = hold.release(locks);
@@ -282,7 +308,7 @@ impl Job<'_> {
 
     /// Refuses contradictory option values, which clap can't detect.
     fn check(&self) -> Result<(), Failure> {
-        let Run { hold_at_least, hold_at_most, at_least, lease, on_lost, grace, .. } = &self.args;
+        let Run { hold_at_most, at_least, lease, on_lost, grace, .. } = &self.args;
         if at_least.is_some_and(|least| least.is_zero()) {
             return Err(Failure::usage("--at-least must be greater than 0"));
         }
@@ -300,18 +326,20 @@ impl Job<'_> {
         if lease.is_some_and(|lease| lease.is_zero()) {
             return Err(Failure::usage("--lease must be greater than 0"));
         }
-        if let (Some(least), Some(most)) = (hold_at_least, hold_at_most)
-            && least > most
-        {
-            return Err(Failure::usage("--hold-at-least is longer than --hold-at-most"));
-        }
         if grace.is_some() && *on_lost == loss::OnLost::Ignore {
             return Err(Failure::usage("--grace can't be used with --on-lost ignore, which sends no signal"));
         }
-        if let (Some(grace), Some(most)) = (grace, hold_at_most)
-            && grace >= most
-        {
-            return Err(Failure::usage("--grace must be shorter than --hold-at-most"));
+        self.check_hold_limit(*hold_at_most, "--hold-at-most")
+    }
+
+    /// Refuses options that don't fit into the hold limit. `source` names the option that sets it.
+    fn check_hold_limit(&self, limit: Option<Duration>, source: &str) -> Result<(), Failure> {
+        let Some(limit) = limit else { return Ok(()) };
+        if self.args.hold_at_least.is_some_and(|least| least > limit) {
+            return Err(Failure::usage(format!("--hold-at-least is longer than {source}")));
+        }
+        if self.args.grace.is_some_and(|grace| grace >= limit) {
+            return Err(Failure::usage(format!("--grace must be shorter than {source}")));
         }
         Ok(())
     }

@@ -15,7 +15,8 @@ use super::tree;
 use crate::backend::{Backend, Origin};
 use crate::connection::is_local;
 
-/// Lists the locks of outer jobs as `guardian:kind:lock`. The last part is a hash, which hides the server and the name.
+/// Lists the locks of outer jobs as `guardian:kind:lock:namespace`. The last two parts are hashes, which hide the
+/// server and the name.
 pub(crate) const VARIABLE: &str = "PILOTMAN_HELD";
 
 /// The wait limit for a read nested in a job that holds a read on the same lock. It allows for a slow server.
@@ -29,6 +30,8 @@ struct OuterHold {
     guardian: i32,
     kind: char,
     lock: u64,
+    /// Older versions ignore this part and omit it. Their holds match any namespace.
+    namespace: Option<u64>,
 }
 
 /// The locks that outer jobs hold.
@@ -50,14 +53,15 @@ impl OuterHolds {
         if !self.0.is_empty() {
             for (name, primitive) in request.locks() {
                 let all = identities(locks, backend, name, primitive)?;
-                limits.extend(all.into_iter().filter_map(|lock| self.limit_of(lock, primitive)));
+                limits.extend(all.into_iter().filter_map(|lock| self.limit_of(lock, namespace(backend), primitive)));
             }
         }
         Ok(limits.into_iter().min())
     }
 
-    fn limit_of(&self, lock: u64, primitive: Primitive) -> Option<Duration> {
-        let holds = |kinds: &str| self.0.iter().filter(|held| held.lock == lock && kinds.contains(held.kind)).count();
+    fn limit_of(&self, lock: u64, namespace: u64, primitive: Primitive) -> Option<Duration> {
+        let is_same = |held: &OuterHold| held.lock == lock && held.namespace.is_none_or(|outer| outer == namespace);
+        let holds = |kinds: &str| self.0.iter().filter(|held| is_same(held) && kinds.contains(held.kind)).count();
         let is_excluded = match primitive {
             Primitive::Mutex => holds("m") > 0,
             // Only a queued writer can block this read, and that writer is waiting for the outer job.
@@ -71,13 +75,16 @@ impl OuterHolds {
 
     /// Returns the value of [`VARIABLE`] for the new job: the outer holds plus the requested locks.
     pub(crate) fn with(mut self, request: &LockRequest, locks: &Locks, backend: &Backend) -> Result<String> {
+        let namespace = Some(namespace(backend));
         for (name, primitive) in request.locks() {
-            let held = |lock| OuterHold { guardian: Pid::this().as_raw(), kind: letter(primitive), lock };
+            let held = |lock| OuterHold { guardian: Pid::this().as_raw(), kind: letter(primitive), lock, namespace };
             self.0.extend(identities(locks, backend, name, primitive)?.into_iter().map(held));
         }
-        let all: Vec<_> =
-            self.0.iter().map(|OuterHold { guardian, kind, lock }| format!("{guardian}:{kind}:{lock:016x}")).collect();
-        Ok(all.join(" "))
+        let entry = |OuterHold { guardian, kind, lock, namespace }| match namespace {
+            Some(namespace) => format!("{guardian}:{kind}:{lock:016x}:{namespace:016x}"),
+            None => format!("{guardian}:{kind}:{lock:016x}"),
+        };
+        Ok(self.0.into_iter().map(entry).collect::<Vec<_>>().join(" "))
     }
 }
 
@@ -88,6 +95,7 @@ fn parse(entry: &str) -> Option<OuterHold> {
         guardian: guardian.parse().ok()?,
         kind: kind.chars().next()?,
         lock: u64::from_str_radix(lock, 16).ok()?,
+        namespace: parts.next().and_then(|namespace| u64::from_str_radix(namespace, 16).ok()),
     })
 }
 
@@ -98,6 +106,12 @@ const fn letter(primitive: Primitive) -> char {
         Primitive::Write => 'w',
         Primitive::Permit(_) => 'p',
     }
+}
+
+fn namespace(backend: &Backend) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    backend.namespace().hash(&mut hasher);
+    hasher.finish()
 }
 
 /// Returns hashes that identify a lock. Two invocations get a matching hash if they write the server address
@@ -140,6 +154,8 @@ mod tests {
         let never = Some(Duration::ZERO);
         for (entries, primitive, limit) in [
             ("7:m:2a", Primitive::Mutex, never),
+            ("7:m:2a:1", Primitive::Mutex, never),
+            ("7:m:2a:2", Primitive::Mutex, None),
             ("7:m:2b", Primitive::Mutex, None),
             ("7:m:2a", Primitive::Read, None),
             ("7:r:2a", Primitive::Read, Some(SHARED_LIMIT)),
@@ -149,7 +165,7 @@ mod tests {
             ("7:p:2a 9:p:2a", permits(2), never),
             ("nonsense 7:m :: 7:m:x", Primitive::Mutex, None),
         ] {
-            assert_eq!(held(entries).limit_of(0x2a, primitive), limit, "{entries} {primitive:?}");
+            assert_eq!(held(entries).limit_of(0x2a, 1, primitive), limit, "{entries} {primitive:?}");
         }
     }
 }

@@ -5,11 +5,18 @@ use std::time::Duration;
 use pilotman::LastRun;
 use pilotman::blocking::{JobRun, JobStart, Locks, Term};
 
+use super::clock::Moment;
 use super::hold::Hold;
+use super::interrupt::{Completion, Interrupts};
+use super::signals::Signals;
 use super::wrapper::Wrapper;
 use crate::args::Run;
-use crate::connection::Connection;
+use crate::connection::{Connection, is_local};
 use crate::exit::{Code, Failure};
+
+/// The least time for recording the start, even if the wait limit ends sooner. An abandoned request may still be
+/// recorded, and then every machine skips a job that never ran.
+const MIN_START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long recording the end of a job or term may take.
 const END_TIMEOUT: Duration = Duration::from_millis(250);
@@ -22,27 +29,48 @@ pub(super) enum Record {
     Term(Term),
 }
 
+/// The new record, or the recent run that makes this one unnecessary.
+type Start = Result<Record, LastRun>;
+
 impl Record {
     /// Records the start. After an error the command must not run, because others wouldn't know of it.
     pub(super) fn begin(
         args: &Run,
         value: Option<&str>,
-        hold: &Hold,
+        hold: Hold,
         locks: &Locks,
+        signals: &Signals,
         wrapper: &Wrapper,
-    ) -> Result<Result<Self, LastRun>, Failure> {
-        let Hold::Fenced(guard) = hold else { return Ok(Ok(Self::Nothing)) };
-        if let Some(value) = value {
-            return Ok(Ok(Self::Term(locks.election(guard.name()).lead(guard, value)?)));
-        }
-        let Some(at_least) = args.at_least else { return Ok(Ok(Self::Nothing)) };
+        wait_deadline: Option<Moment>,
+    ) -> Result<Completion<(Start, Hold)>, Failure> {
+        let Run { at_least, retry_failed, .. } = *args;
+        let guard = match hold {
+            Hold::Fenced(guard) if value.is_some() || at_least.is_some() => guard,
+            hold => return Ok(Completion::Done((Ok(Self::Nothing), hold))),
+        };
         // The record outlives the guardian, so its readers can't look up the wrapper.
-        let job = locks.mutex(guard.name()).job().at_least(at_least).owner_pid(wrapper.pid().as_raw().cast_unsigned());
-        let job = if args.retry_failed { job.retry_failed() } else { job };
-        Ok(match job.start(guard)? {
-            JobStart::Started(run) => Ok(Self::Job(run)),
-            JobStart::Recent(last) => Err(last),
-        })
+        let pid = wrapper.pid().as_raw().cast_unsigned();
+        let (is_local, locks, value) = (is_local(locks), locks.clone(), value.map(str::to_owned));
+        let write = move || {
+            let start = match (value, at_least) {
+                (Some(value), _) => Ok(Self::Term(locks.election(guard.name()).lead(&guard, value)?)),
+                (None, Some(at_least)) => {
+                    let job = locks.mutex(guard.name()).job().at_least(at_least).owner_pid(pid);
+                    let job = if retry_failed { job.retry_failed() } else { job };
+                    match job.start(&guard)? {
+                        JobStart::Started(run) => Ok(Self::Job(run)),
+                        JobStart::Recent(last) => Err(last),
+                    }
+                }
+                (None, None) => Ok(Self::Nothing),
+            };
+            Ok::<_, Failure>((start, Hold::Fenced(guard)))
+        };
+        if is_local {
+            return write().map(Completion::Done);
+        }
+        let deadline = wait_deadline.and_then(|end| Moment::now().checked_add(end.remaining().max(MIN_START_TIMEOUT)));
+        Interrupts::new(signals, wrapper).run(deadline, write)
     }
 
     /// Records the end. Call it before the release.

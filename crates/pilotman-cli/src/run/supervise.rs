@@ -74,6 +74,10 @@ pub(crate) struct Progress {
     /// The wrapper was killed.
     orphaned: bool,
     was_asked_to_end: bool,
+    /// The child got a signal that can only mean that it should end.
+    was_terminated: bool,
+    /// When the child last got `SIGHUP` or `SIGQUIT`. Many programs only reload or print their threads, and continue.
+    last_ambiguous_signal: Option<Moment>,
     /// When the first `SIGKILL` was due.
     killing: Option<Moment>,
     /// Whether the child was reported as overdue.
@@ -167,8 +171,10 @@ impl Supervisor<'_> {
     /// Returns whether the job continues although the child has ended. A shell dies of a signal at once, while the
     /// program that it started is still working.
     fn awaits_leftovers(&self, by_signal: bool) -> bool {
-        let Progress { lost, killing, was_asked_to_end, .. } = self.progress;
-        let must_end = by_signal || was_asked_to_end || !self.allows_daemons;
+        let Progress { lost, killing, ended, was_terminated, last_ambiguous_signal, .. } = self.progress;
+        let was_interrupted =
+            by_signal || was_terminated || last_ambiguous_signal.is_some_and(|sent| sent.elapsed() <= self.grace);
+        let must_end = ended.is_some() || was_interrupted || !self.allows_daemons;
         must_end && self.on_lost == OnLost::Kill && !lost && killing.is_none() && tree::reap_orphans(self.child.pid())
     }
 
@@ -207,6 +213,10 @@ impl Supervisor<'_> {
         use Signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
         if matches!(signal, SIGTERM | SIGINT | SIGQUIT | SIGHUP | Signal::SIGXCPU) {
             self.progress.was_asked_to_end = true;
+            match signal {
+                SIGHUP | SIGQUIT => self.progress.last_ambiguous_signal = Some(Moment::now()),
+                _ => self.progress.was_terminated = true,
+            }
             if self.progress.leftovers_signalled {
                 self.progress.killing.get_or_insert_with(Moment::now);
             }

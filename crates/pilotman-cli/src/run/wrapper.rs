@@ -12,6 +12,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 
 use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{ForkResult, Pid, fork, getpgrp, getpid, setpgid};
 use rustix::process::{WaitOptions, wait};
@@ -23,6 +24,10 @@ use crate::exit::{Code, Ending, Failure};
 /// The guardian's name in process lists.
 #[cfg(target_os = "linux")]
 pub(super) const GUARDIAN: &std::ffi::CStr = c"pilotman-guard";
+
+/// How often to send `SIGCONT` to a stopped wrapper, and how many times. A frozen wrapper never answers.
+const RESUME_INTERVAL_MS: u8 = 10;
+const RESUME_ATTEMPTS: usize = 200;
 
 /// The processes that a stop request applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +47,8 @@ pub(crate) struct Wrapper {
     group: Pid,
     blocked: Blocked,
     link: Link,
+    /// The wrapper was asked to stop, and has not yet reported that it continues.
+    is_stopped: Cell<bool>,
 }
 
 #[derive(Debug)]
@@ -81,7 +88,7 @@ pub(crate) fn split(blocked: Blocked) -> Result<Role, Failure> {
             #[cfg(target_os = "linux")]
             let _ = nix::sys::prctl::set_name(GUARDIAN);
             let link = Link::Guarded { stream: theirs, is_open: Cell::new(true) };
-            Ok(Role::Guardian(Wrapper { pid, group, blocked, link }))
+            Ok(Role::Guardian(Wrapper { pid, group, blocked, link, is_stopped: Cell::new(false) }))
         }
     }
 }
@@ -101,7 +108,7 @@ pub(crate) fn wrapper_of_guardian(pid: i32) -> Option<Pid> {
 impl Wrapper {
     /// Treats this process as the wrapper, for a command without a job.
     pub(crate) fn own(blocked: Blocked) -> Self {
-        Self { pid: getpid(), group: getpgrp(), blocked, link: Link::Own }
+        Self { pid: getpid(), group: getpgrp(), blocked, link: Link::Own, is_stopped: Cell::new(false) }
     }
 
     pub(crate) fn pid(&self) -> Pid {
@@ -133,7 +140,10 @@ impl Wrapper {
         };
         let mut stopped = [0];
         match stream.read(&mut stopped) {
-            Ok(1..) => Some(Notice::Resumed { stopped: stopped[0] != 0 }),
+            Ok(1..) => {
+                self.is_stopped.set(false);
+                Some(Notice::Resumed { stopped: stopped[0] != 0 })
+            }
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => None,
             Ok(0) | Err(_) => {
                 is_open.set(false);
@@ -150,12 +160,25 @@ impl Wrapper {
                 stopped.map_err(|error| Failure::internal("can't suspend the process", error))?;
             }
             Link::Guarded { stream, .. } => {
+                self.is_stopped.set(true);
                 // If the wrapper is dead, the next read of the link reports that.
                 let _ = (&mut &*stream).write_all(&[signal as u8, scope as u8]);
                 let _ = kill(self.pid, Signal::SIGCHLD);
             }
         }
         Ok(())
+    }
+
+    /// Continues the wrapper if [`Self::stop`] stopped it. The rest of its group stays stopped.
+    pub(crate) fn resume(&self) {
+        let Some(link) = self.link().filter(|_| self.is_stopped.take()) else { return };
+        // Repeat the signal until the wrapper answers or dies, because it may not have stopped yet.
+        for _ in 0..RESUME_ATTEMPTS {
+            if poll(&mut [PollFd::new(link, PollFlags::POLLIN)], RESUME_INTERVAL_MS) == Ok(1) {
+                return;
+            }
+            let _ = kill(self.pid, Signal::SIGCONT);
+        }
     }
 }
 

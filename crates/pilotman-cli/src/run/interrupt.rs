@@ -1,0 +1,86 @@
+//! Keeps signals and time limits working before the job starts, while a worker thread does something that may hang.
+
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+
+use super::clock::Moment;
+use super::signals::{self, Notice, Signals};
+use super::wrapper::{Scope, Wrapper};
+use crate::exit::Failure;
+use crate::panics;
+
+/// How long interrupted work may take to finish or clean up.
+pub(super) const CANCEL_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How the wait for a worker thread ended.
+pub(super) enum Completion<T> {
+    Done(T),
+    /// Contains the result if it arrived just after the signal, so that the caller can undo the work.
+    Interrupted(Signal, Option<T>),
+    TimedOut,
+}
+
+/// Handles signals while there is no job to forward them to.
+pub(super) struct Interrupts<'a> {
+    signals: &'a Signals,
+    wrapper: &'a Wrapper,
+    is_stopping: bool,
+}
+
+impl<'a> Interrupts<'a> {
+    pub(super) fn new(signals: &'a Signals, wrapper: &'a Wrapper) -> Self {
+        Self { signals, wrapper, is_stopping: false }
+    }
+
+    /// Returns the worker's next message. Holds it back while the wrapper is about to stop this process, because a job
+    /// that started then would run unsupervised.
+    pub(super) fn try_recv<T>(&self, messages: &mpsc::Receiver<T>) -> Result<T, mpsc::TryRecvError> {
+        if self.is_stopping { Err(mpsc::TryRecvError::Empty) } else { messages.try_recv() }
+    }
+
+    /// Waits up to `limit` for one event. Returns a signal if the process must end.
+    pub(super) fn wait(&mut self, limit: Option<Duration>) -> Result<Option<Signal>, Failure> {
+        match self.signals.next(self.wrapper, limit)? {
+            Some(Notice::Signal(signal)) if Signals::is_ending(signal) => return Ok(Some(signal)),
+            Some(Notice::Orphaned) => return Ok(Some(Signal::SIGKILL)),
+            Some(Notice::Signal(Signal::SIGTSTP)) if !self.is_stopping => {
+                self.wrapper.stop(Signal::SIGTSTP, Scope::Guardian)?;
+                self.is_stopping = self.wrapper.link().is_some();
+            }
+            Some(Notice::Resumed { .. }) => self.is_stopping = false,
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    /// Runs `work` on a thread, and waits for its result, a signal or the deadline.
+    pub(super) fn run<T: Send + 'static>(
+        mut self,
+        deadline: Option<Moment>,
+        work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+    ) -> Result<Completion<T>, Failure> {
+        let (sender, result) = mpsc::channel();
+        let worker = move || {
+            // The receiver is gone after a signal or the deadline.
+            let _ = sender.send(panics::catch(work).flatten());
+            signals::wake_main_thread();
+        };
+        thread::Builder::new().name("pilotman-start".into()).spawn(worker).map_err(Failure::no_thread)?;
+        loop {
+            if let Ok(result) = self.try_recv(&result) {
+                return result.map(Completion::Done);
+            }
+            let left = deadline.map(Moment::remaining);
+            if left == Some(Duration::ZERO) {
+                return Ok(Completion::TimedOut);
+            }
+            if let Some(signal) = self.wait(left)? {
+                let late = result.recv_timeout(CANCEL_TIMEOUT).ok().and_then(Result::ok);
+                return Ok(Completion::Interrupted(signal, late));
+            }
+        }
+    }
+}
