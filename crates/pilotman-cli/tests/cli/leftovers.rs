@@ -106,3 +106,26 @@ fn proc_of_another_pid_namespace_is_not_trusted() {
     let Some(text) = crate::home::run_in_namespace(script) else { return };
     assert_eq!(text, "ended\nnext\n");
 }
+
+/// Signals a job that exits with 0 after `delay` seconds. Returns whether its daemon survives.
+fn daemon_survives(sent: Signal, grace: &str, delay: &str) -> bool {
+    let scratch = Scratch::new();
+    let script = format!("trap 'sleep {delay}; exit 0' HUP TERM; setsid sh -c 'echo daemon $$; exec sleep 30' & wait");
+    let command = scratch.pilotman(&["run", "--close", "--grace", grace, "x", "sh", "-c", &script]);
+    let mut job = Running::start(command, "daemon ");
+    signal(job.wrapper_pid(), sent);
+    assert_eq!(job.wrapper.wait().unwrap().code(), Some(0));
+    kill(Pid::from_raw(job.child_pid()), Signal::SIGKILL).is_ok()
+}
+
+#[test]
+fn daemon_survives_exit_long_after_reload() {
+    assert!(daemon_survives(Signal::SIGHUP, "50ms", "0.2"));
+    assert!(!daemon_survives(Signal::SIGTERM, "50ms", "0.2"));
+}
+
+#[test]
+#[ignore = "long: waits for a grace period of 2 s"]
+fn exit_soon_after_hangup_ends_daemon() {
+    assert!(!daemon_survives(Signal::SIGHUP, "2s", "0"));
+}

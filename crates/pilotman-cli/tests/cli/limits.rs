@@ -192,3 +192,26 @@ pub(crate) fn check_outages(slack: Duration) {
         assert!(took < Duration::from_millis(100) + slack, "{url}: {took:?}");
     }
 }
+
+#[test]
+fn stopped_wrapper_exits_when_job_reaches_its_limit() {
+    use std::os::unix::process::CommandExt;
+
+    let scratch = Scratch::new();
+    let mut command = scratch.pilotman(&["run", "--at-most", "700ms", "x", "sh", "-c", "kill -TSTP $$; sleep 30"]);
+    // The test's own group may be orphaned, and such a group ignores TSTP.
+    let mut wrapper = command.process_group(0).stderr(Stdio::null()).spawn().unwrap();
+    until("the exit", || wrapper.try_wait().unwrap().is_some());
+    assert_eq!(wrapper.wait().unwrap().code(), Some(76));
+}
+
+#[test]
+fn options_that_exceed_hold_limit_in_url_are_refused() {
+    let scratch = Scratch::new();
+    let url = with_option(&scratch.url(), "hold-at-most=500ms");
+    for option in ["--hold-at-least", "--grace"] {
+        let output = scratch.run(&["--backend", &url, "run", option, "2s", "x", "true"]);
+        assert_eq!((code(&output), lock_files(&scratch.path("locks"))), (64, 0), "{output:?}");
+        assert!(err(&output).contains(option) && err(&output).contains("the URL's hold-at-most"), "{output:?}");
+    }
+}

@@ -47,6 +47,8 @@ mod service;
 mod signals;
 #[cfg(all(target_os = "linux", feature = "postgres", feature = "mysql"))]
 mod sql;
+#[cfg(all(unix, feature = "redis"))]
+mod startup;
 #[cfg(unix)]
 mod surroundings;
 #[cfg(unix)]

@@ -1,0 +1,117 @@
+//! Tests that signals and `-w` work while the backend is opened and while the start is recorded.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Output, Stdio};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+
+use crate::common::*;
+
+fn start(url: &str, arguments: &str) -> Child {
+    let mut command = pilotman_command(&["--backend", url]);
+    command.args(arguments.split(' ')).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+/// Waits until both the wrapper and the guardian have closed their output.
+fn finish(child: Child) -> Output {
+    let (sender, output) = mpsc::channel();
+    thread::spawn(move || sender.send(child.wait_with_output().unwrap()));
+    output.recv_timeout(Duration::from_secs(8)).expect("pilotman hangs")
+}
+
+/// Starts the command with a FIFO as its password file. The read hangs until the returned file is dropped.
+fn start_with_hung_password(arguments: &str) -> (Child, Option<File>) {
+    let scratch = Scratch::new();
+    let fifo = scratch.path("password");
+    nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let url = format!("redis+unix://{}?password-file={}", scratch.path("socket").display(), fifo.display());
+    let (mut child, mut writer) = (start(&url, arguments), None);
+    until("the read", || {
+        writer = File::options().write(true).custom_flags(nix::libc::O_NONBLOCK).open(&fifo).ok();
+        writer.is_some() || child.try_wait().unwrap().is_some()
+    });
+    (child, writer)
+}
+
+fn assert_open_times_out(arguments: &str) {
+    let (child, _writer) = start_with_hung_password(arguments);
+    let output = finish(child);
+    assert!(code(&output) == 69 && err(&output).contains("timed out opening"), "{output:?}");
+}
+
+#[test]
+fn wait_limit_covers_hung_password_file() {
+    assert_open_times_out("run -w 100ms x true");
+    assert_open_times_out("wait -w 100ms x");
+}
+
+#[test]
+#[ignore = "long: waits for a timeout of 5 s"]
+fn single_attempt_gives_up_on_hung_password_file() {
+    assert_open_times_out("run -n x true");
+}
+
+#[test]
+fn signal_interrupts_hung_password_file() {
+    for (arguments, ending) in
+        [("run x true", Signal::SIGKILL), ("wait x", Signal::SIGTERM), ("elect x true", Signal::SIGTERM)]
+    {
+        let (child, _writer) = start_with_hung_password(arguments);
+        signal(child.id() as i32, ending);
+        assert_eq!(finish(child).status.signal(), Some(ending as i32), "{arguments}");
+    }
+}
+
+/// Starts the command behind a proxy that drops requests for records. Returns after the first such request.
+fn start_with_hung_record(redis: u16, arguments: &str) -> Child {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}?prefix=startup-{}:", listener.local_addr().unwrap(), std::process::id());
+    let (sender, dropped) = mpsc::channel();
+    thread::spawn(move || {
+        while let Ok((mut client, _)) = listener.accept() {
+            let (mut server, sender) = (TcpStream::connect(("127.0.0.1", redis)).unwrap(), sender.clone());
+            let (mut from, mut to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+            thread::spawn(move || std::io::copy(&mut from, &mut to));
+            thread::spawn(move || {
+                let mut request = vec![0; 1 << 16];
+                while let Ok(length @ 1..) = client.read(&mut request) {
+                    if String::from_utf8_lossy(&request[..length]).contains(":pilotman:record:") {
+                        let _ = sender.send(());
+                        return;
+                    }
+                    server.write_all(&request[..length]).unwrap();
+                }
+            });
+        }
+    });
+    let child = start(&url, arguments);
+    dropped.recv_timeout(LONG).unwrap();
+    child
+}
+
+#[test]
+fn signal_interrupts_hung_record() {
+    let server = pilotman_testkit::servers::shared("redis").unwrap();
+    for arguments in ["run --at-least 1m job echo ran", "elect leader echo ran"] {
+        let child = start_with_hung_record(server.ports()[0], arguments);
+        signal(child.id() as i32, Signal::SIGTERM);
+        let output = finish(child);
+        assert_eq!((output.status.signal(), out(&output).as_str()), (Some(Signal::SIGTERM as i32), ""), "{output:?}");
+    }
+}
+
+#[test]
+#[ignore = "long: waits for a timeout of 1 s"]
+fn wait_limit_covers_hung_record() {
+    let server = pilotman_testkit::servers::shared("redis").unwrap();
+    let output = finish(start_with_hung_record(server.ports()[0], "run -w 1s --at-least 1m late echo ran"));
+    assert_eq!((code(&output), out(&output).as_str()), (69, ""), "{output:?}");
+    assert!(err(&output).contains("timed out recording"), "{output:?}");
+}
