@@ -150,7 +150,10 @@ impl Job<'_> {
             Ok(locks) => locks.named_as(self.args.kind),
             Err(ending) => return Ok(ending),
         };
-        self.check_hold_limit(locks.default_options().hold_at_most, "the URL's hold-at-most")?;
+        // Only warn, because existing scripts run with these combinations.
+        if let Err(conflict) = self.check_hold_limit(locks.default_options().hold_at_most, "the URL's hold-at-most") {
+            reporter.warn(&conflict);
+        }
         reporter.explain(|| format!("backend: {}", backend.shown()));
         if !locks.capabilities().cross_process {
             reporter.warn(&format!("a {} lock doesn't exclude other processes", locks.backend_kind()));
@@ -329,17 +332,17 @@ impl Job<'_> {
         if grace.is_some() && *on_lost == loss::OnLost::Ignore {
             return Err(Failure::usage("--grace can't be used with --on-lost ignore, which sends no signal"));
         }
-        self.check_hold_limit(*hold_at_most, "--hold-at-most")
+        self.check_hold_limit(*hold_at_most, "--hold-at-most").map_err(Failure::usage)
     }
 
-    /// Refuses options that don't fit into the hold limit. `source` names the option that sets it.
-    fn check_hold_limit(&self, limit: Option<Duration>, source: &str) -> Result<(), Failure> {
+    /// Checks that the other options fit within the hold limit. `source` names the option that sets it.
+    fn check_hold_limit(&self, limit: Option<Duration>, source: &str) -> Result<(), String> {
         let Some(limit) = limit else { return Ok(()) };
         if self.args.hold_at_least.is_some_and(|least| least > limit) {
-            return Err(Failure::usage(format!("--hold-at-least is longer than {source}")));
+            return Err(format!("--hold-at-least is longer than {source}"));
         }
         if self.args.grace.is_some_and(|grace| grace >= limit) {
-            return Err(Failure::usage(format!("--grace must be shorter than {source}")));
+            return Err(format!("--grace must be shorter than {source}"));
         }
         Ok(())
     }

@@ -206,12 +206,13 @@ fn stopped_wrapper_exits_when_job_reaches_its_limit() {
 }
 
 #[test]
-fn options_that_exceed_hold_limit_in_url_are_refused() {
+fn options_that_exceed_hold_limit_in_url_cause_a_warning() {
     let scratch = Scratch::new();
     let url = with_option(&scratch.url(), "hold-at-most=500ms");
     for option in ["--hold-at-least", "--grace"] {
-        let output = scratch.run(&["--backend", &url, "run", option, "2s", "x", "true"]);
-        assert_eq!((code(&output), lock_files(&scratch.path("locks"))), (64, 0), "{output:?}");
+        let output = scratch.run(&["--backend", &url, "run", option, "600ms", "x", "true"]);
+        // With such a long grace period, the job may be terminated before it exits.
+        assert!([0, 76].contains(&code(&output)), "{output:?}");
         assert!(err(&output).contains(option) && err(&output).contains("the URL's hold-at-most"), "{output:?}");
     }
 }
