@@ -21,7 +21,7 @@ impl MsSql {
 }
 
 /// The supported keywords in all their spellings, without spaces and in lower case.
-const KNOWN: &[(&str, Key)] = &[
+const KEYWORDS: &[(&str, Key)] = &[
     ("server", Key::Server),
     ("datasource", Key::Server),
     ("address", Key::Server),
@@ -106,27 +106,27 @@ enum Key {
 /// Parses a connection string. Errors never quote its values.
 pub(crate) fn read(text: &str) -> Result<MsSql> {
     let (mut host, mut user, mut password) = (None, None, None);
-    let mut set: Vec<(Key, String)> = Vec::new();
-    for (word, value) in pairs(text)? {
+    let mut settings: Vec<(Key, String)> = Vec::new();
+    for (word, value) in parse_pairs(text)? {
         let key = parse_keyword(&word, password.is_some())?;
         match key {
-            Key::Server => host = Some(server(&value)?),
+            Key::Server => host = Some(parse_server(&value)?),
             Key::User => user = Some(value),
             Key::Password => password = Some(value),
             // The last value wins.
-            _ => set.push((key, value)),
+            _ => settings.push((key, value)),
         }
     }
     let host = host.ok_or_else(|| {
         Error::misconfigured("the connection string names no server")
             .with_advice("add one, such as Server=tcp:db.example,1433")
     })?;
-    let mut mssql = MsSql::at(host);
+    let mut mssql = MsSql::from_host(host);
     if let Some(user) = user {
         mssql = mssql.login(user, password.unwrap_or_default());
     }
-    let (mut trusts, mut encrypt) = (false, TlsMode::VerifyFull);
-    for (key, value) in set {
+    let (mut trusts_certificate, mut encrypt) = (false, TlsMode::VerifyFull);
+    for (key, value) in settings {
         match key {
             Key::Database => mssql = mssql.database(value),
             Key::Application => mssql = mssql.application_name(value),
@@ -139,7 +139,7 @@ pub(crate) fn read(text: &str) -> Result<MsSql> {
                     if seconds == 0 { Duration::from_secs(86_400) } else { Duration::from_secs(seconds.into()) };
                 mssql = mssql.connect_timeout(limit);
             }
-            Key::Trust => trusts = parse_bool("TrustServerCertificate", &value)?,
+            Key::Trust => trusts_certificate = parse_bool("TrustServerCertificate", &value)?,
             Key::Encrypt => {
                 encrypt = match value.trim().to_ascii_lowercase().as_str() {
                     "strict" => TlsMode::Strict,
@@ -172,7 +172,7 @@ pub(crate) fn read(text: &str) -> Result<MsSql> {
             _ => {}
         }
     }
-    Ok(mssql.tls(match (encrypt, trusts) {
+    Ok(mssql.tls(match (encrypt, trusts_certificate) {
         (TlsMode::VerifyFull, true) => TlsMode::Require,
         (mode, _) => mode,
     }))
@@ -190,26 +190,26 @@ fn parse_bool(key: &str, value: &str) -> Result<bool> {
     }
 }
 
-/// Returns a keyword without spaces and in lower case.
+/// Returns a keyword in lower case, without spaces or underscores.
 fn normalize(word: &str) -> String {
     word.chars().filter(|c| !c.is_whitespace() && *c != '_').collect::<String>().to_ascii_lowercase()
 }
 
 fn parse_keyword(word: &str, after_password: bool) -> Result<Key> {
     let plain = normalize(word);
-    if let Some((_, key)) = KNOWN.iter().find(|(known, _)| *known == plain) {
+    if let Some((_, key)) = KEYWORDS.iter().find(|(known, _)| *known == plain) {
         return Ok(*key);
     }
-    // This may be part of a password with a semicolon, so don't quote it.
-    let is_word = !after_password && plain.len() <= 40 && plain.bytes().all(|byte| byte.is_ascii_lowercase());
-    let shown = if is_word { format!("the unknown keyword {plain}") } else { "an unknown keyword".to_owned() };
-    let all: Vec<_> = KNOWN.iter().map(|(known, _)| *known).collect();
+    // An unknown keyword may be the rest of a password that contains a semicolon, which the error must not show.
+    let is_safe_to_show = !after_password && plain.len() <= 40 && plain.bytes().all(|byte| byte.is_ascii_lowercase());
+    let shown = if is_safe_to_show { format!("the unknown keyword {plain}") } else { "an unknown keyword".to_owned() };
+    let keywords: Vec<_> = KEYWORDS.iter().map(|(known, _)| *known).collect();
     Err(Error::misconfigured(format!("the connection string has {shown}"))
-        .with_advice(format!("use only {}; put a value with a semicolon in quotes", all.join(", "))))
+        .with_advice(format!("use only {}; put a value with a semicolon in quotes", keywords.join(", "))))
 }
 
 /// Reads `tcp:host\instance,port`.
-fn server(text: &str) -> Result<Host> {
+fn parse_server(text: &str) -> Result<Host> {
     let text = text.trim();
     let (protocol, rest) = text.split_once(':').unwrap_or_default();
     let text = match protocol.to_ascii_lowercase().as_str() {
@@ -234,7 +234,7 @@ fn server(text: &str) -> Result<Host> {
 
 /// Returns the keywords and their values. A value with semicolons, or with spaces at its ends, is quoted, and quotes
 /// inside it are doubled.
-fn pairs(text: &str) -> Result<Vec<(String, String)>> {
+fn parse_pairs(text: &str) -> Result<Vec<(String, String)>> {
     let bad = |why: &str| Error::misconfigured(format!("invalid connection string: {why}"));
     let mut found = Vec::new();
     let mut rest = text;
@@ -249,7 +249,9 @@ fn pairs(text: &str) -> Result<Vec<(String, String)>> {
         }
         let value = value.trim_start();
         let (value, remainder) = match value.chars().next() {
-            Some(quote @ ('"' | '\'')) => quoted(&value[1..], quote).ok_or_else(|| bad("a quote is not closed"))?,
+            Some(quote @ ('"' | '\'')) => {
+                parse_quoted(&value[1..], quote).ok_or_else(|| bad("a quote is not closed"))?
+            }
             _ => {
                 let (value, remainder) = value.split_once(';').unwrap_or((value, ""));
                 (value.trim_end().to_owned(), remainder)
@@ -261,16 +263,16 @@ fn pairs(text: &str) -> Result<Vec<(String, String)>> {
 }
 
 /// Returns a value up to its closing quote, and the text after the next semicolon.
-fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
+fn parse_quoted(text: &str, quote: char) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut characters = text.char_indices().peekable();
-    while let Some((at, character)) = characters.next() {
+    while let Some((offset, character)) = characters.next() {
         if character != quote {
             value.push(character);
         } else if characters.next_if(|(_, next)| *next == quote).is_some() {
             value.push(quote);
         } else {
-            let remainder = text[at + 1..].trim_start();
+            let remainder = text[offset + 1..].trim_start();
             return match remainder.is_empty() {
                 true => Some((value, "")),
                 false => remainder.strip_prefix(';').map(|remainder| (value, remainder)),
@@ -324,7 +326,7 @@ mod tests {
     #[test]
     fn values_may_be_quoted() {
         let password = |text: &str| {
-            let found = pairs(text).unwrap();
+            let found = parse_pairs(text).unwrap();
             found.into_iter().find(|(word, _)| word == "p").unwrap().1
         };
         for (text, value) in [
@@ -372,7 +374,7 @@ mod tests {
         fn quoted_values_round_trip(value in "\\PC{0,40}", single in proptest::bool::ANY) {
             let quote = if single { "'" } else { "\"" };
             let text = format!("p={quote}{}{quote};x=1", value.replace(quote, &quote.repeat(2)));
-            prop_assert_eq!(&pairs(&text).unwrap()[0].1, &value);
+            prop_assert_eq!(&parse_pairs(&text).unwrap()[0].1, &value);
         }
     }
 }

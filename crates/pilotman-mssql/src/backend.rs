@@ -40,6 +40,7 @@ impl MsSqlBackend {
         self.sessions.open_sessions()
     }
 
+    /// Kills the sessions that hold the target. If `only` is set, spares the holders that it doesn't list.
     async fn end_holders(&self, target: &Target, only: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
         let resources = self.resources(target)?;
         self.sessions
@@ -134,7 +135,10 @@ impl Backend for MsSqlBackend {
 
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         let sessions = &self.connector.mssql.sessions;
-        let wanted = (sessions.max_sessions, sessions.max_waiting.min(sessions.max_sessions));
-        Box::pin(self.sessions.visit(move |session| Box::pin(async move { doctor::diagnose(session, wanted).await })))
+        let session_limits = (sessions.max_sessions, sessions.max_waiting.min(sessions.max_sessions));
+        Box::pin(
+            self.sessions
+                .visit(move |session| Box::pin(async move { doctor::diagnose(session, session_limits).await })),
+        )
     }
 }

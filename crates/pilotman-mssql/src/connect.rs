@@ -26,7 +26,7 @@ const MAX_REDIRECTS: usize = 3;
 /// The shortest keepalive time that the operating system accepts.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(1);
 
-/// The state that sessions share.
+/// Opens sessions, and holds the state that they share.
 pub(crate) struct Connector {
     pub(crate) mssql: MsSql,
     pub(crate) environment: EnvironmentCell,
@@ -50,15 +50,15 @@ impl Connector {
         Self { mssql, environment: EnvironmentCell::default(), tokens: Tokens::default(), had_session: false.into() }
     }
 
-    async fn config(&self, route: Option<&(String, u16)>) -> Result<Config> {
+    async fn config(&self, redirect: Option<&(String, u16)>) -> Result<Config> {
         let mssql = &self.mssql;
         let mut config = Config::new();
-        let (host, port) = match route {
+        let (host, port) = match redirect {
             Some((host, port)) => (host.as_str(), Some(*port)),
             None => (mssql.host.name.as_str(), mssql.host.known_port()),
         };
         config.host(host);
-        // Otherwise the driver asks the browser service at one address after another, without a connect timeout.
+        // Otherwise the driver queries the SQL Server Browser at one address after another, without a connect timeout.
         config.multi_subnet_failover(true);
         match port {
             Some(port) => config.port(port),
@@ -68,7 +68,7 @@ impl Connector {
             config.database(database);
         }
         config.application_name(self.environment.get()?.labelled(&mssql.application_name, MAX_PROGRAM_NAME));
-        // The server's views truncate resources, possibly inside a surrogate pair.
+        // The server's views truncate lock names, possibly inside a surrogate pair.
         config.lossy_utf16_decoding(true);
         // This crate enforces its own timeouts, because a wait for a lock must have no limit.
         config.command_timeout(None);
@@ -86,16 +86,16 @@ impl Connector {
             }
             Login::Token(source) => AuthMethod::aad_token(source().await?),
         });
-        // The transport encrypts the connection.
+        // This crate's `Transport` encrypts the connection, so the driver must not.
         config.encryption(EncryptionLevel::NotSupported);
         Ok(config)
     }
 
     /// Connects to one of the host's addresses. The listener of an availability group has several, of which only one
     /// answers.
-    async fn stream(&self, config: &Config, route: Option<&(String, u16)>) -> std::io::Result<TcpStream> {
+    async fn stream(&self, config: &Config, redirect: Option<&(String, u16)>) -> std::io::Result<TcpStream> {
         let host = &self.mssql.host;
-        let (name, port) = match (route, host.known_port()) {
+        let (name, port) = match (redirect, host.known_port()) {
             (Some((name, port)), _) => (without_instance(name), *port),
             (None, Some(port)) => (host.name.as_str(), port),
             (None, None) => {
@@ -117,42 +117,42 @@ impl Connector {
                 .no_effect(true)
         };
         let tls = Arc::new(crate::tls::config(&self.mssql)?);
-        let mut route = None;
+        let mut redirect = None;
         for _ in 0..=MAX_REDIRECTS {
-            let config = self.config(route.as_ref()).await?;
-            let stream = self.stream(&config, route.as_ref()).await.map_err(unreachable)?;
+            let config = self.config(redirect.as_ref()).await?;
+            let stream = self.stream(&config, redirect.as_ref()).await.map_err(unreachable)?;
             stream.set_nodelay(true).map_err(unreachable)?;
-            let beat = self.mssql.sessions.heartbeat;
-            keep_alive(&stream, beat).map_err(unreachable)?;
+            let heartbeat = self.mssql.sessions.heartbeat;
+            keep_alive(&stream, heartbeat).map_err(unreachable)?;
             let (socket, clock) = (Socket::new(stream), self.environment.get()?.clock.clone());
-            let name = route.as_ref().map_or(self.mssql.host.name.as_str(), |(host, _)| without_instance(host));
+            let name = redirect.as_ref().map_or(self.mssql.host.name.as_str(), |(host, _)| without_instance(host));
             let is_federated = matches!(self.mssql.login, Login::Token(_));
             let logged_in = async {
                 let transport = greet(socket.clone(), &self.mssql, tls.clone(), name, is_federated).await?;
-                wire::log_in(config, transport, &socket, clock, beat).await
+                wire::log_in(config, transport, &socket, clock, heartbeat).await
             };
             match logged_in.await {
                 Ok(client) => return Ok(client),
-                Err(Failure::Redirected(host, port)) => route = Some((host, port)),
-                Err(failure) => return Err(self.refused(failure)),
+                Err(Failure::Redirected(host, port)) => redirect = Some((host, port)),
+                Err(failure) => return Err(self.connect_error(failure)),
             }
         }
-        Err(self.refused(Failure::Redirected(String::new(), 0)))
+        Err(self.connect_error(Failure::Redirected(String::new(), 0)))
     }
 
-    fn refused(&self, failure: Failure) -> Error {
+    fn connect_error(&self, failure: Failure) -> Error {
         failure::connect_error(&self.mssql.host.to_string(), failure, self.had_session.load(Ordering::Acquire))
     }
 
-    pub(crate) async fn begin(self: &Arc<Self>) -> Result<(Tiberius, Identity)> {
+    pub(crate) async fn open_session(self: &Arc<Self>) -> Result<(Tiberius, Identity)> {
         let mut client = self.log_in().await?;
         let host = self.mssql.host.to_string();
-        let rows = client.rows(IDENTITY, &[]).await.map_err(|failure| self.refused(failure))?;
-        let (identity, updates) = rows
+        let rows = client.rows(IDENTITY, &[]).await.map_err(|failure| self.connect_error(failure))?;
+        let (identity, updateability) = rows
             .first()
-            .and_then(identity)
+            .and_then(parse_identity)
             .ok_or_else(|| Error::unavailable(format!("{host} returned no data about its session")).no_effect(true))?;
-        if updates == "READ_ONLY" {
+        if updateability == "READ_ONLY" {
             return Err(failure::read_only_error(&host, &identity.database));
         }
         self.had_session.store(true, Ordering::Release);
@@ -175,19 +175,20 @@ async fn connect_first(addresses: Vec<SocketAddr>) -> std::io::Result<TcpStream>
 }
 
 /// Lets the operating system check the connection during a wait, when no statement can be sent.
-fn keep_alive(stream: &TcpStream, beat: Duration) -> std::io::Result<()> {
+fn keep_alive(stream: &TcpStream, heartbeat: Duration) -> std::io::Result<()> {
     let keepalive = socket2::TcpKeepalive::new()
-        .with_time((beat / 2).max(MIN_KEEPALIVE))
-        .with_interval((beat / 4).max(MIN_KEEPALIVE))
+        .with_time((heartbeat / 2).max(MIN_KEEPALIVE))
+        .with_interval((heartbeat / 4).max(MIN_KEEPALIVE))
         .with_retries(3);
     let socket = socket2::SockRef::from(stream);
     // Keepalive doesn't apply while sent data is unacknowledged. Without this limit, TCP retransmits for 15 minutes.
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    socket.set_tcp_user_timeout(Some(beat.saturating_mul(2).max(MIN_KEEPALIVE * 4)))?;
+    socket.set_tcp_user_timeout(Some(heartbeat.saturating_mul(2).max(MIN_KEEPALIVE * 4)))?;
     socket.set_tcp_keepalive(&keepalive)
 }
 
-fn identity(row: &Row) -> Option<(Identity, &str)> {
+/// Parses the result of [`IDENTITY`]. The string is the database's updateability, such as `READ_ONLY`.
+fn parse_identity(row: &Row) -> Option<(Identity, &str)> {
     let identity = Identity {
         id: i32::try_from(row.first()?.number()?).ok()?,
         database: row.get(1)?.text()?.to_owned(),

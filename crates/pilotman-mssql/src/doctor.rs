@@ -10,15 +10,15 @@ use crate::tokens;
 use crate::{failure, inspect};
 
 /// The engine editions of Azure SQL Database, Managed Instance, and SQL database in Fabric.
-const AZURE: [i64; 3] = [5, 8, 12];
+const AZURE_EDITIONS: [i64; 3] = [5, 8, 12];
 
-/// Returns the findings about a server.
+/// Returns the findings about a server. `wanted` is this client's `max-sessions`, and `waiting` is its `max-waiting`.
 pub(crate) async fn diagnose(session: &mut MsSqlSession, (wanted, waiting): (usize, usize)) -> Result<Vec<Finding>> {
     let rows = session.rows(SETTINGS, &[]).await.map_err(failure::statement_error)?;
     let row: &[Value] = rows.first().map_or(&[], Row::as_slice);
-    let number = |at: usize| row.get(at).and_then(Value::number);
-    let is_allowed = |at: usize| number(at) == Some(1);
-    let text = |at: usize| row.get(at).and_then(Value::text).unwrap_or_default();
+    let number = |column: usize| row.get(column).and_then(Value::number);
+    let is_allowed = |column: usize| number(column) == Some(1);
+    let text = |column: usize| row.get(column).and_then(Value::text).unwrap_or_default();
     let identity = session.identity().clone();
     let login = failure::shown(text(7));
     let mut findings = vec![
@@ -42,14 +42,14 @@ pub(crate) async fn diagnose(session: &mut MsSqlSession, (wanted, waiting): (usi
                     .advice("connect to the primary")
             }
         },
-        failover(number(4) == Some(1) || AZURE.contains(&identity.edition)),
+        failover_finding(number(4) == Some(1) || AZURE_EDITIONS.contains(&identity.edition)),
         Finding::fine("reconnecting", "if a session ends, its locks are reported as lost"),
         Finding::note(
             "waiting",
             format!("each wait occupies a worker thread of the server, up to {waiting} for this client (max-waiting)"),
         ),
     ];
-    findings.push(match AZURE.contains(&identity.edition) {
+    findings.push(match AZURE_EDITIONS.contains(&identity.edition) {
         true => Finding::note(
             "idle sessions",
             "Azure ends sessions that are idle for half an hour; sessions with locks are checked every half heartbeat",
@@ -68,8 +68,8 @@ pub(crate) async fn diagnose(session: &mut MsSqlSession, (wanted, waiting): (usi
         ),
         None => Finding::note("connections", "the server doesn't report its limit"),
     });
-    let may_end = is_allowed(2) || is_allowed(3);
-    findings.push(match (inspect::can_view_locks(session).await, may_end) {
+    let may_end_sessions = is_allowed(2) || is_allowed(3);
+    findings.push(match (inspect::can_view_locks(session).await, may_end_sessions) {
         (true, true) => {
             Finding::fine("rights", format!("{login} may see who holds a lock, and end the holder's session"))
         }
@@ -82,12 +82,12 @@ pub(crate) async fn diagnose(session: &mut MsSqlSession, (wanted, waiting): (usi
         _ => Finding::note("rights", format!("{login} may not see who holds a lock"))
             .advice(format!("to see holders, grant {}", inspect::VIEW_PERMISSIONS)),
     });
-    let sequence = tokens(session).await;
+    let sequence = sequence_finding(session).await;
     findings.push(session.tokens().finding(sequence));
     Ok(findings)
 }
 
-fn failover(has_replicas: bool) -> Finding {
+fn failover_finding(has_replicas: bool) -> Finding {
     match has_replicas {
         true => Finding::note(
             "failover",
@@ -97,18 +97,18 @@ fn failover(has_replicas: bool) -> Finding {
     }
 }
 
-async fn tokens(session: &mut MsSqlSession) -> Finding {
+async fn sequence_finding(session: &mut MsSqlSession) -> Finding {
     let sequence = session.mssql().quoted_sequence();
     let schema = session.mssql().sequence_schema().map_or(Value::Null, Value::from);
     let rights = session.rows(SEQUENCE_RIGHTS, &[schema, sequence.as_str().into()]).await.unwrap_or_default();
-    let is_allowed = |at: usize| rights.first().and_then(|row| row.get(at)).and_then(Value::number) == Some(1);
-    let next_least = session.tokens().floor(0).least();
+    let is_allowed = |column: usize| rights.first().and_then(|row| row.get(column)).and_then(Value::number) == Some(1);
+    let min_next_token = session.tokens().floor(0).least();
     match tokens::settings(session, &sequence).await {
         Ok(Some(settings)) if !settings.is_increasing() => {
             Finding::warning("tokens", format!("the sequence {sequence} can't be used for fencing tokens"))
                 .advice("use an ascending sequence with MINVALUE 1 and NO CYCLE")
         }
-        Ok(Some(settings)) if settings.last.is_some_and(|last| last + 1 < next_least) => Finding::warning(
+        Ok(Some(settings)) if settings.last.is_some_and(|last| last + 1 < min_next_token) => Finding::warning(
             "tokens",
             format!("the sequence {sequence} went back; the next fencing token will advance it"),
         ),

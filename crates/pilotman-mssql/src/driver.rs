@@ -1,4 +1,4 @@
-//! The interface that this crate needs from a driver. It is small, so that the driver can be replaced.
+//! The interface that this crate needs from a database driver. It is small, so that the driver can be replaced.
 
 use std::future::Future;
 
@@ -14,7 +14,7 @@ pub(crate) enum Value {
     /// An `int`.
     Int(i32),
     /// A `bigint`. All received numbers have this type.
-    Big(i64),
+    BigInt(i64),
     Text(String),
 }
 
@@ -22,7 +22,7 @@ impl Value {
     pub(crate) fn number(&self) -> Option<i64> {
         match self {
             Self::Int(number) => Some(i64::from(*number)),
-            Self::Big(number) => Some(*number),
+            Self::BigInt(number) => Some(*number),
             _ => None,
         }
     }
@@ -57,15 +57,15 @@ pub(crate) trait Client: Send + 'static {
         arguments: Arguments<'_>,
     ) -> impl Future<Output = Result<i32, Failure>> + Send;
 
-    /// Runs a batch that may wait for long. Returns `None` if `stop` is requested before the reply begins, or if the
-    /// server sends a part of the reply early; call [`Self::cancel`] next.
+    /// Runs a batch that may block for a long time. Returns `None` if `stop` is requested before the reply begins, or
+    /// if the server sends a part of the reply early; call [`Self::cancel`] next.
     fn rows_until(
         &mut self,
         sql: &str,
         stop: &mut Stop,
     ) -> impl Future<Output = Result<Option<Vec<Row>>, Failure>> + Send;
 
-    /// Cancels a stopped call on the server, and reads the whole response.
+    /// Cancels the batch for which [`Self::rows_until`] returned `None`, and reads the whole response.
     fn cancel(&mut self) -> impl Future<Output = Result<(), Failure>> + Send;
 
     /// Runs a statement, and returns its rows.

@@ -5,11 +5,11 @@ use std::fmt;
 use pilotman_core::{Error, ErrorKind};
 use tiberius::error::Error as DriverError;
 
-/// Errors of this class or above end the connection.
-const FATAL: u8 = 20;
+/// Errors of this class (severity) or above end the connection.
+const FATAL_CLASS: u8 = 20;
 /// The transaction was chosen as the victim of a deadlock.
 pub(crate) const DEADLOCK: u32 = 1205;
-/// The session doesn't hold the application lock that it released.
+/// The session doesn't hold the application lock that it tried to release.
 pub(crate) const NOT_HELD: u32 = 1223;
 const OBJECT_EXISTS: u32 = 2714;
 const NO_OBJECT: u32 = 208;
@@ -74,17 +74,17 @@ impl Failure {
     pub(crate) fn ends_session(&self) -> bool {
         match self {
             // The session was killed, can't be restored, or the server shuts down.
-            Self::Server { number, class, .. } => *class >= FATAL || [596, 3980, 6005, 18456].contains(number),
+            Self::Server { number, class, .. } => *class >= FATAL_CLASS || [596, 3980, 6005, 18456].contains(number),
             _ => true,
         }
     }
 
-    /// Returns whether an object already exists.
+    /// Returns whether the statement failed because an object already exists.
     pub(crate) fn exists(&self) -> bool {
         self.number() == Some(OBJECT_EXISTS)
     }
 
-    /// Returns whether an object doesn't exist.
+    /// Returns whether the statement failed because an object doesn't exist.
     pub(crate) fn is_missing(&self) -> bool {
         self.number() == Some(NO_OBJECT)
     }
@@ -142,7 +142,7 @@ pub(crate) fn read_only_error(host: &str, database: &str) -> Error {
     .no_effect(true)
 }
 
-/// Returns the error for a failed connection.
+/// Returns the error for an established connection that broke.
 pub(crate) fn lost(failure: Failure) -> Error {
     let error = Error::unavailable(match &failure {
         Failure::Server { .. } => format!("the server ended the session: {failure}"),
@@ -155,8 +155,8 @@ pub(crate) fn lost(failure: Failure) -> Error {
     .no_effect(false)
 }
 
-/// Returns the error for a failed connect. `had_session`: a session was opened before, with the same login and
-/// database.
+/// Returns the error for a failed attempt to open a session. `had_session` means that a session was opened before, with
+/// the same login and database.
 pub(crate) fn connect_error(host: &str, failure: Failure, had_session: bool) -> Error {
     let text = |what: &str| format!("{host} {what}: {failure}");
     let Some(number) = failure.number() else { return broken_connection_error(host, failure).no_effect(true) };
@@ -183,8 +183,9 @@ pub(crate) fn connect_error(host: &str, failure: Failure, had_session: bool) -> 
             Error::unavailable(text("accepts no more sessions"))
                 .with_advice("allow more sessions on the server, or lower max-sessions")
         }
-        // The server starts, stops, is paused or upgraded; a database is recovered, restored or moved; Azure asks for a
-        // retry; a trigger failed. Unknown errors count as temporary too.
+        // The remaining errors are temporary: the server is starting, stopping, paused or being upgraded; a database is
+        // being recovered, restored or moved; Azure asks for a retry; or a trigger failed. Unknown errors count as
+        // temporary too.
         _ => Error::unavailable(text("accepts no sessions at the moment")),
     }
     .no_effect(true)

@@ -1,7 +1,7 @@
 //! Fenced writes: SQL Server rejects a write once a newer lock holder has written.
 //!
-//! Call [`admit`] first in the transaction that writes. It compares the lock's [`Fence`] with the newest fence recorded
-//! in this database's `pilotman_fence` table.
+//! Call [`admit`] first in the transaction that writes. It compares the lock's [`Fence`], which contains its fencing
+//! token, with the newest fence recorded in this database's `pilotman_fence` table.
 //!
 //! ```no_run
 //! use futures_util::{AsyncRead, AsyncWrite};
@@ -64,7 +64,8 @@ use crate::wire;
 const MAX_LOCK_NAME: usize = 350;
 const NO_TRANSACTION_ERROR: u32 = 50_042;
 
-/// Creates the table `pilotman_fence`, unless it exists. It has a row for each lock and source that has written.
+/// Creates the table `pilotman_fence`, unless it exists. It has a row for each lock and [`source`](Fence::source) under
+/// which a holder has written.
 pub const CREATE_TABLE: &str = "\
 IF OBJECT_ID(N'pilotman_fence', N'U') IS NULL
 CREATE TABLE pilotman_fence (
@@ -82,7 +83,7 @@ CREATE TABLE pilotman_fence (
 /// [`token`](Fence::token) as `bigint`. It returns a row with the epoch and token of the newest fence. If they differ
 /// from those of the transaction's own fence, a newer holder has written, and you must roll back.
 /// [`Fence::ensure_current`] compares them.
-// The hints also lock the key of a missing row, so that two first writers can't both insert it.
+// The table hints also lock the key of a missing row, so that two first writers can't both insert it.
 pub const ADMIT: &str = "\
 IF @@TRANCOUNT = 0 THROW 50042, N'pilotman: there is no transaction', 1;
 UPDATE pilotman_fence WITH (UPDLOCK, SERIALIZABLE) SET epoch = @P3, token = @P4
@@ -121,7 +122,7 @@ where
     match wire::rows(client, CREATE_TABLE, &[]).await.map_err(Failure::from) {
         // Another client has just created it.
         Err(failure) if failure.exists() => Ok(()),
-        made => made.map(drop).map_err(|failure| convert_error(failure).with_backend("mssql")),
+        result => result.map(drop).map_err(|failure| convert_error(failure).with_backend("mssql")),
     }
 }
 
@@ -149,10 +150,10 @@ pub async fn admit<S>(client: &mut Client<S>, fence: &Fence) -> Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    admit_in(client, fence).await.map_err(|error| error.with_lock(fence.lock()))
+    check_and_store(client, fence).await.map_err(|error| error.with_lock(fence.lock()))
 }
 
-async fn admit_in<S>(client: &mut Client<S>, fence: &Fence) -> Result<()>
+async fn check_and_store<S>(client: &mut Client<S>, fence: &Fence) -> Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
@@ -161,9 +162,10 @@ where
         return Err(Error::invalid_name("the name ends with a space, which SQL Server ignores"));
     }
     let token = signed_token(fence)?;
-    let values = [fence.lock().into(), fence.source().into(), Value::Big(fence.epoch().into()), Value::Big(token)];
+    let values =
+        [fence.lock().into(), fence.source().into(), Value::BigInt(fence.epoch().into()), Value::BigInt(token)];
     let rows = wire::rows(client, ADMIT, &values).await.map_err(|error| convert_error(error.into()))?;
-    let number = |at: usize| rows.last().and_then(|row| row.get(at)).and_then(Value::number);
+    let number = |column: usize| rows.last().and_then(|row| row.get(column)).and_then(Value::number);
     let newest =
         number(0).and_then(|epoch| epoch.try_into().ok()).zip(number(1).and_then(|token| token.try_into().ok()));
     let (epoch, token) =

@@ -13,7 +13,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::options::{MsSql, TlsMode};
 use crate::socket::Socket;
-use crate::transport::{Encrypted, HEADER, LAST, Stream, TlsSocket, Transport, length, packet};
+use crate::transport::{END_OF_MESSAGE, Encrypted, HEADER_LENGTH, Stream, TlsSocket, Transport, length, packet};
 
 const PRELOGIN: u8 = 0x12;
 const REPLY: u8 = 0x04;
@@ -36,8 +36,8 @@ fn protocol_error(what: &'static str) -> DriverError {
     DriverError::Protocol(what.into())
 }
 
-/// Performs the pre-login exchange, and encrypts the connection as `mssql.tls` requires. `is_federated`: the login uses
-/// a token.
+/// Performs the pre-login exchange, and encrypts the connection as `mssql.tls` requires. `is_federated` means that the
+/// login uses a Microsoft Entra token.
 pub(crate) async fn greet(
     socket: Socket,
     mssql: &MsSql,
@@ -45,14 +45,14 @@ pub(crate) async fn greet(
     host: &str,
     is_federated: bool,
 ) -> Result<Transport, DriverError> {
-    let wanted = match mssql.tls {
+    let client_encryption = match mssql.tls {
         TlsMode::Disable => NOT_SUPPORTED,
         TlsMode::LoginOnly => OFF,
         TlsMode::Require | TlsMode::VerifyFull | TlsMode::Strict => REQUIRED,
     };
-    // The server checks the instance name only if the port came from the browser service.
+    // The server checks the instance name only if the port came from the SQL Server Browser.
     let instance = mssql.host.instance.as_deref().filter(|_| mssql.host.known_port().is_none());
-    let prelogin = prelogin(wanted, instance, is_federated);
+    let prelogin = prelogin(client_encryption, instance, is_federated);
     let name = mssql.tls_name.as_deref().unwrap_or(host);
     if mssql.tls == TlsMode::Strict {
         let mut stream = Stream::Encrypted(encrypt(TlsSocket::new(socket.clone(), false), tls, name).await?);
@@ -61,7 +61,7 @@ pub(crate) async fn greet(
     }
     let mut plain = Stream::Plain(socket.clone());
     let (answer, server_encryption) = exchange_prelogin(&mut plain, &prelogin).await?;
-    let (is_encrypted, is_login_only) = match (wanted, server_encryption) {
+    let (is_encrypted, is_login_only) = match (client_encryption, server_encryption) {
         (NOT_SUPPORTED, NOT_SUPPORTED) => (false, false),
         (OFF, OFF) => (true, true),
         (REQUIRED, OFF) | (_, NOT_SUPPORTED) => return Err(protocol_error("the server does not encrypt connections")),
@@ -70,7 +70,9 @@ pub(crate) async fn greet(
     let stream = match is_encrypted {
         true => match encrypt(TlsSocket::new(socket.clone(), true), tls, name).await {
             // A server that requires encryption disconnects a client that didn't offer it.
-            Err(_) if wanted == NOT_SUPPORTED => return Err(protocol_error("the server requires encryption")),
+            Err(_) if client_encryption == NOT_SUPPORTED => {
+                return Err(protocol_error("the server requires encryption"));
+            }
             encrypted => Stream::Encrypted(encrypted?),
         },
         false => plain,
@@ -80,7 +82,7 @@ pub(crate) async fn greet(
 
 /// Encrypts the connection. `name` is the host name to expect in the certificate.
 async fn encrypt(stream: TlsSocket, tls: Arc<ClientConfig>, name: &str) -> Result<Encrypted, DriverError> {
-    // A name that no certificate can contain fails the certificate check.
+    // Replace an invalid host name with a placeholder, which fails the certificate check if there is one.
     let name = ServerName::try_from(name.to_owned())
         .or_else(|_| ServerName::try_from("invalid.invalid"))
         .map_err(|error| DriverError::Tls(error.to_string()))?;
@@ -97,25 +99,27 @@ async fn encrypt(stream: TlsSocket, tls: Arc<ClientConfig>, name: &str) -> Resul
     Ok(Box::new(encrypted))
 }
 
-/// Sends the pre-login message. Returns the response as the driver must see it, and the server's encryption option.
+/// Sends the pre-login message. Returns the response, rewritten so that the driver sees no encryption, and the server's
+/// actual encryption option.
 async fn exchange_prelogin(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     prelogin: &[u8],
 ) -> Result<(Vec<u8>, u8), DriverError> {
     stream.write_all(&packet(PRELOGIN, prelogin)).await?;
     stream.flush().await?;
-    let mut header = [0; HEADER];
+    let mut header = [0; HEADER_LENGTH];
     stream.read_exact(&mut header).await?;
-    let length = length(&header).filter(|_| header[0] == REPLY && header[1] & LAST != 0);
-    let mut body = vec![0; length.ok_or_else(|| protocol_error("the response is not from SQL Server"))? - HEADER];
+    let length = length(&header).filter(|_| header[0] == REPLY && header[1] & END_OF_MESSAGE != 0);
+    let mut body =
+        vec![0; length.ok_or_else(|| protocol_error("the response is not from SQL Server"))? - HEADER_LENGTH];
     stream.read_exact(&mut body).await?;
-    let offset = encryption(&body).ok_or_else(|| protocol_error("the response is not from SQL Server"))?;
+    let offset = encryption_offset(&body).ok_or_else(|| protocol_error("the response is not from SQL Server"))?;
     let server_encryption = std::mem::replace(&mut body[offset], NOT_SUPPORTED);
     Ok((packet(REPLY, &body), server_encryption))
 }
 
 /// Returns the offset of the encryption option's value.
-fn encryption(body: &[u8]) -> Option<usize> {
+fn encryption_offset(body: &[u8]) -> Option<usize> {
     let entry = body.chunks_exact(5).take_while(|entry| entry[0] != END).find(|entry| entry[0] == ENCRYPTION)?;
     let offset = usize::from(u16::from_be_bytes([entry[1], entry[2]]));
     (offset < body.len()).then_some(offset)
@@ -151,7 +155,7 @@ mod tests {
     #[test]
     fn encryption_option_is_found_or_missing() {
         let message = prelogin(REQUIRED, Some("I"), true);
-        assert_eq!(message[encryption(&message).unwrap()], REQUIRED);
+        assert_eq!(message[encryption_offset(&message).unwrap()], REQUIRED);
         for bad in [
             &[][..],
             &[END],
@@ -159,7 +163,7 @@ mod tests {
             &[ENCRYPTION, 0xFF, 0xFF, 0, 1],
             &[END, 0, 0, 0, 0, ENCRYPTION, 0, 0, 0, 1],
         ] {
-            assert_eq!(encryption(bad), None, "{bad:?}");
+            assert_eq!(encryption_offset(bad), None, "{bad:?}");
         }
     }
 }

@@ -1,4 +1,6 @@
 //! Finds lock holders, as far as the login's permissions allow.
+//!
+//! A *resource* is the server's name for a lock. The view `sys.dm_tran_locks` shows only its first 32 characters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +23,7 @@ pub(crate) const VIEW_PERMISSIONS: &str = "VIEW SERVER STATE (SQL Server 2022 an
      VIEW DATABASE STATE, or the role ##MS_ServerStateReader## in small databases and elastic pools)";
 /// Descriptions of this backend's locks begin with their principal, `public`. The same resource with another principal
 /// is a different lock.
-const PUBLIC: &str = "0:";
+const PUBLIC_PRINCIPAL: &str = "0:";
 
 /// The kinds of lock that can share a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +58,7 @@ impl Kind {
 #[derive(Debug, Clone)]
 pub(crate) struct Resources {
     target: (Kind, Resource),
-    /// Locks of other kinds with the same name. They are shown, but never broken.
+    /// Locks of other kinds with the same name. They are shown, but never force-released.
     others: Vec<(Kind, Resource)>,
 }
 
@@ -76,7 +78,7 @@ pub(crate) fn resources(target: &Target, naming: &Naming) -> Result<Resources> {
 }
 
 /// Returns the part of a resource that the server's views show.
-fn visible(resource: &str) -> String {
+fn visible_prefix(resource: &str) -> String {
     let units: Vec<u16> = resource.encode_utf16().take(VISIBLE_UNITS).collect();
     String::from_utf16_lossy(&units)
 }
@@ -94,7 +96,7 @@ struct LockRow {
     mode: String,
     granted: bool,
     /// Whether the lock is held while the session waits for a stronger mode.
-    converts: bool,
+    is_converting: bool,
     /// The resource as the server shows it, with a hash that makes it unique.
     description: String,
     resource: String,
@@ -107,7 +109,7 @@ fn parse_row(row: &Row) -> Option<LockRow> {
     let text = |at: usize| row.get(at).and_then(Value::text).map(str::trim).filter(|text| !text.is_empty());
     let session = i32::try_from(row.first()?.number()?).ok()?;
     let description = text(3)?;
-    if !description.starts_with(PUBLIC) {
+    if !description.starts_with(PUBLIC_PRINCIPAL) {
         return None;
     }
     let mut owner = format!("session {session}");
@@ -122,7 +124,7 @@ fn parse_row(row: &Row) -> Option<LockRow> {
         mode: text(1)?.to_owned(),
         // A lock that waits for a conversion is still held.
         granted: text(2)? != "WAIT",
-        converts: text(2)? == "CONVERT",
+        is_converting: text(2)? == "CONVERT",
         description: description.to_owned(),
         resource: resource_in_description(description).to_owned(),
         owner,
@@ -164,14 +166,15 @@ async fn is_grantable(session: &mut MsSqlSession, resource: &str, mode: &str) ->
 
 /// Returns whether the login may see who holds a lock. Reading the view is the only reliable check.
 pub(crate) async fn can_view_locks(session: &mut MsSqlSession) -> bool {
-    all(session).await.is_ok()
+    lock_rows(session).await.is_ok()
 }
 
-async fn all(session: &mut MsSqlSession) -> Result<Vec<LockRow>, Failure> {
+async fn lock_rows(session: &mut MsSqlSession) -> Result<Vec<LockRow>, Failure> {
     let mut all: Vec<LockRow> = session.rows(LOCKS, &[]).await?.iter().filter_map(parse_row).collect();
     // A session that converts its lock may have two rows, but is one holder.
-    let held: BTreeSet<_> = all.iter().filter(|found| found.granted && !found.converts).map(LockRow::key).collect();
-    all.retain(|found| !(found.converts && held.contains(&found.key())));
+    let held: BTreeSet<_> =
+        all.iter().filter(|found| found.granted && !found.is_converting).map(LockRow::key).collect();
+    all.retain(|found| !(found.is_converting && held.contains(&found.key())));
     Ok(all)
 }
 
@@ -181,7 +184,7 @@ async fn rows_of<'a>(
     all: &'a [LockRow],
     resource: &Resource,
 ) -> Result<(Vec<&'a LockRow>, bool)> {
-    let (start, is_semaphore) = (visible(&resource.name), resource.gate.is_some());
+    let (start, is_semaphore) = (visible_prefix(&resource.name), resource.gate.is_some());
     // The view may have truncated the permit's number.
     let is_suffix = |rest: &str| rest.bytes().all(|byte| is_semaphore && byte.is_ascii_digit());
     let rows: Vec<_> = all.iter().filter(|row| row.resource.strip_prefix(&start).is_some_and(is_suffix)).collect();
@@ -215,13 +218,13 @@ pub(crate) async fn inspect(session: &mut MsSqlSession, target: &Target, resourc
     inspection.name = Some(target.name.as_str().to_owned());
     inspection.physical = resources.target.1.name.to_string();
     let resources = std::iter::once(&resources.target).chain(&resources.others);
-    match all(session).await {
+    match lock_rows(session).await {
         Ok(all) => {
             let mut waiters = 0;
             for (kind, resource) in resources {
                 let (rows, is_ambiguous) = rows_of(session, &all, resource).await?;
-                waiters += match resource.gate.as_deref().map(visible) {
-                    // Sessions that hold or await the gate are waiting for a permit.
+                waiters += match resource.gate.as_deref().map(visible_prefix) {
+                    // A semaphore's waiters queue at a separate lock, the gate. Its holder is a waiter too.
                     Some(gate) => all.iter().filter(|row| row.resource == gate).count(),
                     None => rows.iter().filter(|row| !row.granted).count(),
                 };
@@ -250,14 +253,14 @@ pub(crate) async fn inspect(session: &mut MsSqlSession, target: &Target, resourc
 
 /// Returns all application locks of the database, with the visible part of their resources.
 pub(crate) async fn list(session: &mut MsSqlSession, rule: NameRule) -> Result<Vec<Inspection>> {
-    let all = all(session).await.map_err(|failure| {
+    let all = lock_rows(session).await.map_err(|failure| {
         failure::statement_error(failure).with_advice(format!("to list locks, grant {VIEW_PERMISSIONS}"))
     })?;
     let mut locks: BTreeMap<String, Vec<LockRow>> = BTreeMap::new();
     for found in all {
         locks.entry(found.resource.clone()).or_default().push(found);
     }
-    let of = |(resource, found): (String, Vec<LockRow>)| {
+    let to_inspection = |(resource, found): (String, Vec<LockRow>)| {
         let mut inspection = Inspection::default();
         // A resource of this length may be truncated.
         let is_whole = resource.encode_utf16().count() < VISIBLE_UNITS;
@@ -267,17 +270,18 @@ pub(crate) async fn list(session: &mut MsSqlSession, rule: NameRule) -> Result<V
         inspection.waiters = Some(found.iter().filter(|found| !found.granted).count());
         inspection
     };
-    Ok(locks.into_iter().map(of).collect())
+    Ok(locks.into_iter().map(to_inspection).collect())
 }
 
-/// Ends the sessions that hold the target, and returns their holds. With `only`, it spares all other holders, and
-/// returns the holds as they were shown. Otherwise each owner mentions the other locks that its session lost.
+/// Ends the sessions that hold the target, and returns their holds. If `only` is set, ends just those holders, and
+/// returns them as [`inspect`] showed them. Otherwise each `owner` text also says how many other locks the session
+/// lost.
 pub(crate) async fn end_holders(
     session: &mut MsSqlSession,
     resources: &Resources,
     only: Option<&[Holder]>,
 ) -> Result<Vec<Holder>> {
-    let all = all(session).await.map_err(|failure| {
+    let all = lock_rows(session).await.map_err(|failure| {
         failure::statement_error(failure).with_advice(format!("to see who holds a lock, grant {VIEW_PERMISSIONS}"))
     })?;
     let (kind, resource) = &resources.target;
@@ -329,7 +333,7 @@ pub(crate) async fn end_holders(
 
 /// Ends the session of a row. Returns `false` if that session no longer holds the lock.
 async fn end_session(session: &mut MsSqlSession, row: &LockRow) -> Result<bool, Failure> {
-    // A session can't kill itself, but the pool closes a lost one.
+    // A session can't kill itself, so mark it as lost, which makes the pool close it.
     if row.session == session.identity().id {
         session.mark_lost();
         return Ok(true);
@@ -345,7 +349,7 @@ mod tests {
     use pilotman_testkit_mssql::StandIn;
 
     use super::*;
-    use crate::testing::{connection, get};
+    use crate::testing::{acquire, connection};
     use crate::wire;
 
     /// The session id may belong to a new session by now.
@@ -356,19 +360,19 @@ mod tests {
         let number = server.sessions()[0].id;
         let mut admin = connection(&server).await;
         let parameters = |locks: Vec<Row>| super::parse_row(&locks[0]).unwrap().kill_parameters();
-        get(&mut other, "n").await;
+        acquire(&mut other, "n").await;
         let hold_n = parameters(wire::rows(&mut admin, LOCKS, &[]).await.unwrap());
-        get(&mut admin, "m").await;
-        let free = [("@Resource", "n".into()), ("@LockOwner", "Session".into())];
-        wire::call(&mut other, crate::statements::RELEASE, &free).await.unwrap();
+        acquire(&mut admin, "m").await;
+        let release_arguments = [("@Resource", "n".into()), ("@LockOwner", "Session".into())];
+        wire::call(&mut other, crate::statements::RELEASE, &release_arguments).await.unwrap();
         let hold_m = parameters(wire::rows(&mut admin, LOCKS, &[]).await.unwrap());
         assert_ne!(hold_n[0], hold_m[0]);
         wire::rows(&mut admin, &kill(number), &hold_n).await.unwrap();
         assert!(server.sessions().iter().any(|session| session.id == number), "a session without the lock was ended");
-        get(&mut other, "o").await;
+        acquire(&mut other, "o").await;
         wire::rows(&mut admin, &kill(number), &hold_n).await.unwrap();
         assert!(server.sessions().iter().any(|session| session.id == number), "a session with another lock was ended");
-        get(&mut other, "n").await;
+        acquire(&mut other, "n").await;
         let other_login = [hold_n[0].clone(), hold_m[1].clone()];
         assert!(wire::rows(&mut admin, &kill(number), &other_login).await.unwrap().is_empty());
         assert_eq!(wire::rows(&mut admin, &kill(number), &hold_n).await.unwrap().len(), 1);
@@ -393,12 +397,12 @@ mod tests {
         let row = |session: Value| {
             vec![session, text("X"), text("GRANT"), text("0:[a]:(1)"), Value::Null, text("host"), text("")]
         };
-        let found = super::parse_row(&row(Value::Big(7))).unwrap();
+        let found = super::parse_row(&row(Value::BigInt(7))).unwrap();
         assert_eq!((found.session, found.granted, found.owner.as_str()), (7, true, "session 7, from host"));
-        let mut of_another = row(Value::Big(7));
-        of_another[3] = text("1:[a]:(1)");
-        assert!(super::parse_row(&of_another).is_none(), "a lock of dbo was accepted");
-        for bad in [row(Value::Null), row(Value::Big(i64::MAX)), vec![], vec![Value::Big(1)]] {
+        let mut other_principal = row(Value::BigInt(7));
+        other_principal[3] = text("1:[a]:(1)");
+        assert!(super::parse_row(&other_principal).is_none(), "a lock of dbo was accepted");
+        for bad in [row(Value::Null), row(Value::BigInt(i64::MAX)), vec![], vec![Value::BigInt(1)]] {
             assert!(super::parse_row(&bad).is_none());
         }
     }

@@ -2,15 +2,16 @@
 #![forbid(unsafe_code)]
 
 // The modules:
-// - `options`, `ado`: the options, and ADO.NET connection strings
+// - `options`, `url`, `ado`: the options, URLs, and ADO.NET connection strings
 // - `backend`: the backend's interface to the engine
-// - `names`: maps names to resources of the server
+// - `names`: maps lock names to `sp_getapplock` resource names
 // - `request`: a request for one lock
 // - `driver`: the interface of a driver; `wire`: its implementation with tiberius
 // - `socket`, `transport`, `greeting`, `tls`: the connection below the driver
 // - `connect`: opens sessions
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: the acquire, wait and release operations that the session pool calls
+// - `waiting`: waits that block on the server
 // - `permits`: semaphores
 // - `tokens`: fencing tokens
 // - `statements`: the SQL

@@ -1,4 +1,6 @@
 //! Implements the session pool's traits: acquiring, waiting for and releasing locks on one session.
+//!
+//! The pool keeps a *cookie* with each hold. Here, that is the number of a semaphore's permit, or 0 for other locks.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use crate::statements::PING;
 use crate::{permits, tokens};
 
 /// The maximum number of locks that one statement releases.
-const MAX_RELEASES: usize = 32;
+const MAX_RELEASES_PER_STATEMENT: usize = 32;
 
 /// Opens sessions for [`Sessions`](pilotman_session::Sessions). Cheap to clone.
 #[derive(Clone)]
@@ -34,7 +36,7 @@ impl Driver for MsSqlDriver {
     fn connect(&self) -> BoxFuture<'_, Result<MsSqlSession>> {
         Box::pin(async {
             let (host, limit) = (&self.0.mssql.host, self.0.mssql.connect_timeout);
-            let opened = self.0.environment.within(limit, self.0.begin(), || connect_timed_out(host, limit));
+            let opened = self.0.environment.within(limit, self.0.open_session(), || connect_timed_out(host, limit));
             let (client, identity) = opened.await?;
             Ok(MsSqlSession::new(self.0.clone(), client, identity))
         })
@@ -44,7 +46,7 @@ impl Driver for MsSqlDriver {
 impl MsSqlSession {
     /// Adds the requested fencing token. If that fails, releases the hold.
     async fn with_token(&mut self, request: &MsSqlRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
-        let resource = request.held(cookie);
+        let resource = request.held_resource(cookie);
         let token = match request.token {
             false => None,
             true => match tokens::next(self).await {
@@ -70,7 +72,7 @@ impl Session for MsSqlSession {
             Mode::Permit(permits) => permits::attempt(self, &request.resource, permits).await?,
             // This session holds the lock for another request, and the server would grant it again.
             _ if self.held.contains(&**name) => return Ok(Attempted::Elsewhere),
-            mode => self.request_lock(name, mode.name(), Millis::NONE).await?.then_some(0),
+            mode => self.request_lock(name, mode.name(), Millis::ZERO).await?.then_some(0),
         };
         match permit {
             Some(cookie) => self.with_token(request, cookie).await.map(Attempted::Granted),
@@ -96,7 +98,7 @@ impl Session for MsSqlSession {
     async fn upgrade(&mut self, request: &MsSqlRequest, _: &Cookie, stop: Option<Stop>) -> Result<bool> {
         let name = &request.resource.name;
         let is_upgraded = match stop {
-            None => self.request_lock(name, Mode::Exclusive.name(), Millis::NONE).await?,
+            None => self.request_lock(name, Mode::Exclusive.name(), Millis::ZERO).await?,
             Some(stop) => self.upgrade_in_slices(name, &stop).await?,
         };
         self.upgrades += usize::from(is_upgraded);
@@ -104,13 +106,14 @@ impl Session for MsSqlSession {
     }
 
     async fn unlock(&mut self, holds: &[(MsSqlRequest, Cookie)]) -> Result<Vec<bool>> {
-        let resources: Vec<_> = holds.iter().map(|(request, cookie)| request.held(*cookie)).collect();
+        let resources: Vec<_> = holds.iter().map(|(request, cookie)| request.held_resource(*cookie)).collect();
         for resource in &resources {
             self.held.remove(resource);
         }
         let [resource] = &resources[..] else { return self.release_each(&resources).await };
         let mut was_held = self.release_once(resource).await?;
-        // Only a hold that is alone in its session can be upgraded.
+        // Each upgrade needs its own release. An upgradeable read is alone in its session, so all upgrades belong to
+        // this hold.
         for _ in 0..std::mem::take(&mut self.upgrades) {
             was_held &= self.release_once(resource).await?;
         }
@@ -118,7 +121,7 @@ impl Session for MsSqlSession {
     }
 
     fn releases_at_once(&self) -> usize {
-        MAX_RELEASES
+        MAX_RELEASES_PER_STATEMENT
     }
 
     async fn mint(&mut self, _: &MsSqlRequest) -> Result<u64> {

@@ -1,4 +1,4 @@
-//! Maps lock names to `sp_getapplock` resource names.
+//! Maps lock names to `sp_getapplock` resource names (*resources*). "The .NET library" is DistributedLock.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use sha2::{Digest, Sha256, Sha512};
 /// The longest resource that the server accepts, in UTF-16 units.
 const MAX_UNITS: usize = 255;
 /// The length of the hash that the .NET library appends to long names.
-const DOTNET_HASH: usize = 88;
+const DOTNET_HASH_LENGTH: usize = 88;
 /// The length of the readable prefix in the .NET library's semaphore names.
-const DOTNET_READABLE: usize = 12;
+const DOTNET_PREFIX_LENGTH: usize = 12;
 /// The suffix of the .NET library's semaphore names.
-const DOTNET_SEMAPHORE: &str = "semaphore";
+const DOTNET_SEMAPHORE_SUFFIX: &str = "semaphore";
 /// Marks a truncated resource name.
 const CUT: char = '…';
 /// How much of a resource name the server's views show. This backend's hashed names fit within it.
@@ -48,12 +48,12 @@ impl Naming {
             return physical(target);
         }
         let name = format!("{}{}", self.prefix, target.name.as_str());
-        let plain = |name: String| Resource { name: name.into(), gate: None };
+        let without_gate = |name: String| Resource { name: name.into(), gate: None };
         Ok(match target.primitive {
-            Primitive::Mutex => plain(resource_name(&name, self.rule)?),
+            Primitive::Mutex => without_gate(resource_name(&name, self.rule)?),
             Primitive::Read | Primitive::UpgradeableRead | Primitive::Write => match self.dotnet_rw {
-                true => plain(resource_name(&name, self.rule)?),
-                false => plain(hashed('r', &name, VISIBLE_UNITS)),
+                true => without_gate(resource_name(&name, self.rule)?),
+                false => without_gate(hashed('r', &name, VISIBLE_UNITS)),
             },
             Primitive::Permit(_) => match self.rule {
                 NameRule::DotNet => {
@@ -81,7 +81,7 @@ impl Resource {
 fn physical(target: &Target) -> Result<Resource> {
     let name = target.name.as_str();
     let gate = match target.primitive {
-        Primitive::Permit(_) if !name.ends_with(DOTNET_SEMAPHORE) => {
+        Primitive::Permit(_) if !name.ends_with(DOTNET_SEMAPHORE_SUFFIX) => {
             return Err(Error::unsupported("the physical name of this semaphore doesn't show where its waiters queue")
                 .with_advice("use its logical name"));
         }
@@ -100,11 +100,11 @@ fn dotnet_gate(base: &str) -> String {
     format!("busyWait_{base}")
 }
 
-/// Returns the part of a resource that the server's views show, with an ellipsis if it may be truncated.
+/// Appends an ellipsis to a resource read from the server's views, if they may have truncated it.
 pub(crate) fn shown(resource: &str) -> String {
     let is_base32 = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_ours = resource.starts_with(['m', 'r', 's', 'g']) && resource.chars().all(is_base32);
-    match units(resource) >= VISIBLE_UNITS && !is_ours {
+    let is_hashed = resource.starts_with(['m', 'r', 's', 'g']) && resource.chars().all(is_base32);
+    match units(resource) >= VISIBLE_UNITS && !is_hashed {
         true => format!("{resource}{CUT}"),
         false => resource.to_owned(),
     }
@@ -129,7 +129,7 @@ fn dotnet(name: &str) -> String {
         return name.to_owned();
     }
     // The .NET library cuts by UTF-16 units. Half of a surrogate pair is sent as a replacement character.
-    let start: Vec<u16> = name.encode_utf16().take(MAX_UNITS - DOTNET_HASH).collect();
+    let start: Vec<u16> = name.encode_utf16().take(MAX_UNITS - DOTNET_HASH_LENGTH).collect();
     String::from_utf16_lossy(&start) + &BASE64_STANDARD.encode(Sha512::digest(name.as_bytes()))
 }
 
@@ -137,7 +137,7 @@ fn dotnet(name: &str) -> String {
 fn dotnet_semaphore(name: &str) -> String {
     let mut text = String::new();
     for unit in name.encode_utf16() {
-        if text.len() >= DOTNET_READABLE {
+        if text.len() >= DOTNET_PREFIX_LENGTH {
             break;
         }
         match char::from_u32(u32::from(unit)) {
@@ -145,11 +145,11 @@ fn dotnet_semaphore(name: &str) -> String {
             _ => write!(text, "{unit:x}").unwrap_or_default(),
         }
     }
-    text.truncate(DOTNET_READABLE);
-    text + &hex(&Sha256::digest(name.as_bytes())) + DOTNET_SEMAPHORE
+    text.truncate(DOTNET_PREFIX_LENGTH);
+    text + &hex(&Sha256::digest(name.as_bytes())) + DOTNET_SEMAPHORE_SUFFIX
 }
 
-/// Returns a resource with the kind of lock and a hash, short enough for the server's views.
+/// Returns a resource made of the letter `kind` and a hash of the name, short enough for the server's views.
 fn hashed(kind: char, name: &str, length: usize) -> String {
     const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
     let mut hash = Sha256::new();
@@ -157,8 +157,9 @@ fn hashed(kind: char, name: &str, length: usize) -> String {
     hash.update([kind as u8, 0]);
     hash.update(name.as_bytes());
     let digest = hash.finalize();
-    let bit = |at: usize| digest.get(at / 8).map_or(0, |byte| usize::from(byte >> (7 - at % 8) & 1));
-    let character = |at: usize| char::from(ALPHABET[(0..5).fold(0, |value, offset| value << 1 | bit(at * 5 + offset))]);
+    let bit = |index: usize| digest.get(index / 8).map_or(0, |byte| usize::from(byte >> (7 - index % 8) & 1));
+    let character =
+        |index: usize| char::from(ALPHABET[(0..5).fold(0, |value, offset| value << 1 | bit(index * 5 + offset))]);
     std::iter::once(kind).chain((0..length - 1).map(character)).collect()
 }
 
@@ -243,10 +244,11 @@ mod tests {
     #[test]
     fn primitives_of_one_name_have_different_resources() {
         for rule in [NameRule::DotNet, NameRule::Strict, NameRule::Exact] {
-            let of = |primitive| naming(rule).resource(&target("x", primitive)).unwrap();
-            let (mutex, rw, semaphore) = (of(Primitive::Mutex), of(Primitive::Read), of(permit()));
-            assert_eq!(rw, of(Primitive::Write));
-            assert_eq!(rw, of(Primitive::UpgradeableRead));
+            let resource_of = |primitive| naming(rule).resource(&target("x", primitive)).unwrap();
+            let (mutex, rw, semaphore) =
+                (resource_of(Primitive::Mutex), resource_of(Primitive::Read), resource_of(permit()));
+            assert_eq!(rw, resource_of(Primitive::Write));
+            assert_eq!(rw, resource_of(Primitive::UpgradeableRead));
             assert_ne!(mutex.name, rw.name);
             let names = [Some(semaphore.name.clone()), semaphore.gate];
             assert!(!names.contains(&Some(mutex.name)) && !names.contains(&Some(rw.name)));
@@ -274,8 +276,8 @@ mod tests {
 
         #[test]
         fn strict_names_differ(one in "\\PC{1,80}", other in "\\PC{1,80}") {
-            let of = |name: &str| resource_name(name, NameRule::Strict).unwrap();
-            prop_assert_eq!(one == other, of(&one) == of(&other));
+            let resource_of = |name: &str| resource_name(name, NameRule::Strict).unwrap();
+            prop_assert_eq!(one == other, resource_of(&one) == resource_of(&other));
         }
     }
 }

@@ -11,7 +11,7 @@ use pilotman_session::{Certificates, ObjectNames, SessionOptions, Source, host_a
 use crate::names::Naming;
 
 /// The default port of SQL Server.
-const PORT: u16 = 1433;
+const DEFAULT_PORT: u16 = 1433;
 const OBJECT_NAMES: ObjectNames = ObjectNames {
     max_length: 128,
     allows: |c| c.is_ascii_alphanumeric() || "_$-".contains(c),
@@ -94,7 +94,7 @@ impl fmt::Debug for Login {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Host {
     pub(crate) name: String,
-    /// `None` means the default port, or that of the instance.
+    /// `None` means the default port, or the port of the named instance.
     pub(crate) port: Option<u16>,
     /// The named instance. If no port is set, the SQL Server Browser service supplies one.
     pub(crate) instance: Option<String>,
@@ -108,11 +108,13 @@ fn bad_host(why: &str) -> Error {
 
 impl Host {
     pub(crate) fn new(name: &str, port: Option<u16>, instance: Option<&str>) -> Result<Self> {
-        let is_odd = |c: char| c.is_whitespace() || c.is_control() || "/@?#,;\\".contains(c);
-        if name.is_empty() || name.contains(is_odd) {
+        let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || "/@?#,;\\".contains(c);
+        if name.is_empty() || name.contains(is_forbidden) {
             return Err(bad_host("is not a valid host name"));
         }
-        if instance.is_some_and(|instance| instance.is_empty() || instance.len() > 255 || instance.contains(is_odd)) {
+        if instance
+            .is_some_and(|instance| instance.is_empty() || instance.len() > 255 || instance.contains(is_forbidden))
+        {
             return Err(bad_host("has an invalid instance name"));
         }
         if port == Some(0) {
@@ -127,19 +129,19 @@ impl Host {
             None => (text, None),
         };
         // The port follows the instance.
-        let (instance, behind) = match instance.and_then(|instance| instance.split_once(':')) {
+        let (instance, port_after_instance) = match instance.and_then(|instance| instance.split_once(':')) {
             Some((instance, port)) => (Some(instance), Some(port)),
             None => (instance, None),
         };
         let (host, port) = host_and_port(text, 0).map_err(bad_host)?;
         // An invalid port after the instance becomes 0, which is refused.
-        let port = behind.map(|port| port.parse().unwrap_or(0)).or((port > 0).then_some(port));
+        let port = port_after_instance.map(|port| port.parse().unwrap_or(0)).or((port > 0).then_some(port));
         Self::new(host, port, instance)
     }
 
-    /// Returns the port, if it is known without the browser service.
+    /// Returns the port, if it is known without querying the SQL Server Browser.
     pub(crate) fn known_port(&self) -> Option<u16> {
-        self.port.or(self.instance.is_none().then_some(PORT))
+        self.port.or(self.instance.is_none().then_some(DEFAULT_PORT))
     }
 }
 
@@ -167,10 +169,10 @@ impl MsSql {
     ///
     /// `Misconfigured` if the host is invalid.
     pub fn host(host: impl AsRef<str>) -> Result<Self> {
-        Ok(Self::at(Host::parse(host.as_ref())?))
+        Ok(Self::from_host(Host::parse(host.as_ref())?))
     }
 
-    pub(crate) fn at(host: Host) -> Self {
+    pub(crate) fn from_host(host: Host) -> Self {
         let mut certificates = Certificates::default();
         certificates.with_system = true;
         Self {
@@ -261,7 +263,7 @@ impl MsSql {
         sessions,
     }
 
-    /// Sets how names are mapped to resources. Default: [`NameRule::DotNet`].
+    /// Sets how lock names are mapped to `sp_getapplock` resource names. Default: [`NameRule::DotNet`].
     pub fn names(mut self, rule: NameRule) -> Self {
         self.naming.rule = rule;
         self
@@ -273,15 +275,15 @@ impl MsSql {
         self
     }
 
-    /// Sets whether reader-writer locks use the .NET library's resources. Then a mutex and a reader-writer lock of the
-    /// same name are the same lock. Default: `false`.
+    /// Sets whether reader-writer locks use the resource names of the .NET library DistributedLock. If so, a mutex and
+    /// a reader-writer lock of the same name are the same lock. Default: `false`.
     pub fn dotnet_rw(mut self, shared: bool) -> Self {
         self.naming.dotnet_rw = shared;
         self
     }
 
-    /// Sets the fencing token sequence, as `sequence` or `schema.sequence`. The first token creates it. Default:
-    /// `dbo.pilotman_fencing_token`.
+    /// Sets the fencing token sequence, as `sequence` or `schema.sequence`. The first request for a token creates it.
+    /// Default: `dbo.pilotman_fencing_token`.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! Semaphores: one lock for each permit, and a gate at which waiters queue.
+//! Semaphores: one lock for each permit, and one more lock, the *gate*, at which waiters queue.
 //!
 //! An attempt that doesn't wait takes the gate in shared mode. The first waiter holds the gate exclusively, so nobody
 //! overtakes it. Meanwhile it waits on the server for one permit, and regularly tries the others, because the server
@@ -30,13 +30,14 @@ fn gate(resource: &Resource) -> &str {
     resource.gate.as_deref().unwrap_or_default()
 }
 
-/// Acquires one of `permits` without waiting.
+/// Acquires a permit without waiting, and returns its number. `permits` is the caller's limit.
 pub(crate) async fn attempt(session: &mut MsSqlSession, resource: &Resource, permits: u32) -> Result<Option<Cookie>> {
     let permit = acquire(session, &any_permit(false), resource, permits, NO_PERMIT).await?;
     Ok((permit >= 0).then_some(permit))
 }
 
-/// Runs [`any_permit`]. After an invalid response, it is unknown which permit was granted, so the session must end.
+/// Runs [`any_permit`]. `granted` is the permit that a wait has just acquired, or [`NO_PERMIT`]. After an invalid
+/// response, it is unknown which permit was granted, so the session must end.
 async fn acquire(
     session: &mut MsSqlSession,
     sql: &str,
@@ -45,9 +46,9 @@ async fn acquire(
     granted: i64,
 ) -> Result<i64> {
     let permits = i64::from(permits);
-    let parameters = [(&*resource.name).into(), Value::Big(permits), Value::Big(granted), gate(resource).into()];
+    let parameters = [(&*resource.name).into(), Value::BigInt(permits), Value::BigInt(granted), gate(resource).into()];
     match session.value(sql, &parameters).await {
-        Ok(Some(Value::Big(number))) if (TOO_MANY_HOLDERS..permits).contains(&number) => Ok(number),
+        Ok(Some(Value::BigInt(number))) if (TOO_MANY_HOLDERS..permits).contains(&number) => Ok(number),
         Ok(_) => {
             session.mark_lost();
             Err(failure::lost(Failure::unexpected_reply("the server returned an invalid permit")))
@@ -59,7 +60,7 @@ async fn acquire(
     }
 }
 
-/// Waits for one of `permits`. Returns `None` if `stop` ended the wait.
+/// Waits for a permit, and returns its number. Returns `None` if `stop` ended the wait.
 pub(crate) async fn wait(
     session: &mut MsSqlSession,
     resource: &Resource,
@@ -70,15 +71,15 @@ pub(crate) async fn wait(
     if !session.wait(gate, Mode::Exclusive, stop).await? {
         return Ok(None);
     }
-    let found = wait_at_gate(session, resource, permits, stop).await;
+    let permit = wait_holding_gate(session, resource, permits, stop).await;
     let (clock, limit) = session.step_limit()?;
-    let left = within(&clock, limit, Box::pin(session.undo(gate))).await;
-    session.check_step(left.map(Ok))?;
-    found
+    let gate_released = within(&clock, limit, Box::pin(session.undo(gate))).await;
+    session.check_step(gate_released.map(Ok))?;
+    permit
 }
 
 /// Waits for a permit while this session has the gate.
-async fn wait_at_gate(
+async fn wait_holding_gate(
     session: &mut MsSqlSession,
     resource: &Resource,
     permits: u32,
@@ -100,12 +101,12 @@ async fn wait_at_gate(
             permit => return Ok(Some(permit)),
         }
         let number = (session.connector.environment.random() % u64::from(permits)).cast_signed();
-        let waited = resource.permit(number);
+        let permit_resource = resource.permit(number);
         // With a single permit, wait indefinitely. With several, each wait is too short to need `stop`.
         let is_granted = match permits {
-            1 => session.wait(&waited, Mode::Exclusive, stop).await?,
+            1 => session.wait(&permit_resource, Mode::Exclusive, stop).await?,
             _ => {
-                let request = session.request_lock(&waited, Mode::Exclusive.name(), PERMIT_TIMEOUT);
+                let request = session.request_lock(&permit_resource, Mode::Exclusive.name(), PERMIT_TIMEOUT);
                 let answer = within(&clock, wait_limit, Box::pin(request)).await;
                 session.check_step(answer)?
             }

@@ -34,6 +34,7 @@ impl Mode {
 pub(crate) struct MsSqlRequest {
     pub(crate) resource: Arc<Resource>,
     pub(crate) mode: Mode,
+    /// Whether the caller needs a fencing token.
     pub(crate) token: bool,
 }
 
@@ -49,7 +50,7 @@ impl MsSqlRequest {
     }
 
     /// Returns the resource that this request locks when it is granted.
-    pub(crate) fn held(&self, permit: Cookie) -> String {
+    pub(crate) fn held_resource(&self, permit: Cookie) -> String {
         match self.mode {
             Mode::Permit(_) => self.resource.permit(permit),
             _ => self.resource.name.to_string(),
@@ -68,13 +69,13 @@ impl Request for MsSqlRequest {
     }
 
     fn can_join(&self, other: &Self) -> bool {
-        // Each permit is a separate lock. Any other lock would be granted again to a session that has it, even ahead of
-        // waiters.
+        // Permits can share a session, because each is a separate lock. Any other lock would be granted again to a
+        // session that has it, even ahead of waiters.
         matches!((self.mode, other.mode), (Mode::Permit(_), Mode::Permit(_)))
     }
 
     fn is_alone(&self) -> bool {
-        // The session may wait for the upgrade later, and no release may queue behind that.
+        // An upgradeable read needs its own session: a wait for the upgrade would delay the release of other holds.
         self.mode == Mode::Update
     }
 }

@@ -25,12 +25,13 @@ pub(crate) struct MsSqlSession {
     pub(crate) connector: Arc<Connector>,
     pub(crate) client: Tiberius,
     identity: Identity,
-    /// The resources that this session holds. The server would grant them again.
+    /// The resources (lock names) that this session holds. The server's locks are re-entrant, so the client must
+    /// prevent a second grant.
     pub(crate) held: HashSet<String>,
     /// How many times the upgradeable read was upgraded. Each upgrade needs its own release.
     pub(crate) upgrades: usize,
     /// The lowest valid fencing token by the server's clock, once this session has checked the sequence.
-    pub(crate) first_token: Option<u64>,
+    pub(crate) min_token: Option<u64>,
     /// Whether the session's holds or its protocol state are unknown.
     pub(crate) is_lost: bool,
 }
@@ -40,12 +41,12 @@ pub(crate) struct MsSqlSession {
 pub(crate) struct Millis(pub(crate) i32);
 
 impl Millis {
-    pub(crate) const NONE: Self = Self(0);
+    pub(crate) const ZERO: Self = Self(0);
 }
 
 impl MsSqlSession {
     pub(crate) fn new(connector: Arc<Connector>, client: Tiberius, identity: Identity) -> Self {
-        Self { connector, client, identity, held: HashSet::new(), upgrades: 0, first_token: None, is_lost: false }
+        Self { connector, client, identity, held: HashSet::new(), upgrades: 0, min_token: None, is_lost: false }
     }
 
     pub(crate) fn mssql(&self) -> &MsSql {
@@ -66,7 +67,8 @@ impl MsSqlSession {
         self.is_lost = true;
     }
 
-    /// Returns the clock and the time limit for a short step of a wait. The session's task sets no limit there.
+    /// Returns the clock and the time limit for a *step*: a short statement that runs as part of a wait. The session
+    /// pool sets no time limit during a wait.
     pub(crate) fn step_limit(&self) -> Result<(Arc<dyn Clock>, Duration)> {
         Ok((self.connector.environment.get()?.clock.clone(), self.mssql().sessions.heartbeat))
     }
@@ -124,8 +126,9 @@ impl MsSqlSession {
     /// Cancels the batch of a wait on the server. If the response is incomplete, the session is lost.
     pub(crate) async fn cancel(&mut self) {
         let Ok(environment) = self.connector.environment.get() else { return self.mark_lost() };
-        let late = || Err(Failure::unexpected_reply("the server didn't acknowledge a cancellation"));
-        let cancelled = within(&environment.clock, OPERATION_LIMIT, self.client.cancel()).await.unwrap_or_else(late);
+        let timed_out = || Err(Failure::unexpected_reply("the server didn't acknowledge a cancellation"));
+        let cancelled =
+            within(&environment.clock, OPERATION_LIMIT, self.client.cancel()).await.unwrap_or_else(timed_out);
         if let Err(failure) = cancelled {
             tracing::debug!(%failure, "can't cancel a wait; closing its session");
             self.mark_lost();
@@ -158,7 +161,7 @@ impl MsSqlSession {
         }
     }
 
-    /// Releases a lock once. Returns whether it was held.
+    /// Releases one grant of a lock; the server counts repeated grants. Returns whether it was held.
     pub(crate) async fn release_once(&mut self, resource: &str) -> Result<bool> {
         let arguments = [("@Resource", resource.into()), ("@LockOwner", "Session".into())];
         let status = self.client.call(RELEASE, &arguments).await;
@@ -176,7 +179,7 @@ impl MsSqlSession {
         }
     }
 
-    /// Releases several locks once, in one round trip. Returns for each whether it was held.
+    /// Releases one grant of each lock, in one round trip. Returns for each whether it was held.
     pub(crate) async fn release_each(&mut self, resources: &[String]) -> Result<Vec<bool>> {
         let parameters: Vec<Value> = resources.iter().map(|resource| resource.as_str().into()).collect();
         let answer = self.value(&release_all(resources.len()), &parameters).await;
@@ -201,12 +204,12 @@ impl MsSqlSession {
     /// could lose the hold. An upgrade that is granted just as the wait is stopped is kept, because the server can't
     /// downgrade a lock.
     pub(crate) async fn upgrade_in_slices(&mut self, name: &str, stop: &Stop) -> Result<bool> {
-        let (clock, beat) = self.step_limit()?;
-        let slice = UPGRADE_SLICE.min(beat / 4);
+        let (clock, heartbeat) = self.step_limit()?;
+        let slice = UPGRADE_SLICE.min(heartbeat / 4);
         let limit = Millis(i32::try_from(slice.as_millis()).unwrap_or(i32::MAX).max(1));
         while !stop.is_requested() {
             let request_lock = self.request_lock(name, Mode::Exclusive.name(), limit);
-            let Some(outcome) = within(&clock, beat.saturating_add(slice), request_lock).await else {
+            let Some(outcome) = within(&clock, heartbeat.saturating_add(slice), request_lock).await else {
                 self.mark_lost();
                 return Err(failure::lost(Failure::unexpected_reply("the server didn't answer an upgrade in time")));
             };

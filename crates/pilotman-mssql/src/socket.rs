@@ -32,7 +32,7 @@ pub(crate) struct Socket {
     traffic: Arc<Traffic>,
 }
 
-/// The state of the current request.
+/// The state of the current request. A *wait* is a request that blocks on the server until a lock is granted.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
     state: AtomicU8,
@@ -64,7 +64,7 @@ impl Traffic {
         self.changed.notify_waiters();
     }
 
-    /// Waits until the server has sent a part of the reply early.
+    /// Waits until the server has sent a part of the reply early, which is how a wait announces its grant.
     pub(crate) async fn partial_reply(&self) {
         self.wait_for_state(PARTIAL).await;
     }
@@ -84,8 +84,8 @@ impl Traffic {
         self.is_cancelling.load(Ordering::Acquire)
     }
 
-    /// Waits until the request was sent and no reply has begun. Only then can it be stopped, because the next bytes are
-    /// the start of a reply.
+    /// Waits until the request was sent and no reply has begun. Only then can the request be cancelled, because the
+    /// driver is not in the middle of a message.
     pub(crate) async fn awaiting_reply(&self) {
         self.wait_for_state(SENT).await;
     }
@@ -107,7 +107,7 @@ impl Traffic {
     }
 
     fn mark_sent(&self) {
-        // After the first read, the state stays until the next request.
+        // Once a reply has begun, the state must not go back to `SENT`.
         if self.state.compare_exchange(SENDING, SENT, Ordering::AcqRel, Ordering::Acquire).is_ok() {
             self.changed.notify_waiters();
         }
@@ -203,8 +203,8 @@ mod tests {
 
     async fn pair() -> (Socket, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (here, there) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
-        (Socket::new(here.unwrap()), there.unwrap().0)
+        let (client, accepted) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
+        (Socket::new(client.unwrap()), accepted.unwrap().0)
     }
 
     /// Polls a future once.

@@ -1,4 +1,7 @@
 //! The T-SQL statements that the backend sends.
+//!
+//! A *resource* is the server's name for a lock. A semaphore has a numbered resource for each permit, and one more, the
+//! *gate*, at which waiters queue.
 
 /// Acquires an application lock.
 pub(crate) const GET: &str = "sys.sp_getapplock";
@@ -29,18 +32,20 @@ pub(crate) const NO_PERMIT: i64 = -1;
 /// The result of [`any_permit`] if a permit is free, but the semaphore already has as many holders as the caller
 /// allows.
 pub(crate) const TOO_MANY_HOLDERS: i64 = -2;
-/// The search for holders beyond the caller's own permits ends after this many free permits in a row.
+/// Other clients may have a higher limit. The search for held permits above the caller's limit ends after this many
+/// free permits in a row.
 const LOOKAHEAD: u32 = 32;
 
 const SET_PERMIT_NAME: &str = "SET @n = @P1 + CAST(@i AS nvarchar(20));";
 const OWN_MODE: &str = "APPLOCK_MODE('public', @n, 'Session')";
 
-/// Neither function needs a permission. `APPLOCK_TEST` ignores the session's own holds.
+/// Returns the condition that any session holds the permit `@n`. Neither of its SQL functions needs a permission.
+/// `APPLOCK_TEST` ignores the session's own holds.
 fn is_permit_held() -> String {
     format!("{OWN_MODE} <> 'NoLock' OR APPLOCK_TEST('public', @n, 'Shared', 'Session') = 0")
 }
 
-/// Counts the held permits with a resource prefix.
+/// Counts the held permits whose resources have the prefix `@P1`.
 pub(crate) fn count_permits() -> String {
     format!(
         "DECLARE @i bigint = 0, @n nvarchar(255), @held bigint = 0, @last bigint = -1; \
@@ -62,8 +67,8 @@ pub(crate) fn any_permit(has_gate: bool) -> String {
     };
     let release = |resource: &str| format!("EXEC {RELEASE} @Resource = {resource}, @LockOwner = 'Session';");
     let (name, own_mode, is_held) = (SET_PERMIT_NAME, OWN_MODE, is_permit_held());
-    // Count after the acquire, so that concurrent callers see each other. Without holders beyond the caller's own
-    // permits, there can't be too many.
+    // Count after the acquire, so that concurrent callers see each other. If no permit above the caller's limit is
+    // held, there can't be too many holders.
     let mut body = format!(
         "WHILE @i < @P2 AND @p < 0 BEGIN {name} IF {own_mode} = 'NoLock' BEGIN {} IF @r >= 0 SET @p = @i; END; \
          SET @i = @i + 1; END; \
@@ -113,9 +118,9 @@ pub(crate) const SEQUENCE_RIGHTS: &str = "SELECT CAST(HAS_PERMS_BY_NAME(ISNULL(@
      int), CAST(HAS_PERMS_BY_NAME(@P2, 'OBJECT', 'UPDATE') AS int)";
 
 /// Skips numbers of a sequence, so that the next one exceeds a target. This needs only `UPDATE`, and never repeats a
-/// number. Sessions take turns, because two that skipped the same range would run ahead of the clock.
+/// number. A lock serializes the sessions: if two skipped the same distance, the sequence would run ahead of the clock.
 ///
-/// Parameters: the resource to take turns on, the quoted name, the target, and the increment.
+/// Parameters: the resource of that lock, the sequence's quoted name, the target, and the increment.
 pub(crate) fn raise(sequence: &str) -> String {
     format!(
         "DECLARE @r int, @n bigint, @first sql_variant; \
@@ -153,7 +158,8 @@ pub(crate) fn create_sequence(sequence: &str, first: i64) -> String {
 /// Ends another session, and returns a row if it did. The server reuses session ids, so the session must still hold the
 /// lock and have the same login time.
 ///
-/// Parameters: the end of the lock's description, and the login time. `KILL` itself accepts no parameters.
+/// Parameters: the hash at the end of the lock's `resource_description`, and the login time. `KILL` itself accepts no
+/// parameters.
 pub(crate) fn kill(session: i32) -> String {
     format!(
         "IF EXISTS ({LOCKS} AND l.request_session_id = {session} AND l.request_status <> 'WAIT' \
@@ -168,7 +174,7 @@ mod tests {
 
     use super::*;
     use crate::driver::Value;
-    use crate::testing::{connection, get};
+    use crate::testing::{acquire, connection};
     use crate::wire;
 
     #[tokio::test]
@@ -176,7 +182,7 @@ mod tests {
         let server = StandIn::start().unwrap();
         let mut client = connection(&server).await;
         for resource in ["a", "c", "d"] {
-            get(&mut client, resource).await;
+            acquire(&mut client, resource).await;
         }
         let names = ["a", "b", "c"].map(Value::from);
         let rows = wire::rows(&mut client, &release_all(3), &names).await.unwrap();

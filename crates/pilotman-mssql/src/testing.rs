@@ -32,7 +32,7 @@ pub(crate) fn locks(server: &StandIn) -> pilotman_core::Locks {
 }
 
 /// Acquires a free lock.
-pub(crate) async fn get(client: &mut Connection, resource: &str) {
+pub(crate) async fn acquire(client: &mut Connection, resource: &str) {
     let arguments = [
         ("@Resource", resource.into()),
         ("@LockMode", "Exclusive".into()),

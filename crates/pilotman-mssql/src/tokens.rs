@@ -11,18 +11,18 @@ use crate::statements::{self, SEQUENCE, TIME};
 const MAX_REPAIRS: usize = 3;
 /// The lock that a session holds while it raises a sequence.
 const RAISE_LOCK: &str = "pilotman:raise-token-sequence";
-/// The lowest maximum that leaves room for clock-based tokens.
-const CLOCK_RANGE: i64 = (1 << 53) - 1;
+/// The lowest `MAXVALUE` of a sequence that leaves room for clock-based tokens.
+const MIN_CLOCK_MAXVALUE: i64 = (1 << 53) - 1;
 
 /// Returns a new token for a lock that this session holds.
 pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
     let sequence = session.mssql().quoted_sequence();
     let mut increment = None;
     for _ in 0..=MAX_REPAIRS {
-        if session.first_token.is_none() {
+        if session.min_token.is_none() {
             increment = Some(check_sequence(session, &sequence).await?);
         }
-        let floor = session.tokens().floor(session.first_token.unwrap_or(0));
+        let floor = session.tokens().floor(session.min_token.unwrap_or(0));
         match session.value(&statements::next(&sequence), &[]).await {
             Ok(value) => {
                 let number = value.as_ref().and_then(Value::number).and_then(|number| u64::try_from(number).ok());
@@ -36,17 +36,18 @@ pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
                 match increment {
                     Some(increment) => raise(session, &sequence, floor.least(), increment).await?,
                     // The sequence went back during this session, so its settings may have changed too.
-                    None => session.first_token = None,
+                    None => session.min_token = None,
                 }
             }
-            Err(failure) if failure.is_missing() => session.first_token = None,
+            Err(failure) if failure.is_missing() => session.min_token = None,
             Err(failure) => return Err(failure::statement_error(failure)),
         }
     }
     Err(Error::unavailable(format!("the fencing token sequence {sequence} is busy, or keeps being reset")))
 }
 
-/// Creates the sequence if it is missing, checks it, and sets the session's first token. Returns the increment.
+/// Creates the sequence if it is missing, checks it, and sets the lowest token that the session accepts. Returns the
+/// increment.
 async fn check_sequence(session: &mut MsSqlSession, sequence: &str) -> Result<i64> {
     let now = session.number(TIME, &[]).await?.saturating_mul(1000);
     let least = session.tokens().floor(0).least();
@@ -64,14 +65,15 @@ async fn check_sequence(session: &mut MsSqlSession, sequence: &str) -> Result<i6
             .with_advice("use an ascending sequence with MINVALUE 1 and NO CYCLE, and grant UPDATE on it")
             .no_effect(true)
     })?;
-    session.first_token = Some(if settings.fits_clock { now } else { 0 });
+    session.min_token = Some(if settings.fits_clock { now } else { 0 });
     Ok(settings.increment)
 }
 
-/// Raises the sequence so that its next number is at least `least`. Does nothing if other sessions keep it busy.
+/// Raises the sequence so that its next number is at least `least`. Does nothing if the wait for [`RAISE_LOCK`] times
+/// out.
 async fn raise(session: &mut MsSqlSession, sequence: &str, least: u64, increment: i64) -> Result<()> {
-    let target = Value::Big(i64::try_from(least - 1).unwrap_or(i64::MAX));
-    let parameters = [RAISE_LOCK.into(), sequence.into(), target, Value::Big(increment)];
+    let target = Value::BigInt(i64::try_from(least - 1).unwrap_or(i64::MAX));
+    let parameters = [RAISE_LOCK.into(), sequence.into(), target, Value::BigInt(increment)];
     if let Err(failure) = session.rows(&statements::raise(sequence), &parameters).await {
         session.undo(RAISE_LOCK).await;
         return Err(failure::statement_error(failure));
@@ -81,7 +83,7 @@ async fn raise(session: &mut MsSqlSession, sequence: &str, least: u64, increment
 
 pub(crate) struct Settings {
     increment: i64,
-    least: i64,
+    minimum: i64,
     cycles: bool,
     /// Whether the maximum leaves room for clock-based tokens.
     pub(crate) fits_clock: bool,
@@ -92,7 +94,7 @@ pub(crate) struct Settings {
 impl Settings {
     /// Returns whether the numbers can be fencing tokens.
     pub(crate) fn is_increasing(&self) -> bool {
-        self.increment > 0 && self.least >= 0 && !self.cycles
+        self.increment > 0 && self.minimum >= 0 && !self.cycles
     }
 }
 
@@ -100,13 +102,13 @@ impl Settings {
 pub(crate) async fn settings(session: &mut MsSqlSession, sequence: &str) -> Result<Option<Settings>> {
     let rows = session.rows(SEQUENCE, &[sequence.into()]).await.map_err(failure::statement_error)?;
     let Some(row) = rows.first() else { return Ok(None) };
-    let number = |at: usize| row.get(at).and_then(Value::number);
+    let number = |column: usize| row.get(column).and_then(Value::number);
     Ok(Some(Settings {
         increment: number(0).unwrap_or(0),
-        least: number(1).unwrap_or(-1),
+        minimum: number(1).unwrap_or(-1),
         cycles: number(2) != Some(0),
         // The maximum is NULL if it exceeds a bigint.
-        fits_clock: number(4).is_none_or(|maximum| maximum >= CLOCK_RANGE),
+        fits_clock: number(4).is_none_or(|maximum| maximum >= MIN_CLOCK_MAXVALUE),
         last: number(3).and_then(|last| u64::try_from(last).ok()),
     }))
 }

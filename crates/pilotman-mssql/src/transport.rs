@@ -2,7 +2,6 @@
 //!
 //! SQL Server answers a cancelled request with two messages: the rest of its reply, and an acknowledgement. The driver
 //! stops after the first one, so this stream joins them.
-//!
 
 use std::io;
 use std::pin::Pin;
@@ -15,12 +14,12 @@ use tokio_rustls::client::TlsStream;
 use crate::socket::{Socket, Traffic};
 
 /// The length of a packet's header.
-pub(crate) const HEADER: usize = 8;
+pub(crate) const HEADER_LENGTH: usize = 8;
 /// The header flag of the last packet of a message.
-pub(crate) const LAST: u8 = 1;
+pub(crate) const END_OF_MESSAGE: u8 = 1;
 /// The packet type that carries the TLS handshake.
 const PRELOGIN: u8 = 0x12;
-/// The token at the end of a statement, which is all that an acknowledgement contains.
+/// The TDS token at the end of a statement, which is all that an acknowledgement contains.
 const DONE: u8 = 0xFD;
 const DONE_LENGTH: usize = 13;
 /// The `DONE` status flag that acknowledges a cancellation.
@@ -28,25 +27,25 @@ const ATTENTION: u8 = 0x20;
 
 /// Builds a single-packet message.
 pub(crate) fn packet(kind: u8, body: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(body.len() + HEADER).unwrap_or(u16::MAX).to_be_bytes();
-    [&[kind, LAST, length[0], length[1], 0, 0, 1, 0], body].concat()
+    let length = u16::try_from(body.len() + HEADER_LENGTH).unwrap_or(u16::MAX).to_be_bytes();
+    [&[kind, END_OF_MESSAGE, length[0], length[1], 0, 0, 1, 0], body].concat()
 }
 
 /// Returns the length of a packet, including its header, or `None` if it is invalid.
 pub(crate) fn length(header: &[u8]) -> Option<usize> {
     let length = usize::from(u16::from_be_bytes([*header.get(2)?, *header.get(3)?]));
-    (length >= HEADER).then_some(length)
+    (length >= HEADER_LENGTH).then_some(length)
 }
 
 fn malformed(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// The socket as TLS sees it. Before TDS 8, the TLS handshake travels in packets.
+/// The socket as TLS sees it. Before TDS 8, the TLS handshake is wrapped in TDS packets.
 #[derive(Debug)]
 pub(crate) struct TlsSocket {
     socket: Socket,
-    in_packets: bool,
+    wraps_in_packets: bool,
     header: Vec<u8>,
     /// The number of bytes left in the current packet.
     left: usize,
@@ -57,33 +56,33 @@ pub(crate) struct TlsSocket {
 }
 
 impl TlsSocket {
-    pub(crate) fn new(socket: Socket, in_packets: bool) -> Self {
-        Self { socket, in_packets, header: Vec::new(), left: 0, collected: Vec::new(), written: (Vec::new(), 0) }
+    pub(crate) fn new(socket: Socket, wraps_in_packets: bool) -> Self {
+        Self { socket, wraps_in_packets, header: Vec::new(), left: 0, collected: Vec::new(), written: (Vec::new(), 0) }
     }
 
     pub(crate) fn finish_handshake(&mut self) {
-        self.in_packets = false;
+        self.wraps_in_packets = false;
     }
 }
 
 impl AsyncRead for TlsSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if !this.in_packets {
+        if !this.wraps_in_packets {
             return Pin::new(&mut this.socket).poll_read(cx, buf);
         }
         while this.left == 0 {
-            if ready!(fill(&mut this.socket, cx, &mut this.header, HEADER))? == 0 {
+            if ready!(fill(&mut this.socket, cx, &mut this.header, HEADER_LENGTH))? == 0 {
                 return Poll::Ready(Ok(()));
             }
-            if this.header.len() == HEADER {
+            if this.header.len() == HEADER_LENGTH {
                 let header = std::mem::take(&mut this.header);
                 let length = length(&header).filter(|_| header[0] == PRELOGIN);
-                this.left = length.ok_or_else(|| malformed("this is not a packet of a TLS handshake"))? - HEADER;
+                this.left = length.ok_or_else(|| malformed("this is not a packet of a TLS handshake"))? - HEADER_LENGTH;
             }
         }
-        let most = buf.remaining().min(this.left);
-        let mut part = ReadBuf::new(buf.initialize_unfilled_to(most));
+        let max_length = buf.remaining().min(this.left);
+        let mut part = ReadBuf::new(buf.initialize_unfilled_to(max_length));
         ready!(Pin::new(&mut this.socket).poll_read(cx, &mut part))?;
         let read = part.filled().len();
         buf.advance(read);
@@ -108,7 +107,7 @@ fn fill(
 
 impl AsyncWrite for TlsSocket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        if !self.in_packets {
+        if !self.wraps_in_packets {
             return Pin::new(&mut self.socket).poll_write(cx, buf);
         }
         // Buffer the packet, because its header contains its length.
@@ -117,14 +116,14 @@ impl AsyncWrite for TlsSocket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { socket, collected, written: (bytes, at), .. } = &mut *self;
+        let Self { socket, collected, written: (bytes, offset), .. } = &mut *self;
         if bytes.is_empty() && !collected.is_empty() {
             *bytes = packet(PRELOGIN, &std::mem::take(collected));
         }
-        while *at < bytes.len() {
-            *at += ready!(Pin::new(&mut *socket).poll_write(cx, &bytes[*at..]))?;
+        while *offset < bytes.len() {
+            *offset += ready!(Pin::new(&mut *socket).poll_write(cx, &bytes[*offset..]))?;
         }
-        (*bytes, *at) = (Vec::new(), 0);
+        (*bytes, *offset) = (Vec::new(), 0);
         Pin::new(socket).poll_flush(cx)
     }
 
@@ -179,24 +178,27 @@ impl AsyncWrite for Stream {
 struct MessageTracker {
     header: Vec<u8>,
     left: usize,
-    is_over: bool,
+    is_complete: bool,
 }
 
 impl MessageTracker {
     fn feed(&mut self, mut bytes: &[u8]) {
-        while !bytes.is_empty() && !self.is_over {
-            let missing = if self.left > 0 { self.left } else { HEADER - self.header.len() };
+        while !bytes.is_empty() && !self.is_complete {
+            let missing = if self.left > 0 { self.left } else { HEADER_LENGTH - self.header.len() };
             let (part, rest) = bytes.split_at(bytes.len().min(missing));
             bytes = rest;
             if self.left > 0 {
                 self.left -= part.len();
             } else {
                 self.header.extend_from_slice(part);
-                self.left =
-                    if self.header.len() < HEADER { 0 } else { length(&self.header).unwrap_or(HEADER) - HEADER };
+                self.left = if self.header.len() < HEADER_LENGTH {
+                    0
+                } else {
+                    length(&self.header).unwrap_or(HEADER_LENGTH) - HEADER_LENGTH
+                };
             }
-            if self.left == 0 && self.header.len() == HEADER {
-                self.is_over = self.header[1] & LAST != 0;
+            if self.left == 0 && self.header.len() == HEADER_LENGTH {
+                self.is_complete = self.header[1] & END_OF_MESSAGE != 0;
                 self.header.clear();
             }
         }
@@ -212,48 +214,50 @@ pub(crate) struct Transport {
     /// Buffered bytes to pass to the driver before reading from the server, and the read position.
     ready: (Vec<u8>, usize),
     /// Whether the driver is still in its pre-login exchange, which this crate has already completed with the server.
-    is_greeting: bool,
+    is_in_prelogin: bool,
     /// Tracks the end of the login message, if only the login is encrypted.
     login: Option<MessageTracker>,
-    /// A packet of the response to a wait or a cancellation.
+    /// A packet of the response to a lock wait or a cancellation.
     packet: Vec<u8>,
 }
 
 impl Transport {
-    /// Creates the stream. `greeting`: the server's first message. `is_login_only`: only the login is encrypted.
+    /// Creates the stream. `greeting` is the server's pre-login response, which the driver reads first. `is_login_only`
+    /// means that only the login is encrypted.
     pub(crate) fn new(stream: Stream, socket: Socket, greeting: Vec<u8>, is_login_only: bool) -> Self {
         let login = is_login_only.then(MessageTracker::default);
         let traffic = socket.traffic();
-        Self { stream, socket, traffic, ready: (greeting, 0), is_greeting: true, login, packet: Vec::new() }
+        Self { stream, socket, traffic, ready: (greeting, 0), is_in_prelogin: true, login, packet: Vec::new() }
     }
 
-    /// Reads the next packet of the response to a wait or a cancellation. During a cancellation, clears its
+    /// Reads the next packet of the response to a lock wait or a cancellation. During a cancellation, clears its
     /// end-of-message flag unless it is the acknowledgement.
     fn poll_packet(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
-            let whole = match self.packet.len() {
-                0..HEADER => HEADER,
+            let expected_length = match self.packet.len() {
+                0..HEADER_LENGTH => HEADER_LENGTH,
                 _ => length(&self.packet).ok_or_else(|| malformed("a packet is shorter than its header"))?,
             };
-            if self.packet.len() == whole && whole > HEADER {
+            if self.packet.len() == expected_length && expected_length > HEADER_LENGTH {
                 break;
             }
-            if ready!(fill(&mut self.stream, cx, &mut self.packet, whole))? == 0 {
+            if ready!(fill(&mut self.stream, cx, &mut self.packet, expected_length))? == 0 {
                 // The connection ended, or the packet is empty.
                 return Poll::Ready(Ok(()));
             }
         }
-        if self.traffic.is_waiting() && self.packet[1] & LAST == 0 {
-            // Keep the packet until the wait is cancelled, because the driver can't stop in the middle of a token.
+        if self.traffic.is_waiting() && self.packet[1] & END_OF_MESSAGE == 0 {
+            // Withhold this partial reply until the wait is cancelled, because the driver can't stop in the middle of a
+            // TDS token.
             self.traffic.mark_partial();
             return Poll::Pending;
         }
         self.traffic.end_wait();
         let mut packet = std::mem::take(&mut self.packet);
-        if self.traffic.is_cancelling() && packet[1] & LAST != 0 {
+        if self.traffic.is_cancelling() && packet[1] & END_OF_MESSAGE != 0 {
             match acknowledges(&packet) {
                 true => self.traffic.cancelled(),
-                false => packet[1] &= !LAST,
+                false => packet[1] &= !END_OF_MESSAGE,
             }
         }
         self.ready = (packet, 0);
@@ -263,7 +267,7 @@ impl Transport {
 
 /// Returns whether the last packet of a message ends with an acknowledgement.
 fn acknowledges(packet: &[u8]) -> bool {
-    let end = packet.len().checked_sub(DONE_LENGTH).and_then(|at| packet.get(at..));
+    let end = packet.len().checked_sub(DONE_LENGTH).and_then(|offset| packet.get(offset..));
     end.is_some_and(|end| end[0] == DONE && end[1] & ATTENTION != 0)
 }
 
@@ -276,16 +280,16 @@ impl AsyncRead for Transport {
                 return Poll::Ready(Ok(()));
             }
         }
-        let (bytes, at) = &mut this.ready;
+        let (bytes, offset) = &mut this.ready;
         if bytes.is_empty() {
             return Pin::new(&mut this.stream).poll_read(cx, buf);
         }
-        let part = buf.remaining().min(bytes.len() - *at);
-        buf.put_slice(&bytes[*at..*at + part]);
-        *at += part;
-        if *at == bytes.len() {
+        let part = buf.remaining().min(bytes.len() - *offset);
+        buf.put_slice(&bytes[*offset..*offset + part]);
+        *offset += part;
+        if *offset == bytes.len() {
             this.ready = (Vec::new(), 0);
-            this.is_greeting = false;
+            this.is_in_prelogin = false;
         }
         Poll::Ready(Ok(()))
     }
@@ -293,7 +297,7 @@ impl AsyncRead for Transport {
 
 impl AsyncWrite for Transport {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        if self.is_greeting {
+        if self.is_in_prelogin {
             return Poll::Ready(Ok(buf.len()));
         }
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, buf))?;
@@ -305,7 +309,7 @@ impl AsyncWrite for Transport {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
-        if self.login.as_ref().is_some_and(|login| login.is_over) {
+        if self.login.as_ref().is_some_and(|login| login.is_complete) {
             self.login = None;
             self.stream = Stream::Plain(self.socket.clone());
         }
@@ -328,9 +332,9 @@ mod tests {
         let bytes = [first, packet(1, b""), packet(1, b"x")].concat();
         for cut in 1..bytes.len() {
             let mut message = MessageTracker::default();
-            let over: Vec<bool> = bytes.chunks(cut).map(|part| (message.feed(part), message.is_over).1).collect();
-            let at = (HEADER + 3 + HEADER).div_ceil(cut);
-            assert_eq!(over.iter().position(|over| *over), Some(at - 1), "in parts of {cut}");
+            let over: Vec<bool> = bytes.chunks(cut).map(|part| (message.feed(part), message.is_complete).1).collect();
+            let parts_needed = (HEADER_LENGTH + 3 + HEADER_LENGTH).div_ceil(cut);
+            assert_eq!(over.iter().position(|over| *over), Some(parts_needed - 1), "in parts of {cut}");
         }
     }
 

@@ -120,24 +120,24 @@ fn read(address: &mut Address) -> Result<MsSql> {
 
 /// Sets the login. Each session reads a password file again, because it may have changed.
 fn with_login(mssql: MsSql, user: String, password: Secret) -> Result<MsSql> {
-    let now = password.read()?;
+    let current_value = password.read()?;
     Ok(match password {
         Secret::File(..) => mssql.login_from(move || {
             let login = password.read().map(|password| (user.clone(), password));
             Box::pin(async move { login })
         }),
-        _ => mssql.login(user, now),
+        _ => mssql.login(user, current_value),
     })
 }
 
 fn with_token(mssql: MsSql, token: Secret) -> Result<MsSql> {
-    let now = token.read()?;
+    let current_value = token.read()?;
     Ok(match token {
         Secret::File(..) => mssql.entra_token_from(move || {
             let token = token.read();
             Box::pin(async move { token })
         }),
-        _ => mssql.entra_token(now),
+        _ => mssql.entra_token(current_value),
     })
 }
 

@@ -150,24 +150,25 @@ where
     let rows = rows.map_err(failure::statement_error)?;
     let row: &[Value] = rows.first().map_or(&[], Row::as_slice);
     if owner == Owner::Transaction {
-        let ended = |what: &str, advice: &'static str| {
+        let misconfigured = |what: &str, advice: &'static str| {
             Err(Error::misconfigured(what.to_owned()).with_advice(advice).no_effect(true))
         };
         match row.first().and_then(Value::number) {
             Some(1) => {}
             Some(-1) => {
-                return ended("the transaction can't be committed, so it can't acquire locks", "roll it back");
+                return misconfigured("the transaction can't be committed, so it can't acquire locks", "roll it back");
             }
             _ => {
-                return ended(
+                return misconfigured(
                     "this connection has no transaction: none was begun, or it has ended",
                     "begin one, or use lock_on to hold the lock as long as the connection lasts",
                 );
             }
         }
     }
-    // The server would grant the lock to this connection again.
-    let is_held = [1, 2].iter().any(|at| row.get(*at).and_then(Value::text).is_some_and(|mode| mode != "NoLock"));
+    // The server's locks are re-entrant and pilotman's are not, so refuse a lock that this connection holds.
+    let is_held =
+        [1, 2].iter().any(|column| row.get(*column).and_then(Value::text).is_some_and(|mode| mode != "NoLock"));
     if is_held {
         return match millis {
             0 => Ok(false),

@@ -1,8 +1,9 @@
 //! Waits for locks on the server.
 //!
-//! The server also grants locks to stopped processes, and has no idle timeout for a session. So the batch that waits
-//! announces the grant in an early part of its reply, sleeps, and releases the lock again. The waiter *claims* the lock
-//! by cancelling the batch. It then asks whether it holds the lock, so a late claim can't cause a false grant.
+//! The server also grants locks to suspended processes, and has no idle timeout that would end their sessions. So after
+//! the waiting SQL batch gets the lock, it announces the grant in an early part of its reply, sleeps, and releases the
+//! lock again. The waiter *claims* the lock by cancelling the batch during that sleep. It then checks whether it holds
+//! the lock, so a late claim can't cause a false grant.
 
 use pilotman_core::backend::within;
 use pilotman_core::{Error, Result};
@@ -17,12 +18,12 @@ use crate::statements::{GET, RELEASE};
 /// The result of [`batch`] if nobody claimed the lock. `sp_getapplock` doesn't use this status.
 const UNCLAIMED: i32 = -100;
 
-/// After this many missed turns, a wait keeps its grant without a claim. Otherwise it would always fail behind a proxy
-/// that forwards only complete replies.
-const MAX_MISSED_TURNS: u32 = 3;
+/// After the waiter has failed to claim this many grants, the batch no longer releases the lock. Otherwise a wait would
+/// always fail behind a proxy that forwards only complete replies.
+const MAX_MISSED_CLAIMS: u32 = 3;
 
-/// Returns the batch that waits for a lock. The name is in binary, because the server removes a backslash and a line
-/// break from a string literal.
+/// Returns the batch that waits for a lock. It passes the name as a binary literal, because the server treats a
+/// backslash before a line break in a string literal as a line continuation.
 fn batch(resource: &str, mode: Mode, claim_seconds: Option<u64>) -> String {
     let name: Vec<_> = resource.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let expire = claim_seconds.map_or_else(String::new, |seconds| {
@@ -43,15 +44,15 @@ impl MsSqlSession {
     /// Waits for a resource that this session doesn't hold. Returns `false` if `stop` ended the wait.
     pub(crate) async fn wait(&mut self, resource: &str, mode: Mode, stop: &mut Stop) -> Result<bool> {
         let (clock, limit) = self.step_limit()?;
-        let mut missed_turns = 0;
+        let mut missed_claims = 0;
         while !stop.is_requested() {
-            let claim_seconds = (missed_turns < MAX_MISSED_TURNS).then(|| self.mssql().sessions.claim_seconds());
+            let claim_seconds = (missed_claims < MAX_MISSED_CLAIMS).then(|| self.mssql().sessions.claim_seconds());
             let reply = self.client.rows_until(&batch(resource, mode, claim_seconds), stop).await;
             let granted = within(&clock, limit, Box::pin(self.finish_wait(resource, reply, stop))).await;
             if self.check_step(granted)? {
                 return Ok(true);
             }
-            missed_turns += 1;
+            missed_claims += 1;
         }
         Ok(false)
     }

@@ -31,7 +31,7 @@ pub(crate) struct Tiberius {
     reply_timeout: Duration,
 }
 
-/// Logs in over this transport, which uses the socket.
+/// Logs in over `transport`. `socket` is the connection underneath it.
 pub(crate) async fn log_in(
     config: Config,
     transport: Transport,
@@ -40,9 +40,9 @@ pub(crate) async fn log_in(
     reply_timeout: Duration,
 ) -> Result<Tiberius, Failure> {
     let (traffic, stream) = (socket.traffic(), socket.stream());
-    // The driver would warn that the connection is not encrypted, because it doesn't see the encryption.
-    let connects = Inner::connect(config, transport.compat_write()).with_subscriber(Dispatch::none());
-    Ok(Tiberius { inner: catch_panic(connects).await?, traffic, stream, clock, reply_timeout })
+    // The driver would warn that the connection is not encrypted, because TLS runs below it. Mute its log.
+    let login = Inner::connect(config, transport.compat_write()).with_subscriber(Dispatch::none());
+    Ok(Tiberius { inner: catch_panic(login).await?, traffic, stream, clock, reply_timeout })
 }
 
 /// Calls a procedure, and returns its status. A missing status is an error, not 0.
@@ -100,14 +100,14 @@ impl<'a> tiberius::IntoSql<'a> for Parameter<'a> {
         match self.0 {
             Value::Null => ColumnData::String(None),
             Value::Int(number) => ColumnData::I32(Some(*number)),
-            Value::Big(number) => ColumnData::I64(Some(*number)),
+            Value::BigInt(number) => ColumnData::I64(Some(*number)),
             Value::Text(text) => ColumnData::String(Some(text.as_str().into())),
         }
     }
 }
 
 fn value(cell: &ColumnData<'_>) -> Value {
-    let number = |number: Option<i64>| number.map_or(Value::Null, Value::Big);
+    let number = |number: Option<i64>| number.map_or(Value::Null, Value::BigInt);
     match cell {
         ColumnData::U8(value) => number(value.map(Into::into)),
         ColumnData::I16(value) => number(value.map(Into::into)),

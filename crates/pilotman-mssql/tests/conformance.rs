@@ -1,5 +1,5 @@
-//! Runs the conformance suite on the stand-in for SQL Server, with encryption. The full tier also runs it on a real
-//! server, if `PILOTMAN_TEST_MSSQL_URL` names one.
+//! Runs the conformance suite on the stand-in for SQL Server, with encryption. The full test tier also runs it on a
+//! real server, if `PILOTMAN_TEST_MSSQL_URL` names one.
 
 mod real;
 
@@ -16,8 +16,8 @@ use pilotman_testkit_mssql::StandIn;
 /// The time limit for a release on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The servers of running cases. The key is the port, which is also the namespace of a case. Other processes only
-/// connect.
+/// The servers of running cases. The key is the port, which is also the namespace of a case. A case's child processes
+/// connect to that port, and start no server.
 static SERVERS: Mutex<BTreeMap<u16, Weak<StandIn>>> = Mutex::new(BTreeMap::new());
 
 fn main() -> std::process::ExitCode {

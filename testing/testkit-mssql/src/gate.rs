@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 
-/// A gate that every server thread passes before it reads, writes or grants a lock.
+/// A gate that every server thread passes when it reads, writes or starts a request. Closing the gate freezes the
+/// server.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     closed: Mutex<bool>,

@@ -34,4 +34,4 @@ pub use wire::prelogin::Encryption;
 pub use wire::tokens::SqlError;
 
 /// The server's name.
-const NAME: &str = "STANDIN";
+const SERVER_NAME: &str = "STANDIN";

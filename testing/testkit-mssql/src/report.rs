@@ -49,7 +49,7 @@ pub struct SessionRow {
     pub database: String,
     /// The client's address.
     pub client: SocketAddr,
-    /// Whether everything is encrypted.
+    /// Whether the whole connection is encrypted, not just the login.
     pub encrypted: bool,
     /// Whether a statement is running.
     pub running: bool,

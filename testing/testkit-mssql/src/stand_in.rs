@@ -21,7 +21,7 @@ use crate::wire::tls;
 use crate::{Fault, Mode, Permissions, SqlError};
 
 /// The interval between checks for idle sessions.
-const TICK: Duration = Duration::from_millis(20);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The open connections, keyed by a serial number.
 type Streams = Arc<Mutex<BTreeMap<u64, TcpStream>>>;
@@ -103,7 +103,7 @@ impl StandIn {
         self.certificates.ca.clone()
     }
 
-    /// The directory of all its certificates.
+    /// The directory that contains the server's and the CA's certificates.
     pub fn certificates(&self) -> &Path {
         self.certificates.ca.parent().unwrap_or(Path::new("."))
     }
@@ -181,7 +181,7 @@ impl StandIn {
 
     /// Returns the statements that the stand-in didn't understand.
     pub fn unknown_statements(&self) -> Vec<String> {
-        self.server.unknown()
+        self.server.unknown_statements()
     }
 
     /// Injects a fault into the next statement that contains `on`. Faults fire in order, once each.
@@ -189,8 +189,8 @@ impl StandIn {
         self.server.faults.plan(on.to_owned(), fault);
     }
 
-    /// Injects a fault into the next acknowledgement of an attention. [`Fault::CutBefore`] and [`Fault::Error`] have no
-    /// effect here.
+    /// Injects a fault into the next acknowledgement of an attention (a cancel request). [`Fault::CutBefore`] and
+    /// [`Fault::Error`] have no effect here.
     pub fn fault_attention(&self, fault: Fault) {
         self.server.faults.plan_attention(fault);
     }
@@ -215,7 +215,7 @@ impl StandIn {
         self.server.set(|settings| settings.route = to);
     }
 
-    /// Sets whether the database is read-only, as on a secondary.
+    /// Sets whether the database is read-only, as on a secondary replica.
     pub fn read_only(&self, read_only: bool) {
         self.server.set(|settings| settings.read_only = read_only);
     }
@@ -232,12 +232,12 @@ impl StandIn {
 
     /// Waits until `done` returns `true`. Returns `false` if `limit` passes first.
     pub fn wait_until(&self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> bool {
-        let until = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         loop {
             if done(self) {
                 return true;
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return false;
             }
             thread::sleep(Duration::from_millis(2));
@@ -296,7 +296,7 @@ fn accept(server: &Arc<Server>, listener: &TcpListener, streams: &Streams) {
 fn watch(server: &Server, interval: Duration) {
     let mut next = Instant::now() + interval;
     while !server.gate.ended() {
-        thread::sleep(TICK.min(interval));
+        thread::sleep(IDLE_CHECK_INTERVAL.min(interval));
         server.gate.pass();
         if Instant::now() >= next {
             server.resolve_deadlocks();

@@ -32,23 +32,23 @@ async fn wrong_logins_are_refused() {
 #[tokio::test]
 async fn temporary_login_errors_are_retryable() {
     let server = server();
-    let (known, fresh) = (locks(&server), locks(&server));
+    let (connected_before, never_connected) = (locks(&server), locks(&server));
     server.fail_logins(Some(SqlError::new(921, "Database 'locks' has not been recovered yet.")));
-    let error = with_timeout("an error", known.mutex("m").acquire()).await.unwrap_err();
+    let error = with_timeout("an error", connected_before.mutex("m").acquire()).await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, &["accepts no sessions at the moment", "921"]);
     assert!(error.has_no_effect());
     server.fail_logins(None);
-    let guard = known.mutex("m").acquire().await.unwrap();
-    // The same error means that the database doesn't exist, or that it can't be opened yet.
+    let guard = connected_before.mutex("m").acquire().await.unwrap();
+    // Error 4060 means either that the database doesn't exist, or that it can't be opened yet.
     server.fail_logins(Some(SqlError::new(4060, "Cannot open database \"locks\" requested by the login.")));
     assert_eq!(server.kill_all(), 1);
     with_timeout("the loss is reported", guard.lost()).await;
-    let error = with_timeout("an error", known.mutex("m").acquire()).await.unwrap_err();
+    let error = with_timeout("an error", connected_before.mutex("m").acquire()).await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, &["can't open the database at the moment", "4060"]);
-    let error = with_timeout("an error", fresh.mutex("m").acquire()).await.unwrap_err();
+    let error = with_timeout("an error", never_connected.mutex("m").acquire()).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["use the database", "4060"]);
     server.fail_logins(None);
-    known.mutex("m").acquire().await.unwrap().release().await.unwrap();
+    connected_before.mutex("m").acquire().await.unwrap().release().await.unwrap();
     drop(guard);
     assert_no_locks(&server).await;
 }
@@ -63,8 +63,8 @@ async fn entra_tokens_log_in() {
     let error = locks_with(mssql.clone().entra_token("hunter2")).mutex("m").acquire().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["refuses the login"]);
     assert!(!format!("{error:?}").contains("hunter2"));
-    let none = || Box::pin(async { Err(pilotman_core::Error::unavailable("no token today")) }) as _;
-    let error = locks_with(mssql.entra_token_from(none)).mutex("m").acquire().await.unwrap_err();
+    let failing_source = || Box::pin(async { Err(pilotman_core::Error::unavailable("no token today")) }) as _;
+    let error = locks_with(mssql.entra_token_from(failing_source)).mutex("m").acquire().await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, &["no token today"]);
 }
 
@@ -130,12 +130,14 @@ async fn other_services_cause_an_error() {
 async fn invalid_replies_leave_no_lock() {
     let server = server();
     let other = locks(&server);
-    for on in ["SELECT CAST(@@SPID", "sp_getapplock", "APPLOCK_MODE", "sp_releaseapplock", "DECLARE @r", "NEXT VALUE"] {
+    for statement in
+        ["SELECT CAST(@@SPID", "sp_getapplock", "APPLOCK_MODE", "sp_releaseapplock", "DECLARE @r", "NEXT VALUE"]
+    {
         for garbage in [vec![0; 40], vec![0xFF; 40], vec![0xD1; 40], [0x79, 0, 0, 0, 0].repeat(8)] {
             for offset in [8, 9] {
                 let quick = options(&server).sessions(heartbeat(Duration::from_millis(300)));
                 let locks = locks_with(quick.connect_timeout(Duration::from_millis(500)));
-                server.fault(on, Fault::Garbage(offset, garbage.clone()));
+                server.fault(statement, Fault::Garbage(offset, garbage.clone()));
                 let work = async {
                     if let Ok(Some(guard)) = locks.mutex("m").try_acquire().await {
                         let _ = guard.release().await;
@@ -164,7 +166,7 @@ async fn undocumented_status_is_no_grant() {
     let server = server();
     let (one, other) = (locks(&server), locks(&server));
     let _guard = one.mutex("m").acquire().await.unwrap();
-    // The value of RETURNSTATUS, followed by DONEPROC.
+    // Replace the procedure's return status with 7, and end the reply with a TDS DONEPROC token.
     server.fault("sp_getapplock", Fault::Garbage(9, [&[7, 0, 0, 0, 0xFE][..], &[0; 12]].concat()));
     assert!(!matches!(other.mutex("m").try_acquire().await, Ok(Some(_))));
     assert_eq!(server.pending_faults(), 0);

@@ -16,7 +16,7 @@ use crate::common::{
 };
 
 /// The number of byte offsets at which faults are injected. It exceeds the length of any wait or cancellation reply.
-const BYTES: usize = 48;
+const FAULT_OFFSETS: usize = 48;
 /// The number of waits that are dropped at once. With more, a slow machine would look like a server that hangs.
 const MAX_CONCURRENT: usize = 8;
 
@@ -25,10 +25,10 @@ fn with_short_heartbeat(server: &StandIn) -> Locks {
 }
 
 /// Checks that the locks still work and exclude each other, which shows that replies match their requests.
-async fn assert_still_works(server: &StandIn, these: &Locks, others: &Locks, name: &str) {
+async fn assert_still_works(server: &StandIn, client: &Locks, other_client: &Locks, name: &str) {
     for name in [name.to_owned(), format!("{name}-after")] {
         let guard = loop {
-            let acquired = tokio::time::timeout(TIMEOUT, these.mutex(&name).acquire()).await;
+            let acquired = tokio::time::timeout(TIMEOUT, client.mutex(&name).acquire()).await;
             let guard = acquired.unwrap_or_else(|_| panic!("{name}: {:?}", server.locks())).unwrap();
             if has_holders_and_waiters(server, &name, 1, 0) {
                 break guard;
@@ -36,9 +36,9 @@ async fn assert_still_works(server: &StandIn, these: &Locks, others: &Locks, nam
             // The connection was cut after the reply, so the loss is reported.
             with_timeout("the loss is reported", guard.lost()).await;
         };
-        assert!(others.mutex(&name).try_acquire().await.unwrap().is_none(), "{name} is held");
+        assert!(other_client.mutex(&name).try_acquire().await.unwrap().is_none(), "{name} is held");
         guard.release().await.unwrap();
-        let other = with_timeout("the lock is released", others.mutex(&name).acquire()).await.unwrap();
+        let other = with_timeout("the lock is released", other_client.mutex(&name).acquire()).await.unwrap();
         other.release().await.unwrap();
     }
 }
@@ -71,11 +71,11 @@ async fn cancelled_waits_reuse_connections() {
 async fn drop_wait_during_grant(fault: impl Fn(usize) -> Fault) {
     let server = Arc::new(server());
     let holder = locks(&server);
-    let (mut tries, room) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_CONCURRENT)));
-    for byte in 0..BYTES {
-        let (server, holder, fault, room) = (server.clone(), holder.clone(), fault(byte), room.clone());
-        tries.spawn(async move {
-            let _room = room.acquire().await.unwrap();
+    let (mut tasks, limiter) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_CONCURRENT)));
+    for byte in 0..FAULT_OFFSETS {
+        let (server, holder, fault, limiter) = (server.clone(), holder.clone(), fault(byte), limiter.clone());
+        tasks.spawn(async move {
+            let _permit = limiter.acquire().await.unwrap();
             let (waiter, name) = (with_short_heartbeat(&server), format!("m{byte:02}"));
             let guard = holder.mutex(&name).acquire().await.unwrap();
             server.fault(&wait_statement(&name), fault);
@@ -90,13 +90,13 @@ async fn drop_wait_during_grant(fault: impl Fn(usize) -> Fault) {
             .await;
             waiting.abort();
             let _ = waiting.await;
-            // A new waiter would take over the wait, so check this first.
+            // Check this before acquiring again, because a new waiter would take over the dropped wait.
             until("the lock is released", || has_holders_and_waiters(&server, &name, 0, 0)).await;
             assert_still_works(&server, &waiter, &holder, &name).await;
             waiter.close().await;
         });
     }
-    while let Some(done) = with_timeout("all are through", tries.join_next()).await {
+    while let Some(done) = with_timeout("all are through", tasks.join_next()).await {
         done.unwrap();
     }
     assert_no_locks(&server).await;
@@ -117,7 +117,7 @@ async fn wait_is_dropped_during_a_cut_grant() {
     drop_wait_during_grant(Fault::CutAfter).await;
 }
 
-/// The bytes look like the rest of a length or the start of another token.
+/// The injected bytes look like the rest of a length field, or the start of another TDS token.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wait_is_dropped_during_a_damaged_grant() {
     drop_wait_during_grant(|byte| Fault::Garbage(byte, [0, 0x79, 0, 0xFF].repeat(8))).await;
@@ -127,12 +127,12 @@ async fn wait_is_dropped_during_a_damaged_grant() {
 async fn drop_wait_with_faulty_acknowledgement(fault: impl Fn(usize) -> Fault) {
     let server = Arc::new(server());
     let holder = locks(&server);
-    let (mut tries, room) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_CONCURRENT)));
-    for byte in 0..BYTES {
+    let (mut tasks, limiter) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_CONCURRENT)));
+    for byte in 0..FAULT_OFFSETS {
         server.fault_attention(fault(byte));
-        let (server, holder, room) = (server.clone(), holder.clone(), room.clone());
-        tries.spawn(async move {
-            let _room = room.acquire().await.unwrap();
+        let (server, holder, limiter) = (server.clone(), holder.clone(), limiter.clone());
+        tasks.spawn(async move {
+            let _permit = limiter.acquire().await.unwrap();
             let (waiter, name) = (with_short_heartbeat(&server), format!("m{byte:02}"));
             let guard = holder.mutex(&name).acquire().await.unwrap();
             let mutex = waiter.mutex(&name);
@@ -146,7 +146,7 @@ async fn drop_wait_with_faulty_acknowledgement(fault: impl Fn(usize) -> Fault) {
             waiter.close().await;
         });
     }
-    while let Some(done) = with_timeout("all are through", tries.join_next()).await {
+    while let Some(done) = with_timeout("all are through", tasks.join_next()).await {
         done.unwrap();
     }
     assert_no_locks(&server).await;
@@ -185,21 +185,21 @@ async fn wait_continues_after_an_incomplete_reply() {
     assert_no_locks(&server).await;
 }
 
-/// Replies to single attempts and to releases are also cut at every byte.
+/// Replies to non-waiting attempts and to releases are also cut at every byte.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cut_attempts_and_releases_leave_no_lock() {
     let server = server();
-    let (these, others) = (locks(&server), locks(&server));
-    for byte in 0..BYTES {
-        for on in ["@LockTimeout = 0", "sp_releaseapplock"] {
-            server.fault(on, Fault::CutAfter(byte));
+    let (client, other_client) = (locks(&server), locks(&server));
+    for byte in 0..FAULT_OFFSETS {
+        for statement in ["@LockTimeout = 0", "sp_releaseapplock"] {
+            server.fault(statement, Fault::CutAfter(byte));
             // These may fail, because the session ended, but must leave no lock.
-            if let Ok(Some(guard)) = these.mutex("m").try_acquire().await {
+            if let Ok(Some(guard)) = client.mutex("m").try_acquire().await {
                 let _ = guard.release().await;
             }
             server.clear_faults();
             until("it is free", || server.locks().is_empty()).await;
-            assert_still_works(&server, &these, &others, "m").await;
+            assert_still_works(&server, &client, &other_client, "m").await;
         }
     }
     assert_no_locks(&server).await;
@@ -220,7 +220,8 @@ async fn cancelled_wait_leaves_no_lock_and_a_usable_session() {
         until("its wait is ended", || has_holders_and_waiters(&server, "m", 1, 0)).await;
     }
     let sessions = server.sessions().len();
-    // A wait that starts while the last one is still being cancelled gets another session. All are reused.
+    // A wait that starts while the last one is still being cancelled gets another session. All these sessions are
+    // reused.
     assert!(sessions <= 5, "too many sessions: {sessions}");
     guard.release().await.unwrap();
     let guard = waiter.mutex("m").acquire().await.unwrap();

@@ -73,7 +73,7 @@ pub(crate) fn has_holders_and_waiters(server: &StandIn, resource: &str, held: us
     (granted, rows.len() - granted) == (held, waiting)
 }
 
-/// Returns text that occurs only in a wait for this resource.
+/// Returns text that occurs only in the SQL batch that waits for this resource.
 pub(crate) fn wait_statement(resource: &str) -> String {
     let name: Vec<_> = resource.encode_utf16().flat_map(u16::to_le_bytes).collect();
     format!("CAST(0x{} AS", pilotman_session::hex(&name))
@@ -85,7 +85,7 @@ pub(crate) fn holder(server: &StandIn, resource: &str) -> i32 {
     rows.next().expect("nobody holds it").session
 }
 
-/// Checks that there are no holders and waiters, and that the stand-in knew all statements.
+/// Checks that there are no holders or waiters, and that the stand-in understood all statements.
 pub(crate) async fn assert_no_locks(server: &StandIn) {
     until("nothing is left", || server.locks().is_empty()).await;
     assert_eq!(server.unknown_statements(), Vec::<String>::new());

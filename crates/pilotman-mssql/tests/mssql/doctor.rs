@@ -7,7 +7,7 @@ use crate::common::{
     assert_error, assert_no_locks, connection, execute, heartbeat, locks, locks_with, options, server, token,
 };
 
-const ALL: Permissions =
+const ALL_PERMISSIONS: Permissions =
     Permissions { execute: true, kill: true, view_server_state: true, create_sequence: true, use_sequence: true };
 
 type Change = fn(&StandIn);
@@ -18,26 +18,26 @@ const FINDINGS: [(&str, &str, Change, (Severity, &str)); 6] = [
     (
         "locks",
         "may acquire and release",
-        |server| server.permissions(Permissions { execute: false, ..ALL }),
+        |server| server.permissions(Permissions { execute: false, ..ALL_PERMISSIONS }),
         (Severity::Problem, "may not execute"),
     ),
     ("primary", "accepts writes", |server| server.read_only(true), (Severity::Problem, "is read-only")),
     (
         "rights",
         "and end the holder's session",
-        |server| server.permissions(Permissions { kill: false, ..ALL }),
+        |server| server.permissions(Permissions { kill: false, ..ALL_PERMISSIONS }),
         (Severity::Note, "but not end"),
     ),
     (
         "rights",
         "and end the holder's session",
-        |server| server.permissions(Permissions { view_server_state: false, ..ALL }),
+        |server| server.permissions(Permissions { view_server_state: false, ..ALL_PERMISSIONS }),
         (Severity::Note, "may not see who"),
     ),
     (
         "tokens",
         "creates the sequence",
-        |server| server.permissions(Permissions { create_sequence: false, ..ALL }),
+        |server| server.permissions(Permissions { create_sequence: false, ..ALL_PERMISSIONS }),
         (Severity::Note, "there are no fencing tokens"),
     ),
     ("version", "SQL Server 15", |_| {}, (Severity::Fine, "SQL Server 15")),
@@ -56,16 +56,16 @@ async fn findings_appear_and_vanish() {
             .what
             .contains("worker thread of the server, up to 16")
     );
-    for (about, usual, change, (severity, then)) in FINDINGS {
+    for (about, healthy_text, change, (severity, changed_text)) in FINDINGS {
         for is_changed in [false, true, false] {
-            server.permissions(ALL);
+            server.permissions(ALL_PERMISSIONS);
             server.read_only(false);
             if is_changed {
                 change(&server);
             }
             let findings = locks.diagnose().await.unwrap();
             let finding = finding_about(&findings, about);
-            let expected = if is_changed { then } else { usual };
+            let expected = if is_changed { changed_text } else { healthy_text };
             assert!(finding.what.contains(expected), "{about}: {expected:?} in {finding:?}");
             assert!(!is_changed || finding.severity == severity, "{finding:?}");
         }
@@ -81,12 +81,12 @@ async fn doctor_checks_the_token_sequence() {
     let tokens = async || finding_about(&locks.diagnose().await.unwrap(), "tokens").clone();
     locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
     assert_eq!(tokens().await.severity, Severity::Fine);
-    server.permissions(Permissions { use_sequence: false, ..ALL });
+    server.permissions(Permissions { use_sequence: false, ..ALL_PERMISSIONS });
     let finding = tokens().await;
     assert!(finding.severity == Severity::Warning && finding.what.contains("may not use the sequence"), "{finding:?}");
-    server.permissions(ALL);
-    let back = "ALTER SEQUENCE [dbo].[pilotman_fencing_token] RESTART WITH 5";
-    admin.simple_query(back).await.unwrap().into_results().await.unwrap();
+    server.permissions(ALL_PERMISSIONS);
+    let rewind = "ALTER SEQUENCE [dbo].[pilotman_fencing_token] RESTART WITH 5";
+    admin.simple_query(rewind).await.unwrap().into_results().await.unwrap();
     let finding = tokens().await;
     assert!(finding.severity == Severity::Warning && finding.what.contains("went back"), "{finding:?}");
     locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
@@ -102,7 +102,7 @@ async fn doctor_notes_azure_and_availability_groups() {
     let azure = StandIn::builder().engine_edition(5).always_on(true).start().unwrap();
     let mut sessions = heartbeat(std::time::Duration::from_secs(5));
     sessions.max_sessions = 40_000;
-    let many = locks_with(options(&azure).sessions(sessions)).diagnose().await.unwrap();
+    let findings = locks_with(options(&azure).sessions(sessions)).diagnose().await.unwrap();
     for (about, severity, part) in [
         ("idle sessions", Severity::Note, "half an hour"),
         ("failover", Severity::Note, "are not replicated"),
@@ -110,7 +110,7 @@ async fn doctor_notes_azure_and_availability_groups() {
         ("connections", Severity::Warning, "40000"),
         ("waiting", Severity::Note, "up to 16"),
     ] {
-        let finding = finding_about(&many, about);
+        let finding = finding_about(&findings, about);
         assert!(finding.severity == severity && finding.what.contains(part), "{part:?} in {finding:?}");
     }
 }

@@ -52,7 +52,7 @@ async fn idle_session_killer() {
 #[tokio::test]
 async fn keepalive_does_not_create_race_condition() {
     let server = server();
-    // The server has another second to answer.
+    // A ping starts after one second of silence, just before each release. The server has another second to answer it.
     let locks = locks_with(options(&server).sessions(heartbeat(Duration::from_secs(2))));
     for _ in 0..4 {
         let guard = locks.mutex("m").acquire().await.unwrap();
@@ -90,7 +90,7 @@ async fn lock_abandonment_with_time_based_cleanup_run() {
     let (one, other) = (locks(&server), locks(&server));
     drop(one.mutex("m").acquire().await.unwrap());
     with_timeout("the lock is released", other.mutex("m").acquire()).await.unwrap().release().await.unwrap();
-    // The same if the `Locks` is dropped with the guard.
+    // The lock is also released if the `Locks` is dropped with the guard.
     drop((one.mutex("m").acquire().await.unwrap(), one));
     with_timeout("the lock is released", other.mutex("m").acquire()).await.unwrap().release().await.unwrap();
     assert_no_locks(&server).await;
@@ -103,7 +103,7 @@ async fn high_concurrency_with_small_pool() {
     let mut sessions = SessionOptions::default();
     (sessions.max_sessions, sessions.max_waiting) = (2, 1);
     let locks = locks_with(options(&server).sessions(sessions));
-    let work: Vec<_> = (0..200_usize)
+    let tasks: Vec<_> = (0..200_usize)
         .map(|number| {
             let mutex = locks.mutex(format!("m{}", number * 7 % 20));
             tokio::spawn(async move {
@@ -115,8 +115,8 @@ async fn high_concurrency_with_small_pool() {
             })
         })
         .collect();
-    for done in work {
-        with_timeout("it ends", done).await.unwrap();
+    for task in tasks {
+        with_timeout("it ends", task).await.unwrap();
     }
     assert!(server.sessions().len() <= 2);
     assert_no_locks(&server).await;
@@ -143,23 +143,23 @@ async fn broken_connection_does_not_corrupt_pool() {
 async fn multiple_connections_cannot_trigger_self_deadlock() {
     let server = server();
     let locks = locks(&server);
-    let (held, most) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
-    let work: Vec<_> = (0..20)
+    let (held, max_held) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
+    let tasks: Vec<_> = (0..20)
         .map(|_| {
-            let (semaphore, held, most) = (locks.semaphore("s", 2), held.clone(), most.clone());
+            let (semaphore, held, max_held) = (locks.semaphore("s", 2), held.clone(), max_held.clone());
             tokio::spawn(async move {
                 let permit = semaphore.acquire().await.unwrap();
-                most.fetch_max(held.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                max_held.fetch_max(held.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 held.fetch_sub(1, Ordering::SeqCst);
                 permit.release().await.unwrap();
             })
         })
         .collect();
-    for done in work {
-        with_timeout("it ends", done).await.unwrap();
+    for task in tasks {
+        with_timeout("it ends", task).await.unwrap();
     }
-    assert!((1..=2).contains(&most.load(Ordering::SeqCst)));
+    assert!((1..=2).contains(&max_held.load(Ordering::SeqCst)));
     assert_no_locks(&server).await;
 }
 

@@ -9,15 +9,15 @@ use crate::common::{assert_error, connection, server};
 #[tokio::test]
 async fn invalid_fences_are_refused_before_a_statement() {
     let server = server();
-    let mut mine = connection(&server).await;
+    let mut client = connection(&server).await;
     let fence = |lock: &str, token| Fence::new(lock, "redis/mutex", token).unwrap();
-    for (bad, kind, words) in [
+    for (bad, kind, message) in [
         (fence(&"x".repeat(351), 1), ErrorKind::InvalidName, "350 characters"),
         (fence("invoice ", 1), ErrorKind::InvalidName, "ends with a space"),
         (fence("invoice", 1 << 63), ErrorKind::Misconfigured, "too large"),
     ] {
-        let error = fence::admit(&mut mine, &bad).await.unwrap_err();
-        assert_error(&error, kind, &[words]);
+        let error = fence::admit(&mut client, &bad).await.unwrap_err();
+        assert_error(&error, kind, &[message]);
         assert_eq!(error.lock(), Some(bad.lock()));
     }
     assert!(server.unknown_statements().is_empty());

@@ -10,7 +10,7 @@ use crate::common::{
     wait_statement, with_timeout,
 };
 
-/// Use the median, because the machine may delay single attempts.
+/// Checks the median of five runs, because a busy machine may delay any one of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_session_is_reported_within_a_second() {
     let server = server();
@@ -104,9 +104,9 @@ async fn wait_continues_after_its_session_is_killed() {
     let waiter = server.locks().into_iter().find(|row| !row.granted).unwrap().session;
     server.clear_statements();
     assert!(server.kill(waiter));
-    // The wait has ended by now. The next one may use the same session id.
-    let asks = |text: &str| text.contains(&wait_statement("m")) && text.contains("@LockTimeout = -1");
-    until("it asks again", || server.statements().iter().any(|statement| asks(&statement.text))).await;
+    // The next wait may reuse the killed session's id, so look for its statement instead.
+    let is_wait = |text: &str| text.contains(&wait_statement("m")) && text.contains("@LockTimeout = -1");
+    until("it asks again", || server.statements().iter().any(|statement| is_wait(&statement.text))).await;
     until("it waits again", || has_holders_and_waiters(&server, "m", 1, 1)).await;
     guard.release().await.unwrap();
     let guard = with_timeout("the lock is acquired", waiting).await.unwrap().unwrap();

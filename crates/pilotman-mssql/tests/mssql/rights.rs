@@ -87,11 +87,11 @@ async fn partly_failed_force_release_names_ended_sessions() {
         let parts = [format!("can't end session {kept}"), format!("after ending session {gone}")];
         assert_error(&error, ErrorKind::Unavailable, &[&parts[0], &parts[1], "not today", "ALTER ANY CONNECTION"]);
         assert!(!error.has_no_effect());
-        let (keeps, loses) = if keeps_first { (first, second) } else { (second, first) };
-        with_timeout("the loss is reported", loses.lost()).await;
-        keeps.ensure_held().unwrap();
-        keeps.release().await.unwrap();
-        drop(loses);
+        let (kept_guard, lost_guard) = if keeps_first { (first, second) } else { (second, first) };
+        with_timeout("the loss is reported", lost_guard.lost()).await;
+        kept_guard.ensure_held().unwrap();
+        kept_guard.release().await.unwrap();
+        drop(lost_guard);
         assert_no_locks(&server).await;
     }
 }
@@ -172,7 +172,7 @@ async fn dropped_or_reset_sequence_is_repaired() {
     assert_no_locks(&server).await;
 }
 
-/// The same resource with another principal is a different lock.
+/// The same resource under another database principal (`@DbPrincipal`) is a different lock.
 #[tokio::test]
 async fn lock_of_another_principal_is_not_broken() {
     let server = server();
@@ -196,9 +196,9 @@ async fn lock_of_another_principal_is_not_broken() {
 async fn login_is_read_for_each_session() {
     let server = server();
     let password = std::sync::Arc::new(std::sync::Mutex::new("wrong"));
-    let asked = password.clone();
+    let shared_password = password.clone();
     let locks = locks_with(options(&server).login_from(move || {
-        let password = *asked.lock().unwrap();
+        let password = *shared_password.lock().unwrap();
         Box::pin(async move { Ok(("pilotman".to_owned(), password.to_owned())) })
     }));
     assert_error(&locks.mutex("m").acquire().await.unwrap_err(), ErrorKind::Misconfigured, &["refuses the login"]);
@@ -214,13 +214,13 @@ async fn force_release_spares_holder_that_was_not_shown() {
     let first = one.mutex("m").acquire().await.unwrap();
     let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
     assert_eq!(shown.len(), 1);
-    let number = holder(&server, "m");
+    let session_id = holder(&server, "m");
     first.release().await.unwrap();
     one.close().await;
-    until("the session ends", || server.sessions().iter().all(|session| session.id != number)).await;
+    until("the session ends", || server.sessions().iter().all(|session| session.id != session_id)).await;
     let other = locks(&server);
     let second = other.mutex("m").acquire().await.unwrap();
-    assert_eq!(holder(&server, "m"), number);
+    assert_eq!(holder(&server, "m"), session_id);
     assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap(), []);
     let shown = admin.inspect("m", Primitive::Mutex).await.unwrap().holders;
     assert_eq!(admin.force_release_of("m", Primitive::Mutex, &shown).await.unwrap().len(), 1);

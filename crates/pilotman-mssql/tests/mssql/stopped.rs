@@ -1,4 +1,7 @@
 //! Tests waiters that stop running. To the server, a client behind a stalled proxy looks like a stopped process.
+//!
+//! The server announces a grant in an early part of its reply. The waiter then has one heartbeat, its *turn*, to claim
+//! the lock before the server releases it again.
 
 use std::time::Duration;
 
@@ -26,7 +29,8 @@ async fn queue(server: &StandIn, tls: TlsMode) -> (Proxy, JoinHandle<Guard>) {
     (proxy, wait)
 }
 
-/// After three missed turns, the waiter assumes that early replies can't reach it, and keeps the next grant.
+/// After three missed turns, the waiter assumes that early replies can't reach it, and requests a grant that doesn't
+/// expire.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: waits for four turns to expire"]
 async fn stopped_waiter_loses_its_turn_and_queues_again() {

@@ -57,12 +57,12 @@ async fn server_certificate_can_be_pinned() {
 
 #[tokio::test]
 async fn client_and_server_agree_on_encryption() {
-    let demanding = StandIn::builder().encryption(Encryption::Required).start().unwrap();
-    assert_can_lock(options(&demanding).tls(TlsMode::Require)).await;
-    assert_can_lock(options(&demanding).tls(TlsMode::LoginOnly)).await;
-    let without = StandIn::builder().encryption(Encryption::NotSupported).start().unwrap();
-    assert_can_lock(options(&without).tls(TlsMode::Disable)).await;
-    let error = locks_with(options(&without).tls(TlsMode::Require)).mutex("m").acquire().await.unwrap_err();
+    let tls_server = StandIn::builder().encryption(Encryption::Required).start().unwrap();
+    assert_can_lock(options(&tls_server).tls(TlsMode::Require)).await;
+    assert_can_lock(options(&tls_server).tls(TlsMode::LoginOnly)).await;
+    let plaintext_server = StandIn::builder().encryption(Encryption::NotSupported).start().unwrap();
+    assert_can_lock(options(&plaintext_server).tls(TlsMode::Disable)).await;
+    let error = locks_with(options(&plaintext_server).tls(TlsMode::Require)).mutex("m").acquire().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["ncrypt"]);
 }
 

@@ -15,8 +15,8 @@ async fn upgradeable_read_has_its_own_session() {
     let upgradeable = locks.rw_lock("r").upgradeable_read().await.unwrap();
     let other = locks.mutex("n").acquire().await.unwrap();
     let rows = server.locks();
-    let alone = rows.iter().find(|row| row.mode == Mode::Update).unwrap();
-    assert_eq!(rows.iter().filter(|row| row.session == alone.session).count(), 1, "{rows:?}");
+    let update_row = rows.iter().find(|row| row.mode == Mode::Update).unwrap();
+    assert_eq!(rows.iter().filter(|row| row.session == update_row.session).count(), 1, "{rows:?}");
     for guard in [mutex, other] {
         guard.release().await.unwrap();
     }
@@ -62,11 +62,11 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
         let reader = other.rw_lock("r").read().await.unwrap();
         let mut upgradeable = one.rw_lock("r").upgradeable_read().await.unwrap();
         let session = server.locks().into_iter().find(|row| row.mode == Mode::Update).unwrap().session;
-        let (tried, left) = tokio::join!(upgradeable.try_upgrade_for(Duration::from_millis(40)), async {
+        let (tried, released) = tokio::join!(upgradeable.try_upgrade_for(Duration::from_millis(40)), async {
             tokio::time::sleep(Duration::from_millis(20 + step)).await;
             reader.release().await
         });
-        left.unwrap();
+        released.unwrap();
         let is_upgraded = tried.unwrap();
         upgraded[usize::from(is_upgraded)] += 1;
         upgradeable.ensure_held().unwrap();

@@ -10,15 +10,15 @@ use crate::common::{assert_error, assert_no_locks, connection, has_holders_and_w
 #[tokio::test]
 async fn lock_ends_with_its_transaction() {
     let server = server();
-    let (mut user, locks) = (connection(&server).await, locks(&server));
+    let (mut client, locks) = (connection(&server).await, locks(&server));
     let name = resource_name("m", NameRule::DotNet).unwrap();
     for commits in [true, false] {
-        user.begin_transaction().await.unwrap();
-        assert!(lock_in(&mut user, &name, Wait::No).await.unwrap());
+        client.begin_transaction().await.unwrap();
+        assert!(lock_in(&mut client, &name, Wait::No).await.unwrap());
         assert!(locks.mutex("m").try_acquire().await.unwrap().is_none());
         match commits {
-            true => user.commit_transaction().await.unwrap(),
-            false => user.rollback_transaction().await.unwrap(),
+            true => client.commit_transaction().await.unwrap(),
+            false => client.rollback_transaction().await.unwrap(),
         }
         locks.mutex("m").try_acquire().await.unwrap().unwrap().release().await.unwrap();
     }
@@ -28,41 +28,41 @@ async fn lock_ends_with_its_transaction() {
 #[tokio::test]
 async fn wait_timeout_has_millisecond_precision() {
     let server = server();
-    let (mut user, locks) = (connection(&server).await, locks(&server));
+    let (mut client, locks) = (connection(&server).await, locks(&server));
     let guard = locks.mutex("m").acquire().await.unwrap();
-    user.begin_transaction().await.unwrap();
+    client.begin_transaction().await.unwrap();
     let start = Instant::now();
-    assert!(!lock_in(&mut user, "m", Wait::For(Duration::from_millis(300))).await.unwrap());
+    assert!(!lock_in(&mut client, "m", Wait::For(Duration::from_millis(300))).await.unwrap());
     assert!(start.elapsed() >= Duration::from_millis(290) && start.elapsed() < Duration::from_secs(5));
     guard.release().await.unwrap();
-    assert!(lock_in(&mut user, "m", Wait::Forever).await.unwrap());
-    user.rollback_transaction().await.unwrap();
+    assert!(lock_in(&mut client, "m", Wait::Forever).await.unwrap());
+    client.rollback_transaction().await.unwrap();
     assert_no_locks(&server).await;
 }
 
 #[tokio::test]
 async fn invalid_calls_are_refused() {
     let server = server();
-    let mut user = connection(&server).await;
+    let mut client = connection(&server).await;
     // There is no transaction, or it has ended.
     assert_error(
-        &lock_in(&mut user, "m", Wait::No).await.unwrap_err(),
+        &lock_in(&mut client, "m", Wait::No).await.unwrap_err(),
         ErrorKind::Misconfigured,
         &["has no transaction"],
     );
-    user.begin_transaction().await.unwrap();
-    user.rollback_transaction().await.unwrap();
-    let error = lock_in(&mut user, "m", Wait::Forever).await.unwrap_err();
+    client.begin_transaction().await.unwrap();
+    client.rollback_transaction().await.unwrap();
+    let error = lock_in(&mut client, "m", Wait::Forever).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["it has ended", "lock_on"]);
     assert!(error.has_no_effect() && error.lock() == Some("m"));
     for bad in ["", &"x".repeat(256)] {
         assert_error(
-            &lock_on(&mut user, bad, Wait::No).await.unwrap_err(),
+            &lock_on(&mut client, bad, Wait::No).await.unwrap_err(),
             ErrorKind::InvalidName,
             &["255", "resource_name"],
         );
     }
-    let error = lock_on(&mut user, "m", Wait::For(Duration::from_secs(1 << 40))).await.unwrap_err();
+    let error = lock_on(&mut client, "m", Wait::For(Duration::from_secs(1 << 40))).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["longer than SQL Server can wait"]);
     assert_no_locks(&server).await;
 }
@@ -71,20 +71,20 @@ async fn invalid_calls_are_refused() {
 #[tokio::test]
 async fn connection_does_not_wait_for_itself() {
     let server = server();
-    let mut user = connection(&server).await;
-    user.begin_transaction().await.unwrap();
-    assert!(lock_in(&mut user, "m", Wait::No).await.unwrap());
-    assert!(!lock_in(&mut user, "m", Wait::No).await.unwrap());
-    assert!(!lock_on(&mut user, "m", Wait::No).await.unwrap(), "the connection got the lock twice");
+    let mut client = connection(&server).await;
+    client.begin_transaction().await.unwrap();
+    assert!(lock_in(&mut client, "m", Wait::No).await.unwrap());
+    assert!(!lock_in(&mut client, "m", Wait::No).await.unwrap());
+    assert!(!lock_on(&mut client, "m", Wait::No).await.unwrap(), "the connection got the lock twice");
     for wait in [Wait::Forever, Wait::For(Duration::from_millis(50))] {
-        assert_error(&lock_in(&mut user, "m", wait).await.unwrap_err(), ErrorKind::Deadlock, &["wait for itself"]);
-        assert_error(&lock_on(&mut user, "m", wait).await.unwrap_err(), ErrorKind::Deadlock, &["wait for itself"]);
+        assert_error(&lock_in(&mut client, "m", wait).await.unwrap_err(), ErrorKind::Deadlock, &["wait for itself"]);
+        assert_error(&lock_on(&mut client, "m", wait).await.unwrap_err(), ErrorKind::Deadlock, &["wait for itself"]);
     }
-    user.commit_transaction().await.unwrap();
-    assert!(lock_on(&mut user, "m", Wait::No).await.unwrap());
-    assert!(!lock_on(&mut user, "m", Wait::No).await.unwrap());
-    assert!(unlock_on(&mut user, "m").await.unwrap());
-    assert!(!unlock_on(&mut user, "m").await.unwrap());
+    client.commit_transaction().await.unwrap();
+    assert!(lock_on(&mut client, "m", Wait::No).await.unwrap());
+    assert!(!lock_on(&mut client, "m", Wait::No).await.unwrap());
+    assert!(unlock_on(&mut client, "m").await.unwrap());
+    assert!(!unlock_on(&mut client, "m").await.unwrap());
     assert_no_locks(&server).await;
 }
 
@@ -92,13 +92,13 @@ async fn connection_does_not_wait_for_itself() {
 #[tokio::test]
 async fn release_of_a_free_lock_keeps_the_transaction() {
     let server = server();
-    let mut user = connection(&server).await;
-    user.simple_query("SET XACT_ABORT ON").await.unwrap().into_results().await.unwrap();
-    user.begin_transaction().await.unwrap();
-    assert!(lock_in(&mut user, "m", Wait::No).await.unwrap());
-    assert!(!unlock_on(&mut user, "n").await.unwrap());
+    let mut client = connection(&server).await;
+    client.simple_query("SET XACT_ABORT ON").await.unwrap().into_results().await.unwrap();
+    client.begin_transaction().await.unwrap();
+    assert!(lock_in(&mut client, "m", Wait::No).await.unwrap());
+    assert!(!unlock_on(&mut client, "n").await.unwrap());
     assert!(has_holders_and_waiters(&server, "m", 1, 0), "{:?}", server.locks());
-    user.commit_transaction().await.unwrap();
+    client.commit_transaction().await.unwrap();
     assert_no_locks(&server).await;
 }
 
@@ -106,16 +106,16 @@ async fn release_of_a_free_lock_keeps_the_transaction() {
 #[tokio::test]
 async fn lock_ends_with_its_connection() {
     let server = server();
-    let (mut user, locks) = (connection(&server).await, locks(&server));
-    user.begin_transaction().await.unwrap();
-    assert!(lock_on(&mut user, "m", Wait::No).await.unwrap());
-    user.rollback_transaction().await.unwrap();
+    let (mut client, locks) = (connection(&server).await, locks(&server));
+    client.begin_transaction().await.unwrap();
+    assert!(lock_on(&mut client, "m", Wait::No).await.unwrap());
+    client.rollback_transaction().await.unwrap();
     assert!(locks.mutex("m").try_acquire().await.unwrap().is_none());
-    user.close().await.unwrap();
+    client.close().await.unwrap();
     until("it is free", || has_holders_and_waiters(&server, "m", 0, 0)).await;
-    let mut user = connection(&server).await;
+    let mut client = connection(&server).await;
     server.kill_all();
-    let error = lock_on(&mut user, "m", Wait::No).await.unwrap_err();
+    let error = lock_on(&mut client, "m", Wait::No).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert_no_locks(&server).await;
 }
@@ -127,7 +127,7 @@ async fn deadlock_is_reported() {
     let (mut one, mut other) = (connection(&server).await, connection(&server).await);
     assert!(lock_on(&mut one, "a", Wait::No).await.unwrap());
     assert!(lock_on(&mut other, "b", Wait::No).await.unwrap());
-    let crossed = async {
+    let deadlock = async {
         let one = async {
             let locked = lock_on(&mut one, "b", Wait::Forever).await;
             if locked.is_err() {
@@ -144,7 +144,7 @@ async fn deadlock_is_reported() {
         };
         tokio::join!(one, other)
     };
-    let both = crate::common::with_timeout("one of them fails", crossed).await;
+    let both = crate::common::with_timeout("one of them fails", deadlock).await;
     let failed: Vec<_> = [both.0, both.1].into_iter().filter_map(Result::err).collect();
     assert_eq!(failed.len(), 1, "{failed:?}");
     assert_error(&failed[0], ErrorKind::Deadlock, &["deadlock", "same order"]);

@@ -10,16 +10,16 @@ const URL_VARIABLE: &str = "PILOTMAN_TEST_MSSQL_URL";
 /// Reads `mssql://user:password@host:port/database`. Any server certificate is accepted.
 fn options(url: &str, prefix: &str) -> MsSql {
     let url = url::Url::parse(url).unwrap_or_else(|_| panic!("{URL_VARIABLE} is not a URL"));
-    let plain = |text: &str| {
+    let percent_decode = |text: &str| {
         let pairs = format!("x={}", text.replace('+', "%2B"));
         url::form_urlencoded::parse(pairs.as_bytes()).next().map(|(_, value)| value.into_owned()).unwrap_or_default()
     };
     let host = url.host_str().unwrap_or_else(|| panic!("{URL_VARIABLE} names no host"));
     let mut mssql = MsSql::host(format!("{host}:{}", url.port().unwrap_or(1433))).expect("a host");
-    mssql = mssql.login(plain(url.username()), plain(url.password().unwrap_or_default()));
+    mssql = mssql.login(percent_decode(url.username()), percent_decode(url.password().unwrap_or_default()));
     let database = url.path().trim_start_matches('/');
     if !database.is_empty() {
-        mssql = mssql.database(plain(database));
+        mssql = mssql.database(percent_decode(database));
     }
     // The same limit as for the stand-in.
     let mut sessions = SessionOptions::default();
@@ -27,7 +27,7 @@ fn options(url: &str, prefix: &str) -> MsSql {
     mssql.tls(TlsMode::Require).prefix(prefix).names(NameRule::Strict).sessions(sessions)
 }
 
-/// Returns the suite for that server, if one is given.
+/// Returns the suite for the real server, if its URL is set.
 pub(crate) fn under_test() -> Option<UnderTest> {
     let url = std::env::var(URL_VARIABLE).ok()?;
     let connect = move |namespace: &str| {

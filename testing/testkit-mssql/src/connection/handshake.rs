@@ -9,7 +9,7 @@ use crate::engine::session::Identity;
 use crate::engine::settings::Settings;
 use crate::wire::bytes::malformed;
 use crate::wire::login::{self, Login};
-use crate::wire::packet::{FIRST_SIZE, Kind};
+use crate::wire::packet::{INITIAL_PACKET_SIZE, Kind};
 use crate::wire::prelogin::{self, Encryption};
 use crate::wire::tokens::{Reply, SqlError};
 use crate::wire::transport::{Receiver, Sender};
@@ -17,8 +17,8 @@ use crate::wire::transport::{Receiver, Sender};
 /// The first byte of a TLS handshake record. If a connection starts with it, the client speaks TDS 8.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// The versions that drivers ask for: 7.4, 7.3 and 7.2.
-const VERSIONS: [u32; 4] = [0x7400_0004, 0x730b_0003, 0x730a_0003, 0x7209_0002];
+/// The TDS versions that drivers ask for: 7.4, 7.3 and 7.2.
+const TDS_VERSIONS: [u32; 4] = [0x7400_0004, 0x730b_0003, 0x730a_0003, 0x7209_0002];
 
 /// The minimum packet size.
 const MIN_PACKET_SIZE: usize = 512;
@@ -43,8 +43,8 @@ pub(super) fn accept(
     if stream.peek(&mut first)? == 0 {
         return Ok(None);
     }
-    let strict = first[0] == TLS_HANDSHAKE;
-    if strict {
+    let is_tds_8 = first[0] == TLS_HANDSHAKE;
+    if is_tds_8 {
         receiver.encrypt_directly(&server.tls)?;
     }
     let Some(message) = receiver.message()? else { return Ok(None) };
@@ -54,8 +54,8 @@ pub(super) fn accept(
     let client = prelogin::parse(&message.body)?;
     let settings = server.settings();
     let answer = settings.encryption.answer(client.encryption);
-    sender.message(Kind::Reply, 0, FIRST_SIZE, &prelogin::answer(answer, client.federated))?;
-    if !strict && answer != Encryption::NotSupported {
+    sender.message(Kind::Reply, 0, INITIAL_PACKET_SIZE, &prelogin::answer(answer, client.federated))?;
+    if !is_tds_8 && answer != Encryption::NotSupported {
         receiver.encrypt(&server.tls, sender)?;
     }
     let Some(message) = receiver.message()? else { return Ok(None) };
@@ -63,9 +63,9 @@ pub(super) fn accept(
         return Err(malformed("the message after PRELOGIN isn't LOGIN7"));
     }
     let login = login::parse(&message.body)?;
-    let is_fully_encrypted = strict || matches!(answer, Encryption::On | Encryption::Required);
+    let is_fully_encrypted = is_tds_8 || matches!(answer, Encryption::On | Encryption::Required);
     if !is_fully_encrypted {
-        receiver.decrypt();
+        receiver.disable_tls();
     }
     process_login(server, &settings, login, is_fully_encrypted, sender)
 }
@@ -79,7 +79,7 @@ fn process_login(
 ) -> io::Result<Option<Accepted>> {
     server.log(0, format!("LOGIN {} TO {}", login.user, login.database));
     let size = usize::try_from(login.packet_size).unwrap_or(0);
-    let packet_size = if size == 0 { FIRST_SIZE } else { size }.clamp(MIN_PACKET_SIZE, 32_767);
+    let packet_size = if size == 0 { INITIAL_PACKET_SIZE } else { size }.clamp(MIN_PACKET_SIZE, 32_767);
     match authenticate(settings, &login) {
         Err(errors) => {
             let mut reply = Reply::default();
@@ -87,7 +87,7 @@ fn process_login(
                 reply.error(error);
             }
             reply.done(None);
-            sender.message(Kind::Reply, 0, FIRST_SIZE, &reply.finish().0)?;
+            sender.message(Kind::Reply, 0, INITIAL_PACKET_SIZE, &reply.finish().0)?;
             Ok(None)
         }
         Ok((name, database)) => {
@@ -107,9 +107,9 @@ fn login_reply(settings: &Settings, login: &Login, database: &str, packet_size: 
     reply.collation();
     reply.language();
     reply.info(&changed(5703, "Changed language setting to us_english.".to_owned()));
-    let version = VERSIONS.into_iter().find(|version| *version <= login.version).unwrap_or(VERSIONS[0]);
+    let version = TDS_VERSIONS.into_iter().find(|version| *version <= login.version).unwrap_or(TDS_VERSIONS[0]);
     reply.login_ack(version);
-    reply.packet_size(packet_size, FIRST_SIZE);
+    reply.packet_size(packet_size, INITIAL_PACKET_SIZE);
     if login.token.is_some() {
         reply.federated_ack();
     }
@@ -125,7 +125,7 @@ fn authenticate(settings: &Settings, login: &Login) -> Result<(String, String), 
     if let Some(error) = &settings.login_failure {
         return Err(vec![error.clone()]);
     }
-    let (name, allowed) = match &login.token {
+    let (name, allowed_databases) = match &login.token {
         Some(token) => match settings.tokens.get(token) {
             Some(name) => (name.clone(), None),
             None => return Err(vec![login_failed("<token-identified principal>")]),
@@ -142,15 +142,22 @@ fn authenticate(settings: &Settings, login: &Login) -> Result<(String, String), 
             }
         }
     };
-    let wanted = if login.database.is_empty() {
-        allowed.as_ref().and_then(|allowed| allowed.first()).or(settings.databases.first()).cloned().unwrap_or_default()
+    let requested_database = if login.database.is_empty() {
+        allowed_databases
+            .as_ref()
+            .and_then(|allowed_databases| allowed_databases.first())
+            .or(settings.databases.first())
+            .cloned()
+            .unwrap_or_default()
     } else {
         login.database.clone()
     };
-    let known = settings.databases.iter().find(|known| known.eq_ignore_ascii_case(&wanted));
-    let is_allowed = |database: &String| allowed.as_ref().is_none_or(|allowed| allowed.contains(database));
+    let known = settings.databases.iter().find(|known| known.eq_ignore_ascii_case(&requested_database));
+    let is_allowed = |database: &String| {
+        allowed_databases.as_ref().is_none_or(|allowed_databases| allowed_databases.contains(database))
+    };
     match known {
         Some(database) if is_allowed(database) => Ok((name, database.clone())),
-        _ => Err(vec![no_database(&wanted), login_failed(&name)]),
+        _ => Err(vec![no_database(&requested_database), login_failed(&name)]),
     }
 }

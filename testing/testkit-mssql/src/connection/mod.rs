@@ -1,4 +1,4 @@
-//! Serves one connection.
+//! Serves one connection. An *attention* is the TDS message with which a client cancels its request.
 
 mod describe;
 mod handshake;
@@ -43,7 +43,7 @@ pub(crate) fn serve(server: &Arc<Server>, stream: &TcpStream, client: SocketAddr
     if login_sent.is_ok() {
         let outgoing = Outgoing { sender, session: Arc::clone(&session), packet_size: accepted.packet_size };
         Connection { server: Arc::clone(server), session: Arc::clone(&session), state: State::new(database), outgoing }
-            .work();
+            .process_requests();
     }
     session.disconnect();
     server.logout(&session);
@@ -61,11 +61,11 @@ fn read(server: &Server, session: &Session, mut receiver: Receiver) {
             Ok(Some(message)) => session.post(Item::Request(message)),
             Ok(None) | Err(_) => {
                 session.post(Item::End);
-                server.nudge(session);
+                server.wake_session(session);
                 return;
             }
         }
-        server.nudge(session);
+        server.wake_session(session);
     }
 }
 
@@ -79,9 +79,10 @@ struct Connection {
 }
 
 impl Connection {
-    fn work(mut self) {
+    fn process_requests(mut self) {
         loop {
             let item = self.session.next();
+            // Blocks while a test has frozen the server.
             self.server.gate.pass();
             let is_open = match item {
                 Item::Request(message) => self.request(&message),
@@ -96,7 +97,7 @@ impl Connection {
 
     /// Acknowledges an attention in a separate message, whether or not it cut a reply short.
     fn acknowledge(&mut self) -> bool {
-        self.session.answer_attention();
+        self.session.mark_attentions_acknowledged();
         let mut reply = Reply::default();
         reply.attention();
         let fault = self.server.faults.take_attention();
@@ -156,7 +157,7 @@ impl Connection {
         }
         match result {
             Err(Stop::Interrupted(Interrupt::Attention)) => {
-                self.session.answer_attention();
+                self.session.mark_attentions_acknowledged();
                 reply.cancelled();
                 // Don't pause for an attention that has already arrived.
                 let fault = fault.filter(|fault| !matches!(fault, Fault::PauseAfter(_)));

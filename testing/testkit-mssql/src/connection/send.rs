@@ -1,13 +1,13 @@
-//! Sends replies, which an attention or an injected fault may cut short.
+//! Sends replies, which an attention (the client's cancel request) or an injected fault may cut short.
 
 use std::io;
 use std::sync::Arc;
 
 use crate::engine::faults::Fault;
 use crate::engine::session::{Interrupt, Session};
-use crate::wire::packet::{HEADER, Kind, packet};
+use crate::wire::packet::{HEADER_LENGTH, Kind, packet};
 use crate::wire::tokens::Reply;
-use crate::wire::transport::{Sender, number_of};
+use crate::wire::transport::{Sender, packet_number};
 
 #[derive(Debug)]
 pub(super) struct Outgoing {
@@ -22,12 +22,12 @@ fn connection_aborted() -> io::Error {
 }
 
 /// A fault, and the number of bytes to send before it fires.
-struct Limit {
+struct PendingFault {
     fault: Option<Fault>,
     left: usize,
 }
 
-impl Limit {
+impl PendingFault {
     fn of(fault: Option<Fault>) -> Self {
         let left = match &fault {
             Some(
@@ -39,7 +39,7 @@ impl Limit {
     }
 }
 
-impl Limit {
+impl PendingFault {
     /// Cancels a planned pause, because its attention has already arrived.
     fn forget_pause(&mut self) {
         if matches!(self.fault, Some(Fault::PauseAfter(_))) {
@@ -56,17 +56,17 @@ enum SendStep {
 }
 
 impl Outgoing {
-    /// Sends a reply. If an attention arrives between packets, the reply ends at the next token boundary, and a
+    /// Sends a reply. If an attention arrives between packets, the reply ends at the next TDS token boundary, and a
     /// separate message acknowledges the attention.
     pub(super) fn reply(&mut self, reply: Reply, fault: Option<Fault>) -> io::Result<()> {
-        let of_call = reply.of_call;
+        let is_rpc_reply = reply.is_rpc_reply;
         let (mut body, tokens) = reply.finish();
-        let mut limit = Limit::of(fault);
-        let room = self.packet_size - HEADER;
+        let mut pending = PendingFault::of(fault);
+        let max_payload = self.packet_size - HEADER_LENGTH;
         let (mut sent, mut number) = (0, 0);
-        let mut cut = false;
+        let mut is_cancelled = false;
         loop {
-            if !cut && self.session.attention_pending() {
+            if !is_cancelled && self.session.attention_pending() {
                 // A partly sent reply must end on a token boundary.
                 let mut end = 0;
                 for length in &tokens {
@@ -76,17 +76,17 @@ impl Outgoing {
                     end += length;
                 }
                 body.truncate(end);
-                self.session.answer_attention();
-                let mut rest = Reply::new(of_call);
+                self.session.mark_attentions_acknowledged();
+                let mut rest = Reply::new(is_rpc_reply);
                 rest.cancelled();
                 body.extend(rest.finish().0);
-                cut = true;
-                limit.forget_pause();
+                is_cancelled = true;
+                pending.forget_pause();
             }
-            let end = body.len().min(sent + room);
+            let end = body.len().min(sent + max_payload);
             let last = end == body.len();
-            let packet = packet(Kind::Reply, number_of(number), self.session.id, last, &body[sent..end]);
-            if self.send_with_limit(&packet, &mut limit)? == SendStep::Stop {
+            let packet = packet(Kind::Reply, packet_number(number), self.session.id, last, &body[sent..end]);
+            if self.send_with_fault(&packet, &mut pending)? == SendStep::Stop {
                 return Ok(());
             }
             sent = end;
@@ -95,10 +95,10 @@ impl Outgoing {
                 break;
             }
         }
-        match limit.fault {
+        match pending.fault {
             Some(Fault::CutAfter(_)) => Err(connection_aborted()),
             Some(Fault::StallAfter(_)) => self.stall(),
-            _ if cut => {
+            _ if is_cancelled => {
                 let mut acknowledgement = Reply::default();
                 acknowledgement.attention();
                 self.reply(acknowledgement, None)
@@ -109,24 +109,25 @@ impl Outgoing {
 
     /// Sends the first tokens of a reply, without ending the message.
     pub(super) fn part(&mut self, tokens: &[u8], fault: Option<Fault>) -> io::Result<()> {
-        let packets = tokens.chunks(self.packet_size - HEADER).enumerate();
-        let bytes: Vec<_> =
-            packets.flat_map(|(nth, body)| packet(Kind::Reply, number_of(nth), self.session.id, false, body)).collect();
-        self.send_with_limit(&bytes, &mut Limit::of(fault)).map(drop)
+        let packets = tokens.chunks(self.packet_size - HEADER_LENGTH).enumerate();
+        let bytes: Vec<_> = packets
+            .flat_map(|(nth, body)| packet(Kind::Reply, packet_number(nth), self.session.id, false, body))
+            .collect();
+        self.send_with_fault(&bytes, &mut PendingFault::of(fault)).map(drop)
     }
 
-    fn send_with_limit(&mut self, bytes: &[u8], limit: &mut Limit) -> io::Result<SendStep> {
-        if bytes.len() <= limit.left {
-            limit.left -= bytes.len();
+    fn send_with_fault(&mut self, bytes: &[u8], pending: &mut PendingFault) -> io::Result<SendStep> {
+        if bytes.len() <= pending.left {
+            pending.left -= bytes.len();
             self.sender.bytes(bytes)?;
             return Ok(SendStep::Continue);
         }
-        let (before, after) = bytes.split_at(limit.left);
+        let (before, after) = bytes.split_at(pending.left);
         if !before.is_empty() {
             self.sender.bytes(before)?;
         }
-        limit.left = usize::MAX;
-        match limit.fault.take() {
+        pending.left = usize::MAX;
+        match pending.fault.take() {
             Some(Fault::StallAfter(_)) => self.stall().map(|()| SendStep::Stop),
             Some(Fault::PauseAfter(_)) => match self.session.wait_for_interrupt() {
                 Interrupt::Attention => self.sender.bytes(after).map(|()| SendStep::Continue),

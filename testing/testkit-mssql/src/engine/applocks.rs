@@ -7,7 +7,7 @@ use super::server::Server;
 use super::session::{Interrupt, Session};
 use crate::locks::{Key, Mode, Owner, RequestOutcome, Waiting};
 
-/// A return code of `sp_getapplock`.
+// The return codes of `sp_getapplock`.
 pub(crate) const GRANTED: i32 = 0;
 pub(crate) const GRANTED_AFTER_WAITING: i32 = 1;
 pub(crate) const TIMED_OUT: i32 = -1;
@@ -25,7 +25,7 @@ impl Server {
         timeout: Option<Duration>,
     ) -> Result<i32, Interrupt> {
         // A timeout that overflows the clock means no limit.
-        let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut table = self.locks();
         if let Some(interrupt) = session.interrupted() {
             return Err(interrupt);
@@ -37,7 +37,7 @@ impl Server {
         };
         loop {
             // A grant wins over a timeout or an interrupt. A client that cancels must check whether it holds the lock.
-            let is_timed_out = until.is_some_and(|until| Instant::now() >= until);
+            let is_timed_out = deadline.is_some_and(|deadline| Instant::now() >= deadline);
             let interrupt = session.interrupted();
             if table.status(ticket) != Waiting::Still || is_timed_out || interrupt.is_some() {
                 let outcome = table.end_wait(key, ticket);
@@ -49,17 +49,17 @@ impl Server {
                     (Waiting::Still, None) => Ok(TIMED_OUT),
                 };
             }
-            table = match until {
+            table = match deadline {
                 None => session.woken.wait(table).unwrap_or_else(PoisonError::into_inner),
-                Some(until) => {
-                    let left = until.saturating_duration_since(Instant::now());
+                Some(deadline) => {
+                    let left = deadline.saturating_duration_since(Instant::now());
                     session.woken.wait_timeout(table, left).unwrap_or_else(PoisonError::into_inner).0
                 }
             };
         }
     }
 
-    /// Releases one reference. Returns `false` if the owner doesn't hold the lock.
+    /// Decrements the reference count of a hold. Returns `false` if the owner doesn't hold the lock.
     pub(crate) fn release(&self, owner: Owner, key: &Key) -> bool {
         let mut table = self.locks();
         let released = table.release(owner, key).is_ok();

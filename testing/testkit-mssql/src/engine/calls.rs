@@ -23,7 +23,7 @@ pub(super) struct Outcome {
     pub(super) status: i32,
     /// An error that the procedure raised.
     pub(super) error: Option<SqlError>,
-    /// OUT parameters, in the order of the call.
+    /// The position, type and value of each OUT parameter, in the order of the call.
     pub(super) returned: Vec<(usize, Type, Value)>,
 }
 
@@ -120,16 +120,16 @@ impl Run<'_> {
             "sp_releaseapplock" => self.release_applock(parameters),
             "sp_sequence_get_range" => {
                 let [sequence, size, Parameter { out: true, .. }] = parameters else {
-                    return Err(missing(name, "@range_first_value").into());
+                    return Err(missing_parameter(name, "@range_first_value").into());
                 };
-                self.draw(&sequence.value.text().replace(['[', ']'], ""), size.value.whole())?;
+                self.draw(&sequence.value.text().replace(['[', ']'], ""), size.value.to_integer())?;
                 Ok(Outcome::status(0))
             }
             "sp_executesql" => self.execute_sql(parameters),
             "sp_prepexec" => self.prepare_and_execute(parameters),
             "sp_execute" => self.execute_prepared(parameters),
             "sp_unprepare" => {
-                let handle = parameters.first().map_or(0, |parameter| parameter.value.whole());
+                let handle = parameters.first().map_or(0, |parameter| parameter.value.to_integer());
                 self.state.prepared.remove(&handle);
                 Ok(Outcome::status(0))
             }
@@ -155,32 +155,32 @@ impl Run<'_> {
 
     fn execute_sql(&mut self, parameters: &[Parameter]) -> Result<Outcome, Stop> {
         let mut rest = parameters.iter();
-        let statement = rest.next().ok_or_else(|| missing("sp_executesql", "@statement"))?.value.text();
+        let statement = rest.next().ok_or_else(|| missing_parameter("sp_executesql", "@statement"))?.value.text();
         let declared = rest.next().map(|parameter| parameter.value.text()).unwrap_or_default();
-        self.parameterised(&statement, &declared, parameters, 2)
+        self.execute_parameterized(&statement, &declared, parameters, 2)
     }
 
     fn prepare_and_execute(&mut self, parameters: &[Parameter]) -> Result<Outcome, Stop> {
         let text =
             |position: usize| parameters.get(position).map(|parameter| parameter.value.text()).unwrap_or_default();
         let prepared = Prepared { declarations: text(1), text: text(2) };
-        let handle = i64::try_from(self.server.number()).unwrap_or(i64::MAX);
-        let mut outcome = self.parameterised(&prepared.text, &prepared.declarations, parameters, 3)?;
+        let handle = i64::try_from(self.server.next_id()).unwrap_or(i64::MAX);
+        let mut outcome = self.execute_parameterized(&prepared.text, &prepared.declarations, parameters, 3)?;
         self.state.prepared.insert(handle, prepared);
         outcome.returned.insert(0, (0, Type::Int, Value::Int(handle)));
         Ok(outcome)
     }
 
     fn execute_prepared(&mut self, parameters: &[Parameter]) -> Result<Outcome, Stop> {
-        let handle = parameters.first().map_or(0, |parameter| parameter.value.whole());
+        let handle = parameters.first().map_or(0, |parameter| parameter.value.to_integer());
         let Some(prepared) = self.state.prepared.get(&handle).cloned() else {
             return Err(SqlError::new(8179, format!("Could not find prepared statement with handle {handle}.")).into());
         };
-        self.parameterised(&prepared.text, &prepared.declarations, parameters, 1)
+        self.execute_parameterized(&prepared.text, &prepared.declarations, parameters, 1)
     }
 
     /// Executes a parameterized batch. Its arguments start at index `first` of `parameters`.
-    fn parameterised(
+    fn execute_parameterized(
         &mut self,
         statement: &str,
         declared: &str,
@@ -223,7 +223,7 @@ impl Run<'_> {
     }
 }
 
-pub(super) fn missing(procedure: &str, parameter: &str) -> SqlError {
+pub(super) fn missing_parameter(procedure: &str, parameter: &str) -> SqlError {
     let message =
         format!("Procedure or function '{procedure}' expects parameter '{parameter}', which was not supplied.");
     SqlError::new(201, message).state(4).of(procedure)

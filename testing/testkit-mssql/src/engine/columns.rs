@@ -5,12 +5,12 @@ use super::views::Column;
 use crate::sql::ast::{Expression, Operator};
 use crate::wire::types::{Type, Value};
 
-/// The columns of each source, by alias.
-pub(super) type Shapes<'a> = [(&'a str, &'a [Column])];
+/// The columns of each view in the `FROM` clause, by alias.
+pub(super) type SourceColumns<'a> = [(&'a str, &'a [Column])];
 
 impl Run<'_> {
     /// Returns the type of an expression, if it is known without evaluating it.
-    pub(super) fn type_of(&self, expression: &Expression, shapes: &Shapes<'_>) -> Option<Type> {
+    pub(super) fn type_of(&self, expression: &Expression, source_columns: &SourceColumns<'_>) -> Option<Type> {
         match expression {
             Expression::Value(Value::Null) => None,
             Expression::Value(value) => Some(value.kind()),
@@ -20,27 +20,28 @@ impl Run<'_> {
                 _ => Type::Int,
             }),
             Expression::Column(alias, name) => {
-                let mut parts = shapes.iter();
-                let own = |own: &str| alias.as_ref().is_none_or(|alias| alias.eq_ignore_ascii_case(own));
+                let mut parts = source_columns.iter();
+                let matches_alias =
+                    |source: &str| alias.as_ref().is_none_or(|alias| alias.eq_ignore_ascii_case(source));
                 let found = parts.find_map(|(alias, columns)| {
-                    let mut columns = columns.iter().filter(|_| own(alias));
+                    let mut columns = columns.iter().filter(|_| matches_alias(alias));
                     columns.find(|column| column.name.eq_ignore_ascii_case(name)).map(|column| column.kind)
                 });
                 found.or(Some(Type::Text(Some(128))))
             }
-            Expression::Call(name, arguments) => self.type_of_call(name, arguments, shapes),
+            Expression::Call(name, arguments) => self.type_of_call(name, arguments, source_columns),
             Expression::Not(_) | Expression::Exists(_) => Some(Type::Bit),
-            Expression::Negative(inner) => self.type_of(inner, shapes),
+            Expression::Negative(inner) => self.type_of(inner, source_columns),
             Expression::Operation(operator, left, right) => match operator {
                 Operator::Add | Operator::Subtract | Operator::Multiply | Operator::Divide | Operator::Modulo => {
-                    wider(self.type_of(left, shapes), self.type_of(right, shapes))
+                    wider(self.type_of(left, source_columns), self.type_of(right, source_columns))
                 }
                 _ => Some(Type::Bit),
             },
             Expression::Cast(_, kind) => Some(*kind),
             Expression::Case { when, otherwise, .. } => {
                 let branches = when.iter().map(|(_, value)| value).chain(otherwise.as_deref());
-                branches.map(|value| self.type_of(value, shapes)).fold(None, wider)
+                branches.map(|value| self.type_of(value, source_columns)).fold(None, wider)
             }
             Expression::NextValue(name) => {
                 let found = self.server.sequences().get(&self.state.database, name).map(|sequence| sequence.kind);
@@ -49,13 +50,13 @@ impl Run<'_> {
         }
     }
 
-    fn type_of_call(&self, name: &str, arguments: &[Expression], shapes: &Shapes<'_>) -> Option<Type> {
-        let own = name.rsplit('.').next().unwrap_or(name).to_uppercase();
-        match own.as_str() {
+    fn type_of_call(&self, name: &str, arguments: &[Expression], source_columns: &SourceColumns<'_>) -> Option<Type> {
+        let unqualified = name.rsplit('.').next().unwrap_or(name).to_uppercase();
+        match unqualified.as_str() {
             "DATEDIFF" | "DB_ID" | "OBJECT_ID" | "LEN" | "HAS_PERMS_BY_NAME" => Some(Type::Int),
             "XACT_STATE" | "APPLOCK_TEST" => Some(Type::SmallInt),
             "SYSUTCDATETIME" => Some(Type::DateTime),
-            "ISNULL" => arguments.iter().find_map(|argument| self.type_of(argument, shapes)),
+            "ISNULL" => arguments.iter().find_map(|argument| self.type_of(argument, source_columns)),
             // The real type depends on the property.
             "SERVERPROPERTY" | "DATABASEPROPERTYEX" => None,
             _ => Some(Type::Text(Some(4000))),

@@ -9,7 +9,7 @@ use crate::sql::ast::{Expression, Operator};
 use crate::wire::tokens::SqlError;
 use crate::wire::types::Value;
 
-/// A joined row, with one part for each source.
+/// A joined row, with the alias, columns and values of each view in the `FROM` clause.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Row<'a> {
     pub(super) parts: Vec<(&'a str, &'a [Column], Vec<Value>)>,
@@ -17,7 +17,8 @@ pub(super) struct Row<'a> {
 
 impl Row<'_> {
     fn column(&self, alias: Option<&str>, name: &str) -> Option<&Value> {
-        let parts = self.parts.iter().filter(|(own, ..)| alias.is_none_or(|alias| alias.eq_ignore_ascii_case(own)));
+        let parts =
+            self.parts.iter().filter(|(source, ..)| alias.is_none_or(|alias| alias.eq_ignore_ascii_case(source)));
         parts.into_iter().find_map(|(_, columns, values)| {
             let index = columns.iter().position(|column| column.name.eq_ignore_ascii_case(name))?;
             values.get(index)
@@ -27,7 +28,7 @@ impl Row<'_> {
 
 /// Returns whether a condition is true. NULL counts as false.
 pub(super) fn is_true(value: &Value) -> bool {
-    *value != Value::Null && value.whole() != 0
+    *value != Value::Null && value.to_integer() != 0
 }
 
 impl Run<'_> {
@@ -50,7 +51,7 @@ impl Run<'_> {
             }),
             Expression::Negative(inner) => Ok(match self.evaluate(inner, row)? {
                 Value::Null => Value::Null,
-                value => Value::Int(-value.whole()),
+                value => Value::Int(-value.to_integer()),
             }),
             Expression::Operation(operator, left, right) => self.operation(*operator, left, right, row),
             Expression::Cast(inner, kind) => Ok(cast(&self.evaluate(inner, row)?, *kind)),
@@ -114,8 +115,8 @@ impl Run<'_> {
     }
 }
 
-fn order(left: &Value, right: &Value, holds: impl Fn(Ordering) -> bool) -> Value {
-    compare(left, right).map_or(Value::Null, |order| Value::Bit(holds(order)))
+fn order(left: &Value, right: &Value, predicate: impl Fn(Ordering) -> bool) -> Value {
+    compare(left, right).map_or(Value::Null, |order| Value::Bit(predicate(order)))
 }
 
 /// Compares like the default collation, which ignores case and trailing spaces.
@@ -126,7 +127,7 @@ fn compare(left: &Value, right: &Value) -> Option<Ordering> {
             Some(left.trim_end().to_lowercase().cmp(&right.trim_end().to_lowercase()))
         }
         (Value::Binary(left), Value::Binary(right)) => Some(left.cmp(right)),
-        (left, right) => Some(left.whole().cmp(&right.whole())),
+        (left, right) => Some(left.to_integer().cmp(&right.to_integer())),
     }
 }
 
@@ -134,7 +135,7 @@ fn arithmetic(operator: Operator, left: &Value, right: &Value) -> Result<Value, 
     if let (Operator::Add, Value::Text(left), Value::Text(right)) = (operator, left, right) {
         return Ok(Value::Text(format!("{left}{right}")));
     }
-    let (left, right) = (left.whole(), right.whole());
+    let (left, right) = (left.to_integer(), right.to_integer());
     let result = match operator {
         Operator::Add => left.checked_add(right),
         Operator::Subtract => left.checked_sub(right),

@@ -12,7 +12,8 @@ pub enum Fault {
     /// Executes the statement, sends this many bytes of the reply, and then stays silent. The connection stays open
     /// until the client closes it.
     StallAfter(usize),
-    /// Sends this many bytes of the reply, then waits for an attention and answers it as MS-TDS specifies.
+    /// Sends this many bytes of the reply, then waits for an attention (a cancel request) and answers it as MS-TDS
+    /// specifies.
     PauseAfter(usize),
     /// Sends this many bytes of the reply, then the given bytes instead of the rest. The connection stays open.
     Garbage(usize, Vec<u8>),
@@ -22,22 +23,22 @@ pub enum Fault {
 
 /// A fault and its trigger.
 #[derive(Debug)]
-struct Planned {
-    /// A part of the statement's text.
-    on: String,
+struct PlannedFault {
+    /// The fault applies to the next statement that contains this text.
+    trigger: String,
     fault: Fault,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
-    planned: Mutex<Vec<Planned>>,
+    planned: Mutex<Vec<PlannedFault>>,
     /// Faults for the acknowledgement of an attention, which has no text to match.
     attention: Mutex<Vec<Fault>>,
 }
 
 impl Faults {
-    pub(crate) fn plan(&self, on: String, fault: Fault) {
-        self.planned.lock().unwrap_or_else(PoisonError::into_inner).push(Planned { on, fault });
+    pub(crate) fn plan(&self, trigger: String, fault: Fault) {
+        self.planned.lock().unwrap_or_else(PoisonError::into_inner).push(PlannedFault { trigger, fault });
     }
 
     pub(crate) fn plan_attention(&self, fault: Fault) {
@@ -47,7 +48,7 @@ impl Faults {
     /// Removes and returns the first fault that matches the text.
     pub(crate) fn take(&self, text: &str) -> Option<Fault> {
         let mut planned = self.planned.lock().unwrap_or_else(PoisonError::into_inner);
-        let index = planned.iter().position(|planned| text.contains(&planned.on))?;
+        let index = planned.iter().position(|planned| text.contains(&planned.trigger))?;
         Some(planned.remove(index).fault)
     }
 

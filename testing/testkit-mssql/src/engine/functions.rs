@@ -83,8 +83,8 @@ impl Run<'_> {
                 let mode = Mode::requested(&mode.text()).ok_or_else(|| {
                     SqlError::new(1225, "An invalid application lock mode was passed to APPLOCK_TEST.").state(3)
                 })?;
-                let free = self.server.locks().would_grant(owner, &key, mode);
-                Ok(Some(Value::Int(free.into())))
+                let is_grantable = self.server.locks().would_grant(owner, &key, mode);
+                Ok(Some(Value::Int(is_grantable.into())))
             }
             _ => Ok(None),
         }
@@ -94,14 +94,14 @@ impl Run<'_> {
     fn resolve_lock(
         &self,
         function: &str,
-        by: &Value,
+        principal_name: &Value,
         resource: &Value,
         owner: &Value,
     ) -> Result<Option<(Owner, Key)>, SqlError> {
-        if [by, resource, owner].contains(&&Value::Null) {
+        if [principal_name, resource, owner].contains(&&Value::Null) {
             return Ok(None);
         }
-        let principal = principal(Some(by))?;
+        let principal = principal(Some(principal_name))?;
         let key = Key::new(&self.state.database, &principal, &resource.text());
         let session = self.session.id;
         let owner = match owner.text().trim_end().to_lowercase().as_str() {
@@ -135,7 +135,7 @@ fn scalar_function(name: &str, values: &[Value]) -> Option<Value> {
         ("RIGHT" | "LEN", _) if values.contains(&Value::Null) => Some(Value::Null),
         ("RIGHT", [value, length]) => {
             let chars: Vec<char> = value.text().chars().collect();
-            let start = chars.len().saturating_sub(usize::try_from(length.whole()).unwrap_or(0));
+            let start = chars.len().saturating_sub(usize::try_from(length.to_integer()).unwrap_or(0));
             Some(Value::Text(chars[start..].iter().collect()))
         }
         ("RTRIM", [Value::Text(text)]) => Some(Value::Text(text.trim_end_matches(' ').to_owned())),

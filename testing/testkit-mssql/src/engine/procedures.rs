@@ -1,9 +1,9 @@
-//! `sp_getapplock` and `sp_releaseapplock`, as documented.
+//! `sp_getapplock` and `sp_releaseapplock`, as Microsoft documents them.
 
 use std::time::Duration;
 
 use super::applocks::BAD_CALL;
-use super::calls::{Outcome, missing};
+use super::calls::{Outcome, missing_parameter};
 use super::error::{Stop, denied};
 use super::run::Run;
 use crate::locks::{Key, Mode, Owner};
@@ -53,10 +53,10 @@ impl Run<'_> {
         let names = ["@Resource", "@LockMode", "@LockOwner", "@LockTimeout", "@DbPrincipal"];
         let arguments = Arguments::of(GET, &names, parameters)?;
         let Some(resource) = arguments.get("@Resource") else {
-            return Err(missing(GET, "@Resource").into());
+            return Err(missing_parameter(GET, "@Resource").into());
         };
         let Some(mode) = arguments.get("@LockMode") else {
-            return Err(missing(GET, "@LockMode").into());
+            return Err(missing_parameter(GET, "@LockMode").into());
         };
         let Value::Text(resource) = resource else { return Ok(Outcome::failed(BAD_CALL, bad_resource(GET))) };
         let Some(mode) = Mode::requested(&mode.text()) else {
@@ -73,7 +73,7 @@ impl Run<'_> {
         };
         let timeout = match arguments.get("@LockTimeout") {
             None | Some(Value::Null) => self.state.lock_timeout,
-            Some(timeout) => timeout.whole(),
+            Some(timeout) => timeout.to_integer(),
         };
         let timeout = match timeout {
             -1 => None,
@@ -99,7 +99,7 @@ impl Run<'_> {
         self.may_execute(RELEASE)?;
         let arguments = Arguments::of(RELEASE, &["@Resource", "@LockOwner", "@DbPrincipal"], parameters)?;
         let Some(resource) = arguments.get("@Resource") else {
-            return Err(missing(RELEASE, "@Resource").into());
+            return Err(missing_parameter(RELEASE, "@Resource").into());
         };
         let Value::Text(resource) = resource else { return Ok(Outcome::failed(BAD_CALL, bad_resource(RELEASE))) };
         let owner = match self.applock_owner(RELEASE, arguments.get("@LockOwner")) {
@@ -126,7 +126,8 @@ impl Run<'_> {
         if self.server.settings().permissions.execute { Ok(()) } else { Err(denied("EXECUTE", procedure)) }
     }
 
-    /// Returns the lock owner, by default the transaction. Returns `None` if there is no such owner.
+    /// Returns the lock owner, by default the transaction. Returns `None` if the owner is the transaction, but none is
+    /// open.
     fn applock_owner(&self, procedure: &str, named: Option<&Value>) -> Result<Option<Owner>, Outcome> {
         let named = match named {
             None | Some(Value::Null) => "Transaction".to_owned(),
@@ -169,7 +170,7 @@ fn bad_resource(procedure: &str) -> SqlError {
         .of(procedure)
 }
 
-/// The procedure reports an unknown value as information, not as an error.
+/// The procedure reports an unknown value in an informational message, not as an error.
 fn unrecognised(procedure: &str, value: &str, parameter: &str) -> Outcome {
     let message = format!("Option '{value}' not recognized for '{parameter}' parameter.");
     Outcome::failed(BAD_CALL, SqlError::new(15625, message).class(0).of(procedure))

@@ -26,9 +26,9 @@ impl Run<'_> {
     /// Returns the name and id of each database, system databases first.
     pub(super) fn databases(&self) -> Vec<(String, i64)> {
         let system = ["master", "tempdb", "model", "msdb"];
-        let own = self.server.settings().databases;
-        let own = own.into_iter().filter(|name| !system.contains(&name.as_str()));
-        let all = system.into_iter().map(str::to_owned).chain(own);
+        let configured = self.server.settings().databases;
+        let configured = configured.into_iter().filter(|name| !system.contains(&name.as_str()));
+        let all = system.into_iter().map(str::to_owned).chain(configured);
         all.zip(1..).collect()
     }
 
@@ -57,7 +57,7 @@ impl Run<'_> {
     /// Returns 1 or 0, or NULL for an unknown permission.
     fn has_permission(&self, object: &Value, permission: &str) -> Value {
         let permissions = self.server.settings().permissions;
-        let held = match permission.to_uppercase().as_str() {
+        let is_granted = match permission.to_uppercase().as_str() {
             "EXECUTE" if object.text().to_lowercase().contains("applock") => permissions.execute,
             "VIEW SERVER STATE" | "VIEW SERVER PERFORMANCE STATE" => permissions.view_server_state,
             // Azure has a database-level permission instead.
@@ -67,6 +67,6 @@ impl Run<'_> {
             "UPDATE" => permissions.use_sequence,
             _ => return Value::Null,
         };
-        Value::Int(held.into())
+        Value::Int(is_granted.into())
     }
 }

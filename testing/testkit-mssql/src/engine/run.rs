@@ -23,6 +23,7 @@ const MAX_ITERATIONS: u64 = 10_000_000;
 /// Sends a part of a reply while the request runs.
 type Flush<'a> = &'a mut dyn FnMut(&[u8]) -> std::io::Result<()>;
 
+/// The interpreter's state while it executes one request.
 pub(crate) struct Run<'a> {
     pub(crate) server: &'a Server,
     pub(crate) session: &'a Session,
@@ -46,8 +47,8 @@ impl<'a> Run<'a> {
     }
 
     /// Executes a request.
-    pub(crate) fn request(&mut self, body: &Body, named_transaction: u64) -> Result<(), Stop> {
-        let result = self.check_transaction(named_transaction).map_err(Stop::from).and_then(|()| match body {
+    pub(crate) fn request(&mut self, body: &Body, transaction_descriptor: u64) -> Result<(), Stop> {
+        let result = self.check_transaction(transaction_descriptor).map_err(Stop::from).and_then(|()| match body {
             Body::Batch(text) => self.text(text),
             Body::Call(call) => self.remote_call(call),
             Body::Transaction(request) => self.transaction_request(request).map_err(Stop::from),
@@ -81,7 +82,7 @@ impl<'a> Run<'a> {
     /// Executes a batch.
     pub(super) fn text(&mut self, text: &str) -> Result<(), Stop> {
         match parse(text) {
-            Ok(statements) => self.all(&statements),
+            Ok(statements) => self.execute_all(&statements),
             Err(error) => {
                 self.server.log_unknown(text.to_owned());
                 Err(error.into())
@@ -110,7 +111,7 @@ impl<'a> Run<'a> {
         result.map(|()| variables)
     }
 
-    pub(super) fn all(&mut self, statements: &[Statement]) -> Result<(), Stop> {
+    pub(super) fn execute_all(&mut self, statements: &[Statement]) -> Result<(), Stop> {
         for statement in statements {
             if let Some(interrupt) = self.session.interrupted() {
                 return Err(interrupt.into());
@@ -137,10 +138,10 @@ impl<'a> Run<'a> {
 
     fn statement(&mut self, statement: &Statement) -> Result<(), Stop> {
         match statement {
-            Statement::Block(statements) => return self.all(statements),
+            Statement::Block(statements) => return self.execute_all(statements),
             Statement::If { condition, then, otherwise } => {
                 let chosen = if self.condition(condition)? { Some(then) } else { otherwise.as_ref() };
-                return chosen.map_or(Ok(()), |chosen| self.all(std::slice::from_ref(chosen)));
+                return chosen.map_or(Ok(()), |chosen| self.execute_all(std::slice::from_ref(chosen)));
             }
             Statement::While { condition, body } => return self.execute_while(condition, body),
             Statement::Declare(declared) => {
@@ -165,7 +166,7 @@ impl<'a> Run<'a> {
             Statement::Kill(session) => self.kill(*session)?,
             Statement::Wait(time) => {
                 let time = self.value(time)?.text();
-                let time = delay(&time).ok_or_else(|| bad_delay(&time))?;
+                let time = parse_delay(&time).ok_or_else(|| bad_delay(&time))?;
                 self.server.sleep(self.session, time)?;
             }
             Statement::Notice(text) => {
@@ -191,8 +192,8 @@ impl<'a> Run<'a> {
     }
 
     pub(super) fn assign(&mut self, name: &str, value: &Value) -> Result<(), Stop> {
-        let (kind, place) = self.variables.get_mut(name).ok_or_else(|| no_variable(name))?;
-        *place = cast(value, *kind);
+        let (kind, variable) = self.variables.get_mut(name).ok_or_else(|| no_variable(name))?;
+        *variable = cast(value, *kind);
         Ok(())
     }
 
@@ -204,7 +205,7 @@ impl<'a> Run<'a> {
             if !self.condition(condition)? {
                 return Ok(());
             }
-            self.all(std::slice::from_ref(body))?;
+            self.execute_all(std::slice::from_ref(body))?;
         }
         Err(SqlError::new(50_000, "The stand-in doesn't go on with a loop of so many turns.").into())
     }
@@ -214,8 +215,8 @@ impl<'a> Run<'a> {
 pub(crate) fn cast(value: &Value, kind: Type) -> Value {
     match (kind, value) {
         (_, Value::Null) => Value::Null,
-        (Type::Bit, value) => Value::Bit(value.whole() != 0),
-        (Type::TinyInt | Type::SmallInt | Type::Int | Type::BigInt, value) => Value::Int(value.whole()),
+        (Type::Bit, value) => Value::Bit(value.to_integer() != 0),
+        (Type::TinyInt | Type::SmallInt | Type::Int | Type::BigInt, value) => Value::Int(value.to_integer()),
         (Type::Text(length), value) => {
             let text = value.text();
             match length {
@@ -235,7 +236,7 @@ pub(crate) fn cast(value: &Value, kind: Type) -> Value {
 }
 
 /// Parses a `WAITFOR DELAY` time: `hh:mm[:ss[.mss]]`.
-fn delay(text: &str) -> Option<Duration> {
+fn parse_delay(text: &str) -> Option<Duration> {
     let mut parts = text.trim().split(':');
     let hours: u64 = parts.next()?.parse().ok()?;
     let minutes: u64 = parts.next()?.parse().ok()?;

@@ -25,7 +25,7 @@ impl Run<'_> {
     /// Runs a query and returns its columns and rows.
     pub(super) fn rows(&mut self, select: &Select) -> Result<(Headers, Vec<Vec<Value>>), Stop> {
         let views = select.from.iter().map(|source| self.view(&source.view)).collect::<Result<Vec<_>, _>>()?;
-        let shapes: Vec<(&str, &[Column])> = select
+        let source_columns: Vec<(&str, &[Column])> = select
             .from
             .iter()
             .zip(&views)
@@ -36,16 +36,16 @@ impl Run<'_> {
         for row in &joined {
             rows.push(select.items.iter().map(|(value, _)| self.evaluate(value, row)).collect::<Result<Vec<_>, _>>()?);
         }
-        let headers = self.headers(select, &shapes, &rows);
+        let headers = self.headers(select, &source_columns, &rows);
         Ok((headers, rows))
     }
 
-    fn headers(&self, select: &Select, shapes: &[(&str, &[Column])], rows: &[Vec<Value>]) -> Headers {
+    fn headers(&self, select: &Select, source_columns: &[(&str, &[Column])], rows: &[Vec<Value>]) -> Headers {
         let mut headers = Headers::new();
         for (value, name) in &select.items {
             let index = headers.len();
-            let first = || rows.iter().filter_map(|row| row.get(index)).find(|value| **value != Value::Null);
-            let kind = self.type_of(value, shapes).or_else(|| first().map(Value::kind));
+            let first_non_null = || rows.iter().filter_map(|row| row.get(index)).find(|value| **value != Value::Null);
+            let kind = self.type_of(value, source_columns).or_else(|| first_non_null().map(Value::kind));
             headers.push((name.clone(), kind.unwrap_or(Type::Int)));
         }
         headers
@@ -61,11 +61,11 @@ impl Run<'_> {
                 for values in &view.rows {
                     let mut row = row.clone();
                     row.parts.push((source.alias.as_str(), view.columns.as_slice(), values.clone()));
-                    let fits = match &source.on {
+                    let is_match = match &source.on {
                         Some(on) => is_true(&self.evaluate(on, &row)?),
                         None => true,
                     };
-                    if fits {
+                    if is_match {
                         found = true;
                         extended.push(row);
                     }
@@ -81,11 +81,11 @@ impl Run<'_> {
         }
         let mut kept = Vec::new();
         for row in rows {
-            let fits = match &select.condition {
+            let is_match = match &select.condition {
                 Some(condition) => is_true(&self.evaluate(condition, &row)?),
                 None => true,
             };
-            if fits {
+            if is_match {
                 kept.push(row);
             }
         }

@@ -14,8 +14,8 @@ pub(crate) struct Sequence {
     pub(crate) kind: Type,
     pub(crate) start: i64,
     pub(crate) increment: i64,
-    pub(crate) lowest: i64,
-    pub(crate) highest: i64,
+    pub(crate) min_value: i64,
+    pub(crate) max_value: i64,
     pub(crate) cycles: bool,
     /// The last value issued.
     pub(crate) last: Option<i64>,
@@ -25,7 +25,7 @@ impl Sequence {
     /// Draws `count` numbers and returns the last one, or `None` if too few are left.
     fn draw(&mut self, count: i64) -> Option<i64> {
         let first = self.last.map_or(Some(self.start), |last| last.checked_add(self.increment))?;
-        let last = first.checked_add(self.increment.checked_mul(count - 1)?).filter(|last| *last <= self.highest)?;
+        let last = first.checked_add(self.increment.checked_mul(count - 1)?).filter(|last| *last <= self.max_value)?;
         Some(*self.last.insert(last))
     }
 }
@@ -41,10 +41,10 @@ type SequenceKey = (String, String, String);
 /// Resolves a name that may be qualified.
 fn sequence_key(database: &str, name: &str) -> SequenceKey {
     let mut parts: Vec<&str> = name.split('.').collect();
-    let own = parts.pop().unwrap_or_default().to_lowercase();
+    let unqualified = parts.pop().unwrap_or_default().to_lowercase();
     let schema = parts.pop().filter(|part| !part.is_empty()).unwrap_or("dbo").to_lowercase();
     let database = parts.pop().filter(|part| !part.is_empty()).unwrap_or(database).to_lowercase();
-    (database, schema, own)
+    (database, schema, unqualified)
 }
 
 impl Sequences {
@@ -55,11 +55,11 @@ impl Sequences {
     /// Creates a sequence. Returns `false` if it already exists.
     pub(crate) fn create(&mut self, database: &str, name: &str, sequence: Sequence) -> bool {
         let sequence_key = sequence_key(database, name);
-        let free = !self.by_name.contains_key(&sequence_key);
-        if free {
+        let is_new = !self.by_name.contains_key(&sequence_key);
+        if is_new {
             self.by_name.insert(sequence_key, sequence);
         }
-        free
+        is_new
     }
 
     /// Drops a sequence. Returns `false` if it doesn't exist.
@@ -69,8 +69,8 @@ impl Sequences {
 
     pub(crate) fn of(&self, database: &str) -> Vec<Sequence> {
         let database = database.to_lowercase();
-        let own = self.by_name.iter().filter(|((other, ..), _)| *other == database);
-        own.map(|(_, sequence)| sequence.clone()).collect()
+        let in_database = self.by_name.iter().filter(|((other, ..), _)| *other == database);
+        in_database.map(|(_, sequence)| sequence.clone()).collect()
     }
 }
 
@@ -86,9 +86,9 @@ impl Run<'_> {
         if settings.read_only {
             return Err(read_only(&database));
         }
-        let object = i64::try_from(self.server.number()).unwrap_or(i64::MAX) + 1_000_000;
-        let NewSequence { kind, start, increment, lowest, highest, cycles, .. } = *new;
-        let sequence = Sequence { object, kind, start, increment, lowest, highest, cycles, last: None };
+        let object = i64::try_from(self.server.next_id()).unwrap_or(i64::MAX) + 1_000_000;
+        let NewSequence { kind, start, increment, min_value, max_value, cycles, .. } = *new;
+        let sequence = Sequence { object, kind, start, increment, min_value, max_value, cycles, last: None };
         if self.server.sequences().create(&database, name, sequence) {
             return Ok(());
         }

@@ -29,6 +29,7 @@ pub struct Statement {
 
 #[derive(Debug)]
 pub(crate) struct Server {
+    /// Blocks the server's threads while a test has frozen it, and signals its shutdown.
     pub(crate) gate: Arc<Gate>,
     pub(crate) tls: Arc<ServerConfig>,
     pub(crate) faults: Faults,
@@ -37,8 +38,9 @@ pub(crate) struct Server {
     sequences: Mutex<Sequences>,
     sessions: Mutex<BTreeMap<i32, Arc<Session>>>,
     statements: Mutex<Vec<Statement>>,
-    unknown: Mutex<Vec<String>>,
-    objects: AtomicU64,
+    /// The requests that the stand-in didn't understand.
+    unknown_statements: Mutex<Vec<String>>,
+    last_id: AtomicU64,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -56,8 +58,8 @@ impl Server {
             sequences: Mutex::default(),
             sessions: Mutex::default(),
             statements: Mutex::default(),
-            unknown: Mutex::default(),
-            objects: AtomicU64::new(0),
+            unknown_statements: Mutex::default(),
+            last_id: AtomicU64::new(0),
         }
     }
 
@@ -78,9 +80,9 @@ impl Server {
         locked(&self.sequences)
     }
 
-    /// Returns a unique number.
-    pub(crate) fn number(&self) -> u64 {
-        self.objects.fetch_add(1, Ordering::SeqCst) + 1
+    /// Returns a unique id for a transaction, a sequence or a prepared statement.
+    pub(crate) fn next_id(&self) -> u64 {
+        self.last_id.fetch_add(1, Ordering::SeqCst) + 1
     }
 
     /// Wakes the sessions whose waits have ended.
@@ -95,21 +97,22 @@ impl Server {
         }
     }
 
-    /// Wakes a session. The wake-up can't be missed, because the session holds the table while it checks.
-    pub(crate) fn nudge(&self, session: &Session) {
+    /// Wakes a session. The wake-up can't be missed, because the session holds the lock table's mutex while it checks
+    /// for interrupts.
+    pub(crate) fn wake_session(&self, session: &Session) {
         let _table = self.locks();
         session.woken.notify_all();
     }
 
     /// Sleeps for `time`, unless the session is interrupted.
     pub(crate) fn sleep(&self, session: &Session, time: Duration) -> Result<(), Interrupt> {
-        let until = Instant::now() + time;
+        let deadline = Instant::now() + time;
         let mut table = self.locks();
         loop {
             if let Some(interrupt) = session.interrupted() {
                 return Err(interrupt);
             }
-            let left = until.saturating_duration_since(Instant::now());
+            let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return Ok(());
             }
@@ -129,12 +132,12 @@ impl Server {
 
     /// Removes a session and its locks.
     pub(crate) fn logout(&self, session: &Session) {
-        self.free(session.id);
+        self.release_all_locks(session.id);
         let mut sessions = locked(&self.sessions);
         sessions.remove(&session.id);
     }
 
-    fn free(&self, session: i32) {
+    fn release_all_locks(&self, session: i32) {
         let mut table = self.locks();
         table.forget(|owner| owner.session == session);
         self.wake(&mut table);
@@ -152,8 +155,8 @@ impl Server {
     pub(crate) fn kill(&self, id: i32) -> bool {
         let Some(session) = self.session(id) else { return false };
         session.post(Item::Killed);
-        self.free(id);
-        self.nudge(&session);
+        self.release_all_locks(id);
+        self.wake_session(&session);
         true
     }
 
@@ -162,7 +165,7 @@ impl Server {
     }
 
     pub(crate) fn log_unknown(&self, what: String) {
-        locked(&self.unknown).push(what);
+        locked(&self.unknown_statements).push(what);
     }
 
     pub(crate) fn statements(&self) -> Vec<Statement> {
@@ -173,8 +176,8 @@ impl Server {
         locked(&self.statements).clear();
     }
 
-    pub(crate) fn unknown(&self) -> Vec<String> {
-        locked(&self.unknown).clone()
+    pub(crate) fn unknown_statements(&self) -> Vec<String> {
+        locked(&self.unknown_statements).clone()
     }
 
     /// Resolves deadlocks, as SQL Server's lock monitor does periodically.

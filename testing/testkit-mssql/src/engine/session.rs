@@ -12,7 +12,7 @@ use crate::wire::packet::Message;
 #[derive(Debug)]
 pub(crate) enum Item {
     Request(Message),
-    /// The n-th attention.
+    /// An attention (a cancel request), with its serial number.
     Attention(u64),
     /// The client disconnected or sent invalid TDS.
     End,
@@ -122,18 +122,18 @@ impl Session {
     }
 
     /// Marks all attentions so far as acknowledged.
-    pub(crate) fn answer_attention(&self) {
+    pub(crate) fn mark_attentions_acknowledged(&self) {
         self.answered.store(self.attentions.load(Ordering::SeqCst), Ordering::SeqCst);
     }
 
-    /// Whether the n-th attention is answered.
+    /// Returns whether the attention with this serial number was acknowledged.
     pub(crate) fn answered(&self, attention: u64) -> bool {
         self.answered.load(Ordering::SeqCst) >= attention
     }
 
     /// Queues an item. The caller must wake the session if it may be waiting for a lock.
     pub(crate) fn post(&self, item: Item) {
-        // A waiter holds the inbox between its check and its wait, so it can't miss this change.
+        // A waiting thread holds the inbox's mutex between its check and its wait, so it can't miss this change.
         let mut inbox = locked(&self.inbox);
         match item {
             Item::End => self.gone.store(true, Ordering::SeqCst),

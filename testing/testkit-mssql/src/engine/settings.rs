@@ -39,7 +39,7 @@ pub(crate) struct User {
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub(crate) users: BTreeMap<String, User>,
-    /// Accepted access tokens, and the names that they stand for.
+    /// Accepted access tokens, and the login name of each.
     pub(crate) tokens: BTreeMap<String, String>,
     /// The first database is the default for all logins.
     pub(crate) databases: Vec<String>,
@@ -47,6 +47,7 @@ pub(crate) struct Settings {
     pub(crate) permissions: Permissions,
     pub(crate) read_only: bool,
     pub(crate) login_failure: Option<SqlError>,
+    /// The host and port to which logins are redirected.
     pub(crate) route: Option<(String, u16)>,
     pub(crate) deadlock_interval: Duration,
     pub(crate) always_on: bool,

@@ -16,13 +16,13 @@ pub(crate) struct State {
     pub(crate) database: String,
     /// `@@TRANCOUNT`.
     pub(crate) transactions: u32,
-    /// The transaction that is open.
+    /// The id of the open transaction.
     pub(crate) transaction: Option<u64>,
     /// `@@LOCK_TIMEOUT`, in milliseconds; -1 means no limit.
     pub(crate) lock_timeout: i64,
-    /// Any error ends the batch and rolls back.
+    /// `SET XACT_ABORT`: any error ends the batch, and rolls the transaction back.
     pub(crate) xact_abort: bool,
-    /// Statements in procedures don't report completion.
+    /// `SET NOCOUNT`: statements in procedures don't report completion.
     pub(crate) no_count: bool,
     pub(crate) prepared: HashMap<i64, Prepared>,
 }

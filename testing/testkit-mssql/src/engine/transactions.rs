@@ -8,7 +8,7 @@ impl Run<'_> {
     pub(super) fn begin(&mut self) {
         self.state.transactions += 1;
         if self.state.transactions == 1 {
-            let transaction = self.server.number();
+            let transaction = self.server.next_id();
             self.state.transaction = Some(transaction);
             self.reply.began(transaction);
         }

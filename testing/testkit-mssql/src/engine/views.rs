@@ -37,8 +37,8 @@ fn number(number: impl Into<i64>) -> Value {
 
 impl Run<'_> {
     pub(super) fn view(&mut self, name: &str) -> Result<View, Stop> {
-        let own = name.rsplit('.').next().unwrap_or(name).to_lowercase();
-        match own.as_str() {
+        let unqualified = name.rsplit('.').next().unwrap_or(name).to_lowercase();
+        match unqualified.as_str() {
             "dm_tran_locks" => Ok(self.tran_locks()?),
             "dm_exec_sessions" => Ok(self.exec_sessions()),
             "sequences" => Ok(self.sequences_view()),
@@ -49,7 +49,7 @@ impl Run<'_> {
         }
     }
 
-    fn need_server_state(&self) -> Result<(), SqlError> {
+    fn require_view_server_state(&self) -> Result<(), SqlError> {
         if self.server.settings().permissions.view_server_state {
             return Ok(());
         }
@@ -59,13 +59,13 @@ impl Run<'_> {
 
     /// Returns all sessions, or only the current one if the permission is missing.
     fn visible_sessions(&self) -> Vec<std::sync::Arc<Session>> {
-        let all = self.server.settings().permissions.view_server_state;
-        let own = self.session.id;
-        self.server.sessions().into_iter().filter(|session| all || session.id == own).collect()
+        let may_see_all = self.server.settings().permissions.view_server_state;
+        let own_id = self.session.id;
+        self.server.sessions().into_iter().filter(|session| may_see_all || session.id == own_id).collect()
     }
 
     fn tran_locks(&self) -> Result<View, SqlError> {
-        self.need_server_state()?;
+        self.require_view_server_state()?;
         let columns = vec![
             column("resource_type", TEXT),
             column("resource_database_id", Type::Int),
@@ -127,13 +127,13 @@ impl Run<'_> {
             column("is_cycling", Type::Bit),
             column("current_value", Type::BigInt),
         ];
-        let own = self.server.sequences().of(&self.state.database);
-        let rows = own.into_iter().map(|sequence| {
+        let sequences = self.server.sequences().of(&self.state.database);
+        let rows = sequences.into_iter().map(|sequence| {
             vec![
                 number(sequence.object),
                 number(sequence.increment),
-                number(sequence.lowest),
-                number(sequence.highest),
+                number(sequence.min_value),
+                number(sequence.max_value),
                 Value::Bit(sequence.cycles),
                 number(sequence.last.unwrap_or(sequence.start)),
             ]

@@ -7,12 +7,12 @@ pub(super) type Graph = BTreeMap<i32, Vec<i32>>;
 
 /// Returns the sessions in one cycle, if there is any.
 pub(super) fn cycle(graph: &Graph) -> Option<Vec<i32>> {
-    let mut done = HashSet::new();
-    graph.keys().find_map(|&start| from(graph, start, &mut done))
+    let mut explored = HashSet::new();
+    graph.keys().find_map(|&start| find_cycle_from(graph, start, &mut explored))
 }
 
 /// Searches from `start` without recursion, because a chain may have hundreds of sessions.
-fn from(graph: &Graph, start: i32, done: &mut HashSet<i32>) -> Option<Vec<i32>> {
+fn find_cycle_from(graph: &Graph, start: i32, explored: &mut HashSet<i32>) -> Option<Vec<i32>> {
     let mut path: Vec<(i32, usize)> = vec![(start, 0)];
     while let Some((session, next)) = path.last_mut() {
         let session = *session;
@@ -20,14 +20,14 @@ fn from(graph: &Graph, start: i32, done: &mut HashSet<i32>) -> Option<Vec<i32>> 
         *next += 1;
         match blocker {
             None => {
-                done.insert(session);
+                explored.insert(session);
                 path.pop();
             }
             Some(blocker) => {
                 if let Some(index) = path.iter().position(|&(other, _)| other == blocker) {
                     return Some(path[index..].iter().map(|&(session, _)| session).collect());
                 }
-                if !done.contains(&blocker) {
+                if !explored.contains(&blocker) {
                     path.push((blocker, 0));
                 }
             }

@@ -17,12 +17,12 @@ pub struct Key {
 impl Key {
     /// The key of `resource`, which is cut after 255 characters.
     pub fn new(database: &str, principal: &str, resource: &str) -> Self {
-        Self { database: database.to_owned(), principal: principal.to_owned(), resource: cut(resource) }
+        Self { database: database.to_owned(), principal: principal.to_owned(), resource: truncate(resource) }
     }
 }
 
 /// Returns the first 255 UTF-16 units, dropping a surrogate pair that would be split.
-fn cut(resource: &str) -> String {
+fn truncate(resource: &str) -> String {
     let mut units = 0;
     resource
         .chars()
@@ -38,7 +38,7 @@ fn cut(resource: &str) -> String {
 pub struct Owner {
     /// The session's number (`@@SPID`).
     pub session: i32,
-    /// The transaction, where `@LockOwner` is `Transaction`.
+    /// The transaction's id, if `@LockOwner` is `Transaction`.
     pub transaction: Option<u64>,
 }
 

@@ -18,7 +18,7 @@ pub(super) struct Waiter {
     pub(super) owner: Owner,
     /// The union of the requested mode and the mode already held.
     pub(super) mode: Mode,
-    /// Whether the request converts an existing hold.
+    /// Whether the request is a *conversion*: its owner already holds the lock, and wants a stronger mode.
     pub(super) converts: bool,
 }
 
@@ -35,10 +35,10 @@ impl Queue {
 
     /// Whether `owner` could hold `mode` now, with `ahead` waiting before it. A session and its transaction are
     /// separate owners, but don't block each other.
-    pub(super) fn free_for(&self, owner: Owner, mode: Mode, converts: bool, ahead: &[Waiter]) -> bool {
+    pub(super) fn can_grant(&self, owner: Owner, mode: Mode, converts: bool, ahead: &[Waiter]) -> bool {
         let holders =
             self.holders.iter().all(|held| held.owner.session == owner.session || held.mode.is_compatible_with(mode));
-        // A conversion skips the queue, because the waiters may be waiting for its own hold.
+        // A conversion skips the queue, because the waiters may be waiting for the hold that it converts.
         holders && (converts || ahead.iter().all(|waiter| waiter.mode.is_compatible_with(mode)))
     }
 
@@ -68,7 +68,7 @@ impl Queue {
         let mut index = 0;
         while index < self.waiters.len() {
             let waiter = &self.waiters[index];
-            if self.free_for(waiter.owner, waiter.mode, waiter.converts, &self.waiters[..index]) {
+            if self.can_grant(waiter.owner, waiter.mode, waiter.converts, &self.waiters[..index]) {
                 let waiter = self.waiters.remove(index);
                 self.grant(waiter.owner, waiter.mode);
                 served.push(waiter);

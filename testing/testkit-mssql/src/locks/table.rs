@@ -6,7 +6,7 @@ use super::deadlock::{self, Graph};
 use super::queue::{Queue, Waiter};
 use super::{Key, Mode, Owner};
 
-/// One request that waits, or has waited.
+/// The id of a queued request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Ticket(u64);
 
@@ -36,7 +36,7 @@ pub enum Waiting {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotHeld;
 
-/// One row of the table.
+/// One row of the table: a hold or a waiting request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held {
     /// The lock's key.
@@ -55,7 +55,7 @@ pub struct Held {
 #[derive(Debug, Default)]
 pub struct Table {
     queues: BTreeMap<Key, Queue>,
-    tickets: u64,
+    last_ticket: u64,
     /// The results of finished waits, kept until they are collected.
     decided: HashMap<Ticket, Waiting>,
     woken: Vec<i32>,
@@ -68,15 +68,15 @@ impl Table {
         let held = queue.held(owner).map(|holder| holder.mode);
         let converts = held.is_some();
         let wanted = held.map_or(mode, |held| held.and(mode));
-        if queue.free_for(owner, wanted, converts, &queue.waiters) {
+        if queue.can_grant(owner, wanted, converts, &queue.waiters) {
             queue.grant(owner, wanted);
             return RequestOutcome::Granted;
         }
         if !may_wait {
             return RequestOutcome::Refused;
         }
-        self.tickets += 1;
-        let ticket = Ticket(self.tickets);
+        self.last_ticket += 1;
+        let ticket = Ticket(self.last_ticket);
         queue.wait(Waiter { ticket, owner, mode: wanted, converts });
         RequestOutcome::Waits(ticket)
     }
@@ -86,7 +86,7 @@ impl Table {
         let Some(queue) = self.queues.get(key) else { return true };
         let held = queue.held(owner).map(|holder| holder.mode);
         let wanted = held.map_or(mode, |held| held.and(mode));
-        queue.free_for(owner, wanted, held.is_some(), &queue.waiters)
+        queue.can_grant(owner, wanted, held.is_some(), &queue.waiters)
     }
 
     /// Returns the status of a queued request.
@@ -106,7 +106,7 @@ impl Table {
         Waiting::Still
     }
 
-    /// Releases one reference.
+    /// Decrements the reference count of a hold, and releases the lock at zero.
     ///
     /// # Errors
     ///
@@ -123,13 +123,13 @@ impl Table {
         Ok(())
     }
 
-    /// Removes the holds and waits of all owners that match `gone`.
-    pub fn forget(&mut self, gone: impl Fn(Owner) -> bool) {
+    /// Removes the holds and waits of all owners that match `should_remove`.
+    pub fn forget(&mut self, should_remove: impl Fn(Owner) -> bool) {
         let keys: Vec<Key> = self.queues.keys().cloned().collect();
         for key in keys {
             let Some(queue) = self.queues.get_mut(&key) else { continue };
-            queue.holders.retain(|holder| !gone(holder.owner));
-            queue.waiters.retain(|waiter| !gone(waiter.owner));
+            queue.holders.retain(|holder| !should_remove(holder.owner));
+            queue.waiters.retain(|waiter| !should_remove(waiter.owner));
             self.serve(&key);
         }
     }

@@ -47,8 +47,8 @@ pub(crate) struct NewSequence {
     pub(crate) kind: Type,
     pub(crate) start: i64,
     pub(crate) increment: i64,
-    pub(crate) lowest: i64,
-    pub(crate) highest: i64,
+    pub(crate) min_value: i64,
+    pub(crate) max_value: i64,
     pub(crate) cycles: bool,
 }
 

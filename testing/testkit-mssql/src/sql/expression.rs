@@ -18,7 +18,7 @@ impl Parser {
             return Err(self.unexpected());
         }
         let mut left = self.and(depth)?;
-        while self.word("OR") {
+        while self.eat_word("OR") {
             left = operation(Operator::Or, left, self.and(depth)?);
         }
         Ok(left)
@@ -26,7 +26,7 @@ impl Parser {
 
     fn and(&mut self, depth: usize) -> Parsed<Expression> {
         let mut left = self.not(depth)?;
-        while self.word("AND") {
+        while self.eat_word("AND") {
             left = operation(Operator::And, left, self.not(depth)?);
         }
         Ok(left)
@@ -36,7 +36,7 @@ impl Parser {
         if depth > MAX_DEPTH {
             return Err(self.unexpected());
         }
-        if self.word("NOT") {
+        if self.eat_word("NOT") {
             return Ok(Expression::Not(Box::new(self.not(depth + 1)?)));
         }
         self.comparison(depth)
@@ -53,8 +53,8 @@ impl Parser {
             ("<", Operator::Less),
             (">", Operator::Greater),
         ];
-        for (sign, operator) in operators {
-            if self.skip(sign) {
+        for (symbol, operator) in operators {
+            if self.eat_symbol(symbol) {
                 return Ok(operation(operator, left, self.sum(depth)?));
             }
         }
@@ -65,8 +65,8 @@ impl Parser {
         let mut left = self.product(depth)?;
         loop {
             let operator = match () {
-                () if self.skip("+") => Operator::Add,
-                () if self.skip("-") => Operator::Subtract,
+                () if self.eat_symbol("+") => Operator::Add,
+                () if self.eat_symbol("-") => Operator::Subtract,
                 () => return Ok(left),
             };
             left = operation(operator, left, self.product(depth)?);
@@ -77,9 +77,9 @@ impl Parser {
         let mut left = self.unary(depth)?;
         loop {
             let operator = match () {
-                () if self.skip("*") => Operator::Multiply,
-                () if self.skip("/") => Operator::Divide,
-                () if self.skip("%") => Operator::Modulo,
+                () if self.eat_symbol("*") => Operator::Multiply,
+                () if self.eat_symbol("/") => Operator::Divide,
+                () if self.eat_symbol("%") => Operator::Modulo,
                 () => return Ok(left),
             };
             left = operation(operator, left, self.unary(depth)?);
@@ -90,16 +90,16 @@ impl Parser {
         if depth > MAX_DEPTH {
             return Err(self.unexpected());
         }
-        if self.skip("-") {
+        if self.eat_symbol("-") {
             return Ok(Expression::Negative(Box::new(self.unary(depth + 1)?)));
         }
         self.primary(depth + 1)
     }
 
     fn primary(&mut self, depth: usize) -> Parsed<Expression> {
-        if self.skip("(") {
+        if self.eat_symbol("(") {
             let inner = self.or(depth)?;
-            self.need(")")?;
+            self.expect_symbol(")")?;
             return Ok(inner);
         }
         match self.peek() {
@@ -131,32 +131,32 @@ impl Parser {
     }
 
     fn word_expression(&mut self, depth: usize) -> Parsed<Expression> {
-        if self.word("NULL") {
+        if self.eat_word("NULL") {
             return Ok(Expression::Value(Value::Null));
         }
-        if self.word("CASE") {
+        if self.eat_word("CASE") {
             return self.case(depth);
         }
-        if self.words(&["NEXT", "VALUE", "FOR"]) {
+        if self.eat_words(&["NEXT", "VALUE", "FOR"]) {
             return Ok(Expression::NextValue(self.path()?.join(".")));
         }
-        if self.is_sign(1, "(") {
-            if self.word("EXISTS") {
-                self.need("(")?;
+        if self.is_symbol(1, "(") {
+            if self.eat_word("EXISTS") {
+                self.expect_symbol("(")?;
                 let select = self.select(depth)?;
-                self.need(")")?;
+                self.expect_symbol(")")?;
                 return Ok(Expression::Exists(Box::new(select)));
             }
-            if self.word("CAST") || self.word("TRY_CAST") {
-                self.need("(")?;
+            if self.eat_word("CAST") || self.eat_word("TRY_CAST") {
+                self.expect_symbol("(")?;
                 let value = self.or(depth)?;
-                self.need_word("AS")?;
-                let kind = self.kind()?;
-                self.need(")")?;
+                self.expect_word("AS")?;
+                let kind = self.data_type()?;
+                self.expect_symbol(")")?;
                 return Ok(Expression::Cast(Box::new(value), kind));
             }
         }
-        if reserved(self.peek()) {
+        if is_reserved(self.peek()) {
             return Err(self.unexpected());
         }
         self.column_or_call(depth)
@@ -164,7 +164,7 @@ impl Parser {
 
     fn column_or_call(&mut self, depth: usize) -> Parsed<Expression> {
         let mut path = self.path()?;
-        if self.skip("(") {
+        if self.eat_symbol("(") {
             return Ok(Expression::Call(path.join("."), self.list(depth)?));
         }
         let column = path.pop().unwrap_or_default();
@@ -174,13 +174,13 @@ impl Parser {
     /// Parses a list after its opening parenthesis.
     fn list(&mut self, depth: usize) -> Parsed<Vec<Expression>> {
         let mut list = Vec::new();
-        if self.skip(")") {
+        if self.eat_symbol(")") {
             return Ok(list);
         }
         loop {
             list.push(self.or(depth)?);
-            if !self.skip(",") {
-                self.need(")")?;
+            if !self.eat_symbol(",") {
+                self.expect_symbol(")")?;
                 return Ok(list);
             }
         }
@@ -188,13 +188,13 @@ impl Parser {
 
     fn case(&mut self, depth: usize) -> Parsed<Expression> {
         let mut when = Vec::new();
-        while self.word("WHEN") {
+        while self.eat_word("WHEN") {
             let condition = self.or(depth)?;
-            self.need_word("THEN")?;
+            self.expect_word("THEN")?;
             when.push((condition, self.or(depth)?));
         }
-        let otherwise = if self.word("ELSE") { Some(Box::new(self.or(depth)?)) } else { None };
-        self.need_word("END")?;
+        let otherwise = if self.eat_word("ELSE") { Some(Box::new(self.or(depth)?)) } else { None };
+        self.expect_word("END")?;
         Ok(Expression::Case { when, otherwise })
     }
 }
@@ -204,7 +204,7 @@ fn operation(operator: Operator, left: Expression, right: Expression) -> Express
 }
 
 /// Returns whether the token is a reserved word, which can't be a column name.
-pub(super) fn reserved(token: Option<&Token>) -> bool {
+pub(super) fn is_reserved(token: Option<&Token>) -> bool {
     const WORDS: [&str; 37] = [
         "SELECT", "FROM", "WHERE", "ORDER", "GROUP", "IF", "ELSE", "BEGIN", "END", "WHILE", "EXEC", "EXECUTE", "SET",
         "DECLARE", "RETURN", "KILL", "COMMIT", "ROLLBACK", "PRINT", "WAITFOR", "CREATE", "ALTER", "DROP", "USE",

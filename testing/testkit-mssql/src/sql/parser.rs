@@ -9,7 +9,7 @@ use crate::wire::types::Type;
 #[derive(Debug)]
 pub(super) struct Parser {
     tokens: Vec<Token>,
-    at: usize,
+    position: usize,
 }
 
 pub(super) type Parsed<T> = Result<T, SqlError>;
@@ -23,7 +23,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Statement>, SqlError> {
     let mut parser = Parser::new(text)?;
     let mut statements = Vec::new();
     while !parser.at_end() {
-        if !parser.skip(";") {
+        if !parser.eat_symbol(";") {
             statements.push(parser.statement()?);
         }
     }
@@ -36,11 +36,11 @@ pub(crate) fn declarations(text: &str) -> Result<Vec<(String, Type, bool)>, SqlE
     let mut declared = Vec::new();
     while !parser.at_end() {
         let name = parser.variable()?;
-        parser.word("AS");
-        let kind = parser.kind()?;
-        let out = parser.word("OUTPUT") || parser.word("OUT");
+        parser.eat_word("AS");
+        let kind = parser.data_type()?;
+        let out = parser.eat_word("OUTPUT") || parser.eat_word("OUT");
         declared.push((name, kind, out));
-        if !parser.skip(",") {
+        if !parser.eat_symbol(",") {
             break;
         }
     }
@@ -49,25 +49,25 @@ pub(crate) fn declarations(text: &str) -> Result<Vec<(String, Type, bool)>, SqlE
 
 impl Parser {
     fn new(text: &str) -> Parsed<Self> {
-        let tokens = tokens(text).map_err(|near| syntax(&near))?;
-        Ok(Self { tokens, at: 0 })
+        let tokens = tokens(text).map_err(|near| syntax_error(&near))?;
+        Ok(Self { tokens, position: 0 })
     }
 
     pub(super) fn at_end(&self) -> bool {
-        self.at >= self.tokens.len()
+        self.position >= self.tokens.len()
     }
 
     pub(super) fn peek(&self) -> Option<&Token> {
-        self.tokens.get(self.at)
+        self.tokens.get(self.position)
     }
 
     pub(super) fn peek_at(&self, ahead: usize) -> Option<&Token> {
-        self.tokens.get(self.at + ahead)
+        self.tokens.get(self.position + ahead)
     }
 
     pub(super) fn next(&mut self) -> Option<Token> {
-        let token = self.tokens.get(self.at).cloned();
-        self.at += 1;
+        let token = self.tokens.get(self.position).cloned();
+        self.position += 1;
         token
     }
 
@@ -75,43 +75,43 @@ impl Parser {
         matches!(self.peek_at(ahead), Some(Token::Word(found)) if found.eq_ignore_ascii_case(word))
     }
 
-    pub(super) fn is_sign(&self, ahead: usize, sign: &str) -> bool {
-        matches!(self.peek_at(ahead), Some(Token::Sign(found)) if *found == sign)
+    pub(super) fn is_symbol(&self, ahead: usize, symbol: &str) -> bool {
+        matches!(self.peek_at(ahead), Some(Token::Symbol(found)) if *found == symbol)
     }
 
     /// Consumes the word, if it is next.
-    pub(super) fn word(&mut self, word: &str) -> bool {
+    pub(super) fn eat_word(&mut self, word: &str) -> bool {
         let found = self.is_word(0, word);
-        self.at += usize::from(found);
+        self.position += usize::from(found);
         found
     }
 
     /// Consumes all of the words, if they are next.
-    pub(super) fn words(&mut self, words: &[&str]) -> bool {
+    pub(super) fn eat_words(&mut self, words: &[&str]) -> bool {
         let found = words.iter().enumerate().all(|(ahead, word)| self.is_word(ahead, word));
-        self.at += if found { words.len() } else { 0 };
+        self.position += if found { words.len() } else { 0 };
         found
     }
 
-    pub(super) fn skip(&mut self, sign: &str) -> bool {
-        let found = self.is_sign(0, sign);
-        self.at += usize::from(found);
+    pub(super) fn eat_symbol(&mut self, symbol: &str) -> bool {
+        let found = self.is_symbol(0, symbol);
+        self.position += usize::from(found);
         found
     }
 
-    pub(super) fn need_word(&mut self, word: &str) -> Parsed<()> {
-        if self.word(word) { Ok(()) } else { Err(self.unexpected()) }
+    pub(super) fn expect_word(&mut self, word: &str) -> Parsed<()> {
+        if self.eat_word(word) { Ok(()) } else { Err(self.unexpected()) }
     }
 
-    pub(super) fn need(&mut self, sign: &str) -> Parsed<()> {
-        if self.skip(sign) { Ok(()) } else { Err(self.unexpected()) }
+    pub(super) fn expect_symbol(&mut self, symbol: &str) -> Parsed<()> {
+        if self.eat_symbol(symbol) { Ok(()) } else { Err(self.unexpected()) }
     }
 
     pub(super) fn variable(&mut self) -> Parsed<String> {
         match self.peek() {
             Some(Token::Variable(name)) => {
                 let name = name.clone();
-                self.at += 1;
+                self.position += 1;
                 Ok(name)
             }
             _ => Err(self.unexpected()),
@@ -123,7 +123,7 @@ impl Parser {
         match self.peek() {
             Some(Token::Word(name) | Token::Name(name)) => {
                 let name = name.clone();
-                self.at += 1;
+                self.position += 1;
                 Ok(name)
             }
             _ => Err(self.unexpected()),
@@ -133,34 +133,34 @@ impl Parser {
     /// Parses a qualified name. Parts may be empty, as in `master..sp_who`.
     pub(super) fn path(&mut self) -> Parsed<Vec<String>> {
         let mut path = vec![self.name()?];
-        while self.skip(".") {
-            path.push(if self.is_sign(0, ".") { String::new() } else { self.name()? });
+        while self.eat_symbol(".") {
+            path.push(if self.is_symbol(0, ".") { String::new() } else { self.name()? });
         }
         Ok(path)
     }
 
     pub(super) fn number(&mut self) -> Parsed<i64> {
-        let negative = self.skip("-");
+        let negative = self.eat_symbol("-");
         match self.peek() {
             Some(&Token::Number(number)) => {
-                self.at += 1;
+                self.position += 1;
                 Ok(if negative { -number } else { number })
             }
             _ => Err(self.unexpected()),
         }
     }
 
-    pub(super) fn kind(&mut self) -> Parsed<Type> {
+    pub(super) fn data_type(&mut self) -> Parsed<Type> {
         let path = self.path()?;
         let name = path.last().map(|name| name.to_ascii_lowercase()).unwrap_or_default();
         let mut length = None;
         let mut sized = false;
-        if self.skip("(") {
+        if self.eat_symbol("(") {
             sized = true;
-            if !self.word("MAX") {
+            if !self.eat_word("MAX") {
                 length = u16::try_from(self.number()?).ok();
             }
-            self.need(")")?;
+            self.expect_symbol(")")?;
         }
         Ok(match name.as_str() {
             "bit" => Type::Bit,
@@ -171,22 +171,24 @@ impl Parser {
             "char" | "varchar" | "nchar" | "nvarchar" => Type::Text(if sized { length } else { Some(30) }),
             "binary" | "varbinary" => Type::Binary,
             "date" | "datetime" | "datetime2" => Type::DateTime,
-            _ => return Err(syntax(&name)),
+            _ => return Err(syntax_error(&name)),
         })
     }
 
     /// Returns a syntax error (102) for the next token.
     pub(super) fn unexpected(&self) -> SqlError {
         match self.peek() {
-            None => syntax("end of the statement"),
-            Some(Token::Word(word) | Token::Name(word) | Token::Variable(word) | Token::Text(word)) => syntax(word),
-            Some(Token::Sign(sign)) => syntax(sign),
-            Some(Token::Number(number)) => syntax(&number.to_string()),
-            Some(Token::Binary(_)) => syntax("a binary constant"),
+            None => syntax_error("end of the statement"),
+            Some(Token::Word(word) | Token::Name(word) | Token::Variable(word) | Token::Text(word)) => {
+                syntax_error(word)
+            }
+            Some(Token::Symbol(symbol)) => syntax_error(symbol),
+            Some(Token::Number(number)) => syntax_error(&number.to_string()),
+            Some(Token::Binary(_)) => syntax_error("a binary constant"),
         }
     }
 }
 
-fn syntax(near: &str) -> SqlError {
+fn syntax_error(near: &str) -> SqlError {
     SqlError::new(102, format!("Incorrect syntax near '{near}'.")).class(15)
 }

@@ -11,22 +11,22 @@ impl Parser {
         if depth > MAX_DEPTH {
             return Err(self.unexpected());
         }
-        self.need_word("SELECT")?;
+        self.expect_word("SELECT")?;
         let mut items = Vec::new();
         loop {
             items.push(self.item()?);
-            if !self.skip(",") {
+            if !self.eat_symbol(",") {
                 break;
             }
         }
-        let from = if self.word("FROM") { self.sources()? } else { Vec::new() };
-        let condition = if self.word("WHERE") { Some(self.expression()?) } else { None };
+        let from = if self.eat_word("FROM") { self.sources()? } else { Vec::new() };
+        let condition = if self.eat_word("WHERE") { Some(self.expression()?) } else { None };
         Ok(Select { items, from, condition })
     }
 
     fn item(&mut self) -> Parsed<(Expression, String)> {
         let value = self.expression()?;
-        let name = if self.word("AS") {
+        let name = if self.eat_word("AS") {
             self.name()?
         } else if let Expression::Column(_, name) = &value {
             name.clone()
@@ -38,7 +38,7 @@ impl Parser {
 
     fn sources(&mut self) -> Parsed<Vec<Source>> {
         let mut sources = vec![self.source()?];
-        while self.words(&["LEFT", "JOIN"]) {
+        while self.eat_words(&["LEFT", "JOIN"]) {
             sources.push(self.source()?);
         }
         Ok(sources)
@@ -46,8 +46,8 @@ impl Parser {
 
     fn source(&mut self) -> Parsed<Source> {
         let view = self.path()?.join(".");
-        let alias = if self.word("AS") { self.name()? } else { view.clone() };
-        let on = self.word("ON").then(|| self.expression()).transpose()?;
+        let alias = if self.eat_word("AS") { self.name()? } else { view.clone() };
+        let on = self.eat_word("ON").then(|| self.expression()).transpose()?;
         Ok(Source { view, alias, on })
     }
 }

@@ -1,7 +1,7 @@
 //! Parses statements.
 
 use super::ast::{Argument, Expression, NewSequence, Statement};
-use super::expression::reserved;
+use super::expression::is_reserved;
 use super::lexer::Token;
 use super::parser::{Parsed, Parser};
 use crate::wire::types::{Type, Value};
@@ -18,24 +18,24 @@ impl Parser {
         if depth > MAX_DEPTH {
             return Err(self.unexpected());
         }
-        if self.word("BEGIN") {
+        if self.eat_word("BEGIN") {
             return self.begin(depth);
         }
-        if self.word("IF") {
-            return self.condition(depth);
+        if self.eat_word("IF") {
+            return self.if_statement(depth);
         }
-        if self.word("WHILE") {
+        if self.eat_word("WHILE") {
             let condition = self.expression()?;
             return Ok(Statement::While { condition, body: Box::new(self.nested(depth + 1)?) });
         }
         self.simple()
     }
 
-    fn notice(&mut self) -> Parsed<Statement> {
-        self.need("(")?;
+    fn raiserror(&mut self) -> Parsed<Statement> {
+        self.expect_symbol("(")?;
         let text = self.expression()?;
-        let is_supported = self.skip(",") && self.number()? == 0 && self.skip(",") && self.number()? == 1;
-        match is_supported && self.skip(")") && self.words(&["WITH", "NOWAIT"]) {
+        let is_supported = self.eat_symbol(",") && self.number()? == 0 && self.eat_symbol(",") && self.number()? == 1;
+        match is_supported && self.eat_symbol(")") && self.eat_words(&["WITH", "NOWAIT"]) {
             true => Ok(Statement::Notice(text)),
             false => Err(self.unexpected()),
         }
@@ -45,42 +45,42 @@ impl Parser {
         if self.is_word(0, "SELECT") {
             return Ok(Statement::Select(Box::new(self.select(0)?)));
         }
-        if self.word("DECLARE") {
+        if self.eat_word("DECLARE") {
             return self.declare();
         }
-        if self.word("SET") {
+        if self.eat_word("SET") {
             return self.set();
         }
-        if self.word("EXEC") || self.word("EXECUTE") {
+        if self.eat_word("EXEC") || self.eat_word("EXECUTE") {
             return self.call();
         }
-        if self.word("COMMIT") {
+        if self.eat_word("COMMIT") {
             self.transaction_keyword();
             return Ok(Statement::Commit);
         }
-        if self.word("ROLLBACK") {
+        if self.eat_word("ROLLBACK") {
             self.transaction_keyword();
             return Ok(Statement::Rollback);
         }
-        if self.word("KILL") {
+        if self.eat_word("KILL") {
             return Ok(Statement::Kill(self.number()?));
         }
-        if self.words(&["WAITFOR", "DELAY"]) {
+        if self.eat_words(&["WAITFOR", "DELAY"]) {
             return Ok(Statement::Wait(self.expression()?));
         }
-        if self.word("RAISERROR") {
-            return self.notice();
+        if self.eat_word("RAISERROR") {
+            return self.raiserror();
         }
-        if self.words(&["CREATE", "SEQUENCE"]) {
+        if self.eat_words(&["CREATE", "SEQUENCE"]) {
             return self.create_sequence();
         }
-        if self.words(&["ALTER", "SEQUENCE"]) {
+        if self.eat_words(&["ALTER", "SEQUENCE"]) {
             let name = self.path()?.join(".");
-            let restart = self.words(&["RESTART", "WITH"]).then(|| self.number()).transpose()?;
-            let increment = self.words(&["INCREMENT", "BY"]).then(|| self.number()).transpose()?;
+            let restart = self.eat_words(&["RESTART", "WITH"]).then(|| self.number()).transpose()?;
+            let increment = self.eat_words(&["INCREMENT", "BY"]).then(|| self.number()).transpose()?;
             return Ok(Statement::AlterSequence { name, increment, restart });
         }
-        if self.words(&["DROP", "SEQUENCE"]) {
+        if self.eat_words(&["DROP", "SEQUENCE"]) {
             return Ok(Statement::DropSequence(self.path()?.join(".")));
         }
         Err(self.unexpected())
@@ -95,25 +95,25 @@ impl Parser {
 
     fn until_end(&mut self, depth: usize) -> Parsed<Vec<Statement>> {
         let mut statements = Vec::new();
-        while !self.word("END") {
+        while !self.eat_word("END") {
             if self.at_end() {
                 return Err(self.unexpected());
             }
-            if !self.skip(";") {
+            if !self.eat_symbol(";") {
                 statements.push(self.nested(depth + 1)?);
             }
         }
         Ok(statements)
     }
 
-    fn condition(&mut self, depth: usize) -> Parsed<Statement> {
+    fn if_statement(&mut self, depth: usize) -> Parsed<Statement> {
         let condition = self.expression()?;
         let then = Box::new(self.nested(depth + 1)?);
         // A semicolon may precede ELSE.
-        if self.is_sign(0, ";") && self.is_word(1, "ELSE") {
-            self.skip(";");
+        if self.is_symbol(0, ";") && self.is_word(1, "ELSE") {
+            self.eat_symbol(";");
         }
-        let otherwise = if self.word("ELSE") { Some(Box::new(self.nested(depth + 1)?)) } else { None };
+        let otherwise = if self.eat_word("ELSE") { Some(Box::new(self.nested(depth + 1)?)) } else { None };
         Ok(Statement::If { condition, then, otherwise })
     }
 
@@ -121,11 +121,11 @@ impl Parser {
         let mut declared = Vec::new();
         loop {
             let name = self.variable()?;
-            self.word("AS");
-            let kind = self.kind()?;
-            let value = if self.skip("=") { Some(self.expression()?) } else { None };
+            self.eat_word("AS");
+            let kind = self.data_type()?;
+            let value = if self.eat_symbol("=") { Some(self.expression()?) } else { None };
             declared.push((name, kind, value));
-            if !self.skip(",") {
+            if !self.eat_symbol(",") {
                 return Ok(Statement::Declare(declared));
             }
         }
@@ -134,7 +134,7 @@ impl Parser {
     fn set(&mut self) -> Parsed<Statement> {
         if matches!(self.peek(), Some(Token::Variable(_))) {
             let name = self.variable()?;
-            self.need("=")?;
+            self.expect_symbol("=")?;
             return Ok(Statement::Set(name, self.expression()?));
         }
         let option = self.name()?.to_ascii_uppercase();
@@ -144,13 +144,13 @@ impl Parser {
         let mut values = Vec::new();
         loop {
             match self.peek() {
-                Some(Token::Word(word)) if !reserved(self.peek()) || word.eq_ignore_ascii_case("ON") => {
+                Some(Token::Word(word)) if !is_reserved(self.peek()) || word.eq_ignore_ascii_case("ON") => {
                     values.push(word.to_ascii_uppercase());
                     self.next();
                 }
                 Some(Token::Number(_)) => values.push(self.number()?.to_string()),
-                Some(Token::Sign("-")) => values.push(self.number()?.to_string()),
-                Some(Token::Sign(",")) => {
+                Some(Token::Symbol("-")) => values.push(self.number()?.to_string()),
+                Some(Token::Symbol(",")) => {
                     self.next();
                 }
                 _ => break,
@@ -162,70 +162,70 @@ impl Parser {
     fn call(&mut self) -> Parsed<Statement> {
         let result = if matches!(self.peek(), Some(Token::Variable(_))) {
             let name = self.variable()?;
-            self.need("=")?;
+            self.expect_symbol("=")?;
             Some(name)
         } else {
             None
         };
         let procedure = self.path()?.join(".");
-        let none = self.at_end() || self.is_sign(0, ";") || reserved(self.peek());
-        let arguments = if none { Vec::new() } else { self.arguments()? };
+        let has_no_arguments = self.at_end() || self.is_symbol(0, ";") || is_reserved(self.peek());
+        let arguments = if has_no_arguments { Vec::new() } else { self.arguments()? };
         Ok(Statement::Call { result, procedure, arguments })
     }
 
     fn arguments(&mut self) -> Parsed<Vec<Argument>> {
         let mut arguments = Vec::new();
         loop {
-            let named = matches!(self.peek(), Some(Token::Variable(_))) && self.is_sign(1, "=");
+            let named = matches!(self.peek(), Some(Token::Variable(_))) && self.is_symbol(1, "=");
             let name = if named { self.variable()? } else { String::new() };
             if named {
-                self.need("=")?;
+                self.expect_symbol("=")?;
             }
-            // A bare word is a string here.
+            // `EXEC` treats an unquoted word as a string.
             let value = match self.expression()? {
                 Expression::Column(None, word) => Expression::Value(Value::Text(word)),
                 other => other,
             };
-            let out = self.word("OUTPUT") || self.word("OUT");
+            let out = self.eat_word("OUTPUT") || self.eat_word("OUT");
             arguments.push(Argument { name, value, out });
-            if !self.skip(",") {
+            if !self.eat_symbol(",") {
                 return Ok(arguments);
             }
         }
     }
 
     fn transaction_keyword(&mut self) -> bool {
-        self.word("TRAN") || self.word("TRANSACTION")
+        self.eat_word("TRAN") || self.eat_word("TRANSACTION")
     }
 
     fn create_sequence(&mut self) -> Parsed<Statement> {
         let name = self.path()?.join(".");
         let (mut kind, mut start, mut increment) = (Type::BigInt, None, 1);
-        let (mut lowest, mut highest, mut cycles) = (None, i64::MAX, false);
+        let (mut min_value, mut max_value, mut cycles) = (None, i64::MAX, false);
         loop {
-            if self.word("AS") {
-                kind = self.kind()?;
-            } else if self.words(&["START", "WITH"]) {
+            if self.eat_word("AS") {
+                kind = self.data_type()?;
+            } else if self.eat_words(&["START", "WITH"]) {
                 start = Some(self.number()?);
-            } else if self.words(&["INCREMENT", "BY"]) {
+            } else if self.eat_words(&["INCREMENT", "BY"]) {
                 increment = self.number()?;
-            } else if self.word("MINVALUE") {
-                lowest = Some(self.number()?);
-            } else if self.word("MAXVALUE") {
-                highest = self.number()?;
-            } else if self.word("CYCLE") {
+            } else if self.eat_word("MINVALUE") {
+                min_value = Some(self.number()?);
+            } else if self.eat_word("MAXVALUE") {
+                max_value = self.number()?;
+            } else if self.eat_word("CYCLE") {
                 cycles = true;
-            } else if !self.words(&["NO", "CYCLE"]) {
+            } else if !self.eat_words(&["NO", "CYCLE"]) {
                 break;
             }
         }
         // As documented, START WITH defaults to MINVALUE, which defaults to the type's minimum.
-        let lowest = lowest.unwrap_or(match kind {
+        let min_value = min_value.unwrap_or(match kind {
             Type::Int => i32::MIN.into(),
             _ => i64::MIN,
         });
-        let start = start.unwrap_or(lowest);
-        Ok(Statement::CreateSequence(NewSequence { name, kind, start, increment, lowest, highest, cycles }))
+        let start = start.unwrap_or(min_value);
+        Ok(Statement::CreateSequence(NewSequence { name, kind, start, increment, min_value, max_value, cycles }))
     }
 }
 

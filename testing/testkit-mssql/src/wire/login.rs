@@ -19,7 +19,7 @@ pub(crate) struct Login {
     pub(crate) password: String,
     pub(crate) program: String,
     pub(crate) database: String,
-    /// The access token, if it has one instead of a password.
+    /// The access token, if the client sent one instead of a password.
     pub(crate) token: Option<String>,
     /// Whether the client requests Windows authentication.
     pub(crate) integrated: bool,
@@ -81,8 +81,8 @@ fn decode_password(bytes: &[u8]) -> io::Result<String> {
 }
 
 fn token(body: &[u8], extension: (usize, usize)) -> io::Result<Option<String>> {
-    let place = Bytes::new(slice(body, extension, 1)?).u32()?;
-    let start = usize::try_from(place).map_err(|_| malformed("its extensions lie outside it"))?;
+    let offset = Bytes::new(slice(body, extension, 1)?).u32()?;
+    let start = usize::try_from(offset).map_err(|_| malformed("its extensions lie outside it"))?;
     let mut features = Bytes::new(body.get(start..).ok_or_else(|| malformed("its extensions lie outside it"))?);
     loop {
         let feature = features.u8()?;

@@ -5,10 +5,10 @@ use std::io;
 use super::bytes::malformed;
 
 /// Bytes in the header of a packet.
-pub(crate) const HEADER: usize = 8;
+pub(crate) const HEADER_LENGTH: usize = 8;
 
 /// The packet size until the login negotiates another.
-pub(crate) const FIRST_SIZE: usize = 4096;
+pub(crate) const INITIAL_PACKET_SIZE: usize = 4096;
 
 const END_OF_MESSAGE: u8 = 0x01;
 const IGNORE: u8 = 0x02;
@@ -64,9 +64,9 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    pub(crate) fn parse(bytes: [u8; HEADER]) -> io::Result<Self> {
+    pub(crate) fn parse(bytes: [u8; HEADER_LENGTH]) -> io::Result<Self> {
         let length = usize::from(u16::from_be_bytes([bytes[2], bytes[3]]));
-        let body = length.checked_sub(HEADER).ok_or_else(|| malformed("a packet is shorter than its header"))?;
+        let body = length.checked_sub(HEADER_LENGTH).ok_or_else(|| malformed("a packet is shorter than its header"))?;
         Ok(Self { kind: Kind::from_byte(bytes[0])?, status: bytes[1], body })
     }
 
@@ -88,13 +88,13 @@ pub(crate) struct Message {
 
 /// Reassembles packets into a message.
 #[derive(Debug, Default)]
-pub(crate) struct Assembly {
+pub(crate) struct MessageAssembler {
     body: Vec<u8>,
     reset: bool,
     kind: Option<Kind>,
 }
 
-impl Assembly {
+impl MessageAssembler {
     /// Adds a packet, and returns the message if it is now complete.
     pub(crate) fn add(&mut self, header: Header, body: &[u8]) -> io::Result<Option<Message>> {
         if *self.kind.get_or_insert(header.kind) != header.kind {
@@ -113,9 +113,9 @@ impl Assembly {
 
 /// Encodes one packet.
 pub(crate) fn packet(kind: Kind, number: u8, session: i32, last: bool, body: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(body.len() + HEADER).unwrap_or(u16::MAX);
+    let length = u16::try_from(body.len() + HEADER_LENGTH).unwrap_or(u16::MAX);
     let session = u16::try_from(session).unwrap_or(0);
-    let mut packet = Vec::with_capacity(body.len() + HEADER);
+    let mut packet = Vec::with_capacity(body.len() + HEADER_LENGTH);
     packet.push(kind.byte());
     packet.push(if last { END_OF_MESSAGE } else { 0 });
     packet.extend_from_slice(&length.to_be_bytes());

@@ -21,7 +21,7 @@ pub enum Encryption {
     On,
     /// Encryption is not available.
     NotSupported,
-    /// Everything is encrypted, and nothing else is accepted.
+    /// Everything is encrypted, and unencrypted connections are refused.
     Required,
 }
 

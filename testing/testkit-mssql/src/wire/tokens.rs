@@ -1,4 +1,4 @@
-//! The tokens of a reply.
+//! Encodes a reply as TDS *tokens*: the protocol's records for rows, errors, statuses and the end of a statement.
 
 use super::bytes::to_utf16;
 use super::types::{COLLATION, Type, Value, put_type, put_value};
@@ -53,7 +53,7 @@ impl SqlError {
     }
 }
 
-/// How a statement ended.
+/// The kind of DONE token: it ends a statement, a procedure, or a statement inside a procedure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Done {
     Statement,
@@ -67,12 +67,12 @@ pub(crate) struct Reply {
     tokens: Vec<Vec<u8>>,
     failed: bool,
     /// Whether the reply is to a procedure call rather than a batch.
-    pub(crate) of_call: bool,
+    pub(crate) is_rpc_reply: bool,
 }
 
 impl Reply {
-    pub(crate) fn new(of_call: bool) -> Self {
-        Self { of_call, ..Self::default() }
+    pub(crate) fn new(is_rpc_reply: bool) -> Self {
+        Self { is_rpc_reply, ..Self::default() }
     }
 
     /// Returns the encoded reply and the length of each token.
@@ -84,8 +84,8 @@ impl Reply {
         if let Some(done) = self.last_done() {
             done[1] &= !(MORE.to_le_bytes()[0]);
         }
-        let ends = self.tokens.iter().map(Vec::len).collect();
-        (self.tokens.concat(), ends)
+        let lengths = self.tokens.iter().map(Vec::len).collect();
+        (self.tokens.concat(), lengths)
     }
 
     /// Removes and returns the tokens so far.
@@ -127,10 +127,10 @@ impl Reply {
         self.end(Done::Procedure, 0, 0);
     }
 
-    /// Ends a reply that an attention has cut short. A separate message acknowledges the attention.
+    /// Ends a reply that an attention (a cancel request) has cut short. A separate message acknowledges the attention.
     pub(crate) fn cancelled(&mut self) {
         self.failed = true;
-        if self.of_call { self.done_procedure() } else { self.done(None) }
+        if self.is_rpc_reply { self.done_procedure() } else { self.done(None) }
     }
 
     /// Acknowledges an attention.
@@ -198,10 +198,10 @@ impl Reply {
         let message: String = notice.message.chars().take(2000).collect();
         body.extend(u16::try_from(message.encode_utf16().count()).unwrap_or(0).to_le_bytes());
         body.extend(to_utf16(&message));
-        put_short_string(&mut body, crate::NAME);
+        put_short_string(&mut body, crate::SERVER_NAME);
         put_short_string(&mut body, &notice.procedure);
         body.extend(1_u32.to_le_bytes());
-        self.sized(byte, &body);
+        self.push_with_length(byte, &body);
     }
 
     pub(crate) fn login_ack(&mut self, version: u32) {
@@ -209,7 +209,7 @@ impl Reply {
         body.extend(version.to_be_bytes());
         put_short_string(&mut body, "Microsoft SQL Server");
         body.extend([15, 0, 0x07, 0xd0]);
-        self.sized(0xad, &body);
+        self.push_with_length(0xad, &body);
     }
 
     /// Acknowledges a federated login.
@@ -236,24 +236,24 @@ impl Reply {
         let mut body = vec![7, 5];
         body.extend(COLLATION);
         body.push(0);
-        self.sized(0xe3, &body);
+        self.push_with_length(0xe3, &body);
     }
 
     pub(crate) fn began(&mut self, transaction: u64) {
         let mut body = vec![8, 8];
         body.extend(transaction.to_le_bytes());
         body.push(0);
-        self.sized(0xe3, &body);
+        self.push_with_length(0xe3, &body);
     }
 
     pub(crate) fn ended(&mut self, transaction: u64, committed: bool) {
         let mut body = vec![if committed { 9 } else { 10 }, 0, 8];
         body.extend(transaction.to_le_bytes());
-        self.sized(0xe3, &body);
+        self.push_with_length(0xe3, &body);
     }
 
     pub(crate) fn was_reset(&mut self) {
-        self.sized(0xe3, &[18, 0, 0]);
+        self.push_with_length(0xe3, &[18, 0, 0]);
     }
 
     /// Redirects the client to another server.
@@ -266,17 +266,17 @@ impl Reply {
         body.extend(u16::try_from(route.len()).unwrap_or(0).to_le_bytes());
         body.extend(route);
         body.extend([0, 0]);
-        self.sized(0xe3, &body);
+        self.push_with_length(0xe3, &body);
     }
 
-    fn env_change(&mut self, what: u8, new: &str, old: &str) {
-        let mut body = vec![what];
+    fn env_change(&mut self, change_type: u8, new: &str, old: &str) {
+        let mut body = vec![change_type];
         put_short_string(&mut body, new);
         put_short_string(&mut body, old);
-        self.sized(0xe3, &body);
+        self.push_with_length(0xe3, &body);
     }
 
-    fn sized(&mut self, byte: u8, body: &[u8]) {
+    fn push_with_length(&mut self, byte: u8, body: &[u8]) {
         let mut token = vec![byte];
         token.extend(u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes());
         token.extend(body);

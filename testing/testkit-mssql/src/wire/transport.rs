@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rustls::{ServerConfig, ServerConnection};
 
-use super::packet::{Assembly, FIRST_SIZE, HEADER, Header, Kind, Message, packet};
+use super::packet::{HEADER_LENGTH, Header, INITIAL_PACKET_SIZE, Kind, Message, MessageAssembler, packet};
 use crate::gate::Gate;
 
-type Shared = Arc<Mutex<Option<ServerConnection>>>;
+type SharedTls = Arc<Mutex<Option<ServerConnection>>>;
 
-fn lock(shared: &Shared) -> MutexGuard<'_, Option<ServerConnection>> {
+fn lock(shared: &SharedTls) -> MutexGuard<'_, Option<ServerConnection>> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -19,28 +19,28 @@ fn lock(shared: &Shared) -> MutexGuard<'_, Option<ServerConnection>> {
 #[derive(Debug)]
 pub(crate) struct Receiver {
     stream: TcpStream,
-    tls: Shared,
+    tls: SharedTls,
     gate: Arc<Gate>,
-    assembly: Assembly,
+    assembler: MessageAssembler,
 }
 
 /// The write half of a connection.
 #[derive(Debug)]
 pub(crate) struct Sender {
     stream: TcpStream,
-    tls: Shared,
+    tls: SharedTls,
     gate: Arc<Gate>,
 }
 
-/// Splits a new connection into its two halves.
+/// Splits a new connection into its two halves. `gate` blocks both while a test has frozen the server.
 pub(crate) fn open(stream: &TcpStream, gate: &Arc<Gate>) -> io::Result<(Receiver, Sender)> {
     stream.set_nodelay(true)?;
-    let tls = Shared::default();
+    let tls = SharedTls::default();
     let receiver = Receiver {
         stream: stream.try_clone()?,
         tls: Arc::clone(&tls),
         gate: Arc::clone(gate),
-        assembly: Assembly::default(),
+        assembler: MessageAssembler::default(),
     };
     Ok((receiver, Sender { stream: stream.try_clone()?, tls, gate: Arc::clone(gate) }))
 }
@@ -50,18 +50,19 @@ impl Receiver {
     pub(crate) fn message(&mut self) -> io::Result<Option<Message>> {
         loop {
             let Some((header, body)) = self.packet()? else { return Ok(None) };
-            // An attention may arrive between two packets of a message, and is always a single packet.
+            // An attention (a cancel request) may arrive between two packets of a message, and is always a single
+            // packet.
             if header.kind == Kind::Attention {
-                return Assembly::default().add(header, &body);
+                return MessageAssembler::default().add(header, &body);
             }
-            if let Some(message) = self.assembly.add(header, &body)? {
+            if let Some(message) = self.assembler.add(header, &body)? {
                 return Ok(Some(message));
             }
         }
     }
 
     fn packet(&mut self) -> io::Result<Option<(Header, Vec<u8>)>> {
-        let mut header = [0; HEADER];
+        let mut header = [0; HEADER_LENGTH];
         if !self.fill(&mut header)? {
             return Ok(None);
         }
@@ -126,7 +127,7 @@ impl Receiver {
                 while tls.wants_write() {
                     tls.write_tls(&mut records)?;
                 }
-                sender.message(Kind::PreLogin, 0, FIRST_SIZE, &records)?;
+                sender.message(Kind::PreLogin, 0, INITIAL_PACKET_SIZE, &records)?;
             } else {
                 let Some(message) = self.message()? else { return Err(io::ErrorKind::UnexpectedEof.into()) };
                 let mut records = message.body.as_slice();
@@ -136,7 +137,7 @@ impl Receiver {
                         // Send the TLS alert, so that the client learns the reason.
                         let mut alert = Vec::new();
                         tls.write_tls(&mut alert)?;
-                        sender.message(Kind::PreLogin, 0, FIRST_SIZE, &alert)?;
+                        sender.message(Kind::PreLogin, 0, INITIAL_PACKET_SIZE, &alert)?;
                         return Err(io::Error::other(error));
                     }
                 }
@@ -147,7 +148,7 @@ impl Receiver {
             tls.write_tls(&mut records)?;
         }
         if !records.is_empty() {
-            sender.message(Kind::PreLogin, 0, FIRST_SIZE, &records)?;
+            sender.message(Kind::PreLogin, 0, INITIAL_PACKET_SIZE, &records)?;
         }
         *lock(&self.tls) = Some(tls);
         Ok(())
@@ -165,7 +166,7 @@ impl Receiver {
     }
 
     /// Turns encryption off, for connections that encrypt only the login.
-    pub(crate) fn decrypt(&mut self) {
+    pub(crate) fn disable_tls(&mut self) {
         *lock(&self.tls) = None;
     }
 }
@@ -196,7 +197,7 @@ impl Sender {
     pub(crate) fn message(&mut self, kind: Kind, session: i32, size: usize, body: &[u8]) -> io::Result<()> {
         let mut packets = Vec::new();
         for (number, (part, last)) in parts(body, size).into_iter().enumerate() {
-            packets.extend(packet(kind, number_of(number), session, last, part));
+            packets.extend(packet(kind, packet_number(number), session, last, part));
         }
         self.bytes(&packets)
     }
@@ -209,12 +210,12 @@ impl Sender {
 
 /// Splits `body` into packet payloads, and flags the last one.
 pub(crate) fn parts(body: &[u8], size: usize) -> Vec<(&[u8], bool)> {
-    let room = size.saturating_sub(HEADER).max(1);
-    let count = body.len().div_ceil(room).max(1);
-    (0..count).map(|n| (&body[n * room..body.len().min((n + 1) * room)], n + 1 == count)).collect()
+    let max_payload = size.saturating_sub(HEADER_LENGTH).max(1);
+    let count = body.len().div_ceil(max_payload).max(1);
+    (0..count).map(|n| (&body[n * max_payload..body.len().min((n + 1) * max_payload)], n + 1 == count)).collect()
 }
 
 /// Packets are numbered from 1, modulo 256.
-pub(crate) fn number_of(index: usize) -> u8 {
+pub(crate) fn packet_number(index: usize) -> u8 {
     u8::try_from((index + 1) % 256).unwrap_or(0)
 }

@@ -4,10 +4,11 @@ use std::io;
 
 use super::bytes::{Bytes, malformed, to_utf16, utf16};
 
-/// Latin1_General_100_BIN2-like: the driver needs one that it knows.
+/// The collation reported for all text: a Latin1 collation, because the driver needs one that it knows.
 pub(crate) const COLLATION: [u8; 5] = [0x09, 0x04, 0xd0, 0x00, 0x34];
 
-const LONG: u16 = 0xffff;
+/// As the length of a type, this means `max`. As the length of a value, it means NULL.
+const SPECIAL_LENGTH: u16 = 0xffff;
 
 /// A type that a column, a variable or a parameter has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,13 +52,13 @@ pub(crate) fn put_type(out: &mut Vec<u8>, kind: Type) {
         }
         Type::Text(length) => {
             out.push(0xe7);
-            out.extend(length.map_or(LONG, |length| length.saturating_mul(2)).to_le_bytes());
+            out.extend(length.map_or(SPECIAL_LENGTH, |length| length.saturating_mul(2)).to_le_bytes());
             out.extend(COLLATION);
         }
     }
 }
 
-/// Writes a value of that type.
+/// Writes a value in the encoding of `kind`.
 pub(crate) fn put_value(out: &mut Vec<u8>, kind: Type, value: &Value) {
     match (kind, value) {
         (Type::Text(None), Value::Null) => out.extend(u64::MAX.to_le_bytes()),
@@ -70,7 +71,7 @@ pub(crate) fn put_value(out: &mut Vec<u8>, kind: Type, value: &Value) {
             }
             out.extend(0_u32.to_le_bytes());
         }
-        (Type::Text(_) | Type::Binary, Value::Null) => out.extend(LONG.to_le_bytes()),
+        (Type::Text(_) | Type::Binary, Value::Null) => out.extend(SPECIAL_LENGTH.to_le_bytes()),
         (_, Value::Null) => out.push(0),
         (Type::Text(Some(length)), value) => {
             let mut bytes = to_utf16(&value.text());
@@ -86,19 +87,19 @@ pub(crate) fn put_value(out: &mut Vec<u8>, kind: Type, value: &Value) {
             out.extend(u16::try_from(bytes.len()).unwrap_or(0).to_le_bytes());
             out.extend(bytes);
         }
-        (Type::Bit, value) => out.extend([1, u8::from(value.whole() != 0)]),
-        (Type::TinyInt, value) => out.extend([1, value.whole().to_le_bytes()[0]]),
+        (Type::Bit, value) => out.extend([1, u8::from(value.to_integer() != 0)]),
+        (Type::TinyInt, value) => out.extend([1, value.to_integer().to_le_bytes()[0]]),
         (Type::SmallInt, value) => {
             out.push(2);
-            out.extend(&value.whole().to_le_bytes()[..2]);
+            out.extend(&value.to_integer().to_le_bytes()[..2]);
         }
         (Type::Int, value) => {
             out.push(4);
-            out.extend(&value.whole().to_le_bytes()[..4]);
+            out.extend(&value.to_integer().to_le_bytes()[..4]);
         }
         (Type::BigInt, value) => {
             out.push(8);
-            out.extend(value.whole().to_le_bytes());
+            out.extend(value.to_integer().to_le_bytes());
         }
         (Type::DateTime, Value::DateTime(days, ticks)) => {
             out.push(8);
@@ -111,7 +112,7 @@ pub(crate) fn put_value(out: &mut Vec<u8>, kind: Type, value: &Value) {
 
 impl Value {
     /// Returns the value as an integer, or 0 if it isn't a number.
-    pub(crate) fn whole(&self) -> i64 {
+    pub(crate) fn to_integer(&self) -> i64 {
         match self {
             Self::Bit(bit) => (*bit).into(),
             Self::Int(number) => *number,
@@ -151,10 +152,10 @@ pub(crate) fn parameter(bytes: &mut Bytes<'_>) -> io::Result<Value> {
         0x1f => Value::Null,
         0x30 => Value::Int(bytes.u8()?.into()),
         0x32 => Value::Bit(bytes.u8()? != 0),
-        0x34 => whole(bytes.take(2)?)?,
-        0x38 => whole(bytes.take(4)?)?,
-        0x7f => whole(bytes.take(8)?)?,
-        0x26 => whole(length_prefixed(bytes)?)?,
+        0x34 => decode_integer(bytes.take(2)?)?,
+        0x38 => decode_integer(bytes.take(4)?)?,
+        0x7f => decode_integer(bytes.take(8)?)?,
+        0x26 => decode_integer(length_prefixed(bytes)?)?,
         0x68 => length_prefixed(bytes)?.first().map_or(Value::Null, |byte| Value::Bit(*byte != 0)),
         0xe7 | 0xef => {
             let max_length = bytes.u16()?;
@@ -183,7 +184,7 @@ fn length_prefixed<'a>(bytes: &mut Bytes<'a>) -> io::Result<&'a [u8]> {
     bytes.take(width.into())
 }
 
-fn whole(bytes: &[u8]) -> io::Result<Value> {
+fn decode_integer(bytes: &[u8]) -> io::Result<Value> {
     Ok(match *bytes {
         [] => Value::Null,
         [a] => Value::Int(a.into()),
@@ -196,18 +197,18 @@ fn whole(bytes: &[u8]) -> io::Result<Value> {
 
 /// Reads the bytes of a string, which is chunked if its type is unbounded.
 fn string(bytes: &mut Bytes<'_>, max_length: u16) -> io::Result<Option<Vec<u8>>> {
-    if max_length != LONG {
+    if max_length != SPECIAL_LENGTH {
         let length = bytes.u16()?;
-        return if length == LONG { Ok(None) } else { Ok(Some(bytes.take(length.into())?.to_vec())) };
+        return if length == SPECIAL_LENGTH { Ok(None) } else { Ok(Some(bytes.take(length.into())?.to_vec())) };
     }
     if bytes.u64()? == u64::MAX {
         return Ok(None);
     }
-    let mut whole = Vec::new();
+    let mut content = Vec::new();
     loop {
         match bytes.u32()? {
-            0 => return Ok(Some(whole)),
-            length => whole.extend_from_slice(bytes.take(length as usize)?),
+            0 => return Ok(Some(content)),
+            length => content.extend_from_slice(bytes.take(length as usize)?),
         }
     }
 }

@@ -25,7 +25,7 @@ let different = 0;
  * @param {unknown} answer
  * @param {unknown} recorded
  */
-function same(what, answer, recorded) {
+function compare(what, answer, recorded) {
   asked += 1;
   if (JSON.stringify(answer) !== JSON.stringify(recorded)) {
     different += 1;
@@ -44,7 +44,7 @@ function open() {
 }
 
 /**
- * Collects what the server says until the returned function is called.
+ * Collects the server's errors and informational messages until the returned function is called.
  * @param {Client} client
  * @param {string[]} said
  */
@@ -66,7 +66,7 @@ function listen(client, said) {
  * @param {string} sql
  * @returns {Promise<Answer>}
  */
-function ask(client, sql) {
+function query(client, sql) {
   return new Promise((resolve) => {
     /** @type {Answer} */
     const answer = { rows: [], said: [] };
@@ -113,7 +113,7 @@ function call(client, procedure, parameters) {
 const returning = (call) => `DECLARE @rc int; EXEC @rc = ${call}; SELECT @rc AS rc`;
 
 /**
- * Takes a lock.
+ * Returns the SQL that acquires a lock.
  * @param {string} resource
  * @param {string} mode
  * @param {{ owner?: string, timeout?: number, principal?: string }} how
@@ -126,7 +126,7 @@ function get(resource, mode, { owner = "Session", timeout = 0, principal } = {})
 }
 
 /**
- * Releases a lock.
+ * Returns the SQL that releases a lock.
  * @param {string} resource
  */
 const free = (resource, owner = "Session") =>
@@ -172,7 +172,7 @@ async function oneSession(a) {
     ["the mode for an unknown owner", `SELECT ${modeOf("foo", "Bogus")}`, [], ["E1226/1/16"]],
     ["a test for an unknown mode", `SELECT ${testOf("foo", "Bogus")}`, [], ["E1225/3/16"]],
   ];
-  for (const [what, sql, rows, said] of steps) same(what, await ask(a, sql), { rows, said });
+  for (const [what, sql, rows, said] of steps) compare(what, await query(a, sql), { rows, said });
 }
 
 /** @param {Client} a */
@@ -181,13 +181,13 @@ async function names(a) {
   const longer = `DECLARE @rc int, @l nvarchar(300); SET @l = N'${long}b'; EXEC @rc = sp_getapplock @Resource = @l, \
 @LockMode = 'Exclusive', @LockOwner = 'Session', @LockTimeout = 0; \
 SELECT @rc, ${modeOf(long)}, APPLOCK_MODE('public', @l, 'Session')`;
-  same("a name of 256 characters", await ask(a, longer), { rows: [[0, "Exclusive", "Exclusive"]], said: [] });
-  await ask(a, free(long));
+  compare("a name of 256 characters", await query(a, longer), { rows: [[0, "Exclusive", "Exclusive"]], said: [] });
+  await query(a, free(long));
   const cases = `${get("Case", "Exclusive")}, ${modeOf("case")}, ${modeOf("Case ")}, ${modeOf("Case")}`;
-  same("case and blanks", await ask(a, cases), { rows: [[0, "NoLock", "NoLock", "Exclusive"]], said: [] });
-  await ask(a, free("Case"));
-  same("an empty name", await ask(a, `${get("", "Shared")}, ${modeOf("")}`), { rows: [[0, "Shared"]], said: [] });
-  await ask(a, free(""));
+  compare("case and blanks", await query(a, cases), { rows: [[0, "NoLock", "NoLock", "Exclusive"]], said: [] });
+  await query(a, free("Case"));
+  compare("an empty name", await query(a, `${get("", "Shared")}, ${modeOf("")}`), { rows: [[0, "Shared"]], said: [] });
+  await query(a, free(""));
 }
 
 /**
@@ -208,16 +208,16 @@ async function modes(a, b) {
     ["Exclusive", ["Exclusive"], [-1, -1, -1, -1, -1]],
   ];
   for (const [held, parts, answers] of table) {
-    for (const part of parts) await ask(a, get("m", part));
-    same(`${held} is held`, await ask(a, `SELECT ${modeOf("m")}`), { rows: [held], said: [] });
+    for (const part of parts) await query(a, get("m", part));
+    compare(`${held} is held`, await query(a, `SELECT ${modeOf("m")}`), { rows: [held], said: [] });
     for (const [at, mode] of asked.entries()) {
-      const test = await ask(b, `SELECT ${testOf("m", mode)}`);
-      same(`a test for ${mode} beside ${held}`, test, { rows: [answers[at] + 1], said: [] });
-      const got = await ask(b, get("m", mode));
-      same(`${mode} beside ${held}`, got, { rows: [answers[at]], said: [] });
-      if (got.rows[0] === 0) await ask(b, free("m"));
+      const test = await query(b, `SELECT ${testOf("m", mode)}`);
+      compare(`a test for ${mode} beside ${held}`, test, { rows: [answers[at] + 1], said: [] });
+      const got = await query(b, get("m", mode));
+      compare(`${mode} beside ${held}`, got, { rows: [answers[at]], said: [] });
+      if (got.rows[0] === 0) await query(b, free("m"));
     }
-    for (let left = parts.length; left > 0; left -= 1) await ask(a, free("m"));
+    for (let left = parts.length; left > 0; left -= 1) await query(a, free("m"));
   }
 }
 
@@ -229,67 +229,67 @@ async function modes(a, b) {
  */
 async function waits(a, b, d) {
   /** @param {string} what @param {Promise<Answer>} answer @param {unknown} status */
-  const is = async (what, answer, status, /** @type {string[]} */ said = []) =>
-    same(what, await answer, { rows: [status], said });
+  const checkResult = async (what, answer, status, /** @type {string[]} */ said = []) =>
+    compare(what, await answer, { rows: [status], said });
   const long = { timeout: 10000 };
-  await ask(a, get("foo", "Exclusive"));
-  await is("a lock that others hold", ask(b, get("foo", "Exclusive")), -1);
+  await query(a, get("foo", "Exclusive"));
+  await checkResult("a lock that others hold", query(b, get("foo", "Exclusive")), -1);
   const begin = Date.now();
-  await is("a wait of 400 ms", ask(b, get("foo", "Exclusive", { timeout: 400 })), -1);
-  same("it lasts so long", Date.now() - begin >= 350, true);
-  await is("a release of what others hold", ask(b, free("foo")), -999, ["E1223/1/16"]);
-  await is("another case is another lock", ask(b, get("FOO", "Exclusive")), 0);
-  await ask(b, free("FOO"));
-  await is("another principal is another lock", ask(b, get("foo", "Exclusive", { principal: "dbo" })), 0);
-  await ask(b, "EXEC sp_releaseapplock N'foo', 'Session', 'dbo'");
-  let wait = ask(b, get("foo", "Exclusive", long));
+  await checkResult("a wait of 400 ms", query(b, get("foo", "Exclusive", { timeout: 400 })), -1);
+  compare("it lasts so long", Date.now() - begin >= 350, true);
+  await checkResult("a release of what others hold", query(b, free("foo")), -999, ["E1223/1/16"]);
+  await checkResult("another case is another lock", query(b, get("FOO", "Exclusive")), 0);
+  await query(b, free("FOO"));
+  await checkResult("another principal is another lock", query(b, get("foo", "Exclusive", { principal: "dbo" })), 0);
+  await query(b, "EXEC sp_releaseapplock N'foo', 'Session', 'dbo'");
+  let wait = query(b, get("foo", "Exclusive", long));
   await delay(300);
-  await ask(a, free("foo"));
-  await is("a lock after a wait", wait, 1);
-  await ask(b, free("foo"));
+  await query(a, free("foo"));
+  await checkResult("a lock after a wait", wait, 1);
+  await query(b, free("foo"));
 
   const c = await open();
-  await ask(c, get("s", "Exclusive"));
-  wait = ask(b, get("s", "Exclusive", long));
+  await query(c, get("s", "Exclusive"));
+  wait = query(b, get("s", "Exclusive", long));
   await delay(300);
   c.close();
-  await is("a lock whose holder has gone", wait, 1);
-  await ask(b, free("s"));
+  await checkResult("a lock whose holder has gone", wait, 1);
+  await query(b, free("s"));
 
-  await ask(a, "BEGIN TRAN");
-  await ask(a, get("t", "Exclusive", { owner: "Transaction" }));
-  await is("a lock of a transaction", ask(b, get("t", "Shared")), -1);
+  await query(a, "BEGIN TRAN");
+  await query(a, get("t", "Exclusive", { owner: "Transaction" }));
+  await checkResult("a lock of a transaction", query(b, get("t", "Shared")), -1);
   const inside = `SELECT CAST(XACT_STATE() AS int), ${modeOf("t")}, CASE WHEN XACT_STATE() <> 0 THEN ${modeOf("t", "Transaction")} END`;
-  await is("a CASE in a transaction", ask(a, inside), [1, "NoLock", "Exclusive"]);
-  await is("the session beside its transaction", ask(a, get("t", "Exclusive")), 0);
-  await ask(a, free("t"));
-  wait = ask(b, get("t", "Shared", long));
+  await checkResult("a CASE in a transaction", query(a, inside), [1, "NoLock", "Exclusive"]);
+  await checkResult("the session beside its transaction", query(a, get("t", "Exclusive")), 0);
+  await query(a, free("t"));
+  wait = query(b, get("t", "Shared", long));
   await delay(300);
-  await ask(a, "ROLLBACK");
-  await is("a lock after a rollback", wait, 1);
-  await ask(b, free("t"));
+  await query(a, "ROLLBACK");
+  await checkResult("a lock after a rollback", wait, 1);
+  await query(b, free("t"));
 
-  await ask(a, get("q", "Shared"));
-  wait = ask(b, get("q", "Exclusive", { timeout: 1500 }));
+  await query(a, get("q", "Shared"));
+  wait = query(b, get("q", "Exclusive", { timeout: 1500 }));
   await delay(300);
-  await is("a reader behind a writer who waits", ask(d, get("q", "Shared")), -1);
-  await is("a test sees who waits", ask(d, `SELECT ${testOf("q", "Shared")}`), 0);
-  await is("the writer's time is over", wait, -1);
-  await is("a reader after that", ask(d, get("q", "Shared")), 0);
-  await ask(d, free("q"));
-  await ask(a, free("q"));
+  await checkResult("a reader behind a writer who waits", query(d, get("q", "Shared")), -1);
+  await checkResult("a test sees who waits", query(d, `SELECT ${testOf("q", "Shared")}`), 0);
+  await checkResult("the writer's time is over", wait, -1);
+  await checkResult("a reader after that", query(d, get("q", "Shared")), 0);
+  await query(d, free("q"));
+  await query(a, free("q"));
 
-  await ask(a, get("cv", "Shared"));
-  await ask(b, get("cv", "Shared"));
-  await is("a conversion beside another reader", ask(a, get("cv", "Exclusive")), -1);
-  wait = ask(a, get("cv", "Exclusive", long));
+  await query(a, get("cv", "Shared"));
+  await query(b, get("cv", "Shared"));
+  await checkResult("a conversion beside another reader", query(a, get("cv", "Exclusive")), -1);
+  wait = query(a, get("cv", "Exclusive", long));
   await delay(300);
-  await is("a reader behind a conversion", ask(d, get("cv", "Shared")), -1);
-  await ask(b, free("cv"));
-  await is("a conversion after a wait", wait, 1);
-  await is("a release of one of two", ask(a, free("cv")), 0);
-  await is("it stays exclusive", ask(a, `SELECT ${modeOf("cv")}`), "Exclusive");
-  await ask(a, free("cv"));
+  await checkResult("a reader behind a conversion", query(d, get("cv", "Shared")), -1);
+  await query(b, free("cv"));
+  await checkResult("a conversion after a wait", wait, 1);
+  await checkResult("a release of one of two", query(a, free("cv")), 0);
+  await checkResult("it stays exclusive", query(a, `SELECT ${modeOf("cv")}`), "Exclusive");
+  await query(a, free("cv"));
 }
 
 /**
@@ -298,16 +298,16 @@ async function waits(a, b, d) {
  */
 async function deadlock(a, b) {
   const long = { timeout: 15000 };
-  await ask(a, get("d1", "Exclusive"));
-  await ask(b, get("d2", "Exclusive"));
-  const waits = [ask(a, get("d2", "Exclusive", long))];
+  await query(a, get("d1", "Exclusive"));
+  await query(b, get("d2", "Exclusive"));
+  const waits = [query(a, get("d2", "Exclusive", long))];
   await delay(300);
-  waits.push(ask(b, get("d1", "Exclusive", long)));
+  waits.push(query(b, get("d1", "Exclusive", long)));
   const victim = await Promise.race(waits.map((wait, at) => wait.then(() => at)));
-  same("the victim of a deadlock", await waits[victim], { rows: [-3], said: [] });
-  await (victim ? ask(b, free("d2")) : ask(a, free("d1")));
-  same("the other one goes on", await waits[1 - victim], { rows: [1], said: [] });
-  for (const client of [a, b]) for (const resource of ["d1", "d2"]) await ask(client, free(resource));
+  compare("the victim of a deadlock", await waits[victim], { rows: [-3], said: [] });
+  await (victim ? query(b, free("d2")) : query(a, free("d1")));
+  compare("the other one goes on", await waits[1 - victim], { rows: [1], said: [] });
+  for (const client of [a, b]) for (const resource of ["d1", "d2"]) await query(client, free(resource));
 }
 
 /**
@@ -319,20 +319,20 @@ async function calls(a, b) {
   const lock = { Resource: "rpc", LockMode: "Exclusive", LockOwner: "Session", LockTimeout: 0 };
   const release = { Resource: "rpc", LockOwner: "Session" };
   const got = await call(a, "sp_getapplock", lock);
-  same("a call", [got.status, got.said], [0, []]);
-  same("its steps", got.steps, 9);
+  compare("a call", [got.status, got.said], [0, []]);
+  compare("its steps", got.steps, 9);
   const refused = await call(b, "sys.sp_getapplock", lock);
-  same("a call for what others hold", [refused.status, refused.said], [-1, []]);
+  compare("a call for what others hold", [refused.status, refused.said], [-1, []]);
   const foreign = await call(b, "sp_releaseapplock", release);
-  same("a release of what others hold", [foreign.status, foreign.said], [-999, ["E1223/1/16"]]);
+  compare("a release of what others hold", [foreign.status, foreign.said], [-999, ["E1223/1/16"]]);
 
   const wait = call(b, "sp_getapplock", { ...lock, LockTimeout: -1 });
   await delay(500);
   b.cancel();
   const outcome = await Promise.race([wait.then((returned) => returned.failure), delay(6000, "never")]);
-  same("a wait that is cancelled", outcome, "ECANCEL");
+  compare("a wait that is cancelled", outcome, "ECANCEL");
   if (outcome === "ECANCEL") {
-    same("the connection after that", await ask(b, `SELECT ${modeOf("rpc")}`), { rows: ["NoLock"], said: [] });
+    compare("the connection after that", await query(b, `SELECT ${modeOf("rpc")}`), { rows: ["NoLock"], said: [] });
   }
   await call(a, "sp_releaseapplock", release);
 }

@@ -1,9 +1,12 @@
 //! Tests cancellation, through the driver and at every byte of a reply.
+//!
+//! An *attention* is the TDS cancel request. In `Token::Done`, kind 0xfd ends a statement, and 0xfe a procedure. Status
+//! 0x02 means an error, 0x10 a row count, and 0x20 acknowledges an attention.
 
 use std::time::Duration;
 
-use crate::common::raw::{Raw, Token};
-use crate::common::{LONG, connect, lock, release, until_free};
+use crate::common::raw::{RawClient, Token};
+use crate::common::{TIMEOUT, connect, lock, release, until_free};
 use pilotman_testkit_mssql::{Fault, StandIn};
 
 fn server() -> StandIn {
@@ -13,22 +16,23 @@ fn server() -> StandIn {
 #[test]
 fn a_cancelled_wait_is_answered_by_two_messages() {
     let server = server();
-    let (mut one, mut two) = (Raw::login(&server, 4096).quiet(), Raw::login(&server, 4096).quiet());
+    let (mut one, mut two) =
+        (RawClient::login(&server, 4096).with_nocount(), RawClient::login(&server, 4096).with_nocount());
     one.lock("x", 0);
     assert_eq!(one.reply(), [Token::Status(0), Token::Done { kind: 0xfe, status: 0 }]);
     two.lock("x", -1);
-    assert!(server.wait_until(LONG, |server| server.locks().len() == 2));
+    assert!(server.wait_until(TIMEOUT, |server| server.locks().len() == 2));
     two.attention();
     assert_eq!(two.reply(), [Token::Done { kind: 0xfe, status: 0x02 }]);
     assert_eq!(two.reply(), [Token::Done { kind: 0xfd, status: 0x20 }]);
     assert_eq!(server.locks().len(), 1);
-    assert_eq!(two.ask("SELECT 7").len(), 3, "its connection stays good");
+    assert_eq!(two.query("SELECT 7").len(), 3, "its connection stays good");
 }
 
 #[test]
 fn an_attention_after_the_reply_is_acknowledged_by_a_message_of_its_own() {
     let server = server();
-    let mut raw = Raw::login(&server, 4096);
+    let mut raw = RawClient::login(&server, 4096);
     raw.batch("SELECT 1");
     assert_eq!(raw.reply().len(), 3);
     raw.attention();
@@ -38,22 +42,22 @@ fn an_attention_after_the_reply_is_acknowledged_by_a_message_of_its_own() {
         raw.attention();
         assert_eq!(raw.reply(), [Token::Done { kind: 0xfd, status: 0x20 }]);
     }
-    assert_eq!(raw.ask("SELECT 7").len(), 3);
+    assert_eq!(raw.query("SELECT 7").len(), 3);
 }
 
 #[test]
 fn a_sleep_is_cancelled() {
     let server = server();
-    let mut raw = Raw::login(&server, 4096);
+    let mut raw = RawClient::login(&server, 4096);
     raw.batch("WAITFOR DELAY '01:00:00'");
-    assert!(server.wait_until(LONG, |server| server.sessions()[0].running));
+    assert!(server.wait_until(TIMEOUT, |server| server.sessions()[0].running));
     raw.attention();
     assert_eq!(raw.reply(), [Token::Done { kind: 0xfd, status: 0x02 }]);
     assert_eq!(raw.reply(), [Token::Done { kind: 0xfd, status: 0x20 }]);
 }
 
 /// Reads `count` bytes of a reply and cancels. Returns the messages up to the acknowledgement.
-fn cancel_after(raw: &mut Raw, count: usize) -> Vec<Vec<Token>> {
+fn cancel_after(raw: &mut RawClient, count: usize) -> Vec<Vec<Token>> {
     let read = raw.bytes(count);
     raw.attention();
     let mut messages = vec![raw.reply_after(&read)];
@@ -67,13 +71,13 @@ fn cancel_after(raw: &mut Raw, count: usize) -> Vec<Vec<Token>> {
 #[test]
 fn cancel_during_grant_reply_keeps_lock_and_connection() {
     let server = server();
-    let mut raw = Raw::login(&server, 4096).quiet();
+    let mut raw = RawClient::login(&server, 4096).with_nocount();
     // Header, status, and the end of the procedure.
     let whole = 8 + 5 + 13;
     for count in 0..whole {
         server.fault("sp_getapplock", Fault::PauseAfter(count));
         raw.lock("x", -1);
-        assert!(server.wait_until(LONG, |server| server.locks().len() == 1));
+        assert!(server.wait_until(TIMEOUT, |server| server.locks().len() == 1));
         let messages = cancel_after(&mut raw, count);
         // A partly sent packet is completed, and the acknowledgement follows it.
         if count > 0 {
@@ -83,7 +87,7 @@ fn cancel_during_grant_reply_keeps_lock_and_connection() {
         // The server granted the lock. The client can't know that, so it must release anyway.
         assert_eq!(server.locks().len(), 1);
         let asked =
-            raw.ask("IF APPLOCK_MODE('public', 'x', 'Session') <> 'NoLock' EXEC sp_releaseapplock 'x', 'Session'");
+            raw.query("IF APPLOCK_MODE('public', 'x', 'Session') <> 'NoLock' EXEC sp_releaseapplock 'x', 'Session'");
         assert!(asked.contains(&Token::Status(0)), "{asked:?}");
         assert!(server.locks().is_empty());
     }
@@ -93,7 +97,7 @@ fn cancel_during_grant_reply_keeps_lock_and_connection() {
 fn a_long_reply_that_is_cancelled_at_any_byte_ends_after_a_whole_token() {
     let server = server();
     // Small packets, so that the reply has many, and tokens span packet boundaries.
-    let mut raw = Raw::login(&server, 512);
+    let mut raw = RawClient::login(&server, 512);
     let text = format!("SELECT N'{}'; SELECT N'{}'; SELECT 3", "a".repeat(300), "b".repeat(400));
     raw.batch(&text);
     let (mut whole, mut packets) = (0, 0);
@@ -119,7 +123,7 @@ fn a_long_reply_that_is_cancelled_at_any_byte_ends_after_a_whole_token() {
         assert_eq!(messages.len(), 2);
         let is_whole = messages[0].last() == Some(&Token::Done { kind: 0xfd, status: 0x10 });
         assert!(!is_whole || count > whole - 512, "{count} of {whole}: {messages:?}");
-        assert_eq!(raw.ask("SELECT 7").len(), 3, "after {count} bytes");
+        assert_eq!(raw.query("SELECT 7").len(), 3, "after {count} bytes");
     }
     assert_eq!(server.pending_faults(), 0);
     assert!(server.unknown_statements().is_empty());
@@ -128,20 +132,20 @@ fn a_long_reply_that_is_cancelled_at_any_byte_ends_after_a_whole_token() {
 #[test]
 fn the_acknowledgement_itself_is_cut_at_every_byte() {
     let server = server();
-    let mut holder = Raw::login(&server, 4096);
+    let mut holder = RawClient::login(&server, 4096);
     holder.lock("x", 0);
     holder.reply();
     for count in 0..21 {
-        let mut raw = Raw::login(&server, 4096).quiet();
+        let mut raw = RawClient::login(&server, 4096).with_nocount();
         raw.lock("x", -1);
-        assert!(server.wait_until(LONG, |server| server.locks().len() == 2));
+        assert!(server.wait_until(TIMEOUT, |server| server.locks().len() == 2));
         server.fault_attention(Fault::CutAfter(count));
         raw.attention();
         raw.reply();
         raw.bytes(count);
         // The connection closes, and its session and wait are removed.
         assert!(raw.is_closed());
-        assert!(server.wait_until(LONG, |server| server.locks().len() == 1 && server.sessions().len() == 1));
+        assert!(server.wait_until(TIMEOUT, |server| server.locks().len() == 1 && server.sessions().len() == 1));
     }
 }
 
@@ -160,7 +164,7 @@ async fn release_cleans_up_after_cancel_races_with_grant() {
             (release(&mut one, "x").await.unwrap(), one)
         });
         // Either the cancel is acknowledged, or the reply arrived first and the driver may be out of sync.
-        let cancelled = tokio::time::timeout(LONG, two.cancel_query()).await.expect("an end");
+        let cancelled = tokio::time::timeout(TIMEOUT, two.cancel_query()).await.expect("an end");
         let (status, back) = freed.await.unwrap();
         assert_eq!(status, 0);
         one = back;

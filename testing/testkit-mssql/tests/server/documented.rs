@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::common::{
-    LONG, batch, connect, error_number, get, int, lock, release, spid, text, try_get, until_free, until_waiting,
+    TIMEOUT, batch, connect, error_number, get, lock, query_int, release, spid, text, try_get, until_free,
+    until_waiting,
 };
 use pilotman_testkit_mssql::{LockOwner, Mode, Permissions, StandIn};
 use tiberius::Command;
@@ -13,7 +14,7 @@ fn server() -> StandIn {
 }
 
 #[tokio::test]
-async fn a_free_lock_is_granted_and_re_entrant_and_takes_as_many_releases() {
+async fn locks_are_reentrant_and_each_grant_needs_a_release() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     for mode in ["Exclusive", "Shared", "Update", "IntentShared", "IntentExclusive"] {
@@ -32,17 +33,17 @@ async fn a_free_lock_is_granted_and_re_entrant_and_takes_as_many_releases() {
 }
 
 #[tokio::test]
-async fn a_contended_lock_is_refused_at_once_or_after_its_time() {
+async fn contended_lock_is_refused_at_once_or_after_the_timeout() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
     let begin = Instant::now();
     assert_eq!(lock(&mut two, "x", "Exclusive", 0).await, -1);
-    assert!(begin.elapsed() < LONG / 3);
+    assert!(begin.elapsed() < TIMEOUT / 3);
     let begin = Instant::now();
     assert_eq!(lock(&mut two, "x", "Exclusive", 300).await, -1);
     assert!(begin.elapsed() >= Duration::from_millis(300));
-    assert!(begin.elapsed() < LONG);
+    assert!(begin.elapsed() < TIMEOUT);
     // The timed-out request has left the queue.
     assert_eq!(server.locks().len(), 1);
 }
@@ -56,7 +57,7 @@ async fn grant_after_a_wait_returns_1() {
         let waiting = tokio::spawn(async move { (get(&mut two, "x", "Exclusive", "Session", timeout).await, two) });
         until_waiting(&server, "x", 1).await;
         assert_eq!(release(&mut one, "x").await.unwrap(), 0);
-        let (status, two) = tokio::time::timeout(LONG, waiting).await.expect("a grant").unwrap();
+        let (status, two) = tokio::time::timeout(TIMEOUT, waiting).await.expect("a grant").unwrap();
         assert_eq!(status, 1);
         drop(two);
         until_free(&server).await;
@@ -68,18 +69,18 @@ async fn timeout_defaults_to_the_session_lock_timeout() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
-    assert_eq!(int(&mut two, "SELECT @@LOCK_TIMEOUT").await, -1);
+    assert_eq!(query_int(&mut two, "SELECT @@LOCK_TIMEOUT").await, -1);
     batch(&mut two, "SET LOCK_TIMEOUT 100").await.unwrap();
     let begin = Instant::now();
     assert_eq!(get(&mut two, "x", "Exclusive", "Session", None).await, -1);
-    assert!(begin.elapsed() >= Duration::from_millis(100) && begin.elapsed() < LONG);
+    assert!(begin.elapsed() >= Duration::from_millis(100) && begin.elapsed() < TIMEOUT);
 }
 
 #[tokio::test]
 async fn every_pair_of_modes_over_the_wire() {
     let modes = ["IntentShared", "Shared", "Update", "IntentExclusive", "Exclusive"];
     #[rustfmt::skip]
-    let together = [
+    let expected_statuses = [
         [ 0,  0,  0,  0, -1],
         [ 0,  0,  0, -1, -1],
         [ 0,  0, -1, -1, -1],
@@ -88,11 +89,11 @@ async fn every_pair_of_modes_over_the_wire() {
     ];
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
-    for (held, row) in modes.into_iter().zip(together) {
+    for (held, row) in modes.into_iter().zip(expected_statuses) {
         for (asked, expected) in modes.into_iter().zip(row) {
             assert_eq!(lock(&mut one, "x", held, 0).await, 0);
             let query = format!("SELECT APPLOCK_TEST('public', 'x', '{asked}', 'Session')");
-            assert_eq!(int(&mut two, &query).await, expected + 1, "{held}, then {asked}");
+            assert_eq!(query_int(&mut two, &query).await, expected + 1, "{held}, then {asked}");
             assert_eq!(lock(&mut two, "x", asked, 0).await, expected, "{held}, then {asked}");
             assert_eq!(text(&mut one, "SELECT APPLOCK_MODE('public', 'x', 'Session')").await, held);
             if expected == 0 {
@@ -131,12 +132,12 @@ async fn a_deadlock_is_minus_3_for_one_side_and_the_other_gets_the_lock() {
     assert_eq!(lock(&mut two, "b", "Exclusive", 0).await, 0);
     let first = tokio::spawn(async move { (lock(&mut one, "b", "Exclusive", -1).await, one) });
     until_waiting(&server, "b", 1).await;
-    let second = tokio::time::timeout(LONG, lock(&mut two, "a", "Exclusive", -1)).await.expect("an end");
+    let second = tokio::time::timeout(TIMEOUT, lock(&mut two, "a", "Exclusive", -1)).await.expect("an end");
     // The victim is the most recent waiter, and it keeps its locks.
     assert_eq!(second, -3);
     assert_eq!(server.locks().iter().filter(|row| row.granted).count(), 2);
     assert_eq!(release(&mut two, "b").await.unwrap(), 0);
-    let (status, _one) = tokio::time::timeout(LONG, first).await.expect("an end").unwrap();
+    let (status, _one) = tokio::time::timeout(TIMEOUT, first).await.expect("an end").unwrap();
     assert_eq!(status, 1);
 }
 
@@ -152,12 +153,12 @@ async fn transaction_lock_needs_a_transaction_and_ends_with_it() {
         if let Some(owner) = owner {
             command.bind_param("@LockOwner", owner.to_owned());
         }
-        // The procedure reports this as information, not as an error.
+        // The procedure reports this in an informational message, not as an error.
         let result = command.exec(&mut one).await.unwrap().into_command_result().await.unwrap();
         assert_eq!(result.return_code().cast_signed(), -999);
     }
     let status = "DECLARE @r int; EXEC @r = sp_getapplock @Resource = 'x', @LockMode = 'Exclusive'; SELECT @r";
-    assert_eq!(int(&mut one, status).await, -999);
+    assert_eq!(query_int(&mut one, status).await, -999);
     for end in ["COMMIT", "ROLLBACK", "COMMIT TRANSACTION", "ROLLBACK TRAN"] {
         batch(&mut one, "BEGIN TRANSACTION").await.unwrap();
         assert_eq!(get(&mut one, "x", "Exclusive", "Transaction", Some(0)).await, 0);
@@ -175,7 +176,7 @@ async fn transaction_lock_needs_a_transaction_and_ends_with_it() {
     assert_eq!(get(&mut one, "x", "Exclusive", "Transaction", Some(0)).await, 0);
     batch(&mut one, "COMMIT").await.unwrap();
     assert_eq!(server.locks().len(), 1);
-    assert_eq!(int(&mut one, "SELECT CAST(XACT_STATE() AS int)").await, 1);
+    assert_eq!(query_int(&mut one, "SELECT CAST(XACT_STATE() AS int)").await, 1);
     one.commit_transaction().await.unwrap();
     assert!(server.locks().is_empty());
     assert_eq!(error_number(batch(&mut one, "COMMIT").await), 3902);
@@ -257,16 +258,16 @@ async fn applock_mode_and_applock_test_depend_on_the_session() {
         ("SELECT APPLOCK_MODE('public', 'x', 'Session')", "SELECT APPLOCK_TEST('public', 'x', 'Exclusive', 'Session')");
     assert_eq!(text(&mut one, mode).await, "Exclusive");
     assert_eq!(text(&mut two, mode).await, "NoLock");
-    assert_eq!(int(&mut one, test).await, 1);
-    assert_eq!(int(&mut two, test).await, 0);
+    assert_eq!(query_int(&mut one, test).await, 1);
+    assert_eq!(query_int(&mut two, test).await, 0);
     // Testing a lock for a transaction requires an open transaction.
     let of_transaction = "SELECT APPLOCK_TEST('public', 'x', 'Exclusive', 'Transaction')";
     assert_eq!(error_number(batch(&mut two, of_transaction).await), 3918);
     two.begin_transaction().await.unwrap();
-    assert_eq!(int(&mut two, of_transaction).await, 0);
+    assert_eq!(query_int(&mut two, of_transaction).await, 0);
     two.rollback_transaction().await.unwrap();
     // The same name under another principal is a different lock.
-    assert_eq!(int(&mut two, "SELECT APPLOCK_TEST('dbo', 'x', 'Exclusive', 'Session')").await, 1);
+    assert_eq!(query_int(&mut two, "SELECT APPLOCK_TEST('dbo', 'x', 'Exclusive', 'Session')").await, 1);
 }
 
 #[tokio::test]
@@ -275,16 +276,16 @@ async fn waiters_are_served_in_their_order() {
     let mut one = connect(&server).await;
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
     let mut waiting = Vec::new();
-    for place in 0..6 {
+    for position in 0..6 {
         let mut next = connect(&server).await;
         waiting.push(tokio::spawn(async move { (lock(&mut next, "x", "Exclusive", -1).await, next) }));
-        until_waiting(&server, "x", place + 1).await;
+        until_waiting(&server, "x", position + 1).await;
     }
     let order: Vec<i32> = server.locks().iter().filter(|row| !row.granted).map(|row| row.session).collect();
     let mut served = Vec::new();
     assert_eq!(release(&mut one, "x").await.unwrap(), 0);
     for task in waiting {
-        let (status, mut driver) = tokio::time::timeout(LONG, task).await.expect("a turn").unwrap();
+        let (status, mut driver) = tokio::time::timeout(TIMEOUT, task).await.expect("a turn").unwrap();
         assert_eq!(status, 1);
         served.push(spid(&mut driver).await);
         assert_eq!(server.locks().iter().filter(|row| row.granted).count(), 1);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::common::{
-    LONG, batch, config, connect, connect_with, error_number, int, lock, spid, text, until_free, until_waiting,
+    TIMEOUT, batch, config, connect, connect_with, error_number, lock, query_int, spid, text, until_free, until_waiting,
 };
 use pilotman_testkit_mssql::{Fault, Permissions, StandIn};
 
@@ -19,7 +19,7 @@ async fn disconnect_releases_locks() {
     let waiting = tokio::spawn(async move { (lock(&mut two, "x", "Exclusive", -1).await, two) });
     until_waiting(&server, "x", 1).await;
     drop(one);
-    let (status, two) = tokio::time::timeout(LONG, waiting).await.expect("a grant").unwrap();
+    let (status, two) = tokio::time::timeout(TIMEOUT, waiting).await.expect("a grant").unwrap();
     assert_eq!(status, 1);
     drop(two);
     until_free(&server).await;
@@ -54,7 +54,7 @@ async fn a_session_that_is_killed_holds_nothing() {
     batch(&mut two, &format!("KILL {victim}")).await.unwrap();
     assert!(server.locks().is_empty());
     assert!(batch(&mut one, "SELECT 1").await.is_err());
-    assert!(server.wait_until(LONG, |server| server.sessions().len() == 1));
+    assert!(server.wait_until(TIMEOUT, |server| server.sessions().len() == 1));
 }
 
 #[tokio::test]
@@ -81,7 +81,7 @@ async fn killed_waiter_gets_an_error() {
     until_waiting(&server, "x", 1).await;
     assert!(server.kill(victim));
     assert!(!server.kill(9999));
-    let result = tokio::time::timeout(LONG, waiting).await.expect("an end").unwrap();
+    let result = tokio::time::timeout(TIMEOUT, waiting).await.expect("an end").unwrap();
     assert_eq!(error_number(result), 596);
     assert_eq!(server.locks().len(), 1);
 }
@@ -101,14 +101,14 @@ async fn frozen_server_is_silent_until_thawed() {
     let server = server();
     let mut one = connect(&server).await;
     server.freeze();
-    let silence = tokio::time::timeout(Duration::from_millis(300), int(&mut one, "SELECT 1")).await;
+    let silence = tokio::time::timeout(Duration::from_millis(300), query_int(&mut one, "SELECT 1")).await;
     assert!(silence.is_err());
     let config = config(&server);
     let login = tokio::spawn(async move { connect_with(config).await.map(|_| ()) });
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(!login.is_finished());
     server.thaw();
-    tokio::time::timeout(LONG, login).await.expect("a login").unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, login).await.expect("a login").unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -124,8 +124,11 @@ async fn dropping_the_server_ends_everything_even_when_it_is_frozen() {
         if frozen {
             server.freeze();
         }
-        tokio::time::timeout(LONG, tokio::task::spawn_blocking(move || drop(server))).await.expect("an end").unwrap();
-        assert!(tokio::time::timeout(LONG, waiting).await.expect("an end").unwrap().is_err());
+        tokio::time::timeout(TIMEOUT, tokio::task::spawn_blocking(move || drop(server)))
+            .await
+            .expect("an end")
+            .unwrap();
+        assert!(tokio::time::timeout(TIMEOUT, waiting).await.expect("an end").unwrap().is_err());
         assert!(std::net::TcpStream::connect(address).is_err());
     }
 }
@@ -137,13 +140,13 @@ async fn a_reply_is_lost_before_and_after_the_statement_was_carried_out() {
     batch(&mut watcher, "CREATE SEQUENCE steps AS int START WITH 1").await.unwrap();
     let value = "SELECT CAST(current_value AS int) FROM sys.sequences WHERE object_id = OBJECT_ID('steps')";
     let next = "SELECT NEXT VALUE FOR steps";
-    assert_eq!(int(&mut watcher, next).await, 1);
+    assert_eq!(query_int(&mut watcher, next).await, 1);
     for (fault, expected) in [(Fault::CutBefore, 1), (Fault::CutAfter(0), 2), (Fault::CutAfter(9), 3)] {
         let mut one = connect(&server).await;
         server.fault("NEXT VALUE", fault.clone());
         assert!(batch(&mut one, next).await.is_err());
         assert_eq!(server.pending_faults(), 0);
-        assert_eq!(int(&mut watcher, value).await, expected, "{fault:?}");
+        assert_eq!(query_int(&mut watcher, value).await, expected, "{fault:?}");
         // If the reply to a grant is lost, the lock is released when the connection closes.
         let mut one = connect(&server).await;
         server.fault("sp_getapplock", fault);
@@ -160,32 +163,32 @@ async fn a_reply_is_lost_before_and_after_the_statement_was_carried_out() {
     server.fault("SELECT 5", Fault::Error(pilotman_testkit_mssql::SqlError::new(1205, "as a test wants it")));
     assert_eq!(error_number(batch(&mut watcher, "SELECT 5").await), 1205);
     server.fault("SELECT 5", Fault::Garbage(0, vec![4, 1, 0, 12, 0, 0, 1, 0, 0x99, 1, 2, 3]));
-    let garbage = tokio::time::timeout(LONG, batch(&mut watcher, "SELECT 5")).await.expect("an end");
+    let garbage = tokio::time::timeout(TIMEOUT, batch(&mut watcher, "SELECT 5")).await.expect("an end");
     assert!(garbage.is_err());
     assert!(server.unknown_statements().is_empty());
 }
 
 #[tokio::test]
 async fn hundreds_of_connections_wait_at_once() {
-    const MANY: usize = 300;
+    const WAITERS: usize = 300;
     let server = server();
     let mut one = connect(&server).await;
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
     let mut waiting = Vec::new();
-    for _ in 0..MANY {
+    for _ in 0..WAITERS {
         let mut next = connect(&server).await;
         waiting.push(tokio::spawn(async move { (lock(&mut next, "x", "Shared", -1).await, next) }));
     }
-    until_waiting(&server, "x", MANY).await;
-    assert_eq!(server.sessions().len(), MANY + 1);
+    until_waiting(&server, "x", WAITERS).await;
+    assert_eq!(server.sessions().len(), WAITERS + 1);
     assert_eq!(crate::common::release(&mut one, "x").await.unwrap(), 0);
     let mut held = Vec::new();
     for task in waiting {
-        let (status, driver) = tokio::time::timeout(LONG, task).await.expect("a grant").unwrap();
+        let (status, driver) = tokio::time::timeout(TIMEOUT, task).await.expect("a grant").unwrap();
         assert_eq!(status, 1);
         held.push(driver);
     }
-    assert_eq!(server.locks().len(), MANY);
+    assert_eq!(server.locks().len(), WAITERS);
     drop(held);
     until_free(&server).await;
     assert_eq!(text(&mut one, "SELECT SUSER_SNAME()").await, "pilotman");

@@ -1,6 +1,6 @@
 //! Tests valid and invalid logins through the real driver, with and without TLS.
 
-use crate::common::{LONG, config, connect_with, error_number, int, text};
+use crate::common::{TIMEOUT, config, connect_with, error_number, query_int, text};
 use pilotman_testkit_mssql::{Encryption, SqlError, StandIn};
 use tiberius::{AuthMethod, Config, EncryptionLevel};
 
@@ -23,7 +23,7 @@ async fn a_password_is_checked() {
         bad.authentication(AuthMethod::sql_server(user, password));
         assert_eq!(error_number(connect_with(bad).await), 18456, "{user}");
     }
-    assert!(server.wait_until(LONG, |server| server.sessions().len() == 1));
+    assert!(server.wait_until(TIMEOUT, |server| server.sessions().len() == 1));
 }
 
 #[tokio::test]
@@ -97,11 +97,11 @@ async fn every_kind_of_encryption_works_with_the_driver() {
     ];
     for (setting, level, works, encrypted) in cases {
         let server = StandIn::builder().encryption(setting).start().unwrap();
-        let result = tokio::time::timeout(LONG, connect_with(tls_config(&server, level))).await.expect("an end");
+        let result = tokio::time::timeout(TIMEOUT, connect_with(tls_config(&server, level))).await.expect("an end");
         assert_eq!(result.is_ok(), works, "{setting:?} {level:?}: {:?}", result.err());
         if let Ok(mut driver) = result {
             assert_eq!(server.sessions()[0].encrypted, encrypted, "{setting:?} {level:?}");
-            assert_eq!(int(&mut driver, "SELECT 7").await, 7);
+            assert_eq!(query_int(&mut driver, "SELECT 7").await, 7);
             assert_eq!(crate::common::lock(&mut driver, "x", "Exclusive", 0).await, 0);
             // More than one packet in both directions.
             let long = "x".repeat(20_000);
@@ -117,9 +117,9 @@ async fn another_authority_is_not_trusted() {
     let mut config = config(&server);
     config.encryption(EncryptionLevel::Required);
     config.trust_cert_ca(other.ca_file().to_str().unwrap().to_owned());
-    let refused = tokio::time::timeout(LONG, connect_with(config)).await.expect("an end");
+    let refused = tokio::time::timeout(TIMEOUT, connect_with(config)).await.expect("an end");
     assert!(refused.is_err());
-    assert!(server.wait_until(LONG, |server| server.sessions().is_empty()));
+    assert!(server.wait_until(TIMEOUT, |server| server.sessions().is_empty()));
 }
 
 #[tokio::test]
@@ -127,6 +127,6 @@ async fn driver_accepts_the_ado_string() {
     let server = StandIn::start().unwrap();
     let config = Config::from_ado_string(&server.ado()).unwrap();
     let mut driver = connect_with(config).await.unwrap();
-    assert_eq!(int(&mut driver, "SELECT 1").await, 1);
+    assert_eq!(query_int(&mut driver, "SELECT 1").await, 1);
     assert!(server.url().starts_with("mssql://pilotman:"));
 }

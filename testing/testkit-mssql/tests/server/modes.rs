@@ -56,8 +56,12 @@ fn lock_table_grants_only_compatible_modes() {
             let (first, second) = (Owner::session(51), Owner::session(52));
             assert_eq!(table.ask(first, &key(), held, false), RequestOutcome::Granted);
             assert_eq!(table.would_grant(second, &key(), asked), expected);
-            let became = table.ask(second, &key(), asked, false);
-            assert_eq!(became == RequestOutcome::Granted, expected, "{held} is held, {asked} is asked for: {became:?}");
+            let outcome = table.ask(second, &key(), asked, false);
+            assert_eq!(
+                outcome == RequestOutcome::Granted,
+                expected,
+                "{held} is held, {asked} is asked for: {outcome:?}"
+            );
             assert_eq!(table.mode(second, &key()).is_some(), expected);
         }
     }
@@ -84,7 +88,7 @@ fn one_owner_holds_the_union_of_what_it_asked_for() {
 }
 
 #[test]
-fn names_are_compared_as_they_are_and_cut_after_255_characters() {
+fn names_are_compared_exactly_and_truncated_to_255_characters() {
     assert_ne!(Key::new("locks", "public", "r8"), Key::new("locks", "public", "R8"));
     assert_ne!(Key::new("locks", "public", "x"), Key::new("locks", "public", "x "));
     assert_ne!(Key::new("locks", "public", "x"), Key::new("locks", "dbo", "x"));

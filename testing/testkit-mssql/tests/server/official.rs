@@ -27,8 +27,8 @@ fn replies_match_those_recorded_from_sql_server() {
     node.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/official/recorded.mjs"));
     node.args([&server.address().port().to_string(), user, password, server.database()]);
     let output = node.env("NODE_PATH", tedious()).output().expect("node is installed, as for the tests of Azure");
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    assert!(said.contains("0 of 130 answers differ"), "{said}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
+    assert!(stdout.contains("0 of 130 answers differ"), "{stdout}");
     assert_eq!(server.unknown_statements(), Vec::<String>::new());
 }

@@ -1,9 +1,12 @@
 //! Tests the TDS protocol at the byte level.
+//!
+//! In `Token::Done`, kind 0xfd ends a statement, 0xfe a procedure, and 0xff a statement inside a procedure. The status
+//! bits are 0x01 (more follows), 0x02 (error) and 0x10 (row count).
 
-use crate::common::LONG;
+use crate::common::TIMEOUT;
 use crate::common::raw::{
-    ATTENTION, BATCH, LAST, LOGIN, PRELOGIN, Parameter, REPLY, RESET, RPC, Raw, Token, login7, prelogin, raw_offset,
-    utf16,
+    ATTENTION, BATCH, LAST, LOGIN, PRELOGIN, Parameter, REPLY, RESET, RPC, RawClient, Token, login7, option_offset,
+    prelogin, utf16,
 };
 use pilotman_testkit_mssql::{Encryption, StandIn};
 
@@ -23,11 +26,11 @@ fn encryption_is_negotiated_as_documented() {
     for (setting, answers) in table {
         let server = StandIn::builder().encryption(setting).start().unwrap();
         for (client, expected) in (0..4).zip(answers) {
-            let mut raw = Raw::open(&server);
+            let mut raw = RawClient::open(&server);
             raw.send(PRELOGIN, LAST, &prelogin(client));
             let (kind, body) = raw.message();
-            assert_eq!((kind, body[raw_offset(&body, 1)]), (REPLY, expected), "{setting:?}, client {client}");
-            let version = raw_offset(&body, 0);
+            assert_eq!((kind, body[option_offset(&body, 1)]), (REPLY, expected), "{setting:?}, client {client}");
+            let version = option_offset(&body, 0);
             assert_eq!(body[version..version + 4], [15, 0, 0x07, 0xd0]);
         }
     }
@@ -36,13 +39,14 @@ fn encryption_is_negotiated_as_documented() {
 #[test]
 fn login_reply_has_database_and_packet_size() {
     let server = server();
-    let mut raw = Raw::open(&server);
+    let mut raw = RawClient::open(&server);
     raw.send(PRELOGIN, LAST, &prelogin(2));
     raw.message();
     let (user, password) = server.credentials();
     raw.send(LOGIN, LAST, &login7(user, password, "LOCKS", 1024));
     let tokens = raw.reply();
-    for expected in [Token::Changed(1), Token::Changed(4), Token::Changed(7), Token::Info(5701), Token::LoginAck] {
+    for expected in [Token::EnvChange(1), Token::EnvChange(4), Token::EnvChange(7), Token::Info(5701), Token::LoginAck]
+    {
         assert!(tokens.contains(&expected), "{expected:?} in {tokens:?}");
     }
     assert_eq!(tokens.last(), Some(&Token::Done { kind: 0xfd, status: 0 }));
@@ -52,14 +56,14 @@ fn login_reply_has_database_and_packet_size() {
 #[test]
 fn reply_tokens_follow_ms_tds() {
     let server = server();
-    let mut raw = Raw::login(&server, 4096);
+    let mut raw = RawClient::login(&server, 4096);
     let done = |kind, status| Token::Done { kind, status };
-    assert_eq!(raw.ask("SELECT 1"), [Token::Columns(1), Token::Row, done(0xfd, 0x10)]);
-    let two = raw.ask("SELECT 1, N'x' SELECT 2 WHERE 1 = 0");
+    assert_eq!(raw.query("SELECT 1"), [Token::Columns(1), Token::Row, done(0xfd, 0x10)]);
+    let two = raw.query("SELECT 1, N'x' SELECT 2 WHERE 1 = 0");
     assert_eq!(two, [Token::Columns(2), Token::Row, done(0xfd, 0x11), Token::Columns(1), done(0xfd, 0x10)]);
-    assert_eq!(raw.ask(""), [done(0xfd, 0)]);
-    assert_eq!(raw.ask("NONSENSE"), [Token::Error(102), done(0xfd, 0x02)]);
-    let failed = raw.ask("EXEC sp_releaseapplock 'x', 'Session'; SELECT 1");
+    assert_eq!(raw.query(""), [done(0xfd, 0)]);
+    assert_eq!(raw.query("NONSENSE"), [Token::Error(102), done(0xfd, 0x02)]);
+    let failed = raw.query("EXEC sp_releaseapplock 'x', 'Session'; SELECT 1");
     let expected =
         [Token::Error(1223), Token::Status(-999), done(0xfe, 0x03), Token::Columns(1), Token::Row, done(0xfd, 0x10)];
     assert_eq!(failed, expected);
@@ -79,14 +83,15 @@ fn reply_tokens_follow_ms_tds() {
     ];
     raw.call("sp_prepexec", &parameters);
     let prepared = raw.reply();
-    let expected = [Token::Columns(1), Token::Row, done(0xff, 0x11), Token::Status(0), Token::Returned, done(0xfe, 0)];
+    let expected =
+        [Token::Columns(1), Token::Row, done(0xff, 0x11), Token::Status(0), Token::ReturnValue, done(0xfe, 0)];
     assert_eq!(prepared, expected);
 }
 
 #[test]
 fn a_message_may_come_in_many_packets_and_in_single_bytes() {
     let server = server();
-    let mut raw = Raw::login(&server, 4096);
+    let mut raw = RawClient::login(&server, 4096);
     let mut body = raw.headers();
     body.extend(utf16("SELECT 1, N'a message in pieces'"));
     let pieces: Vec<&[u8]> = body.chunks(7).collect();
@@ -106,40 +111,40 @@ fn a_message_may_come_in_many_packets_and_in_single_bytes() {
 #[test]
 fn reset_flag_resets_the_session_first() {
     let server = server();
-    let mut raw = Raw::login(&server, 4096);
+    let mut raw = RawClient::login(&server, 4096);
     raw.lock("x", 0);
     raw.reply();
-    assert!(raw.ask("BEGIN TRAN; SET LOCK_TIMEOUT 5").contains(&Token::Changed(8)));
+    assert!(raw.query("BEGIN TRAN; SET LOCK_TIMEOUT 5").contains(&Token::EnvChange(8)));
     assert_ne!(raw.transaction, 0);
     raw.transaction = 0;
     let mut body = raw.headers();
     body.extend(utf16("SELECT 1 WHERE @@LOCK_TIMEOUT = -1 AND @@TRANCOUNT = 0"));
     raw.send(BATCH, LAST | RESET, &body);
     let tokens = raw.reply();
-    assert!(tokens.contains(&Token::Row) && tokens.contains(&Token::Changed(18)), "{tokens:?}");
+    assert!(tokens.contains(&Token::Row) && tokens.contains(&Token::EnvChange(18)), "{tokens:?}");
     assert!(server.locks().is_empty());
 }
 
 #[test]
 fn a_request_names_the_transaction_that_is_open() {
     let server = server();
-    let mut raw = Raw::login(&server, 4096);
-    raw.ask("BEGIN TRAN");
-    let own = raw.transaction;
+    let mut raw = RawClient::login(&server, 4096);
+    raw.query("BEGIN TRAN");
+    let open_transaction = raw.transaction;
     raw.transaction = 0;
-    assert_eq!(raw.ask("SELECT 1")[0], Token::Error(3989));
-    raw.transaction = own + 1;
-    assert_eq!(raw.ask("SELECT 1")[0], Token::Error(3971));
-    raw.transaction = own;
-    assert!(raw.ask("COMMIT").contains(&Token::Changed(9)));
-    raw.transaction = own;
-    assert_eq!(raw.ask("SELECT 1")[0], Token::Error(3971));
+    assert_eq!(raw.query("SELECT 1")[0], Token::Error(3989));
+    raw.transaction = open_transaction + 1;
+    assert_eq!(raw.query("SELECT 1")[0], Token::Error(3971));
+    raw.transaction = open_transaction;
+    assert!(raw.query("COMMIT").contains(&Token::EnvChange(9)));
+    raw.transaction = open_transaction;
+    assert_eq!(raw.query("SELECT 1")[0], Token::Error(3971));
 }
 
 #[test]
 fn invalid_tds_ends_only_its_connection() {
     let server = server();
-    let headers = Raw::login(&server, 4096).headers();
+    let headers = RawClient::login(&server, 4096).headers();
     let mut truncated_integer = headers.clone();
     truncated_integer.extend([0xff, 0xff, 10, 0, 0, 0, 0, 0, 0x26, 4, 4, 1]);
     let mut odd_length_text = headers.clone();
@@ -155,7 +160,7 @@ fn invalid_tds_ends_only_its_connection() {
         (0x77, vec![1, 2, 3]),
     ];
     for (kind, body) in messages {
-        let mut raw = Raw::login(&server, 4096);
+        let mut raw = RawClient::login(&server, 4096);
         raw.send(kind, LAST, &body);
         assert!(raw.is_closed(), "{kind:#04x} {body:?}");
     }
@@ -166,7 +171,7 @@ fn invalid_tds_ends_only_its_connection() {
         &[0x16, 3, 1, 0, 1, 9],
         b"GET / HTTP/1.0\r\n\r\n",
     ] {
-        let mut raw = Raw::open(&server);
+        let mut raw = RawClient::open(&server);
         std::io::Write::write_all(&mut raw.stream, first).unwrap();
         // The server may have closed it by now.
         let _ = raw.stream.shutdown(std::net::Shutdown::Write);
@@ -176,13 +181,13 @@ fn invalid_tds_ends_only_its_connection() {
             assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "{first:?}");
         }
     }
-    let mut raw = Raw::open(&server);
+    let mut raw = RawClient::open(&server);
     raw.send(PRELOGIN, LAST, &prelogin(2));
     raw.message();
     raw.send(ATTENTION, LAST, &[]);
     assert!(raw.is_closed());
-    assert!(server.wait_until(LONG, |server| server.sessions().is_empty()));
-    assert_eq!(Raw::login(&server, 4096).ask("SELECT 1").len(), 3);
+    assert!(server.wait_until(TIMEOUT, |server| server.sessions().is_empty()));
+    assert_eq!(RawClient::login(&server, 4096).query("SELECT 1").len(), 3);
 }
 
 #[test]
@@ -194,7 +199,7 @@ fn corrupted_message_gets_a_reply_or_a_disconnect() {
         usize::try_from(seed >> 33).unwrap() % bound
     };
     let (user, password) = server.credentials();
-    let headers = Raw::login(&server, 4096).headers();
+    let headers = RawClient::login(&server, 4096).headers();
     let batch = [headers.clone(), utf16("IF 1 = 1 SELECT 1, N'a' ELSE EXEC sp_releaseapplock 'x', 'Session'")].concat();
     let mut call = [headers.clone(), vec![13, 0], utf16("sp_getapplock"), vec![0, 0]].concat();
     for (name, value) in [("@Resource", "x"), ("@LockMode", "Shared"), ("@LockOwner", "Session")] {
@@ -205,15 +210,15 @@ fn corrupted_message_gets_a_reply_or_a_disconnect() {
     }
     let begin = [headers, vec![5, 0, 0, 0]].concat();
     for _ in 0..400 {
-        let whole = [(BATCH, &batch), (RPC, &call), (0x0e, &begin)];
-        let (kind, body) = whole[random(3)];
+        let valid_requests = [(BATCH, &batch), (RPC, &call), (0x0e, &begin)];
+        let (kind, body) = valid_requests[random(3)];
         let mut body = body.clone();
         for _ in 0..=random(3) {
             let index = random(body.len());
             body[index] = u8::try_from(random(256)).unwrap();
         }
         body.truncate(body.len() - random(2) * random(body.len()));
-        let mut raw = Raw::login(&server, 4096);
+        let mut raw = RawClient::login(&server, 4096);
         raw.send(kind, LAST, &body);
         // Expect a reply or a disconnect. A request that waited for a lock would time out here.
         let mut first = [0];
@@ -229,7 +234,7 @@ fn corrupted_message_gets_a_reply_or_a_disconnect() {
             let index = random(body.len());
             body[index] = u8::try_from(random(256)).unwrap();
         }
-        let mut raw = Raw::open(&server);
+        let mut raw = RawClient::open(&server);
         raw.send(PRELOGIN, LAST, &prelogin(2));
         raw.message();
         raw.send(LOGIN, LAST, &body);
@@ -240,14 +245,14 @@ fn corrupted_message_gets_a_reply_or_a_disconnect() {
     }
     let defects = server.unknown_statements().into_iter().filter(|what| what.contains("panicked"));
     assert_eq!(defects.collect::<Vec<_>>(), [""; 0]);
-    assert!(server.wait_until(LONG, |server| server.sessions().is_empty() && server.locks().is_empty()));
-    assert_eq!(Raw::login(&server, 4096).ask("SELECT 1").len(), 3);
+    assert!(server.wait_until(TIMEOUT, |server| server.sessions().is_empty() && server.locks().is_empty()));
+    assert_eq!(RawClient::login(&server, 4096).query("SELECT 1").len(), 3);
 }
 
 #[test]
 fn deep_nesting_is_a_syntax_error() {
     let server = server();
-    let mut raw = Raw::login(&server, 4096);
+    let mut raw = RawClient::login(&server, 4096);
     for text in [
         format!("SELECT {}1{}", "(".repeat(1500), ")".repeat(1500)),
         format!("SELECT {}1", "- ".repeat(1900)),

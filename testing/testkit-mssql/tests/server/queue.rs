@@ -39,7 +39,7 @@ fn waiters_are_served_in_arrival_order() {
 }
 
 #[test]
-fn readers_behind_a_writer_wait_for_it_and_come_together() {
+fn readers_behind_a_writer_wait_for_it_and_are_granted_together() {
     let mut table = Table::default();
     table.ask(session(1), &key("x"), Shared, false);
     wait(&mut table, 2, "x", Exclusive);
@@ -129,12 +129,12 @@ fn ended_session_leaves_no_holds_or_waits() {
 }
 
 #[test]
-fn a_transaction_and_its_session_are_two_owners_that_share() {
+fn transaction_and_its_session_are_separate_owners_that_do_not_conflict() {
     let mut table = Table::default();
-    let own = Owner::transaction(1, 7);
-    table.ask(own, &key("x"), Exclusive, false);
+    let transaction_owner = Owner::transaction(1, 7);
+    table.ask(transaction_owner, &key("x"), Exclusive, false);
     assert_eq!(table.ask(session(1), &key("x"), Exclusive, false), RequestOutcome::Granted);
-    table.forget(|owner| owner == own);
+    table.forget(|owner| owner == transaction_owner);
     assert_eq!(table.ask(session(2), &key("x"), Exclusive, false), RequestOutcome::Refused);
     table.release(session(1), &key("x")).unwrap();
     assert_eq!(table.ask(session(2), &key("x"), Exclusive, false), RequestOutcome::Granted);
@@ -177,12 +177,12 @@ fn long_cycles_and_upgrades_deadlock_but_chains_do_not() {
     assert_eq!(upgrades.resolve_deadlocks(), [2]);
 
     // A cycle can also pass through an incompatible waiter rather than a holder.
-    let mut behind = Table::default();
-    behind.ask(session(1), &key("x"), Shared, false);
-    behind.ask(session(3), &key("y"), Exclusive, false);
-    wait(&mut behind, 2, "x", Exclusive);
-    wait(&mut behind, 3, "x", Shared);
-    assert!(behind.resolve_deadlocks().is_empty());
-    wait(&mut behind, 1, "y", Exclusive);
-    assert_eq!(behind.resolve_deadlocks().len(), 1);
+    let mut via_waiter = Table::default();
+    via_waiter.ask(session(1), &key("x"), Shared, false);
+    via_waiter.ask(session(3), &key("y"), Exclusive, false);
+    wait(&mut via_waiter, 2, "x", Exclusive);
+    wait(&mut via_waiter, 3, "x", Shared);
+    assert!(via_waiter.resolve_deadlocks().is_empty());
+    wait(&mut via_waiter, 1, "y", Exclusive);
+    assert_eq!(via_waiter.resolve_deadlocks().len(), 1);
 }

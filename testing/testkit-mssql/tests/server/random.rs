@@ -89,14 +89,14 @@ fn run(seed: u64) {
                 }
             }
             (choice, None) => {
-                let would = table.would_grant(owner, key, mode);
+                let expects_grant = table.would_grant(owner, key, mode);
                 match table.ask(owner, key, mode, choice > 6) {
                     RequestOutcome::Granted => session.granted(key, mode),
                     RequestOutcome::Waits(ticket) => session.waits = Some((key.clone(), mode, ticket)),
                     RequestOutcome::Refused => {}
                 }
                 assert_eq!(
-                    would,
+                    expects_grant,
                     session.waits.is_none() && table.mode(owner, key).is_some_and(|held| held.covers(mode))
                 );
             }

@@ -1,6 +1,6 @@
 //! Tests the backend's statements with the real driver.
 
-use crate::common::{batch, connect, error_number, int, text};
+use crate::common::{batch, connect, error_number, query_int, text};
 use pilotman_testkit_mssql::{Permissions, StandIn};
 
 #[tokio::test]
@@ -14,7 +14,7 @@ async fn session_and_server_properties_are_reported() {
     assert_eq!(row.get::<&str, _>(2), Some("READ_WRITE"));
     assert_eq!(row.get::<i32, _>(3), Some(3));
     assert_eq!(row.get::<&str, _>(4), Some("15.0.2000.5"));
-    assert_eq!(int(&mut driver, "SELECT 1").await, 1);
+    assert_eq!(query_int(&mut driver, "SELECT 1").await, 1);
     assert_eq!(server.sessions()[0].program, "tests");
     assert!(server.unknown_statements().is_empty());
 }
@@ -52,7 +52,7 @@ async fn sequences_are_created_once_and_increase() {
     }
     let settings = "SELECT CAST(increment AS bigint), CAST(minimum_value AS bigint), CAST(is_cycling AS int), CAST(current_value AS bigint) FROM sys.sequences WHERE object_id = OBJECT_ID(@P1)";
     let row = driver.query(settings, &[&"[dbo].[tokens]"]).await.unwrap().into_row().await.unwrap().unwrap();
-    let values: Vec<i64> = [0, 1, 3].into_iter().map(|place| row.get::<i64, _>(place).unwrap()).collect();
+    let values: Vec<i64> = [0, 1, 3].into_iter().map(|column| row.get::<i64, _>(column).unwrap()).collect();
     assert_eq!((values.as_slice(), row.get::<i32, _>(2)), ([1, 1, 3].as_slice(), Some(0)));
     let none = driver.query(settings, &[&"[dbo].[other]"]).await.unwrap().into_row().await.unwrap();
     assert!(none.is_none());
@@ -72,12 +72,12 @@ async fn views_show_holders_and_waiters() {
     crate::common::until_waiting(&server, &name, 1).await;
     let query = "SELECT CAST(l.request_session_id AS int), l.request_mode, l.request_status, l.resource_description, s.program_name, s.host_name, s.login_name FROM sys.dm_tran_locks AS l LEFT JOIN sys.dm_exec_sessions AS s ON s.session_id = l.request_session_id WHERE l.resource_type = 'APPLICATION' AND l.resource_database_id = DB_ID()";
     let rows = one.simple_query(query).await.unwrap().into_first_result().await.unwrap();
-    let own = server.sessions()[0].id;
-    let seen: Vec<_> = rows
+    let own_id = server.sessions()[0].id;
+    let actual: Vec<_> = rows
         .iter()
         .map(|row| (row.get::<i32, _>(0).unwrap(), row.get::<&str, _>(1).unwrap(), row.get::<&str, _>(2).unwrap()))
         .collect();
-    assert_eq!(seen, [(own, "S", "GRANT"), (own + 1, "X", "WAIT")]);
+    assert_eq!(actual, [(own_id, "S", "GRANT"), (own_id + 1, "X", "WAIT")]);
     let description = rows[0].get::<&str, _>(3).unwrap();
     assert!(description.starts_with(&format!("0:[{}]:(", &name[..32])), "{description}");
     assert_eq!(rows[0].get::<&str, _>(4), Some("tests"));
@@ -85,7 +85,7 @@ async fn views_show_holders_and_waiters() {
     server.permissions(Permissions { view_server_state: false, ..Permissions::default() });
     assert_eq!(error_number(batch(&mut one, query).await), 300);
     assert_eq!(
-        int(
+        query_int(
             &mut one,
             "IF EXISTS (SELECT 1 FROM sys.dm_exec_sessions WHERE session_id <> @@SPID) SELECT 1 ELSE SELECT 0"
         )
@@ -111,8 +111,8 @@ async fn doctor_queries_reflect_the_settings() {
         server.permissions(permissions);
         server.read_only(expected == 0);
         let row = driver.simple_query(query).await.unwrap().into_row().await.unwrap().unwrap();
-        for place in 0..5 {
-            assert_eq!(row.get::<i32, _>(place), Some(expected), "{place}");
+        for column in 0..5 {
+            assert_eq!(row.get::<i32, _>(column), Some(expected), "{column}");
         }
         assert_eq!(row.get::<i32, _>(5), Some(0));
         assert_eq!(row.get::<&str, _>(6), Some(if expected == 1 { "READ_WRITE" } else { "READ_ONLY" }));
@@ -131,12 +131,12 @@ async fn transaction_state_is_reported() {
     assert_eq!((row.get::<i32, _>(0), row.get::<&str, _>(1), row.get::<&str, _>(2)), (Some(0), Some("NoLock"), None));
     driver.begin_transaction().await.unwrap();
     let row = driver.query(query, &[&"x"]).await.unwrap().into_row().await.unwrap().unwrap();
-    let seen = (row.get::<i32, _>(0), row.get::<&str, _>(1), row.get::<&str, _>(2));
-    assert_eq!(seen, (Some(1), Some("NoLock"), Some("NoLock")));
+    let actual = (row.get::<i32, _>(0), row.get::<&str, _>(1), row.get::<&str, _>(2));
+    assert_eq!(actual, (Some(1), Some("NoLock"), Some("NoLock")));
 }
 
 #[tokio::test]
-async fn a_statement_that_is_not_understood_is_an_error_and_is_kept() {
+async fn unknown_statement_is_an_error_and_is_recorded() {
     let server = StandIn::start().expect("a server");
     let mut driver = connect(&server).await;
     assert_eq!(error_number(batch(&mut driver, "MERGE INTO t USING s ON 1 = 1").await), 102);

@@ -14,9 +14,9 @@ use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt};
 pub(crate) type Driver = Client<Compat<TcpStream>>;
 
 /// A generous timeout that no passing test reaches.
-pub(crate) const LONG: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns a driver configuration for `server` that encrypts only the login.
+/// Returns a driver configuration for `server` without encryption.
 pub(crate) fn config(server: &StandIn) -> Config {
     let (user, password) = server.credentials();
     let mut config = Config::new();
@@ -88,11 +88,11 @@ pub(crate) fn error_number<T: std::fmt::Debug>(result: tiberius::Result<T>) -> u
 }
 
 pub(crate) async fn spid(driver: &mut Driver) -> i32 {
-    int(driver, "SELECT CAST(@@SPID AS int)").await
+    query_int(driver, "SELECT CAST(@@SPID AS int)").await
 }
 
 /// Runs a batch that returns a single integer.
-pub(crate) async fn int(driver: &mut Driver, text: &str) -> i32 {
+pub(crate) async fn query_int(driver: &mut Driver, text: &str) -> i32 {
     let row = driver.simple_query(text).await.expect("a reply").into_row().await.expect("a row");
     row.expect("a row").get::<i32, _>(0).expect("a number")
 }
@@ -110,19 +110,19 @@ pub(crate) async fn batch(driver: &mut Driver, text: &str) -> tiberius::Result<(
 
 /// Waits until `resource` has the given number of waiters.
 pub(crate) async fn until_waiting(server: &StandIn, resource: &str, count: usize) {
-    let until = std::time::Instant::now() + LONG;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     let waiting = || server.locks().iter().filter(|row| !row.granted && row.resource == resource).count();
     while waiting() != count {
-        assert!(std::time::Instant::now() < until, "{:#?}", server.locks());
+        assert!(std::time::Instant::now() < deadline, "{:#?}", server.locks());
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
 /// Waits until nothing is held and nobody waits.
 pub(crate) async fn until_free(server: &StandIn) {
-    let until = std::time::Instant::now() + LONG;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while !server.locks().is_empty() {
-        assert!(std::time::Instant::now() < until, "{:#?}", server.locks());
+        assert!(std::time::Instant::now() < deadline, "{:#?}", server.locks());
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }

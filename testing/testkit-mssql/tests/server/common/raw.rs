@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use pilotman_testkit_mssql::StandIn;
 
-use super::LONG;
+use super::TIMEOUT;
 
 pub(crate) const BATCH: u8 = 0x01;
 pub(crate) const RPC: u8 = 0x03;
@@ -17,16 +17,16 @@ pub(crate) const PRELOGIN: u8 = 0x12;
 pub(crate) const LAST: u8 = 0x01;
 pub(crate) const RESET: u8 = 0x08;
 
-/// A token of a reply.
+/// A TDS token: one record of a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Token {
     Columns(usize),
     Row,
     Status(i32),
-    Returned,
+    ReturnValue,
     Error(i32),
     Info(i32),
-    Changed(u8),
+    EnvChange(u8),
     LoginAck,
     Done { kind: u8, status: u16 },
 }
@@ -37,18 +37,18 @@ impl Token {
     }
 }
 
-pub(crate) struct Raw {
+pub(crate) struct RawClient {
     pub(crate) stream: TcpStream,
     pub(crate) transaction: u64,
     columns: Vec<u8>,
 }
 
-impl Raw {
+impl RawClient {
     /// Connects without logging in.
     pub(crate) fn open(server: &StandIn) -> Self {
         let stream = TcpStream::connect(server.address()).expect("a connection");
         stream.set_nodelay(true).unwrap();
-        stream.set_read_timeout(Some(LONG)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self { stream, transaction: 0, columns: Vec::new() }
     }
 
@@ -57,7 +57,7 @@ impl Raw {
         let mut raw = Self::open(server);
         raw.send(PRELOGIN, LAST, &prelogin(2));
         let (kind, body) = raw.message();
-        assert_eq!((kind, body[raw_offset(&body, 1)]), (REPLY, 2));
+        assert_eq!((kind, body[option_offset(&body, 1)]), (REPLY, 2));
         let (user, password) = server.credentials();
         raw.send(LOGIN, LAST, &login7(user, password, server.database(), packet_size));
         let tokens = raw.reply();
@@ -80,8 +80,8 @@ impl Raw {
     }
 
     /// Turns `NOCOUNT` on.
-    pub(crate) fn quiet(mut self) -> Self {
-        self.ask("SET NOCOUNT ON");
+    pub(crate) fn with_nocount(mut self) -> Self {
+        self.query("SET NOCOUNT ON");
         self
     }
 
@@ -165,26 +165,26 @@ impl Raw {
 
     /// Reads the rest of a message that starts with the bytes in `read`.
     pub(crate) fn message_after(&mut self, read: &[u8]) -> (u8, Vec<u8>) {
-        let mut known = read.to_vec();
+        let mut buffered = read.to_vec();
         let mut whole = Vec::new();
         loop {
-            if known.len() < 8 {
-                let more = self.bytes(8 - known.len());
-                known.extend(more);
+            if buffered.len() < 8 {
+                let more = self.bytes(8 - buffered.len());
+                buffered.extend(more);
             }
-            let length = usize::from(u16::from_be_bytes([known[2], known[3]]));
-            if known.len() < length {
-                let more = self.bytes(length - known.len());
-                known.extend(more);
+            let length = usize::from(u16::from_be_bytes([buffered[2], buffered[3]]));
+            if buffered.len() < length {
+                let more = self.bytes(length - buffered.len());
+                buffered.extend(more);
             }
-            let rest = known.split_off(length);
-            let (kind, status) = (known[0], known[1]);
-            whole.extend_from_slice(&known[8..]);
+            let rest = buffered.split_off(length);
+            let (kind, status) = (buffered[0], buffered[1]);
+            whole.extend_from_slice(&buffered[8..]);
             if status & LAST != 0 {
                 assert!(rest.is_empty(), "bytes of another message were read");
                 return (kind, whole);
             }
-            known = rest;
+            buffered = rest;
         }
     }
 
@@ -200,7 +200,7 @@ impl Raw {
     }
 
     /// Runs a batch and returns its reply.
-    pub(crate) fn ask(&mut self, text: &str) -> Vec<Token> {
+    pub(crate) fn query(&mut self, text: &str) -> Vec<Token> {
         self.batch(text);
         self.reply()
     }
@@ -256,7 +256,7 @@ impl Raw {
                     assert_eq!(body[at], 0x26);
                     at += 2;
                     at += 1 + usize::from(body[at]);
-                    tokens.push(Token::Returned);
+                    tokens.push(Token::ReturnValue);
                 }
                 0xaa => tokens.push(Token::Error(i32_at(at + 2))),
                 0xab => tokens.push(Token::Info(i32_at(at + 2))),
@@ -268,7 +268,7 @@ impl Raw {
                     if matches!(body[at + 2], 9 | 10) {
                         self.transaction = 0;
                     }
-                    tokens.push(Token::Changed(body[at + 2]));
+                    tokens.push(Token::EnvChange(body[at + 2]));
                 }
                 0xfd..=0xff => {
                     tokens.push(Token::Done { kind, status: u16_at(at) });
@@ -300,7 +300,7 @@ pub(crate) fn prelogin(encryption: u8) -> Vec<u8> {
 }
 
 /// Returns the offset of an option's data in a PRELOGIN reply.
-pub(crate) fn raw_offset(body: &[u8], option: u8) -> usize {
+pub(crate) fn option_offset(body: &[u8], option: u8) -> usize {
     let entry = body.chunks(5).find(|entry| entry[0] == option).expect("the option");
     usize::from(u16::from_be_bytes([entry[1], entry[2]]))
 }
