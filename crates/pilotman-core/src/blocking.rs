@@ -44,7 +44,7 @@ macro_rules! name_and_cancel_methods {
             self.inner.name()
         }
 
-        /// Returns a copy whose waits end with [`ErrorKind::Cancelled`] when the token is cancelled.
+        /// Returns a copy whose waits end with [`ErrorKind::Cancelled`] when the cancel token is cancelled.
         #[must_use]
         pub fn with_cancel(&self, cancel: &CancelToken) -> Self {
             Self { inner: self.inner.clone(), cancel: Some(cancel.clone()) }
@@ -87,7 +87,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Blocks on a future until it completes or the token is cancelled.
+/// Blocks on a future until it completes or the cancel token is cancelled.
 fn wait<T>(cancel: Option<&CancelToken>, future: impl Future<Output = Result<T>>) -> Result<T> {
     let Some(cancel) = cancel else { return block_on(future) };
     // Don't make an attempt if the token is already cancelled.
@@ -196,7 +196,7 @@ impl Locks {
         Ok(block_on(self.0.try_acquire_all(names))?.map(MultiGuard))
     }
 
-    /// See [`crate::Locks::try_acquire_all_for`]. The wait can be ended by a token.
+    /// See [`crate::Locks::try_acquire_all_for`]. The wait can be ended by a [`CancelToken`].
     ///
     /// # Errors
     ///
@@ -281,7 +281,7 @@ macro_rules! acquire_methods {
         ///
         /// # Errors
         ///
-        /// Any error of the `async` method, or `Cancelled` if the token is cancelled.
+        /// Any error of the `async` method, or `Cancelled` if the cancel token is cancelled.
         pub fn try_acquire_for(&self, limit: Duration) -> Result<Option<$guard>> {
             Ok(wait(self.cancel.as_ref(), self.inner.try_acquire_for(limit))?.map($guard))
         }
@@ -290,7 +290,7 @@ macro_rules! acquire_methods {
         ///
         /// # Errors
         ///
-        /// Any error of the `async` method, or `Cancelled` if the token is cancelled.
+        /// Any error of the `async` method, or `Cancelled` if the cancel token is cancelled.
         pub fn acquire(&self) -> Result<$guard> {
             wait(self.cancel.as_ref(), self.inner.acquire()).map($guard)
         }
@@ -299,7 +299,7 @@ macro_rules! acquire_methods {
         ///
         /// # Errors
         ///
-        /// Any error of the `async` method, including `TimedOut`, or `Cancelled` if the token is cancelled.
+        /// Any error of the `async` method, including `TimedOut`, or `Cancelled` if the cancel token is cancelled.
         pub fn acquire_timeout(&self, limit: Duration) -> Result<$guard> {
             wait(self.cancel.as_ref(), self.inner.acquire_timeout(limit)).map($guard)
         }
@@ -309,20 +309,20 @@ macro_rules! acquire_methods {
 }
 
 /// Generates the lock option setters.
-macro_rules! options {
+macro_rules! option_setters {
     () => {
         setters!(Lock: lease(lease: Duration), retry(pause: Duration), hold_at_most(limit: Duration));
         setters!(Lock: max_poll_interval(pause: Duration), retry_unreachable(), without_token());
     };
 }
 
-macro_rules! fenced {
+macro_rules! fenced_and_run_methods {
     () => {
         /// Returns the same lock with guards that always have a fencing token.
         ///
         /// # Errors
         ///
-        /// `Unsupported` at once if the backend gives no tokens.
+        /// `Unsupported` at once if the backend doesn't support fencing tokens.
         pub fn fenced(&self) -> Result<Fenced> {
             Ok(Fenced { inner: self.inner.fenced()?, cancel: self.cancel.clone() })
         }
@@ -362,8 +362,8 @@ pub struct Lock {
 
 impl Lock {
     acquire_methods!(Guard);
-    options!();
-    fenced!();
+    option_setters!();
+    fenced_and_run_methods!();
 }
 
 /// The blocking form of [`crate::Mutex`].
@@ -388,8 +388,8 @@ pub struct Mutex {
 
 impl Mutex {
     acquire_methods!(Guard);
-    options!();
-    fenced!();
+    option_setters!();
+    fenced_and_run_methods!();
 
     /// See [`crate::Mutex::job`].
     pub fn job(&self) -> Job {
@@ -416,8 +416,8 @@ pub struct Semaphore {
 
 impl Semaphore {
     acquire_methods!(Guard);
-    options!();
-    fenced!();
+    option_setters!();
+    fenced_and_run_methods!();
 
     /// Returns the number of permits.
     pub fn permits(&self) -> u32 {
@@ -464,10 +464,10 @@ pub struct RwLock {
     cancel: Option<CancelToken>,
 }
 
-/// Generates the four acquire methods for one side of a reader-writer lock.
-macro_rules! side {
-    ($guard:ident, $what:literal, $now:ident, $within:ident, $forever:ident, $timeout:ident) => {
-        #[doc = concat!("Acquires a ", $what, " without waiting. Returns `None` if the lock is taken.")]
+/// Generates the four acquire methods for one mode of a reader-writer lock: read, write or upgradeable read.
+macro_rules! mode_methods {
+    ($guard:ident, $mode:literal, $now:ident, $within:ident, $forever:ident, $timeout:ident) => {
+        #[doc = concat!("Acquires a ", $mode, " without waiting. Returns `None` if the lock is taken.")]
         ///
         /// # Errors
         ///
@@ -476,29 +476,29 @@ macro_rules! side {
             Ok(block_on(self.inner.$now())?.map($guard))
         }
 
-        #[doc = concat!("Acquires a ", $what, ", waiting up to `limit`. Returns `None` on timeout.")]
+        #[doc = concat!("Acquires a ", $mode, ", waiting up to `limit`. Returns `None` on timeout.")]
         ///
         /// # Errors
         ///
-        /// Any error of the `async` method, or `Cancelled` if the token is cancelled.
+        /// Any error of the `async` method, or `Cancelled` if the cancel token is cancelled.
         pub fn $within(&self, limit: Duration) -> Result<Option<$guard>> {
             Ok(wait(self.cancel.as_ref(), self.inner.$within(limit))?.map($guard))
         }
 
-        #[doc = concat!("Acquires a ", $what, ", waiting as long as it takes.")]
+        #[doc = concat!("Acquires a ", $mode, ", waiting as long as it takes.")]
         ///
         /// # Errors
         ///
-        /// Any error of the `async` method, or `Cancelled` if the token is cancelled.
+        /// Any error of the `async` method, or `Cancelled` if the cancel token is cancelled.
         pub fn $forever(&self) -> Result<$guard> {
             wait(self.cancel.as_ref(), self.inner.$forever()).map($guard)
         }
 
-        #[doc = concat!("Acquires a ", $what, ", waiting up to `limit`.")]
+        #[doc = concat!("Acquires a ", $mode, ", waiting up to `limit`.")]
         ///
         /// # Errors
         ///
-        /// Any error of the `async` method, including `TimedOut`, or `Cancelled` if the token is cancelled.
+        /// Any error of the `async` method, including `TimedOut`, or `Cancelled` if the cancel token is cancelled.
         pub fn $timeout(&self, limit: Duration) -> Result<$guard> {
             wait(self.cancel.as_ref(), self.inner.$timeout(limit)).map($guard)
         }
@@ -506,9 +506,9 @@ macro_rules! side {
 }
 
 impl RwLock {
-    side!(Guard, "read", try_read, try_read_for, read, read_timeout);
-    side!(Guard, "write", try_write, try_write_for, write, write_timeout);
-    side!(
+    mode_methods!(Guard, "read", try_read, try_read_for, read, read_timeout);
+    mode_methods!(Guard, "write", try_write, try_write_for, write, write_timeout);
+    mode_methods!(
         UpgradeableGuard,
         "read that can become a write",
         try_upgradeable_read,
@@ -516,7 +516,7 @@ impl RwLock {
         upgradeable_read,
         upgradeable_read_timeout
     );
-    options!();
+    option_setters!();
     name_and_cancel_methods!();
 
     /// The shared side.

@@ -1,4 +1,4 @@
-//! What a backend can do. The conformance suite has cases for each claim.
+//! What a backend can do. The conformance suite has cases for each capability that a backend claims.
 
 use std::time::Duration;
 
@@ -71,7 +71,7 @@ pub struct Capabilities {
     pub writer_preference: bool,
     /// Waiters in different processes get the lock in arrival order.
     pub fifo: bool,
-    /// Fencing tokens.
+    /// When the backend issues fencing tokens.
     pub fencing: Fencing,
     /// A sentence for the docs, saying under which conditions (such as a restart) tokens keep increasing.
     pub fencing_scope: &'static str,

@@ -87,13 +87,13 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
 #[derive(Debug, Default)]
 struct Alarms {
     wakers: BTreeMap<Alarm, Waker>,
-    next: u64,
+    last_id: u64,
 }
 
 impl Alarms {
     fn add(&mut self, at: Time, waker: Waker) -> Alarm {
-        self.next += 1;
-        let alarm = Alarm { at, id: self.next };
+        self.last_id += 1;
+        let alarm = Alarm { at, id: self.last_id };
         self.wakers.insert(alarm, waker);
         alarm
     }
@@ -111,6 +111,7 @@ impl Alarms {
 /// A clock that tests advance by hand.
 #[derive(Debug, Default)]
 pub struct ManualClock {
+    /// The current time in nanoseconds, and the alarms.
     state: Mutex<(u64, Alarms)>,
 }
 

@@ -144,11 +144,11 @@ impl Error {
     /// Creates an [`ErrorKind::Lost`] error.
     pub fn lost(reason: LossReason) -> Self {
         let mut error = Self::new(ErrorKind::Lost, reason.message());
-        error.edit().loss = Some(reason);
+        error.inner_mut().loss = Some(reason);
         error
     }
 
-    fn edit(&mut self) -> &mut Inner {
+    fn inner_mut(&mut self) -> &mut Inner {
         Arc::make_mut(&mut self.0)
     }
 
@@ -156,7 +156,7 @@ impl Error {
     #[must_use]
     pub fn with_part(mut self, part: &str) -> Self {
         let message = format!("{part}: {}", self.0.message);
-        self.edit().message = message.into();
+        self.inner_mut().message = message.into();
         self
     }
 
@@ -164,7 +164,7 @@ impl Error {
     #[must_use]
     pub fn with_lock(mut self, lock: &str) -> Self {
         if self.0.lock.is_none() {
-            self.edit().lock = Some(lock.into());
+            self.inner_mut().lock = Some(lock.into());
         }
         self
     }
@@ -173,7 +173,7 @@ impl Error {
     #[must_use]
     pub fn with_backend(mut self, backend: &'static str) -> Self {
         if self.0.backend.is_none() {
-            self.edit().backend = Some(backend);
+            self.inner_mut().backend = Some(backend);
         }
         self
     }
@@ -181,35 +181,36 @@ impl Error {
     /// Adds advice: what the reader can do.
     #[must_use]
     pub fn with_advice(mut self, advice: impl Into<Cow<'static, str>>) -> Self {
-        self.edit().advice = Some(advice.into());
+        self.inner_mut().advice = Some(advice.into());
         self
     }
 
     /// Adds the cause. It must not contain a secret.
     #[must_use]
     pub fn with_source(mut self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
-        self.edit().source = Some(Arc::new(source));
+        self.inner_mut().source = Some(Arc::new(source));
         self
     }
 
     /// Adds the votes of a quorum.
     #[must_use]
     pub fn with_votes(mut self, votes: Votes) -> Self {
-        self.edit().votes = Some(Arc::new(votes));
+        self.inner_mut().votes = Some(Arc::new(votes));
         self
     }
 
     /// Sets whether trying again can help.
     #[must_use]
     pub fn retryable(mut self, retryable: bool) -> Self {
-        self.edit().retryable = retryable;
+        self.inner_mut().retryable = retryable;
         self
     }
 
-    /// Sets whether the operation is known to have changed nothing.
+    /// Sets whether the failed operation is known to have changed nothing at the backend. `false` means that it may
+    /// have taken effect.
     #[must_use]
     pub fn no_effect(mut self, no_effect: bool) -> Self {
-        self.edit().no_effect = no_effect;
+        self.inner_mut().no_effect = no_effect;
         self
     }
 

@@ -12,14 +12,15 @@ pub use gate::FenceGate;
 /// The maximum length of [`Fence::source`] in bytes. It must fit a column in the SQL fence tables.
 const MAX_SOURCE_BYTES: usize = 64;
 
-/// A fencing token, together with the lock name and source that identify its sequence.
+/// A fencing token, together with what identifies its sequence: the lock's name, and the *source*, which is the backend
+/// and the kind of lock.
 ///
 /// A paused holder can resume after losing its lock and write stale data. To prevent that, send a fence with each
 /// write. The resource remembers the newest fence of each lock, and rejects older ones with [`ErrorKind::Stale`].
-/// Fences are ordered by [epoch](Self::epoch), then by [token](Self::token). An equal fence comes from the same holder,
-/// and is accepted.
+/// Fences are ordered by [epoch](Self::epoch), a number that you raise if the backend loses its token counters, then by
+/// [token](Self::token). An equal fence comes from the same holder, and is accepted.
 ///
-/// [`Guard::fence`](crate::Guard::fence) and [`FencedGuard::fence`](crate::FencedGuard::fence) return it. It is
+/// [`Guard::fence`](crate::Guard::fence) and [`FencedGuard::fence`](crate::FencedGuard::fence) return a fence. It is
 /// independent of the guard, and can be sent to another service as a line of text that fits an HTTP header:
 ///
 /// ```
@@ -141,7 +142,7 @@ impl Fence {
 /// Formats the fence as a URL query in printable ASCII: `lock=NAME&source=SOURCE&epoch=EPOCH&token=TOKEN`.
 impl fmt::Display for Fence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (lock, source) = (Encoded(self.lock()), Encoded(&self.source));
+        let (lock, source) = (PercentEncoded(self.lock()), PercentEncoded(&self.source));
         write!(f, "lock={lock}&source={source}&epoch={}&token={}", self.epoch, self.token)
     }
 }
@@ -172,9 +173,9 @@ impl FromStr for Fence {
         }
         let required = |value: Option<String>, name: &str| value.ok_or_else(|| refuse(format!("it has no {name}")));
         let (lock, source, token) = (required(lock, "lock")?, required(source, "source")?, required(token, "token")?);
-        let token = number(&token).ok_or_else(|| refuse("its token is not an unsigned 64-bit integer".into()))?;
+        let token = parse_digits(&token).ok_or_else(|| refuse("its token is not an unsigned 64-bit integer".into()))?;
         let epoch = match epoch {
-            Some(epoch) => number(&epoch).and_then(|epoch| u32::try_from(epoch).ok()),
+            Some(epoch) => parse_digits(&epoch).and_then(|epoch| u32::try_from(epoch).ok()),
             None => Some(0),
         };
         let epoch = epoch.ok_or_else(|| refuse("its epoch is not an unsigned 32-bit integer".into()))?;
@@ -182,15 +183,15 @@ impl FromStr for Fence {
     }
 }
 
-/// Digits only: `parse` would accept a sign.
-fn number(digits: &str) -> Option<u64> {
+/// Parses a number that consists only of digits. `str::parse` alone would accept a sign.
+fn parse_digits(digits: &str) -> Option<u64> {
     digits.parse().ok().filter(|_| digits.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 /// Percent-encodes everything except characters that are safe in queries, HTTP headers and quoted shell words.
-struct Encoded<'a>(&'a str);
+struct PercentEncoded<'a>(&'a str);
 
-impl fmt::Display for Encoded<'_> {
+impl fmt::Display for PercentEncoded<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for byte in self.0.bytes() {
             match byte {

@@ -31,7 +31,7 @@ impl Labels {
     /// `Misconfigured` for other characters, an empty key or value, or labels of more than [`Self::MAX_LENGTH`]
     /// characters.
     pub fn of<K: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (K, V)>) -> Result<Self> {
-        let labels = pairs.into_iter().map(|(key, value)| label(key.as_ref(), value.as_ref()));
+        let labels = pairs.into_iter().map(|(key, value)| format_label(key.as_ref(), value.as_ref()));
         let text = labels.collect::<Result<Vec<_>>>()?.join(" ");
         if text.len() > Self::MAX_LENGTH {
             let (length, limit) = (text.len(), Self::MAX_LENGTH);
@@ -47,7 +47,7 @@ impl Labels {
     }
 }
 
-fn label(key: &str, value: &str) -> Result<String> {
+fn format_label(key: &str, value: &str) -> Result<String> {
     let advise = |error: Error| error.with_advice("write KEY=VALUE, such as deploy=blue");
     let is_key_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_' | '/');
     if key.is_empty() || !key.chars().all(is_key_char) {

@@ -18,7 +18,7 @@
 //!
 //! Events go to [`tracing`] with these fields: `lock.name`, `lock.backend`, `lock.primitive`, `lock.token`,
 //! `lock.queue`, `lock.loss`, `lock.remaining_ms`, `lock.local_hand_off`, `lock.count`, `lock.lease`, `error`; an
-//! acquire runs in the span `acquire`, a batch of renewals in `renew`, background work in `give_back`. Waiting,
+//! acquire runs in the span `acquire`, a batch of renewals in `renew`, background releases in `give_back`. Waiting,
 //! acquiring and releasing are `DEBUG`; a failed renewal, a loss and background errors are `WARN`.
 //!
 //! # Metrics

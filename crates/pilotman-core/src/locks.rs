@@ -57,7 +57,7 @@ impl LocksBuilder {
         self
     }
 
-    /// Sets the source of owner ids and jitter. The default is [`SystemRandom`].
+    /// Sets the source of attempt ids and jitter. The default is [`SystemRandom`].
     pub fn random(mut self, random: Arc<dyn Random>) -> Self {
         self.random = random;
         self
@@ -244,7 +244,7 @@ impl Locks {
         Ok(target)
     }
 
-    /// Returns the physical name.
+    /// Returns the file, key or row that the backend uses for this lock.
     ///
     /// # Errors
     ///
@@ -310,7 +310,7 @@ impl Locks {
         self.engine.call_backend(async move { backend.list().await }).await
     }
 
-    /// Breaks the lock and returns its former holders. They keep running until their guards report the loss; each
+    /// Breaks the lock and returns its former holders. They don't notice until their guards report the loss; each
     /// backend's page says when that happens. Fencing tokens keep increasing.
     ///
     /// # Errors
@@ -347,7 +347,7 @@ impl Locks {
     }
 
     /// Checks that the backend is configured safely, and returns the findings, most severe first. Changes nothing. A
-    /// check that isn't permitted yields a note.
+    /// check that the server doesn't permit yields a finding of severity `Note`.
     ///
     /// # Errors
     ///

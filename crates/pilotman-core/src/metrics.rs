@@ -129,7 +129,7 @@ impl Labels {
 
 #[cfg(not(feature = "metrics"))]
 #[rustfmt::skip]
-mod off {
+mod disabled {
     use super::*;
 
     impl Labels {

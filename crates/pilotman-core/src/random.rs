@@ -1,4 +1,4 @@
-//! An injectable random source. Owner ids must be unguessable, but simulations need repeatable jitter.
+//! An injectable random source. Attempt ids must be unguessable, but simulations need repeatable jitter.
 
 use std::fmt;
 use std::sync::Mutex;

@@ -20,7 +20,7 @@ pub(crate) fn wake_all(wakers: impl IntoIterator<Item = Waker>) {
 #[derive(Debug, Default)]
 pub(crate) struct Wakers {
     waiting: Vec<(u64, Waker)>,
-    next: u64,
+    last_id: u64,
 }
 
 impl Wakers {
@@ -29,8 +29,8 @@ impl Wakers {
     #[must_use]
     pub(crate) fn set(&mut self, id: &mut Option<u64>, waker: &Waker) -> Option<Waker> {
         let id = *id.get_or_insert_with(|| {
-            self.next += 1;
-            self.next
+            self.last_id += 1;
+            self.last_id
         });
         match self.waiting.iter_mut().find(|(known, _)| *known == id) {
             Some((_, known)) if known.will_wake(waker) => None,
@@ -45,8 +45,8 @@ impl Wakers {
     /// Removes a waker. Drop it outside any mutex, because wakers run arbitrary code.
     #[must_use]
     pub(crate) fn remove(&mut self, id: u64) -> Option<Waker> {
-        let at = self.waiting.iter().position(|(known, _)| *known == id)?;
-        Some(self.waiting.swap_remove(at).1)
+        let index = self.waiting.iter().position(|(known, _)| *known == id)?;
+        Some(self.waiting.swap_remove(index).1)
     }
 
     /// Removes all wakers.

@@ -59,7 +59,7 @@ pub(crate) type Failures = Arc<Mutex<HashMap<String, Error>>>;
 pub struct TestLocks {
     locks: Locks,
     /// Simulates another process.
-    others: Locks,
+    other_process: Locks,
     clock: Arc<ManualClock>,
     failures: Failures,
 }
@@ -69,8 +69,8 @@ impl TestLocks {
     pub fn new() -> Self {
         let (clock, failures) = (ManualClock::new(), Failures::default());
         let backend = MemoryBackend::failing(failures.clone());
-        let others = Locks::builder(backend.sibling()).clock(clock.clone()).build();
-        Self { locks: Locks::builder(backend).clock(clock.clone()).build(), others, clock, failures }
+        let other_process = Locks::builder(backend.sibling()).clock(clock.clone()).build();
+        Self { locks: Locks::builder(backend).clock(clock.clone()).build(), other_process, clock, failures }
     }
 
     /// The locks for the code under test. They are also a [`LockProvider`](crate::LockProvider).
@@ -86,7 +86,7 @@ impl TestLocks {
     ///
     /// If the mutex is held already.
     pub fn hold(&self, name: &str) -> Guard {
-        let guard = pollster::block_on(self.others.mutex(name).try_acquire());
+        let guard = pollster::block_on(self.other_process.mutex(name).try_acquire());
         guard.ok().flatten().unwrap_or_else(|| panic!("the mutex '{name}' is already held, or its name is invalid"))
     }
 
@@ -96,7 +96,7 @@ impl TestLocks {
     ///
     /// If nobody holds the mutex.
     pub fn lose(&self, name: &str) {
-        let broken = pollster::block_on(self.others.force_release(name, Primitive::Mutex));
+        let broken = pollster::block_on(self.other_process.force_release(name, Primitive::Mutex));
         assert!(broken.is_ok_and(|holders| !holders.is_empty()), "nobody holds the mutex '{name}'");
     }
 

@@ -42,7 +42,7 @@ pub enum Vote {
     Open,
 }
 
-/// The result of a vote.
+/// The overall result of the nodes' votes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Verdict {
@@ -60,8 +60,8 @@ impl Votes {
         Self { needed, nodes: nodes.into_iter().map(|(node, vote)| NodeVote { node, vote }).collect() }
     }
 
-    fn count(&self, which: impl Fn(&Vote) -> bool) -> usize {
-        self.nodes.iter().filter(|node| which(&node.vote)).count()
+    fn count(&self, predicate: impl Fn(&Vote) -> bool) -> usize {
+        self.nodes.iter().filter(|node| predicate(&node.vote)).count()
     }
 
     /// Returns the number of nodes that granted the lock.
@@ -79,15 +79,15 @@ impl Votes {
         self.count(|vote| matches!(vote, Vote::Failed(_) | Vote::SetAside))
     }
 
-    /// Returns the result.
+    /// Returns the overall result.
     pub fn verdict(&self) -> Verdict {
         let (granted, conflicted) = (self.granted(), self.conflicted());
-        let open = self.count(|vote| matches!(vote, Vote::Open));
+        let pending = self.count(|vote| matches!(vote, Vote::Open));
         // The conflicts alone rule out a quorum, however the pending nodes vote.
         let is_quorum_impossible = conflicted + self.needed > self.nodes.len();
         match granted + conflicted {
             _ if granted >= self.needed => Verdict::Acquired,
-            answered if answered >= self.needed || is_quorum_impossible && answered + open >= self.needed => {
+            answered if answered >= self.needed || is_quorum_impossible && answered + pending >= self.needed => {
                 Verdict::Conflicted
             }
             _ => Verdict::NoQuorum,

@@ -26,12 +26,13 @@ fn forked_child_is_independent_of_its_parent() {
     a_child_does_not_cancel_requests_of_its_parent();
 }
 
-/// A direct backend that grants the first attempt and never answers another direct request.
+/// A backend whose requests run in the caller's own task. It grants the first attempt, and never answers later requests
+/// of that kind.
 #[derive(Debug, Default)]
 struct SilentBackend {
     is_held: AtomicBool,
     /// The number of background releases and abandons.
-    undone: Arc<AtomicU32>,
+    cleanups: Arc<AtomicU32>,
 }
 
 impl Backend for SilentBackend {
@@ -58,12 +59,12 @@ impl Backend for SilentBackend {
     }
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
-        self.undone.fetch_add(1, Ordering::SeqCst);
+        self.cleanups.fetch_add(1, Ordering::SeqCst);
         Box::pin(async { attempts.iter().map(|_| Ok(())).collect() })
     }
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
-        self.undone.fetch_add(1, Ordering::SeqCst);
+        self.cleanups.fetch_add(1, Ordering::SeqCst);
         Box::pin(async { holds.iter().map(|_| Ok(Released::Free { others_wait: false })).collect() })
     }
 
@@ -91,7 +92,7 @@ impl DirectBackend for SilentBackend {
 
 fn a_child_does_not_cancel_requests_of_its_parent() {
     let backend = SilentBackend::default();
-    let undone = backend.undone.clone();
+    let cleanups = backend.cleanups.clone();
     let locks = Locks::new(backend);
     let guard = block_on(locks.mutex("a").acquire()).unwrap();
     let other = locks.mutex("b");
@@ -101,7 +102,7 @@ fn a_child_does_not_cancel_requests_of_its_parent() {
     let child = Child::fork(|| {
         drop(requests);
         std::thread::sleep(Duration::from_millis(100));
-        undone.load(Ordering::SeqCst) == 0
+        cleanups.load(Ordering::SeqCst) == 0
     });
     assert_eq!(child.join(), Some(0), "the child must not use the parent's connection");
 }
@@ -123,7 +124,7 @@ fn a_child_can_make_locks_of_its_own() {
 
 fn a_child_does_not_set_the_timer_of_its_parent() {
     let clock = SystemClock::new();
-    let far = clock.arm(clock.now().after(Duration::from_secs(3600)), Waker::noop().clone());
+    let distant_alarm = clock.arm(clock.now().after(Duration::from_secs(3600)), Waker::noop().clone());
     let (mut is_armed, mut armed) = std::io::pipe().unwrap();
     let child = Child::fork(|| {
         let is_signalled = is_armed.read_exact(&mut [0]).is_ok();
@@ -140,7 +141,7 @@ fn a_child_does_not_set_the_timer_of_its_parent() {
         assert!(start.elapsed() < TIMEOUT, "the child must not delay the parent's alarm");
         std::thread::sleep(Duration::from_millis(5));
     }
-    clock.disarm(far);
+    clock.disarm(distant_alarm);
 }
 
 /// A forked child, killed when it is dropped.
@@ -157,9 +158,9 @@ impl Child {
         // no other thread is busy.
         match unsafe { libc::fork() } {
             0 => {
-                let good = catch_unwind(AssertUnwindSafe(work)).unwrap_or(false);
+                let passed = catch_unwind(AssertUnwindSafe(work)).unwrap_or(false);
                 // SAFETY: `_exit` has no preconditions.
-                unsafe { libc::_exit(i32::from(!good)) }
+                unsafe { libc::_exit(i32::from(!passed)) }
             }
             pid if pid > 0 => Self { pid, ended: false },
             _ => panic!("fork: {}", std::io::Error::last_os_error()),

@@ -14,11 +14,12 @@ use metrics::{
 };
 use pilotman_core::{Locks, Primitive};
 
-/// A recorder that sums values by name and labels. For histograms, it counts the samples.
+/// A recorder that sums values by name and labels. For histograms, it counts the samples. The second field has the
+/// names of the metrics that were described.
 #[derive(Clone, Default)]
 struct Sums(Arc<Mutex<BTreeMap<String, f64>>>, Arc<Mutex<BTreeSet<String>>>);
 
-struct Cell(Sums, String);
+struct Series(Sums, String);
 
 impl Sums {
     /// Returns the global recorder, installing it on first use.
@@ -39,10 +40,10 @@ impl Sums {
         self.all().get(metric).copied().unwrap_or_default()
     }
 
-    fn cell(&self, key: &Key) -> Arc<Cell> {
+    fn series(&self, key: &Key) -> Arc<Series> {
         let labels: BTreeSet<_> = key.labels().map(|label| format!("{}={}", label.key(), label.value())).collect();
         let labels: Vec<_> = labels.into_iter().collect();
-        Arc::new(Cell(self.clone(), format!("{}{{{}}}", key.name(), labels.join(","))))
+        Arc::new(Series(self.clone(), format!("{}{{{}}}", key.name(), labels.join(","))))
     }
 
     fn described(&self, name: &KeyName, description: &SharedString) {
@@ -51,13 +52,13 @@ impl Sums {
     }
 }
 
-impl Cell {
+impl Series {
     fn add(&self, value: f64) {
         *self.0.all().entry(self.1.clone()).or_default() += value;
     }
 }
 
-impl CounterFn for Cell {
+impl CounterFn for Series {
     fn increment(&self, by: u64) {
         self.add(by as f64);
     }
@@ -67,7 +68,7 @@ impl CounterFn for Cell {
     }
 }
 
-impl GaugeFn for Cell {
+impl GaugeFn for Series {
     fn increment(&self, by: f64) {
         self.add(by);
     }
@@ -81,7 +82,7 @@ impl GaugeFn for Cell {
     }
 }
 
-impl HistogramFn for Cell {
+impl HistogramFn for Series {
     fn record(&self, value: f64) {
         assert!(value.is_finite() && value >= 0.0, "{} is {value}", self.1);
         self.add(1.0);
@@ -102,15 +103,15 @@ impl Recorder for Sums {
     }
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        Counter::from_arc(self.cell(key))
+        Counter::from_arc(self.series(key))
     }
 
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        Gauge::from_arc(self.cell(key))
+        Gauge::from_arc(self.series(key))
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        Histogram::from_arc(self.cell(key))
+        Histogram::from_arc(self.series(key))
     }
 }
 
@@ -154,9 +155,9 @@ async fn every_metric_is_recorded_and_described() {
 /// Checks the exact counts after each step. No other test may use the same `kind` and `primitive`.
 async fn assert_exact_counts(kind: &str, locks: Locks, primitive: Primitive) {
     let sums = Sums::get();
-    let metric = |name: &str, more: &str| {
+    let metric = |name: &str, extra_label: &str| {
         let mut labels = vec![format!("backend={kind}"), format!("primitive={primitive}")];
-        labels.extend((!more.is_empty()).then(|| more.to_owned()));
+        labels.extend((!extra_label.is_empty()).then(|| extra_label.to_owned()));
         labels.sort();
         sums.sum(&format!("{name}{{{}}}", labels.join(",")))
     };

@@ -1,6 +1,6 @@
-//! A minimal X.509 parser for two fields that the TLS library ignores. Other clients check the common name if there are
-//! no subject alternative names. The public key is needed for version 1 certificates, which PostgreSQL's own
-//! instructions produce.
+//! A minimal X.509 parser for two fields that the TLS library ignores: the common name and the public key. The common
+//! name is needed because other database clients check it if there are no subject alternative names. The public key is
+//! needed for version 1 certificates, which the commands in PostgreSQL's documentation produce.
 
 const SEQUENCE: u8 = 0x30;
 const VERSION: u8 = 0xA0;

@@ -23,13 +23,13 @@ pub(crate) struct ConnectPermit<'a> {
     gate: &'a ConnectGate,
     _lock: tokio::sync::MutexGuard<'a, ()>,
     /// The number of failures when the permit was requested.
-    before: u64,
+    earlier_failures: u64,
 }
 
 impl ConnectGate {
     pub(crate) async fn permit(&self) -> ConnectPermit<'_> {
-        let before = self.failures().count;
-        ConnectPermit { _lock: self.permit.lock().await, gate: self, before }
+        let earlier_failures = self.failures().count;
+        ConnectPermit { _lock: self.permit.lock().await, gate: self, earlier_failures }
     }
 
     fn failures(&self) -> std::sync::MutexGuard<'_, Failures> {
@@ -42,7 +42,7 @@ impl ConnectPermit<'_> {
     /// after the same delay.
     pub(crate) fn failure_while_waiting(&self) -> Option<Error> {
         let failures = self.gate.failures();
-        failures.last.clone().filter(|_| failures.count > self.before)
+        failures.last.clone().filter(|_| failures.count > self.earlier_failures)
     }
 
     pub(crate) fn record_failure(&self, error: &Error) {

@@ -37,8 +37,8 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
 
 /// A request for a lock, in the server's terms.
 pub trait Request: Clone + Send + Sync + 'static {
-    /// Requests with equal keys ask for the same lock. A session acquires such a lock again only through
-    /// [`Session::try_lock`], which gets the existing holds.
+    /// Requests with equal keys ask for the same lock. A session that already holds a lock acquires it again only
+    /// through [`Session::try_lock`], which is passed the existing holds.
     type Key: Clone + Eq + Hash + Send + Sync + 'static;
 
     /// Returns the key of the lock.
@@ -70,7 +70,7 @@ pub enum Attempted<C> {
     Granted(Granted<C>),
     /// Others hold the lock.
     Contended,
-    /// This session can't answer; another one may.
+    /// This session can't decide the attempt, so it should be repeated on another session.
     Elsewhere,
 }
 
@@ -154,7 +154,7 @@ pub trait Session: Send + 'static {
         stop: Stop,
     ) -> impl Future<Output = Result<Option<Granted<Self::Cookie>>>> + Send;
 
-    /// Releases holds of this session. Returns for each whether it existed.
+    /// Releases holds of this session. Returns, for each hold, whether the server still had it.
     ///
     /// # Errors
     ///
@@ -222,7 +222,7 @@ pub trait Session: Send + 'static {
     ///
     /// # Errors
     ///
-    /// Returns an error if it doesn't.
+    /// Returns an error if the server doesn't answer.
     ///
     /// # Cancel safety
     ///
@@ -239,9 +239,9 @@ pub trait Session: Send + 'static {
     /// Completes when the connection has ended. If the driver can't watch its socket, the future never completes.
     fn closed(&self) -> BoxFuture<'static, ()>;
 
-    /// Returns how long a session with holds may be idle before it is pinged. The value is capped at half a heartbeat.
-    /// Override this if the driver can't watch its socket, and so detects a closed connection only by sending a
-    /// request.
+    /// Returns how long a session with holds may be idle before it is pinged. The value is capped at half of
+    /// [`SessionOptions::heartbeat`](crate::SessionOptions::heartbeat). Override this if the driver can't watch its
+    /// socket, and so detects a closed connection only by sending a request.
     fn longest_silence(&self) -> Option<Duration> {
         None
     }

@@ -38,13 +38,13 @@ impl EnvironmentCell {
         Ok(Sleep::new(self.get()?.clock.clone(), time))
     }
 
-    /// Runs `work` with a timeout. After `limit`, drops it and returns the error that `late` creates.
+    /// Runs `work` with a timeout. After `limit`, drops it and returns the error that `timeout_error` creates.
     pub async fn within<T>(
         &self,
         limit: Duration,
         work: impl Future<Output = Result<T>>,
-        late: impl FnOnce() -> Error,
+        timeout_error: impl FnOnce() -> Error,
     ) -> Result<T> {
-        within(&self.get()?.clock, limit, work).await.unwrap_or_else(|| Err(late()))
+        within(&self.get()?.clock, limit, work).await.unwrap_or_else(|| Err(timeout_error()))
     }
 }

@@ -2,7 +2,8 @@
 
 use pilotman_core::{Error, Fence, Result};
 
-/// Fails with `InvalidName` if a lock name is too long for the fence table. `length` and `max` are measured in `unit`.
+/// Fails with `InvalidName` if a lock name is too long for `pilotman_fence`, the table that stores each lock's newest
+/// token. `length` and `max` are measured in `unit`.
 pub fn check_length(length: usize, max: usize, unit: &str) -> Result<()> {
     match length <= max {
         true => Ok(()),

@@ -50,21 +50,23 @@ where
     S: Send + 'static,
     F: Future<Output = Result<S>> + Send + 'static,
 {
-    let one_host = |host: Host| {
+    let try_host = |host: Host| {
         let (clock, open) = (clock.clone(), open.clone());
         async move {
-            let (deadline, late) = (clock.now().after(limit), connect_timed_out(&host, limit));
-            let addresses = within(&clock, limit, Box::pin(resolve(&host))).await.ok_or_else(|| late.clone())??;
-            // Each address times out by itself, so that a silent one doesn't hide the error of another.
-            let one_address = |address| {
-                let (clock, late, opening) = (clock.clone(), late.clone(), Box::pin(open(host.clone(), address)));
-                async move { within(&clock, deadline.since(clock.now()), opening).await.unwrap_or(Err(late)) }
+            let (deadline, timeout_error) = (clock.now().after(limit), connect_timed_out(&host, limit));
+            let addresses =
+                within(&clock, limit, Box::pin(resolve(&host))).await.ok_or_else(|| timeout_error.clone())??;
+            // Each address has its own timer, so that an unresponsive one doesn't hide the error of another.
+            let try_address = |address| {
+                let (clock, timeout_error, opening) =
+                    (clock.clone(), timeout_error.clone(), Box::pin(open(host.clone(), address)));
+                async move { within(&clock, deadline.since(clock.now()), opening).await.unwrap_or(Err(timeout_error)) }
             };
-            let opened = first_success(&clock, addresses, ADDRESS_HEAD_START, one_address).await;
+            let opened = first_success(&clock, addresses, ADDRESS_HEAD_START, try_address).await;
             opened.unwrap_or_else(|| Err(unresolved(&host)))
         }
     };
-    let opened = first_success(clock, Vec::from(hosts), HOST_HEAD_START, one_host).await;
+    let opened = first_success(clock, Vec::from(hosts), HOST_HEAD_START, try_host).await;
     opened.unwrap_or_else(|| Err(Error::misconfigured("no host is set")))
 }
 

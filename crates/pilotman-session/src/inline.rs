@@ -15,7 +15,7 @@ use pilotman_core::backend::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::coop::unconstrained;
 
-/// The maximum number of polls in one [`run_inline`], so that a caller doesn't keep working for others.
+/// The maximum number of polls in one [`run_inline`], so that a caller doesn't keep running other callers' statements.
 const MAX_POLLS: usize = 4;
 
 thread_local! {
@@ -45,10 +45,10 @@ struct State {
 /// `future` must not block, yield to the runtime, or depend on its thread.
 pub async fn allow_inline(future: impl Future<Output = ()> + Send + 'static) {
     let state = Mutex::new(State { future: Some(Box::pin(future)), ..State::default() });
-    let owner = Owner(Arc::new(InlineTask { runtime: Handle::current(), state }));
+    let drop_guard = TaskDropGuard(Arc::new(InlineTask { runtime: Handle::current(), state }));
     poll_fn(|cx| {
-        owner.0.state().waker = Some(cx.waker().clone());
-        owner.0.poll()
+        drop_guard.0.state().waker = Some(cx.waker().clone());
+        drop_guard.0.poll()
     })
     .await;
 }
@@ -59,8 +59,8 @@ pub(crate) fn run_inline<T>(send: impl FnOnce() -> T) -> T {
     let result = send();
     for task in std::iter::from_fn(|| WOKEN.with_borrow_mut(|woken| woken.as_mut()?.pop())).take(MAX_POLLS) {
         let _runtime = task.runtime.enter();
-        // If the caller's budget ran out, Tokio would leave the task's wake-up to the caller's runtime, which may
-        // block.
+        // If the caller's cooperative scheduling budget ran out, Tokio would leave the task's wake-up to the caller's
+        // runtime, which may block.
         let poll = pin!(unconstrained(poll_fn(|_| task.poll())));
         if poll.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             task.wake_runtime();
@@ -136,10 +136,10 @@ impl Wake for InlineTask {
     }
 }
 
-/// Drops the future when the runtime drops the task, although wakers still refer to it.
-struct Owner(Arc<InlineTask>);
+/// Drops the future when the runtime drops the task, even if wakers still refer to it.
+struct TaskDropGuard(Arc<InlineTask>);
 
-impl Drop for Owner {
+impl Drop for TaskDropGuard {
     fn drop(&mut self) {
         let state = std::mem::replace(&mut *self.0.state(), State { is_over: true, ..State::default() });
         drop(state);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn caller_without_budget_runs_the_task() {
+    async fn caller_without_coop_budget_runs_the_task() {
         let ((requests, _task), (reply, mut answer)) = (responder().await, oneshot::channel());
         while coop::has_budget_remaining() {
             coop::consume_budget().await;

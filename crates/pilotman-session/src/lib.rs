@@ -2,7 +2,7 @@
 //!
 //! A backend implements [`Driver`] and [`Session`] for its database. [`Sessions`] does the rest:
 //!
-//! - **Own sessions.** It never uses an application's connection pool.
+//! - **Dedicated sessions.** It opens its own, and never uses an application's connection pool.
 //! - **Many holds on one session.** An attempt that doesn't wait runs on a session that already has holds. A wait runs
 //!   only on a session without holds, so a release never queues behind a wait.
 //! - **One task for each session** runs its statements in order. If a caller drops its future, the statement still
@@ -18,7 +18,7 @@
 //! | `backend` | the methods shared by all session-based backends |
 //! | `options` | limits, idle timeout and heartbeat |
 //! | `sessions` | the functions that a backend calls: attempts, releases, upgrades |
-//! | `waits` | waits on the server, and their restart after a failure |
+//! | `waits` | waiting for a lock on the server, and resuming after a failure |
 //! | `pool` | all sessions: choosing one, opening more |
 //! | `registry` | the open sessions, shared by the pool and their tasks |
 //! | `connect_gate` | opens sessions one at a time |

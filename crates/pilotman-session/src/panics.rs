@@ -5,16 +5,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::task::Poll;
 
-/// Runs `work`, and turns a panic into an error by passing a message to `broken`. Close the connection after such an
-/// error: its state is unknown.
+/// Runs `work`, and turns a panic into an error by passing a message to `make_error`. Close the connection after such
+/// an error: its state is unknown.
 pub async fn catch_panic<T, E>(
     work: impl Future<Output = Result<T, E>> + Send,
-    broken: impl Fn(&'static str) -> E + Send,
+    make_error: impl Fn(&'static str) -> E + Send,
 ) -> Result<T, E> {
     let mut work = pin!(work);
     poll_fn(move |cx| {
         catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(cx)))
-            .unwrap_or_else(|_| Poll::Ready(Err(broken("the driver can't read the server's answer"))))
+            .unwrap_or_else(|_| Poll::Ready(Err(make_error("the driver can't read the server's answer"))))
     })
     .await
 }

@@ -21,9 +21,9 @@ use crate::registry::{Registry, SessionDropGuard};
 use crate::session_handle::{Command, Placement, SessionHandle};
 use crate::task::Task;
 
-/// The poll interval of a locally queued waiter. Jitter can double it.
+/// The poll interval of a waiter that has no session to wait on. Jitter can double it.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a wait queues for a session without holds.
+/// How long a caller waits for a session without holds to become available.
 const FREE_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The sessions of one backend.
@@ -32,6 +32,7 @@ pub(crate) struct Pool<D: Driver> {
     pub(crate) options: SessionOptions,
     pub(crate) environment: EnvironmentCell,
     pub(crate) registry: Arc<Registry<D::Session>>,
+    /// Limits how many sessions wait for locks at the same time.
     pub(crate) waiting: Semaphore,
     connect_gate: ConnectGate,
     pub(crate) closed: AtomicBool,
@@ -45,28 +46,28 @@ pub(crate) enum Opened<T> {
     Found(T),
     /// A new session was added.
     Added,
-    /// The limit is reached.
+    /// `max_sessions` are already open.
     Full,
 }
 
-/// A session that is reserved for one wait or one `Sessions::visit` call.
+/// A session that is reserved for one wait, or for one other query (`Sessions::visit`).
 pub(crate) struct Reserved<D: Driver> {
     pool: Arc<Pool<D>>,
     pub(crate) handle: Arc<SessionHandle<D::Session>>,
-    owned: bool,
+    owns_reservation: bool,
 }
 
 impl<D: Driver> Reserved<D> {
-    /// Transfers the reservation to the session's task, which ends it.
+    /// Transfers the reservation to the session's task, which clears the reservation after the command.
     pub(crate) fn transfer_to_task(mut self) -> Arc<SessionHandle<D::Session>> {
-        self.owned = false;
+        self.owns_reservation = false;
         self.handle.clone()
     }
 }
 
 impl<D: Driver> Drop for Reserved<D> {
     fn drop(&mut self) {
-        if self.owned {
+        if self.owns_reservation {
             self.handle.state().unreserve();
             self.pool.registry.freed.notify_waiters();
         }
@@ -122,7 +123,7 @@ impl<D: Driver> Pool<D> {
         chosen.or_else(|| self.is_full().then(|| self.choose_at(Time::ZERO, request, tried)).flatten())
     }
 
-    /// Chooses a session as of `now`.
+    /// Chooses a session, skipping those that appear hung at `now`. None does at `Time::ZERO`.
     fn choose_at(
         &self,
         now: Time,
@@ -149,16 +150,16 @@ impl<D: Driver> Pool<D> {
     /// Reserves a session without holds.
     fn reserve_idle(self: &Arc<Self>) -> Option<Reserved<D>> {
         let handle = self.registry.handles().iter().find(|handle| handle.state().reserve()).cloned()?;
-        Some(Reserved { pool: self.clone(), handle, owned: true })
+        Some(Reserved { pool: self.clone(), handle, owns_reservation: true })
     }
 
-    /// Opens a session, unless `found` finds one when it is this caller's turn. Connecting continues if the caller
-    /// stops waiting, so a session gets opened even if each caller's timeout is too short for it.
+    /// Opens a session, one caller at a time, unless `find_existing` returns one by then. Connecting continues if the
+    /// caller stops waiting, so a session gets opened even if each caller's timeout is too short for it.
     pub(crate) async fn open<T: Send + 'static>(
         self: &Arc<Self>,
-        found: impl Fn(&Arc<Self>) -> Option<T> + Send + 'static,
+        find_existing: impl Fn(&Arc<Self>) -> Option<T> + Send + 'static,
     ) -> Result<Opened<T>> {
-        match self.open_unless_full(found).await {
+        match self.open_unless_full(find_existing).await {
             Ok(Opened::Full) => Err(self.full_error()),
             opened => opened,
         }
@@ -166,12 +167,12 @@ impl<D: Driver> Pool<D> {
 
     async fn open_unless_full<T: Send + 'static>(
         self: &Arc<Self>,
-        found: impl Fn(&Arc<Self>) -> Option<T> + Send + 'static,
+        find_existing: impl Fn(&Arc<Self>) -> Option<T> + Send + 'static,
     ) -> Result<Opened<T>> {
         let pool = self.clone();
         let task = self.spawn(async move {
             let permit = pool.connect_gate.permit().await;
-            if let Some(found) = found(&pool) {
+            if let Some(found) = find_existing(&pool) {
                 return Ok(Opened::Found(found));
             }
             if let Some(error) = permit.failure_while_waiting() {
@@ -219,7 +220,7 @@ impl<D: Driver> Pool<D> {
         // The task ends with its session.
         let run = Box::pin(task.run());
         drop(if self.driver.allows_inline() { self.spawn(allow_inline(run)) } else { self.spawn(run) });
-        // If `close` ran after the check above, it missed this session.
+        // If `close` ran after the check in `open_unless_full`, it missed this session.
         if self.closed.load(Ordering::Acquire) {
             self.end_all();
             return Err(self.closed_error());
@@ -228,7 +229,7 @@ impl<D: Driver> Pool<D> {
         Ok(())
     }
 
-    /// Returns a session without holds, reserved for one wait or visit.
+    /// Returns a session without holds, reserved for one wait or one `Sessions::visit` call.
     pub(crate) async fn reserve(self: &Arc<Self>) -> Result<Reserved<D>> {
         let clock = self.environment.get()?.clock.clone();
         let mut timeout = pin!(Sleep::new(clock, FREE_SESSION_TIMEOUT));

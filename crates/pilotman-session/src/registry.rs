@@ -39,7 +39,8 @@ impl<S: Session> Registry<S> {
         self.freed.notify_waiters();
     }
 
-    /// Reserves an idle session that is to be closed, if enough others are idle. Returns whether it did.
+    /// Reserves an idle session that is to be closed, if more than `min_idle` sessions are idle. Returns whether it
+    /// did.
     pub(crate) fn reserve_surplus(&self, handle: &Arc<SessionHandle<S>>) -> bool {
         let handles = self.handles();
         let idle = handles.iter().filter(|handle| handle.state().is_idle()).count();

@@ -24,6 +24,7 @@ pub(crate) struct SessionHandle<S: Session> {
 /// A hold of the session.
 pub(crate) struct Held<S: Session> {
     pub(crate) request: S::Request,
+    /// Identifies the hold to the driver on release.
     pub(crate) cookie: S::Cookie,
 }
 
@@ -39,9 +40,9 @@ pub(crate) struct State<S: Session> {
     holds: HashMap<AttemptId, Held<S>>,
     keys: HashMap<Key<S>, Vec<AttemptId>>,
     /// Attempts that were sent but not answered. Each may become a hold.
-    open: Vec<(AttemptId, S::Request)>,
+    pending: Vec<(AttemptId, S::Request)>,
     /// When the current command began.
-    since: Option<Time>,
+    command_started_at: Option<Time>,
 }
 
 /// A command for the session's task.
@@ -56,7 +57,7 @@ pub(crate) enum Command<S: Session> {
     End { reply: oneshot::Sender<()> },
 }
 
-/// A function that runs on the session.
+/// A function that runs a backend's own query on the session, such as one for a lock's holders.
 pub(crate) type Visit<S> = Box<dyn for<'a> FnOnce(&'a mut S) -> BoxFuture<'a, ()> + Send>;
 
 /// How well a session suits a request; lower is better.
@@ -78,8 +79,8 @@ impl<S: Session> SessionHandle<S> {
             busy: 0,
             holds: HashMap::new(),
             keys: HashMap::new(),
-            open: Vec::new(),
-            since: None,
+            pending: Vec::new(),
+            command_started_at: None,
         };
         Self { commands, state: Mutex::new(state) }
     }
@@ -103,18 +104,18 @@ impl<S: Session> SessionHandle<S> {
     pub(crate) fn offer(
         &self,
         (id, request): (AttemptId, S::Request),
-        shares: bool,
+        shares_sessions: bool,
         reply: oneshot::Sender<Result<Attempted<S::Cookie>>>,
     ) -> bool {
         let mut state = self.state();
-        // A hang matters only when choosing a session.
-        if state.placement(&request, shares, Time::ZERO).is_none() {
+        // `Time::ZERO` skips the check for a hung session, which matters only when choosing one.
+        if state.placement(&request, shares_sessions, Time::ZERO).is_none() {
             return false;
         }
-        state.open.push((id, request.clone()));
+        state.pending.push((id, request.clone()));
         let sent = self.send_locked(&mut state, Command::Try { id, request, reply });
         if !sent {
-            state.open.pop();
+            state.pending.pop();
         }
         sent
     }
@@ -128,35 +129,37 @@ impl<S: Session> SessionHandle<S> {
 
 impl<S: Session> State<S> {
     /// Returns how well the session suits an attempt that doesn't wait, or `None` if the session is unsuitable.
-    pub(crate) fn placement(&self, request: &S::Request, shares: bool, now: Time) -> Option<Placement> {
-        let hangs = self.since.is_some_and(|since| now >= since.after(HANG_THRESHOLD));
+    pub(crate) fn placement(&self, request: &S::Request, shares_sessions: bool, now: Time) -> Option<Placement> {
+        let hangs =
+            self.command_started_at.is_some_and(|command_started_at| now >= command_started_at.after(HANG_THRESHOLD));
         if self.is_over || self.reserved || hangs {
             return None;
         }
-        let is_empty = self.holds.is_empty() && self.open.is_empty();
+        let is_empty = self.holds.is_empty() && self.pending.is_empty();
         if is_empty {
-            return (self.busy == 0 || shares).then_some(Placement::Empty);
+            return (self.busy == 0 || shares_sessions).then_some(Placement::Empty);
         }
-        if !shares || request.is_alone() || self.needs_own_session() {
+        if !shares_sessions || request.is_alone() || self.needs_own_session() {
             return None;
         }
-        let open = || self.open.iter().map(|(_, other)| other).filter(|other| other.key() == request.key());
-        match self.keys.contains_key(request.key()) || open().next().is_some() {
+        let pending = || self.pending.iter().map(|(_, other)| other).filter(|other| other.key() == request.key());
+        match self.keys.contains_key(request.key()) || pending().next().is_some() {
             false => Some(Placement::Shared),
             true => {
-                (self.can_join(request) && open().all(|other| request.can_join(other))).then_some(Placement::Joined)
+                (self.can_join(request) && pending().all(|other| request.can_join(other))).then_some(Placement::Joined)
             }
         }
     }
 
     /// Returns whether the session holds this lock, or is trying to.
     pub(crate) fn involves_key(&self, key: &Key<S>) -> bool {
-        self.keys.contains_key(key) || self.open.iter().any(|(_, open)| open.key() == key)
+        self.keys.contains_key(key) || self.pending.iter().any(|(_, pending)| pending.key() == key)
     }
 
     /// Returns whether the session's hold or pending attempt needs a session of its own.
     pub(crate) fn needs_own_session(&self) -> bool {
-        let mut requests = self.holds.values().map(|held| &held.request).chain(self.open.iter().map(|(_, open)| open));
+        let mut requests =
+            self.holds.values().map(|held| &held.request).chain(self.pending.iter().map(|(_, pending)| pending));
         // Such a hold or attempt is the only one in its session.
         requests.next().is_some_and(Request::is_alone)
     }
@@ -169,16 +172,16 @@ impl<S: Session> State<S> {
 
     /// Removes an attempt that was answered.
     pub(crate) fn remove_pending(&mut self, id: AttemptId) {
-        self.open.retain(|(other, _)| *other != id);
+        self.pending.retain(|(other, _)| *other != id);
     }
 
     /// Records the start of a command.
     pub(crate) fn begin(&mut self, now: Time) {
-        self.since = Some(now);
+        self.command_started_at = Some(now);
     }
 
     pub(crate) fn finish_command(&mut self) {
-        self.since = None;
+        self.command_started_at = None;
         self.busy -= 1;
     }
 

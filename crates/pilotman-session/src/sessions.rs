@@ -23,16 +23,16 @@ use crate::session_handle::{Command, SessionHandle};
 /// A release returns after this time even if a session hangs. The engine's own timeout is a little longer.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// How long an attempt waits for a session if all are in use. An attempt may take two seconds in all.
-const FULL_TIMEOUT: Duration = Duration::from_millis(1200);
+/// How long an attempt waits for a session if all are in use. The engine allows two seconds for the whole attempt.
+const POOL_FULL_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// The sessions of one [`Locks`](pilotman_core::Locks). Cheap to clone.
-pub struct Sessions<D: Driver>(pub(crate) Arc<Pool<D>>, Arc<Owner<D>>);
+pub struct Sessions<D: Driver>(pub(crate) Arc<Pool<D>>, Arc<PoolDropGuard<D>>);
 
-/// Ends all sessions when the last clone of [`Sessions`] is dropped. Their tasks only have weak references.
-struct Owner<D: Driver>(Arc<Pool<D>>);
+/// Ends all sessions when the last clone of [`Sessions`] is dropped. The sessions' tasks don't keep the pool alive.
+struct PoolDropGuard<D: Driver>(Arc<Pool<D>>);
 
-impl<D: Driver> Drop for Owner<D> {
+impl<D: Driver> Drop for PoolDropGuard<D> {
     fn drop(&mut self) {
         drop(self.0.end_all());
     }
@@ -63,6 +63,7 @@ impl<D: Driver> fmt::Debug for Sessions<D> {
     }
 }
 
+/// A session, and the positions of its holds in a batch of releases.
 type SessionHolds<S> = (Arc<SessionHandle<S>>, Vec<usize>);
 
 /// Returns whether a retry on another session may succeed: this session has ended, and not through misconfiguration.
@@ -95,7 +96,7 @@ impl<D: Driver> Sessions<D> {
             return Err(Error::misconfigured("a heartbeat of zero would never pause"));
         }
         let pool = Arc::new(Pool::new(driver, options));
-        Ok(Self(pool.clone(), Arc::new(Owner(pool))))
+        Ok(Self(pool.clone(), Arc::new(PoolDropGuard(pool))))
     }
 
     /// Implements [`Backend::start`](pilotman_core::backend::Backend::start).
@@ -144,9 +145,9 @@ impl<D: Driver> Sessions<D> {
         let clock = self.0.environment.get()?.clock.clone();
         let mut tried: Vec<Arc<SessionHandle<D::Session>>> = Vec::new();
         // If each hold needs its own session, a wait for a lock is also a wait for a session.
-        let until = clock.now().after(if self.0.driver.shares_sessions() { Duration::ZERO } else { FULL_TIMEOUT });
+        let until = clock.now().after(if self.0.driver.shares_sessions() { Duration::ZERO } else { POOL_FULL_TIMEOUT });
         // All existing sessions may be broken, but newly opened ones are unlikely to be.
-        let (mut silent, max_tries) = (0, self.0.options.max_sessions + 2);
+        let (mut timeouts, max_tries) = (0, self.0.options.max_sessions + 2);
         loop {
             let freed = self.0.registry.freed.notified();
             let Some(handle) = self.0.choose(request, &tried) else {
@@ -177,20 +178,20 @@ impl<D: Driver> Sessions<D> {
                     return Ok(Outcome::Granted(grant(&handle, granted)));
                 }
                 SessionReply::Answer(Ok(Attempted::Contended)) => return Ok(Outcome::Contended { retry_after: None }),
-                // If the session was broken before, try another one. But don't wait for several sessions that don't
-                // answer.
+                // The session may have broken while it was idle, so its failure normally leads to another try. Give up
+                // after any other error, after repeated timeouts, or after too many sessions.
                 SessionReply::Answer(Err(error))
-                    if !is_session_failure(&error, &handle) || silent >= 2 || tried.len() >= max_tries =>
+                    if !is_session_failure(&error, &handle) || timeouts >= 2 || tried.len() >= max_tries =>
                 {
                     return Err(error);
                 }
-                SessionReply::Gone if !handle.is_over() || silent >= 2 || tried.len() >= max_tries => {
+                SessionReply::Gone if !handle.is_over() || timeouts >= 2 || tried.len() >= max_tries => {
                     // Another attempt took the session first. It may become suitable again.
                     tokio::task::yield_now().await;
                     continue;
                 }
                 SessionReply::Answer(Err(_)) | SessionReply::Gone => {
-                    silent += u32::from(clock.now() >= begun.after(self.0.options.heartbeat));
+                    timeouts += u32::from(clock.now() >= begun.after(self.0.options.heartbeat));
                 }
                 SessionReply::Answer(Ok(Attempted::Elsewhere)) => {}
             }
@@ -301,7 +302,7 @@ impl<D: Driver> Sessions<D> {
                 None => handles.push((handle.clone(), vec![at])),
             }
         }
-        let mut found: Vec<Option<Result<Released>>> = holds.iter().map(|_| None).collect();
+        let mut results: Vec<Option<Result<Released>>> = holds.iter().map(|_| None).collect();
         let mut pending = Vec::new();
         for (handle, positions) in handles {
             let ids = positions.iter().map(|at| holds[*at].attempt.id).collect();
@@ -312,36 +313,36 @@ impl<D: Driver> Sessions<D> {
         }
         // One session that hangs must not delay the results of the others.
         let clock = self.0.environment.get().ok().map(|environment| environment.clock.clone());
-        let mut late = pin!(clock.map(|clock| Sleep::new(clock, RELEASE_TIMEOUT)));
-        let mut is_late = false;
+        let mut timeout = pin!(clock.map(|clock| Sleep::new(clock, RELEASE_TIMEOUT)));
+        let mut has_timed_out = false;
         for (positions, mut answer) in pending {
-            let answer = match late.as_mut().as_pin_mut() {
-                Some(late) if !is_late => tokio::select! {
+            let answer = match timeout.as_mut().as_pin_mut() {
+                Some(timeout) if !has_timed_out => tokio::select! {
                     biased;
                     answer = &mut answer => Some(answer),
-                    () = late => {
-                        is_late = true;
+                    () = timeout => {
+                        has_timed_out = true;
                         None
                     }
                 },
                 Some(_) => answer.try_recv().ok().map(Ok),
                 None => Some(answer.await),
             };
-            let silent = || Err(Error::unavailable("the server hasn't answered the release yet"));
+            let no_answer = || Err(Error::unavailable("the server hasn't answered the release yet"));
             for (at, released) in positions.iter().zip(answer.map(Result::unwrap_or_default).unwrap_or_default()) {
-                found[*at] = Some(released);
+                results[*at] = Some(released);
             }
-            if is_late {
-                positions.into_iter().filter(|at| found[*at].is_none()).collect::<Vec<_>>().into_iter().for_each(
+            if has_timed_out {
+                positions.into_iter().filter(|at| results[*at].is_none()).collect::<Vec<_>>().into_iter().for_each(
                     |at| {
-                        found[at] = Some(silent());
+                        results[at] = Some(no_answer());
                     },
                 );
             }
         }
         let mut attempts = self.0.registry.attempts();
         holds.iter().for_each(|hold| drop(attempts.remove(&hold.attempt.id)));
-        found.into_iter().map(|released| released.unwrap_or_else(gone)).collect()
+        results.into_iter().map(|released| released.unwrap_or_else(gone)).collect()
     }
 
     /// Implements [`Backend::mint`](pilotman_core::backend::Backend::mint).
@@ -467,8 +468,8 @@ impl<D: Driver> Sessions<D> {
             let sent = handle.send(command);
             match answer.await {
                 Ok(Ok(visited)) => return visited,
-                Ok(Err((back, _))) if skipped < self.0.options.max_sessions => {
-                    visit = back;
+                Ok(Err((unused_visit, _))) if skipped < self.0.options.max_sessions => {
+                    visit = unused_visit;
                     skipped += 1;
                 }
                 Ok(Err((_, error))) => return Err(error),

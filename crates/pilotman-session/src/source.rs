@@ -38,7 +38,7 @@ impl<T> Source<T> {
     ///
     /// # Errors
     ///
-    /// Returns the errors of the function.
+    /// Returns the errors of the function given to [`Self::asked`].
     pub fn read(&self) -> Result<T> {
         (self.0)().map_err(|error| error.no_effect(true))
     }

@@ -11,8 +11,9 @@ use tokio::task::JoinSet;
 /// The advice for a standby or replica. An error with this advice never hides the error of another host.
 pub const STANDBY_ADVICE: &str = "connect to the primary; if several hosts are set, read-only ones are skipped";
 
-/// Returns the first success. If all attempts fail, returns the first item's error, except that misconfigurations come
-/// first and errors with [`STANDBY_ADVICE`] last. Without items, returns `None`.
+/// Calls `attempt` for the items, such as hosts, and returns the first success. If all fail, returns one error:
+/// preferably a `Misconfigured` one, and one with [`STANDBY_ADVICE`] only as a last resort. Ties go to the earlier
+/// item. Without items, returns `None`.
 ///
 /// An attempt starts when another one fails, or `head_start` after the previous one. So a host that doesn't answer
 /// delays the next one only briefly.
@@ -62,7 +63,7 @@ where
     }
 }
 
-/// Returns the error that explains most. It is retryable if an earlier item may recover.
+/// Returns the most informative error. Marks it as retryable if an earlier item may recover.
 fn select_error(failures: &[(usize, Error)]) -> Option<Error> {
     let (selected, error) = failures.iter().min_by_key(|(nth, error)| (rank(error), *nth))?;
     let may_recover = |error: &Error| error.is_retryable() && error.advice() != Some(STANDBY_ADVICE);

@@ -24,8 +24,8 @@ impl<T> CachedStatement<T> {
         self.uses == TEXT_USES + 1
     }
 
-    /// Stores the result of preparing. After an error, the session keeps sending text: servers limit the number of
-    /// prepared statements.
+    /// Stores the result of preparing. Preparing can fail because servers limit the number of prepared statements. The
+    /// session then keeps sending text.
     pub fn set(&mut self, prepared: Result<T, impl std::fmt::Display>) {
         self.prepared = prepared.inspect_err(|error| tracing::debug!(%error, "can't prepare a statement")).ok();
     }

@@ -81,7 +81,7 @@ impl<S: Session> Task<S> {
         let closed = self.session.closed();
         let mut state = State { last_reply_at: clock.now(), clock, limit: self.heartbeat, closed };
         let mut backlog = VecDeque::new();
-        let mut ends = Vec::new();
+        let mut end_replies = Vec::new();
         let reason = loop {
             let Some(command) = backlog.pop_front() else {
                 match self.next(&mut state).await {
@@ -93,7 +93,7 @@ impl<S: Session> Task<S> {
             self.drop_guard.state().begin(state.clock.now());
             let reason = match command {
                 Command::End { reply } => {
-                    ends.push(reply);
+                    end_replies.push(reply);
                     Some(EndReason::Requested)
                 }
                 command => self.perform(command, &mut state, &mut backlog).await,
@@ -116,12 +116,12 @@ impl<S: Session> Task<S> {
                 break EndReason::Unknown;
             }
         };
-        self.end(reason, backlog, ends).await;
+        self.end(reason, backlog, end_replies).await;
     }
 
-    /// Fills the empty backlog with the attempts and releases that have arrived, up to the first other command.
-    /// Releases go first, so that each kind needs one round trip. No release depends on an attempt that is still
-    /// unanswered.
+    /// Fills the empty *backlog*, the commands taken from the channel but not yet run. Adds the attempts and releases
+    /// that have arrived, up to the first other command. Releases go first, so that each kind needs one round trip. No
+    /// release depends on an attempt that is still unanswered.
     fn fill_backlog(&mut self, backlog: &mut VecDeque<Command<S>>, mut next: Option<Command<S>>) {
         while let Some(command) = next {
             // Stop at any other command: a wait watches the channel, not the backlog, for its cancellation.
@@ -249,19 +249,20 @@ impl<S: Session> Task<S> {
         state: &mut State,
         backlog: &mut VecDeque<Command<S>>,
     ) -> Option<EndReason> {
-        let mut open = vec![first];
-        while open.len() < self.session.attempts_at_once() {
+        let mut batch = vec![first];
+        while batch.len() < self.session.attempts_at_once() {
             let has_distinct_key = |command: &Command<S>| match command {
-                Command::Try { request, .. } => open.iter().all(|(_, other, _)| other.key() != request.key()),
+                Command::Try { request, .. } => batch.iter().all(|(_, other, _)| other.key() != request.key()),
                 _ => false,
             };
             let Some(Command::Try { id, request, reply }) = self.next_if(backlog, has_distinct_key) else { break };
-            open.push((id, request, reply));
+            batch.push((id, request, reply));
         }
-        let (open, refused, requests) = {
+        let (batch, refused, requests) = {
             let mut handle = self.drop_guard.state();
-            // The server would grant the lock twice, so requests that can't join are refused here.
-            let (sent, refused) = open.into_iter().partition::<Vec<_>, _>(|(_, request, _)| handle.can_join(request));
+            // The server would grant a session the same lock twice, so refuse requests that conflict with this
+            // session's own holds.
+            let (sent, refused) = batch.into_iter().partition::<Vec<_>, _>(|(_, request, _)| handle.can_join(request));
             refused.iter().for_each(|(id, ..)| handle.remove_pending(*id));
             let with_cookies = |(_, request, _): &OpenAttempt<S>| (request.clone(), handle.cookies(request.key()));
             let requests: Vec<_> = sent.iter().map(with_cookies).collect();
@@ -283,7 +284,7 @@ impl<S: Session> Task<S> {
             Step::Answered(answers) => answers.unwrap_or_default(),
             Step::Ended(reason) => {
                 self.drop_guard.state().close();
-                for (_, _, reply) in open {
+                for (_, _, reply) in batch {
                     let _ = reply.send(Err(session_ended_error()));
                 }
                 return Some(reason);
@@ -291,7 +292,7 @@ impl<S: Session> Task<S> {
         };
         let is_usable = self.session.is_usable();
         let mut answers = answers.into_iter();
-        for (id, request, reply) in open {
+        for (id, request, reply) in batch {
             let answer = answers.next().unwrap_or_else(|| Err(session_ended_error()));
             {
                 let mut handle = self.drop_guard.state();
@@ -303,7 +304,7 @@ impl<S: Session> Task<S> {
                     _ => {}
                 }
             }
-            // If the caller dropped the attempt, it also abandons it.
+            // If the caller is gone, an `Abandon` command follows and releases any grant.
             let _ = reply.send(answer);
         }
         None
@@ -346,11 +347,11 @@ impl<S: Session> Task<S> {
     ) -> Option<EndReason> {
         let (stopper, stop) = Stop::new();
         let mut abandoned: Vec<oneshot::Sender<()>> = Vec::new();
-        let mut until = Time::NEVER;
+        let mut stop_deadline = Time::NEVER;
         let answer = {
             let mut waiting = pin!(self.session.lock(&request, stop));
             loop {
-                let timeout = Sleep::until(state.clock.clone(), until);
+                let timeout = Sleep::until(state.clock.clone(), stop_deadline);
                 tokio::select! {
                     biased;
                     answer = &mut waiting => break answer,
@@ -374,7 +375,7 @@ impl<S: Session> Task<S> {
                             None => {}
                         }
                         let _ = stopper.send(true);
-                        until = until.min(state.clock.now().after(state.limit));
+                        stop_deadline = stop_deadline.min(state.clock.now().after(state.limit));
                     }
                     () = &mut state.closed => {
                         self.drop_guard.state().close();
@@ -396,7 +397,7 @@ impl<S: Session> Task<S> {
                 if !abandoned.is_empty() {
                     return self.release(&[id], state).await.err();
                 }
-                // If the caller dropped the wait, it also abandons it.
+                // If the caller is gone, an `Abandon` command follows and releases the grant.
                 let _ = reply.send(Ok(granted));
             }
             Ok(None) => {
@@ -441,11 +442,11 @@ impl<S: Session> Task<S> {
             };
         }
         let (stopper, stop) = Stop::new();
-        let (mut until, mut is_wanted) = (Time::NEVER, true);
+        let (mut stop_deadline, mut is_wanted) = (Time::NEVER, true);
         let answer = {
             let mut waiting = pin!(self.session.upgrade(&request, &cookie, Some(stop)));
             loop {
-                let timeout = Sleep::until(state.clock.clone(), until);
+                let timeout = Sleep::until(state.clock.clone(), stop_deadline);
                 tokio::select! {
                     biased;
                     answer = &mut waiting => break answer,
@@ -467,7 +468,7 @@ impl<S: Session> Task<S> {
                     }
                 }
                 let _ = stopper.send(true);
-                until = until.min(state.clock.now().after(state.limit));
+                stop_deadline = stop_deadline.min(state.clock.now().after(state.limit));
             }
         };
         state.last_reply_at = state.clock.now();
@@ -517,23 +518,28 @@ impl<S: Session> Task<S> {
             .collect())
     }
 
-    async fn end(mut self, reason: EndReason, backlog: VecDeque<Command<S>>, mut ends: Vec<oneshot::Sender<()>>) {
+    async fn end(
+        mut self,
+        reason: EndReason,
+        backlog: VecDeque<Command<S>>,
+        mut end_replies: Vec<oneshot::Sender<()>>,
+    ) {
         self.drop_guard.report_losses();
         self.commands.close();
-        let mut left = backlog;
+        let mut unprocessed = backlog;
         while let Some(command) = self.commands.recv().await {
-            left.push_back(command);
+            unprocessed.push_back(command);
         }
-        for command in left {
+        for command in unprocessed {
             if let Some(end) = refuse(command) {
-                ends.push(end);
+                end_replies.push(end);
             }
         }
-        let remotely = match reason {
+        let remote_termination = match reason {
             EndReason::Requested | EndReason::Closed => None,
             EndReason::Unknown => Some(self.session.end_remotely()),
         };
-        if remotely.is_some() {
+        if remote_termination.is_some() {
             // A logout would queue behind the unanswered statement.
             drop(self.session);
         } else {
@@ -544,15 +550,16 @@ impl<S: Session> Task<S> {
                 () = limit => {}
             }
         }
-        for end in ends {
+        for end in end_replies {
             let _ = end.send(());
         }
-        if let Some(remotely) = remotely {
-            remotely.await;
+        if let Some(remote_termination) = remote_termination {
+            remote_termination.await;
         }
     }
 }
 
+/// Answers a command that can't run because the session has ended. For `End`, returns the reply channel instead.
 fn refuse<S: Session>(command: Command<S>) -> Option<oneshot::Sender<()>> {
     match command {
         Command::Try { reply, .. } => drop(reply.send(Err(session_ended_error()))),

@@ -86,13 +86,13 @@ impl Certificates {
     ///
     /// `Misconfigured` if `authorities` can't be read, or no authority is usable.
     pub fn trusted(&self) -> Result<Vec<CertificateDer<'static>>> {
-        match self.usable(self.given()?) {
+        match self.usable_authorities(self.configured_authorities()?) {
             usable if usable.is_empty() => Err(no_authority()),
             usable => Ok(usable),
         }
     }
 
-    fn given(&self) -> Result<Vec<CertificateDer<'static>>> {
+    fn configured_authorities(&self) -> Result<Vec<CertificateDer<'static>>> {
         match &self.authorities {
             Some(authorities) => read(&authorities.read()?, "the certificate authority"),
             None => Ok(Vec::new()),
@@ -100,7 +100,7 @@ impl Certificates {
     }
 
     /// Keeps the certificates that the TLS library can read, and adds the system's if they are trusted.
-    fn usable(&self, mut certificates: Vec<CertificateDer<'static>>) -> Vec<CertificateDer<'static>> {
+    fn usable_authorities(&self, mut certificates: Vec<CertificateDer<'static>>) -> Vec<CertificateDer<'static>> {
         certificates.retain(is_usable);
         if self.with_system || self.authorities.is_none() {
             certificates.extend_from_slice(system_authorities());
@@ -113,9 +113,9 @@ impl Certificates {
         if check == CertificateCheck::Nothing {
             return Ok(Verifier { check, authorities: None, pins: Vec::new(), algorithms });
         }
-        let pins = self.given()?;
+        let pins = self.configured_authorities()?;
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(self.usable(pins.clone()));
+        roots.add_parsable_certificates(self.usable_authorities(pins.clone()));
         let authorities =
             match roots.is_empty() {
                 // A certificate that isn't an authority may still be the server's own.
@@ -274,8 +274,8 @@ mod tests {
 
     #[test]
     fn errors_never_quote_an_invalid_certificate_file() {
-        let config_error = Some(Source::given(b"hunter2".to_vec()));
-        let certificates = Certificates { authorities: config_error.clone(), ..Certificates::default() };
+        let invalid_file = Some(Source::given(b"hunter2".to_vec()));
+        let certificates = Certificates { authorities: invalid_file.clone(), ..Certificates::default() };
         for error in [
             certificates.trusted().unwrap_err(),
             certificates.config(CertificateCheck::Authority, rustls::ALL_VERSIONS).unwrap_err(),
@@ -285,7 +285,7 @@ mod tests {
         assert!(certificates.config(CertificateCheck::Nothing, rustls::ALL_VERSIONS).is_ok());
     }
 
-    /// Shakes hands with a server that shows a pinned certificate, and signs with `key`.
+    /// Runs a TLS handshake with a server that presents a pinned certificate and signs with `key`.
     fn handshake(pinned: &[u8], key: &[u8], version: &'static SupportedProtocolVersion) -> Result<(), rustls::Error> {
         install_crypto_provider();
         let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&PrivateKeyDer::from_pem_slice(key).unwrap())?;

@@ -8,9 +8,9 @@ use pilotman_core::backend::{Finding, Severity};
 /// unless the server's clock goes back.
 ///
 /// A counter can lose numbers in a crash, a failover or a restore, or if somebody drops it. So the counter follows the
-/// server's clock. It never runs ahead of the microseconds since 1970, and a number less than the session's start time
-/// may be a repeat. Then the driver *raises* the counter to the current time. This happens once for each session that
-/// creates tokens; later tokens only increment the counter.
+/// server's clock. Its value never exceeds the current time in microseconds since 1970, so a value below the session's
+/// start time may have been issued before. On seeing such a value, the driver *raises* the counter to the current time.
+/// This happens once for each session that creates tokens; later tokens only increment the counter.
 ///
 /// ```
 /// let tokens = pilotman_session::Tokens::default();
@@ -27,7 +27,7 @@ use pilotman_core::backend::{Finding, Severity};
 #[derive(Debug, Default)]
 pub struct Tokens {
     last: AtomicU64,
-    has_gaps: AtomicBool,
+    has_lost_tokens: AtomicBool,
 }
 
 /// The lower bound of the next token.
@@ -63,14 +63,16 @@ impl Tokens {
 
     /// Records that the server lost tokens that it gave to this process.
     pub fn record_gap(&self) {
-        self.has_gaps.store(true, Ordering::Release);
+        self.has_lost_tokens.store(true, Ordering::Release);
     }
 
-    /// Returns the `doctor` finding about tokens. This is `otherwise`, unless the server has lost tokens and
-    /// `otherwise` is less severe than a warning.
-    pub fn finding(&self, otherwise: Finding) -> Finding {
-        if !self.has_gaps.load(Ordering::Acquire) || !matches!(otherwise.severity, Severity::Fine | Severity::Note) {
-            return otherwise;
+    /// Returns the `doctor` finding about tokens. This is `default_finding`, unless the server has lost tokens and
+    /// `default_finding` is less severe than a warning.
+    pub fn finding(&self, default_finding: Finding) -> Finding {
+        if !self.has_lost_tokens.load(Ordering::Acquire)
+            || !matches!(default_finding.severity, Severity::Fine | Severity::Note)
+        {
+            return default_finding;
         }
         let text = "the server lost fencing tokens that it gave to this process; tokens continue from the server's \
                     clock, which must not be set back";

@@ -18,7 +18,8 @@ const STABLE_WAIT: Duration = Duration::from_secs(1);
 /// The shortest pause between polls.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The result of queueing for a permit to wait on the server.
+/// The result of queueing for one of the `max_waiting` permits to wait on the server. The caller polls the lock
+/// meanwhile, and may get it first.
 enum QueueResult<'a> {
     Permit(SemaphorePermit<'a>),
     Granted(Grant),
@@ -54,7 +55,7 @@ impl<D: Driver> Sessions<D> {
         if let Some(ready) = self.ready() {
             ready.await?;
         }
-        // A session with holds can try, but can't wait.
+        // Make a non-waiting attempt first. Unlike a wait, it can run on a session that has holds.
         if let Some(handle) = self.0.choose(request, &[])
             && let SessionReply::Answer(Ok(Attempted::Granted(granted))) = self.try_on(&handle, attempt, request).await
         {
@@ -62,24 +63,24 @@ impl<D: Driver> Sessions<D> {
         }
         let clock = self.0.environment.get()?.clock.clone();
         // When the first of a series of failures happened.
-        let mut failing = None;
+        let mut failing_since = None;
         loop {
             let begun = clock.now();
-            let ended = match self.wait(attempt, request).await {
+            let failure = match self.wait(attempt, request).await {
                 Ok(grant) => return Ok(grant),
-                Err(ended) => ended,
+                Err(failure) => failure,
             };
             let now = clock.now();
             let was_stable = now >= begun.after(STABLE_WAIT);
-            if ended.reached_server && (was_stable || failing.is_none()) {
-                failing = Some(now);
+            if failure.reached_server && (was_stable || failing_since.is_none()) {
+                failing_since = Some(now);
             }
             // If the wait was cancelled or the server restarts, resume the wait as soon as possible.
-            let should_retry = failing.is_some_and(|since| now < since.after(self.0.options.heartbeat));
-            if !should_retry || ended.error.kind() != ErrorKind::Unavailable || !ended.error.is_retryable() {
-                return Err(ended.error);
+            let should_retry = failing_since.is_some_and(|since| now < since.after(self.0.options.heartbeat));
+            if !should_retry || failure.error.kind() != ErrorKind::Unavailable || !failure.error.is_retryable() {
+                return Err(failure.error);
             }
-            tracing::debug!(error = %ended.error, "the server ended a wait; retrying");
+            tracing::debug!(error = %failure.error, "the server ended a wait; retrying");
             if !was_stable {
                 self.0.pause()?.await;
             }
@@ -102,7 +103,7 @@ impl<D: Driver> Sessions<D> {
 
     /// Waits on the server once.
     async fn wait(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Grant, WaitFailure> {
-        let (mut broken, mut reached_server) = (0, false);
+        let (mut broken_sessions, mut reached_server) = (0, false);
         loop {
             let _permit = match self
                 .wait_permit(attempt, request)
@@ -144,13 +145,13 @@ impl<D: Driver> Sessions<D> {
                 SessionReply::Answer(Err(error)) => {
                     self.0.registry.attempts().remove(&id);
                     reached_server = true;
-                    // The session may have been broken before; another one can wait.
-                    if !is_session_failure(&error, &handle) || broken >= self.0.options.max_sessions + 2 {
+                    // The session may have broken while it was idle. If so, wait on another one.
+                    if !is_session_failure(&error, &handle) || broken_sessions >= self.0.options.max_sessions + 2 {
                         return Err(WaitFailure { error, reached_server });
                     }
-                    broken += 1;
+                    broken_sessions += 1;
                 }
-                // The session had ended before; use another one.
+                // The session ended before it took the command; use another one.
                 SessionReply::Gone => {
                     self.0.registry.attempts().remove(&id);
                 }

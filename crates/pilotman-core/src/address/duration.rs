@@ -31,13 +31,13 @@ pub fn parse_duration(text: &str) -> Result<Duration> {
 fn parse_nanos(text: &str) -> Option<f64> {
     let (mut sum, mut rest) = (0.0, text);
     loop {
-        let (number, after) = split(rest, |c| c.is_ascii_digit() || c == '.');
+        let (number, after) = split_while(rest, |c| c.is_ascii_digit() || c == '.');
         let number: f64 = number.parse().ok()?;
-        let (unit, after) = split(after.trim_start(), char::is_alphabetic);
+        let (unit, after) = split_while(after.trim_start(), char::is_alphabetic);
         match unit {
             // Only a lone number defaults to seconds: `1m30` is ambiguous.
             "" if rest.len() == text.len() && after.is_empty() => return Some(number * 1e9),
-            _ => sum += number * factor(unit)?,
+            _ => sum += number * nanos_per_unit(unit)?,
         }
         rest = after.trim_start();
         if rest.is_empty() {
@@ -46,11 +46,11 @@ fn parse_nanos(text: &str) -> Option<f64> {
     }
 }
 
-fn split(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
+fn split_while(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|c| !predicate(c)).unwrap_or(text.len()))
 }
 
-fn factor(unit: &str) -> Option<f64> {
+fn nanos_per_unit(unit: &str) -> Option<f64> {
     // Some programs use a capital M for months.
     let matches = |name: &&str| name.eq_ignore_ascii_case(unit) && unit != "M";
     UNITS.iter().find(|(name, _, others)| matches(name) || others.iter().any(&matches)).map(|unit| unit.1)

@@ -19,10 +19,10 @@ impl<'a> EndpointList<'a> {
         let mut items = super::unquote(text).split(',').map(str::trim).peekable();
         let mut endpoints = Vec::new();
         while let Some(item) = items.next_if(|item| !item.contains('=')) {
-            endpoints.push(endpoint(item)?);
+            endpoints.push(parse_endpoint(item)?);
         }
         let options: Vec<&str> = items.filter(|item| !item.is_empty()).collect();
-        // A bare word could be anything, even a password.
+        // Without a port or an option, a word need not be a host. It could even be a password.
         let has_bare_word = options.is_empty() && endpoints.iter().any(|(_, port)| port.is_none());
         (!endpoints.is_empty() && !has_bare_word).then_some(Self { endpoints, options })
     }
@@ -34,15 +34,15 @@ impl fmt::Debug for EndpointList<'_> {
     }
 }
 
-fn endpoint(text: &str) -> Option<(&str, Option<u16>)> {
+fn parse_endpoint(text: &str) -> Option<(&str, Option<u16>)> {
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if !port.contains(']') => (host, Some(port)),
         _ => (text, None),
     };
-    let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
+    let is_host_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
     let is_valid = match host.strip_prefix('[') {
         Some(rest) => rest.strip_suffix(']').is_some_and(|ip| ip.parse::<Ipv6Addr>().is_ok()),
-        None => !host.is_empty() && host.chars().all(is_name),
+        None => !host.is_empty() && host.chars().all(is_host_char),
     };
     let port = match port {
         Some(port) if port.bytes().all(|byte| byte.is_ascii_digit()) => {

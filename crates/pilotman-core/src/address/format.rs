@@ -70,7 +70,7 @@ impl UrlFormat {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL, another scheme, or an unknown option.
+    /// `Misconfigured` for an invalid URL, another backend's scheme, or an unknown option.
     pub fn open(&self, url: &str) -> Result<(Arc<dyn Backend>, LockOptions)> {
         let mut address = self.address(url)?;
         let options = address.query.take_lock_options()?;
@@ -83,7 +83,8 @@ impl UrlFormat {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL, another scheme, an unknown option, or a lock option such as `lease`.
+    /// `Misconfigured` for an invalid URL, another backend's scheme, an unknown option, or a lock option such as
+    /// `lease`.
     pub fn read<T>(&self, url: &str, read: fn(&mut Address) -> Result<T>) -> Result<T> {
         let mut address = self.address(url)?;
         address.query.refuse_lock_options("set it on the builder, or pass the URL to Locks::connect")?;
@@ -96,7 +97,7 @@ impl UrlFormat {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL or another scheme.
+    /// `Misconfigured` for an invalid URL or another backend's scheme.
     pub fn address(&self, url: &str) -> Result<Address> {
         if let Some((scheme, _)) = split_scheme(url)
             && !self.schemes.iter().any(|known| known.eq_ignore_ascii_case(scheme))

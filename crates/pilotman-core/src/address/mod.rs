@@ -38,7 +38,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// Parses a URL with at most one host. Errors mention only the scheme.
+    /// Parses a URL with at most one host. Errors quote no part of it except the scheme.
     pub fn parse(text: &str) -> Result<Self> {
         let (scheme, rest) = require_scheme(text)?;
         // The parser's error names the problem without quoting the text.
@@ -58,7 +58,7 @@ impl Address {
         Ok(Self { query: Query::parse(&url), url, other_hosts: Vec::new() })
     }
 
-    /// Parses a URL that may have several comma-separated hosts. Errors mention only the scheme.
+    /// Parses a URL that may have several comma-separated hosts. Errors quote no part of it except the scheme.
     pub fn parse_with_hosts(text: &str) -> Result<Self> {
         let (scheme, rest) = require_scheme(text)?;
         let (authority, after) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));

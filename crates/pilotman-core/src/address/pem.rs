@@ -11,26 +11,26 @@ pub(super) enum Content {
     Key,
 }
 
-const ENCRYPTED: &str = "has an encrypted key; decrypt it with `openssl pkey -in KEY -out NEW`";
+const ENCRYPTED_KEY: &str = "has an encrypted key; decrypt it with `openssl pkey -in KEY -out NEW`";
 const PKCS12_STORE: &str = "is a PKCS #12 store; convert it with `openssl pkcs12 -in STORE -nodes -out PEM`";
 const PKCS7_BUNDLE: &str = "is a PKCS #7 bundle; convert it with `openssl pkcs7 -print_certs`";
-const REQUEST: &str = "has a certificate request, not a certificate";
+const CERTIFICATE_REQUEST: &str = "has a certificate request, not a certificate";
 const NO_CERTIFICATE: &str = "has no certificate in PEM or DER";
 const NO_KEY: &str = "has no private key in PEM or DER";
 
 /// Returns the content in PEM. `Err` describes what the file contains instead, without quoting it.
 pub(super) fn read(bytes: &[u8], content: Content) -> Result<Vec<u8>, &'static str> {
-    if let Some(what) = Der::read(bytes) {
-        return match (what, content) {
+    if let Some(document) = Der::read(bytes) {
+        return match (document, content) {
             (Der::Certificate, Content::Certificates) => Ok(encode("CERTIFICATE", bytes)),
             (Der::Key(label), Content::Key) => Ok(encode(label, bytes)),
-            (Der::EncryptedKey, Content::Key) => Err(ENCRYPTED),
-            (Der::Store, _) => Err(PKCS12_STORE),
-            (Der::Bundle, Content::Certificates) => Err(PKCS7_BUNDLE),
-            (_, content) => Err(missing(content)),
+            (Der::EncryptedKey, Content::Key) => Err(ENCRYPTED_KEY),
+            (Der::Pkcs12Store, _) => Err(PKCS12_STORE),
+            (Der::Pkcs7Bundle, Content::Certificates) => Err(PKCS7_BUNDLE),
+            (_, content) => Err(missing_message(content)),
         };
     }
-    let mut text = text::decode(bytes).map_err(|_| missing(content))?;
+    let mut text = text::decode(bytes).map_err(|_| missing_message(content))?;
     // Text from an environment variable may have escaped line breaks.
     if !text.trim().contains('\n') {
         text = text.replace("\\r", "").replace("\\n", "\n");
@@ -40,19 +40,19 @@ pub(super) fn read(bytes: &[u8], content: Content) -> Result<Vec<u8>, &'static s
     let has_label = |part: &str| lines.iter().any(|line| line.starts_with("-----BEGIN ") && line.contains(part));
     match content {
         Content::Certificates if has_label(" CERTIFICATE-") => {}
-        Content::Certificates if has_label(" CERTIFICATE REQUEST-") => return Err(REQUEST),
+        Content::Certificates if has_label(" CERTIFICATE REQUEST-") => return Err(CERTIFICATE_REQUEST),
         Content::Certificates if has_label(" PKCS7-") => return Err(PKCS7_BUNDLE),
-        Content::Key if has_label(" ENCRYPTED PRIVATE KEY-") => return Err(ENCRYPTED),
+        Content::Key if has_label(" ENCRYPTED PRIVATE KEY-") => return Err(ENCRYPTED_KEY),
         Content::Key if lines.iter().any(|line| line.starts_with("Proc-Type:") && line.contains("ENCRYPTED")) => {
-            return Err(ENCRYPTED);
+            return Err(ENCRYPTED_KEY);
         }
         Content::Key if has_label(" PRIVATE KEY-") => {}
-        content => return Err(missing(content)),
+        content => return Err(missing_message(content)),
     }
     Ok((lines.join("\n") + "\n").into_bytes())
 }
 
-fn missing(content: Content) -> &'static str {
+fn missing_message(content: Content) -> &'static str {
     match content {
         Content::Certificates => NO_CERTIFICATE,
         Content::Key => NO_KEY,
@@ -66,8 +66,8 @@ enum Der {
     /// A private key, with its PEM label.
     Key(&'static str),
     EncryptedKey,
-    Store,
-    Bundle,
+    Pkcs12Store,
+    Pkcs7Bundle,
 }
 
 impl Der {
@@ -83,11 +83,11 @@ impl Der {
         Some(match (first, value, after.first().copied()) {
             (SEQUENCE, _, Some(SEQUENCE)) => Self::Certificate,
             (SEQUENCE, _, Some(OCTETS)) => Self::EncryptedKey,
-            (INTEGER, [3], Some(SEQUENCE)) => Self::Store,
+            (INTEGER, [3], Some(SEQUENCE)) => Self::Pkcs12Store,
             (INTEGER, _, Some(SEQUENCE)) => Self::Key("PRIVATE KEY"),
             (INTEGER, _, Some(INTEGER)) => Self::Key("RSA PRIVATE KEY"),
             (INTEGER, _, Some(OCTETS)) => Self::Key("EC PRIVATE KEY"),
-            (OBJECT, ..) => Self::Bundle,
+            (OBJECT, ..) => Self::Pkcs7Bundle,
             _ => return None,
         })
     }
@@ -163,16 +163,16 @@ mod tests {
     #[test]
     fn error_names_the_unexpected_content() {
         let pem = |label: &str| format!("-----BEGIN {label}-----\nhunter2\n-----END {label}-----\n").into_bytes();
-        let old = b"-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n\nx\n".to_vec();
+        let legacy_encrypted = b"-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n\nx\n".to_vec();
         for (bytes, content, expected) in [
-            (pem("ENCRYPTED PRIVATE KEY"), Content::Key, ENCRYPTED),
-            (sequence(&[SEQUENCE, OCTETS]), Content::Key, ENCRYPTED),
-            (old, Content::Key, ENCRYPTED),
+            (pem("ENCRYPTED PRIVATE KEY"), Content::Key, ENCRYPTED_KEY),
+            (sequence(&[SEQUENCE, OCTETS]), Content::Key, ENCRYPTED_KEY),
+            (legacy_encrypted, Content::Key, ENCRYPTED_KEY),
             (sequence(&[(2, &[3]), SEQUENCE]), Content::Key, PKCS12_STORE),
             (sequence(&[(2, &[3]), SEQUENCE]), Content::Certificates, PKCS12_STORE),
             (sequence(&[(6, &[1; 9])]), Content::Certificates, PKCS7_BUNDLE),
             (pem("PKCS7"), Content::Certificates, PKCS7_BUNDLE),
-            (pem("CERTIFICATE REQUEST"), Content::Certificates, REQUEST),
+            (pem("CERTIFICATE REQUEST"), Content::Certificates, CERTIFICATE_REQUEST),
             (pem("PRIVATE KEY"), Content::Certificates, NO_CERTIFICATE),
             (pem("CERTIFICATE"), Content::Key, NO_KEY),
             (b"hunter2".to_vec(), Content::Certificates, NO_CERTIFICATE),

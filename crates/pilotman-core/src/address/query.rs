@@ -23,7 +23,8 @@ crate::url_options! {
 
 /// The options of one URL. A backend consumes those it supports, and [`finish`](Self::finish) rejects any others.
 ///
-/// The `take` methods return `None` for an absent option, and `Misconfigured` for an invalid value.
+/// The `take` methods remove an option from the query. They return `None` for an absent option, and `Misconfigured` for
+/// an invalid value.
 #[derive(Clone)]
 pub struct Query {
     remaining: Vec<(String, String)>,
@@ -77,18 +78,18 @@ impl Query {
         position.map(|at| self.remaining.remove(at)).is_some()
     }
 
-    /// Takes an option that can also be set elsewhere in the URL. `in_url` is the value found there, and `what` names
+    /// Takes an option that can also be set elsewhere in the URL. `in_url` is the value found there, and `label` names
     /// the option in errors.
-    pub fn take_or(&mut self, option: UrlOption, in_url: Option<String>, what: &str) -> Result<Option<String>> {
+    pub fn take_or(&mut self, option: UrlOption, in_url: Option<String>, label: &str) -> Result<Option<String>> {
         match (in_url, self.take(option)) {
             (Some(_), Some(_)) => {
-                Err(Error::misconfigured(format!("the {what} is given twice, in the URL and as an option")))
+                Err(Error::misconfigured(format!("the {label} is given twice, in the URL and as an option")))
             }
             (in_url, value) => Ok(in_url.or(value)),
         }
     }
 
-    /// Takes a keyword, and converts it to lower case with hyphens.
+    /// Takes an option whose value is a keyword, and converts the value to lower case with hyphens.
     pub fn take_word(&mut self, option: UrlOption) -> Option<String> {
         self.take(option).map(|word| normalize(&word))
     }
@@ -157,7 +158,7 @@ impl Query {
             .try_for_each(|option| self.refuse(option.names, "it configures the locks, not the backend", advice))
     }
 
-    /// Fails if the URL has one of these options. Use it to explain why an option of other backends is unsupported.
+    /// Fails if the URL has one of these options. Use it to explain why this backend lacks an option that others have.
     pub fn refuse(&self, names: &[&str], why: &str, advice: &'static str) -> Result<()> {
         match self.remaining.iter().find(|(given, _)| names.contains(&given.as_str())) {
             Some((name, _)) => {

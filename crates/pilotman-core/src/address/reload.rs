@@ -17,7 +17,7 @@ use crate::{Error, Result};
 pub struct Reloadable {
     option: &'static str,
     origin: Origin,
-    last: Arc<Mutex<Option<Vec<u8>>>>,
+    last_content: Arc<Mutex<Option<Vec<u8>>>>,
 }
 
 #[derive(Clone)]
@@ -30,24 +30,24 @@ impl Reloadable {
     /// Refers to the file that `option` names. A pipe, such as `/dev/stdin`, is read only once.
     pub fn file(option: &'static str, path: String, max_size: u64) -> Self {
         let is_pipe = fs::metadata(&path).is_ok_and(|found| !found.is_file() && !found.is_dir());
-        Self { option, origin: Origin::File { path, max_size, is_pipe }, last: Arc::default() }
+        Self { option, origin: Origin::File { path, max_size, is_pipe }, last_content: Arc::default() }
     }
 
     pub(super) fn variable(option: &'static str, name: String) -> Self {
-        Self { option, origin: Origin::Variable(name), last: Arc::default() }
+        Self { option, origin: Origin::Variable(name), last_content: Arc::default() }
     }
 
     /// Returns the current content, or `Misconfigured` if it has never been readable.
     pub fn read(&self) -> Result<Vec<u8>> {
-        let last = lock(&self.last).clone();
-        if let (Origin::File { is_pipe: true, .. }, Some(last)) = (&self.origin, &last) {
-            return Ok(last.clone());
+        let last_content = lock(&self.last_content).clone();
+        if let (Origin::File { is_pipe: true, .. }, Some(last_content)) = (&self.origin, &last_content) {
+            return Ok(last_content.clone());
         }
-        match (self.load(), last) {
-            (Ok(content), _) => Ok(lock(&self.last).insert(content).clone()),
-            (Err(error), Some(last)) => {
+        match (self.load(), last_content) {
+            (Ok(content), _) => Ok(lock(&self.last_content).insert(content).clone()),
+            (Err(error), Some(last_content)) => {
                 tracing::debug!(%error, "using the content that was read last");
-                Ok(last)
+                Ok(last_content)
             }
             (Err(error), None) => Err(error),
         }

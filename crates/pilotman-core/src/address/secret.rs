@@ -57,12 +57,13 @@ impl Secret {
     }
 }
 
-/// Takes a secret and reads it once. See [`find`] for the arguments.
+/// Takes a secret's option from the query, and reads the secret once. See [`find`] for the arguments.
 pub fn take(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Result<Option<String>> {
     find(query, option, in_url)?.map(|secret| secret.read()).transpose()
 }
 
-/// Takes the source of a secret, so that the backend can read it again for each connection.
+/// Takes a secret's option from the query and returns the secret's source, which the backend can read again for each
+/// connection.
 ///
 /// An option name ending in `-env` refers to an environment variable, and one ending in `-file` to a file. `in_url` is
 /// the secret from the URL's `user:password@` part.

@@ -51,10 +51,10 @@ mod tests {
         assert_eq!(decode(&utf16("hunter2", u16::to_le_bytes)).as_deref(), Ok("hunter2"));
         assert_eq!(decode(&utf16("hunter2", u16::to_be_bytes)).as_deref(), Ok("hunter2"));
         // A Windows code page, a truncated character, and binary data.
-        for (bytes, what) in
+        for (bytes, problem) in
             [(&b"Pa\xDFwort"[..], "is not UTF-8"), (b"\xFF\xFEx", "is not UTF-8"), (b"\0\0\0\0", "is not text")]
         {
-            assert_eq!(decode(bytes), Err(what), "{bytes:?}");
+            assert_eq!(decode(bytes), Err(problem), "{bytes:?}");
         }
     }
 

@@ -42,7 +42,7 @@ impl Identity {
     }
 }
 
-/// Takes the option for the trusted certificate authorities, and checks its file.
+/// Takes the option for the trusted certificate authorities from the query, and checks its file.
 pub fn authorities(query: &mut Query, option: UrlOption) -> Result<Option<Pem>> {
     query.take_named(option).map(|given| Pem::new(given, Content::Certificates)).transpose()
 }

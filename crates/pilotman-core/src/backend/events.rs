@@ -54,9 +54,9 @@ impl Events {
         }
     }
 
-    /// Reports that an attempt in [`Backend::enqueue`](super::Backend::enqueue) found the lock taken. Without this
-    /// report or a reply to one of the engine's own probes, a wait that times out ends as *unavailable*. The call is
-    /// cheap, so make it whenever the server reports contention.
+    /// Reports that an attempt in [`Backend::enqueue`](super::Backend::enqueue) found the lock taken. A wait that times
+    /// out fails with `Unavailable`, unless this report or one of the engine's own attempts has shown contention. The
+    /// call is cheap, so make it whenever the server reports contention.
     pub fn contended(&self, id: AttemptId) {
         if let Some(sink) = self.sink.upgrade() {
             sink.contended(id);

@@ -8,7 +8,8 @@ use crate::{Error, Result};
 ///
 /// A *turn* is an interval in which waiters hold off, so only non-waiting attempts can get the lock. Time is divided
 /// into periods. If a contended hold spans the end of a period, its release starts a turn. The share of free time
-/// therefore doesn't depend on how often or how long clients wait, and clients need only a clock to agree on it.
+/// therefore doesn't depend on how often or how long clients wait, and clients need only a clock to agree on the
+/// schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreeTurns {
     period: Duration,
@@ -17,7 +18,7 @@ pub struct FreeTurns {
 impl FreeTurns {
     /// The length of a turn. Long enough for a client that sleeps up to 800 ms between attempts.
     pub const LENGTH: Duration = Duration::from_millis(1100);
-    /// The largest share, in percent.
+    /// The largest share of the time for which a lock can be left free, in percent.
     pub const LARGEST_SHARE: u32 = 90;
 
     /// Creates a schedule that leaves a contended lock free for `percent` of the time. Returns `None` for 0.

@@ -53,7 +53,8 @@ pub use self::{Holding as BackendHold, Inspection as LockInfo, Outcome as Acquir
 /// The boxed future that the methods of [`Backend`] return.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A backend's state for one target and its options, such as the physical name. Created by [`Backend::prepare`].
+/// A backend's state for one target (a name and a primitive) and its options, such as the physical name. Created by
+/// [`Backend::prepare`].
 pub type Prepared = Arc<dyn Any + Send + Sync>;
 
 /// The identity of one attempt and of the hold that it leads to.
@@ -117,7 +118,7 @@ impl fmt::Debug for Spec {
 pub struct Attempt {
     /// The id.
     pub id: AttemptId,
-    /// The request.
+    /// The lock to acquire, and its options.
     pub spec: Arc<Spec>,
     /// Whether the caller waits if the lock is taken. A waiting writer may keep new readers out.
     pub waits: bool,
@@ -143,7 +144,8 @@ pub struct Grant {
     /// [`Backend::mint`] for the hold.
     pub token: Option<u64>,
     /// The start of the lease. `None` means the time of the engine's call, which is right for [`Backend::try_acquire`].
-    /// If the server pushed the grant, use the send time of the last request that still found the lock taken.
+    /// If the grant arrived in a notification from the server, use the send time of the last request that still found
+    /// the lock taken.
     pub valid_from: Option<Time>,
     /// The initial lease, if it is shorter than the requested one. A waiter may have died, so a server should not grant
     /// it a full lease on hand-off. The engine renews such a hold promptly.
@@ -374,19 +376,19 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(Error::unsupported("this backend can't list its locks")) })
     }
 
-    /// Ends all holds of a target, and returns them.
+    /// Ends all holds of a target, and returns their holders.
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         let _ = target;
         Box::pin(async { Err(Error::unsupported("this backend can't break a lock")) })
     }
 
     /// Ends only the given holds, which come from [`Self::inspect`]. Later holders keep the lock. The default
-    /// implementation ends nothing if it finds any other holder. It checks and breaks in two steps, so it misses a holder
-    /// that arrives between them.
+    /// implementation ends nothing if it finds any other holder. It checks and breaks in two steps, so a holder that
+    /// arrives between them loses the lock too.
     fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
-            let now = self.inspect(target).await?.holders;
-            match now.iter().all(|holder| holder.is_among(holders)) {
+            let current = self.inspect(target).await?.holders;
+            match current.iter().all(|holder| holder.is_among(holders)) {
                 true => self.force_release(target).await,
                 false => Ok(Vec::new()),
             }
@@ -429,8 +431,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Returns whether the lock is in a [free turn](FreeTurns). During one, the engine skips local hand-offs and lets
-    /// single attempts overtake waiters. Must not block.
+    /// Returns whether the lock is in a [free turn](FreeTurns), an interval in which it is left to programs that poll.
+    /// The engine then skips local hand-offs and lets non-waiting attempts overtake waiters. Must not block.
     fn is_left_free(&self, spec: &Spec) -> bool {
         let _ = spec;
         false

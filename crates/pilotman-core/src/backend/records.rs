@@ -9,7 +9,7 @@ use crate::{Name, Result};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RecordKind {
-    /// The value that the current leader has proclaimed.
+    /// The value that the current leader has published, such as its address.
     Election,
     /// The time and outcome of a job's last run.
     Job,
@@ -50,7 +50,7 @@ pub struct Record {
     pub version: RecordVersion,
     /// Its text.
     pub value: String,
-    /// The time since this holder wrote its first record, by the server's clock.
+    /// The time since the first write by the holder that wrote this record, by the server's clock.
     pub age: Duration,
 }
 

@@ -17,8 +17,8 @@ pub fn drift(lease: Duration) -> Duration {
     lease / 100 + Duration::from_millis(2)
 }
 
-/// Returns the next pause of a back-off with decorrelated jitter. `random` picks it between `shortest` and three times
-/// the `last` pause. It never exceeds `longest`.
+/// Returns the next pause of a back-off with decorrelated jitter. `random` selects a value between `shortest` and three
+/// times the `last` pause. The result never exceeds `longest`.
 pub fn next_pause(random: u64, last: Duration, shortest: Duration, longest: Duration) -> Duration {
     let shortest = shortest.min(longest);
     let span = last.saturating_mul(3).min(longest).saturating_sub(shortest);

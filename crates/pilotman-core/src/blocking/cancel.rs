@@ -35,7 +35,7 @@ pub struct CancelToken(Arc<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     cancelled: AtomicBool,
-    waiting: Mutex<Wakers>,
+    wakers: Mutex<Wakers>,
 }
 
 impl CancelToken {
@@ -47,8 +47,8 @@ impl CancelToken {
     /// Cancels all current and future waits that use this token.
     pub fn cancel(&self) {
         self.0.cancelled.store(true, Ordering::Release);
-        let waiting = lock(&self.0.waiting).take();
-        wake_all(waiting);
+        let wakers = lock(&self.0.wakers).take();
+        wake_all(wakers);
     }
 
     /// Returns whether the token has been cancelled.
@@ -58,26 +58,26 @@ impl CancelToken {
 
     /// Completes when the token is cancelled.
     pub(super) fn cancelled(&self) -> Cancelled<'_> {
-        Cancelled { token: self, id: None }
+        Cancelled { token: self, waker_id: None }
     }
 }
 
 /// The future returned by [`CancelToken::cancelled`].
 pub(super) struct Cancelled<'a> {
     token: &'a CancelToken,
-    id: Option<u64>,
+    waker_id: Option<u64>,
 }
 
 impl Future for Cancelled<'_> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let mut waiting = lock(&self.token.0.waiting);
+        let mut wakers = lock(&self.token.0.wakers);
         if self.token.is_cancelled() {
             return Poll::Ready(());
         }
-        let replaced = waiting.set(&mut self.id, cx.waker());
-        drop(waiting);
+        let replaced = wakers.set(&mut self.waker_id, cx.waker());
+        drop(wakers);
         drop(replaced);
         Poll::Pending
     }
@@ -85,8 +85,8 @@ impl Future for Cancelled<'_> {
 
 impl Drop for Cancelled<'_> {
     fn drop(&mut self) {
-        if let Some(id) = self.id {
-            let waker = lock(&self.token.0.waiting).remove(id);
+        if let Some(waker_id) = self.waker_id {
+            let waker = lock(&self.token.0.wakers).remove(waker_id);
             drop(waker);
         }
     }
@@ -104,7 +104,7 @@ mod tests {
             let mut wait = Box::pin(token.cancelled());
             assert!(wait.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         }
-        assert!(lock(&token.0.waiting).take().is_empty());
+        assert!(lock(&token.0.wakers).take().is_empty());
         token.cancel();
         pollster::block_on(token.cancelled());
     }

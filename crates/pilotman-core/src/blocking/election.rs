@@ -44,7 +44,7 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Any error of [`crate::Election::campaign`], or `Cancelled` if the token is cancelled.
+    /// Any error of [`crate::Election::campaign`], or `Cancelled` if the cancel token is cancelled.
     pub fn campaign(&self, value: impl Into<String> + Send) -> Result<Leadership> {
         wait(self.cancel.as_ref(), self.inner.campaign(value)).map(|won| Leadership(won, self.clone()))
     }
@@ -53,7 +53,7 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Any error of [`crate::Election::campaign`], or `Cancelled` if the token is cancelled.
+    /// Any error of [`crate::Election::campaign`], or `Cancelled` if the cancel token is cancelled.
     pub fn try_campaign_for(&self, value: impl Into<String> + Send, limit: Duration) -> Result<Option<Leadership>> {
         Ok(wait(self.cancel.as_ref(), self.inner.try_campaign_for(value, limit))?
             .map(|won| Leadership(won, self.clone())))
@@ -64,14 +64,14 @@ impl Election {
         block_on(self.inner.lead(&guard.0, value)).map(|term| Term(term, self.clone()))
     }
 
-    /// Campaigns repeatedly and runs `work` during each term, until the work returns [`ControlFlow::Break`].
+    /// Campaigns repeatedly and runs `work` during each term as leader, until the work returns [`ControlFlow::Break`].
     ///
     /// The work can't be interrupted. It should call [`Term::stopping_within`] between steps, and stop when that
     /// returns `true`. Otherwise this behaves like [`crate::Election::run`].
     ///
     /// # Errors
     ///
-    /// Any error of [`crate::Election::run`], or `Cancelled` if the token is cancelled.
+    /// Any error of [`crate::Election::run`], or `Cancelled` if the cancel token is cancelled.
     pub fn run<T>(&self, value: impl Into<String> + Send, mut work: impl FnMut(Term) -> ControlFlow<T>) -> Result<T> {
         let value = value.into();
         let mut backoff_factor = 1;
@@ -114,7 +114,7 @@ impl Observer {
     ///
     /// # Errors
     ///
-    /// Any error of [`crate::Observer::next`], or `Cancelled` if the election's token is cancelled.
+    /// Any error of [`crate::Observer::next`], or `Cancelled` if the election's cancel token is cancelled.
     #[expect(clippy::should_implement_trait, reason = "not an iterator: it never ends, even after an error")]
     pub fn next(&mut self) -> Result<Option<Leader>> {
         wait(self.cancel.as_ref(), self.inner.next())

@@ -112,7 +112,7 @@ impl MultiGuard {
         block_on(within(&clock, limit, self.0.lost()))
     }
 
-    /// Returns the worst state of the locks.
+    /// Returns the worst state among the locks; see [`crate::MultiGuard::state`].
     pub fn state(&self) -> HoldState {
         self.0.state()
     }

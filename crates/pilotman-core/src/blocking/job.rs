@@ -33,10 +33,11 @@ pub struct Job {
 impl Job {
     setters!(Job: skip_if_held(), at_least(interval: Duration), at_most(limit: Duration), retry_failed(), owner_pid(pid: u32));
 
-    /// Runs `work` under the lock, or skips it.
+    /// Runs `work` under the lock, unless [`skip_if_held`](Self::skip_if_held) or [`at_least`](Self::at_least) skips
+    /// the run.
     ///
-    /// The work gets a token that is cancelled when [`at_most`](Self::at_most) elapses or the lock is lost, and should
-    /// then return promptly. It can't be interrupted, so the lock is only released when it returns.
+    /// The work gets a [`CancelToken`] that is cancelled when [`at_most`](Self::at_most) elapses or the lock is lost,
+    /// and should then return promptly. It can't be interrupted, so the lock is only released when it returns.
     ///
     /// # Errors
     ///
@@ -50,10 +51,10 @@ impl Job {
             BeginOutcome::Skipped(outcome) => return Ok(outcome),
             BeginOutcome::Running(guard, run) => (guard, run),
         };
-        let stop = JobWatchdog::new(&guard.held(), self.inner.at_most);
-        let done = work(guard.held(), stop.token.clone()).into_result();
-        let overran = stop.has_timed_out();
-        drop(stop);
+        let watchdog = JobWatchdog::new(&guard.held(), self.inner.at_most);
+        let done = work(guard.held(), watchdog.token.clone()).into_result();
+        let overran = watchdog.has_timed_out();
+        drop(watchdog);
         let outcome = match done {
             Ok(done) if overran => JobOutcome::Overran(Some(done)),
             Ok(done) => JobOutcome::Ran(done),

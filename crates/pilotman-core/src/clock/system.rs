@@ -66,7 +66,7 @@ struct TimerThread {
 
 struct AlarmSet {
     alarms: Alarms,
-    /// When the timer fires, which may be before the first alarm.
+    /// When the timer fires, which is before the first alarm if an earlier one was cancelled.
     fires_at: Time,
 }
 
@@ -78,7 +78,9 @@ impl TimerThread {
         let generation = crate::fork::generation();
         let mut current = lock(&TIMER_THREAD);
         // A forked child inherits the timer but not the thread, and must not touch the parent's timer.
-        if let Some((_, timer_thread)) = current.filter(|(started_in, _)| *started_in == generation) {
+        if let Some((_, timer_thread)) =
+            current.filter(|(started_in_generation, _)| *started_in_generation == generation)
+        {
             return Ok(timer_thread);
         }
         // Don't cache a failure: resources may become available later.

@@ -46,11 +46,12 @@ impl From<Duration> for Wait {
 /// The result of the attempt that the caller makes before joining the queue.
 enum FirstAttempt {
     Acquired(Ownership),
-    /// The lock is taken, or other tasks are ahead. Carries the caller's queue ticket, if any.
+    /// The lock is taken, or other tasks are ahead. Carries the caller's ticket, if any, which keeps its position in
+    /// the lock queue.
     Contended(Option<u64>),
     /// The caller can't reach the backend directly, or another task is already acquiring. Carries the ticket, if any.
     NotMade(Option<u64>),
-    /// The attempt failed. If the guard is present, the backend may still have granted the lock.
+    /// The attempt failed. If the `AttemptGuard` is present, the backend may still have granted the lock.
     Failed(Error, Option<AttemptGuard>),
 }
 
@@ -60,21 +61,22 @@ impl LockQueue {
     /// Acquires the lock. Returns `None` if it was still taken when the wait ended.
     pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait) -> Result<Option<Ownership>> {
         let mut call = self.labels.call();
-        // Check up front: an abandoned attempt can block our request and still be gone when the reply arrives.
+        // A *stray* is an earlier attempt of this process that is still being abandoned. Check for strays up front: one
+        // can block this request and yet be gone when the reply arrives.
         let has_strays = wait == Wait::No && self.open_attempts() > 0;
-        let mut answer = self.acquire_uncounted(wait).await;
+        let mut answer = self.acquire_without_metrics(wait).await;
         if wait == Wait::No && matches!(answer, Ok(None)) && self.may_be_blocked_by_stray(has_strays) {
-            let again = async {
+            let retry = async {
                 within(&self.engine.clock, operation_limit(self.spec.lease), self.attempts_settled()).await;
-                self.acquire_uncounted(wait).await
+                self.acquire_without_metrics(wait).await
             };
-            answer = Box::pin(again).await;
+            answer = Box::pin(retry).await;
         }
         call.ended_with(&answer);
         answer
     }
 
-    async fn acquire_uncounted(self: &Arc<Self>, wait: Wait) -> Result<Option<Ownership>> {
+    async fn acquire_without_metrics(self: &Arc<Self>, wait: Wait) -> Result<Option<Ownership>> {
         let engine = &*self.engine;
         engine.check_open()?;
         // Hold ids must be unguessable, because the id is enough to release a hold.
@@ -99,25 +101,25 @@ impl LockQueue {
             FirstAttempt::NotMade(reserved_ticket) => (reserved_ticket, false),
             // Join the queue and let the acquire task decide how long to tolerate the outage. A local backend would
             // just repeat the same call, so it only queues if the options ask for retries.
-            FirstAttempt::Failed(error, open)
+            FirstAttempt::Failed(error, attempt_guard)
                 if wait != Wait::No && (self.should_retry(&error) || error.is_outage() && !engine.is_local) =>
             {
-                let reserved_ticket = open.and_then(|open| match error.has_no_effect() {
-                    true => open.disarm(),
+                let reserved_ticket = attempt_guard.and_then(|attempt_guard| match error.has_no_effect() {
+                    true => attempt_guard.disarm(),
                     // Dropping the guard abandons the attempt in the background.
-                    false => open.reserved_ticket(),
+                    false => attempt_guard.reserved_ticket(),
                 });
                 self.note_failure(error);
                 (reserved_ticket, false)
             }
-            FirstAttempt::Failed(error, open) => {
-                if let Some(open) = open {
+            FirstAttempt::Failed(error, attempt_guard) => {
+                if let Some(attempt_guard) = attempt_guard {
                     let time_left = match wait {
                         Wait::For(limit) => started.after(limit).since(engine.clock.now()),
                         Wait::No | Wait::Forever => Duration::MAX,
                     };
                     // If this times out, the cleanup continues in the background.
-                    Box::pin(within(&engine.clock, time_left, open.abandon_from_caller(&error))).await;
+                    Box::pin(within(&engine.clock, time_left, attempt_guard.abandon_from_caller(&error))).await;
                 }
                 return Err(error);
             }
@@ -176,8 +178,8 @@ impl LockQueue {
                 Ok(FirstAttempt::Contended(reserved))
             }
             Err(error) => {
-                let open = AttemptGuard::from_attempt(self, attempt, reserved);
-                Ok(FirstAttempt::Failed(self.add_context(error), Some(open)))
+                let attempt_guard = AttemptGuard::from_attempt(self, attempt, reserved);
+                Ok(FirstAttempt::Failed(self.add_context(error), Some(attempt_guard)))
             }
         }
     }
@@ -195,32 +197,35 @@ impl LockQueue {
             if wait != Wait::No && self.yields_until(&*engine.clock).is_some() {
                 return Ok(FirstAttempt::NotMade(None));
             }
-            let Some(open) = AttemptGuard::reserve(self) else { return Ok(FirstAttempt::NotMade(None)) };
-            let (attempt, sent, reserved_ticket) = (open.get().clone(), open.sent(), open.reserved_ticket());
+            let Some(attempt_guard) = AttemptGuard::reserve(self) else { return Ok(FirstAttempt::NotMade(None)) };
+            let (attempt, sent, reserved_ticket) =
+                (attempt_guard.get().clone(), attempt_guard.sent(), attempt_guard.reserved_ticket());
             let limit = match wait {
                 // A retry only gets the remaining time.
                 Wait::For(wait) => operation_limit(self.spec.lease).min(started.after(wait).since(sent) + GRACE),
                 Wait::No | Wait::Forever => operation_limit(self.spec.lease),
             };
-            let asking = match wait {
+            let reply = match wait {
                 Wait::No => direct.try_acquire(&attempt),
                 Wait::For(_) | Wait::Forever => direct.begin_wait(&attempt),
             };
-            let answer = engine.request(attempt.id, sent.after(limit), open, asking).await;
+            let answer = engine.request(attempt.id, sent.after(limit), attempt_guard, reply).await;
             return match answer {
-                Answer::Received(open, Ok(Some(Outcome::Granted(grant)))) => {
-                    match self.grant(open.granted()?, grant, sent) {
+                Answer::Received(attempt_guard, Ok(Some(Outcome::Granted(grant)))) => {
+                    match self.grant(attempt_guard.granted()?, grant, sent) {
                         // The backend replied in time, so this process must have stalled for a whole lease.
                         Err(error) if error.is_retryable() => Ok(FirstAttempt::NotMade(reserved_ticket)),
-                        taken => taken.map(FirstAttempt::Acquired),
+                        granted => granted.map(FirstAttempt::Acquired),
                     }
                 }
-                Answer::Received(open, Ok(Some(Outcome::Contended { .. }))) => {
+                Answer::Received(attempt_guard, Ok(Some(Outcome::Contended { .. }))) => {
                     self.note_contended();
-                    Ok(FirstAttempt::Contended(open.disarm()))
+                    Ok(FirstAttempt::Contended(attempt_guard.disarm()))
                 }
-                Answer::Received(open, Ok(None)) => Ok(FirstAttempt::NotMade(open.disarm())),
-                Answer::Received(open, Err(error)) => Ok(FirstAttempt::Failed(self.add_context(error), Some(open))),
+                Answer::Received(attempt_guard, Ok(None)) => Ok(FirstAttempt::NotMade(attempt_guard.disarm())),
+                Answer::Received(attempt_guard, Err(error)) => {
+                    Ok(FirstAttempt::Failed(self.add_context(error), Some(attempt_guard)))
+                }
                 Answer::None | Answer::Missed if engine.is_closed() => Err(self.add_context(closed_during_wait())),
                 Answer::None if wait == Wait::No => Ok(FirstAttempt::Failed(self.add_context(no_answer(limit)), None)),
                 // The acquire task may find a working connection.
@@ -236,8 +241,8 @@ impl LockQueue {
     async fn attempt_on_io(self: &Arc<Self>) -> Result<Option<Ownership>> {
         let (answer, receiver) = oneshot::channel();
         let waiter = Waiter { answer, since: self.engine.clock.now() };
-        if let Some(open) = AttemptGuard::reserve(self) {
-            self.engine.spawn(acquire_task::attempt_once(open, waiter))?;
+        if let Some(attempt_guard) = AttemptGuard::reserve(self) {
+            self.engine.spawn(acquire_task::attempt_once(attempt_guard, waiter))?;
         } else if self.is_held_here() {
             return Ok(None);
         } else {

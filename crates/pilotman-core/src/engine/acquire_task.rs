@@ -17,9 +17,9 @@ use crate::{Error, ErrorKind, Result, Waiting};
 
 /// The initial pause between attempts when polling.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// An established wait survives an outage of this length, such as a server restart.
+/// The longest outage, such as a server restart, that a wait survives once it is established (see below).
 const SHORT_OUTAGE: Duration = Duration::from_secs(5);
-/// A wait counts as established once it has run this long.
+/// A wait counts as established once it has run this long and has found the lock taken.
 const ESTABLISHED_AFTER: Duration = Duration::from_millis(100);
 
 /// Spawns the acquire task after the queue has returned `TaskAction::Start`.
@@ -33,18 +33,18 @@ pub(super) fn start(lock_queue: &Arc<LockQueue>) {
 }
 
 /// Makes one attempt on the I/O thread for a caller that does not wait.
-pub(super) async fn attempt_once(mut open: AttemptGuard, waiter: Waiter) {
-    let lock_queue = open.lock_queue().clone();
-    let answer = match open.try_once().await {
+pub(super) async fn attempt_once(mut attempt_guard: AttemptGuard, waiter: Waiter) {
+    let lock_queue = attempt_guard.lock_queue().clone();
+    let answer = match attempt_guard.try_once().await {
         Ok((Outcome::Granted(grant), sent)) => {
-            open.granted().and_then(|attempt| lock_queue.grant(attempt, grant, sent).map(Some))
+            attempt_guard.granted().and_then(|attempt| lock_queue.grant(attempt, grant, sent).map(Some))
         }
         Ok((Outcome::Contended { .. }, _)) => {
-            open.disarm();
+            attempt_guard.disarm();
             Ok(None)
         }
         Err(error) => {
-            open.abandon(&error).await;
+            attempt_guard.abandon(&error).await;
             Err(error)
         }
     };
@@ -52,7 +52,8 @@ pub(super) async fn attempt_once(mut open: AttemptGuard, waiter: Waiter) {
 }
 
 /// Makes one extra attempt while other tasks are already waiting. A grant normally goes to the first waiter. It is
-/// returned to the caller only if the queue is empty or the lock is in a free turn.
+/// returned to the caller only if the queue is empty or the lock is being left free for non-waiting attempts (a *free
+/// turn*).
 pub(super) async fn attempt_behind_waiters(lock_queue: &Arc<LockQueue>) -> Result<Option<Ownership>> {
     let mut attempt = AttemptGuard::new(lock_queue, false);
     let (grant, sent) = match attempt.try_once().await {
@@ -93,7 +94,7 @@ struct AcquireTask {
     ended: bool,
 }
 
-/// How one wait for the backend ended.
+/// The result of a *round*: one wait at the backend, under one attempt id.
 enum Round {
     Granted(Grant, Time),
     /// Nobody needs the acquire task any longer.
@@ -114,8 +115,8 @@ impl AcquireTask {
                 Sleep::until(clock.clone(), until).await;
             }
             let round_began = clock.now();
-            // Unless the round ends in a grant, the guard abandons the attempt. That releases any hold, queue entry or
-            // gate that it has at the backend.
+            // Unless the round ends in a grant, the guard abandons the attempt. That removes whatever it has at the
+            // backend: a hold, a queue entry, or a helper lock that it took in order to wait.
             let mut attempt = AttemptGuard::new(&self.lock_queue, true);
             let round = match self.lock_queue.engine.capabilities.waiting {
                 Waiting::Queue => self.enqueue(attempt.get()).await.inspect_err(|_| attempt.answered()),
@@ -170,7 +171,7 @@ impl AcquireTask {
         let failing_since = engine.clock.now().before(operation_limit(self.lock_queue.spec.lease)).max(began);
         let waiters = self.lock_queue.queue().drain_while(|waiter| waiter.since <= failing_since);
         match error.has_no_effect() {
-            // The attempt may still have a queue entry or hold a gate.
+            // The attempt may still have a queue entry or a helper lock at the backend.
             true => drop(attempt),
             false => attempt.abandon(error).await,
         }

@@ -41,18 +41,20 @@ impl Engine {
         self.backend.local().map(|local| catch_panic(|| local.release(holding)))
     }
 
-    /// Creates the next fencing token of a hold and passes it to `then`, on this thread if possible.
+    /// Creates the next fencing token of a hold and passes it to `callback`, on this thread if possible.
     pub(super) fn next_token(
         self: &Arc<Self>,
         holding: &Arc<Holding>,
-        then: impl FnOnce(Result<u64>) + Send + 'static,
+        callback: impl FnOnce(Result<u64>) + Send + 'static,
     ) -> Result<()> {
         if let Some(local) = self.backend.local() {
-            then(catch_panic(|| local.mint(holding)));
+            callback(catch_panic(|| local.mint(holding)));
             return Ok(());
         }
         let (engine, holding) = (self.clone(), holding.clone());
-        self.spawn(async move { then(engine.with_timeout(&holding.attempt.spec, engine.backend.mint(&holding)).await) })
+        self.spawn(
+            async move { callback(engine.with_timeout(&holding.attempt.spec, engine.backend.mint(&holding)).await) },
+        )
     }
 
     /// Runs an administrative call: inline for a local backend, and on the I/O thread otherwise.

@@ -18,10 +18,12 @@ pub(super) struct AttemptGuard {
     attempt: Option<Attempt>,
     /// When the last request was sent.
     sent: Time,
-    /// The queue ticket, if the attempt holds a reservation in the local queue.
+    /// Set if the attempt has a *reservation*: the lock queue has set room aside for its hold. The value is the ticket
+    /// that keeps the caller's position in that queue.
     reserved: Option<u64>,
     /// Present while the attempt may block other attempts of this process.
     open_attempt: Option<Pending>,
+    /// Makes `close` wait for the attempt.
     _pending: Pending,
 }
 

@@ -15,10 +15,10 @@ use crate::{Error, Primitive, Target, Waiting};
 #[derive(Default)]
 pub(super) struct Contention {
     /// When the lock was last seen taken, in nanoseconds plus one. Zero means never.
-    known_at: AtomicU64,
+    last_seen_taken: AtomicU64,
     /// Holds of this process that are neither lost nor released.
     live_holds: AtomicU32,
-    /// Whether a probe is in flight.
+    /// Whether a *probe* is in flight: an extra attempt that shows whether the lock is taken.
     is_probing: AtomicBool,
     /// The time and error of the last failed attempt.
     failure: Mutex<Option<(Time, Error)>>,
@@ -28,7 +28,7 @@ impl LockQueue {
     /// Records that the lock is taken right now.
     pub(super) fn note_contended(&self) {
         let now = self.engine.clock.now().as_nanos().saturating_add(1);
-        self.contention.known_at.fetch_max(now, Ordering::AcqRel);
+        self.contention.last_seen_taken.fetch_max(now, Ordering::AcqRel);
     }
 
     pub(super) fn hold_began(&self) {
@@ -60,7 +60,7 @@ impl LockQueue {
 
     /// Returns whether the lock has been seen taken at or after `since`.
     pub(crate) fn was_contended_since(&self, since: Time) -> bool {
-        self.contention.known_at.load(Ordering::Acquire) > since.as_nanos()
+        self.contention.last_seen_taken.load(Ordering::Acquire) > since.as_nanos()
     }
 
     /// Returns whether the lock has been seen taken at or after `since`, or is held by this process now.
@@ -95,9 +95,9 @@ impl LockQueue {
         let probe = ProbeGuard(self.clone());
         let spawned = self.engine.spawn(async move {
             let lock_queue = &probe.0;
-            let asked = lock_queue.engine.clock.now();
+            let probed_at = lock_queue.engine.clock.now();
             match acquire_task::attempt_behind_waiters(lock_queue).await {
-                Ok(None) if lock_queue.was_contended_since(asked) => lock_queue.log_waiting(),
+                Ok(None) if lock_queue.was_contended_since(probed_at) => lock_queue.log_waiting(),
                 // A hold is only returned if no waiter took it. Dropping it releases it.
                 Ok(unwanted) => drop(unwanted),
                 Err(error) => lock_queue.note_failure(error),
@@ -115,7 +115,7 @@ impl LockQueue {
     /// Returns the error for a wait that timed out with no evidence of contention.
     pub(super) fn no_answer(&self, since: Time, limit: Duration) -> Error {
         match &*lock(&self.contention.failure) {
-            Some((at, error)) if *at >= since => error.clone(),
+            Some((failed_at, error)) if *failed_at >= since => error.clone(),
             _ => self.add_context(
                 Error::unavailable(format!("the backend gave no answer within {limit:?}"))
                     .with_advice("check that it is running and reachable, or use a longer timeout"),

@@ -1,5 +1,5 @@
-//! Expires leases, and requests whose futures are no longer polled. Expiry runs on the clock's own thread and never
-//! blocks, so no renewal, runtime or caller can delay the report of a loss.
+//! Enforces the deadlines of leases, and of requests whose futures are no longer polled. Expiry runs on the clock's own
+//! thread and never blocks, so no renewal, runtime or caller can delay the report of a loss.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -11,7 +11,7 @@ use crate::sync::lock;
 
 /// Something with a deadline.
 pub(super) trait Timed: Send + Sync {
-    /// Returns the current deadline, which can only move forward.
+    /// Returns the current deadline, which can be postponed but never brought forward.
     fn deadline(&self) -> Time;
 
     /// Called when the deadline has passed.
@@ -27,14 +27,14 @@ pub(super) struct Deadlines {
 struct Watched {
     /// Entries ordered by their last known deadline.
     by_time: BTreeMap<(Time, AttemptId), Weak<dyn Timed>>,
-    times: foldhash::HashMap<AttemptId, Time>,
+    by_id: foldhash::HashMap<AttemptId, Time>,
     /// The earliest alarm that is set.
     armed: Time,
 }
 
 impl Deadlines {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        let watched = Watched { by_time: BTreeMap::new(), times: Default::default(), armed: Time::NEVER };
+        let watched = Watched { by_time: BTreeMap::new(), by_id: Default::default(), armed: Time::NEVER };
         Arc::new(Self { clock, watched: Mutex::new(watched) })
     }
 
@@ -42,7 +42,7 @@ impl Deadlines {
         let arm = {
             let mut watched = lock(&self.watched);
             watched.by_time.insert((deadline, id), timed);
-            watched.times.insert(id, deadline);
+            watched.by_id.insert(id, deadline);
             watched.rearm()
         };
         self.arm(arm);
@@ -50,7 +50,7 @@ impl Deadlines {
 
     pub(super) fn forget(&self, id: AttemptId) {
         let mut watched = lock(&self.watched);
-        if let Some(at) = watched.times.remove(&id) {
+        if let Some(at) = watched.by_id.remove(&id) {
             watched.by_time.remove(&(at, id));
         }
     }
@@ -59,7 +59,7 @@ impl Deadlines {
     pub(super) fn end_all(&self) {
         let by_time = {
             let mut watched = lock(&self.watched);
-            watched.times.clear();
+            watched.by_id.clear();
             std::mem::take(&mut watched.by_time)
         };
         by_time.into_values().filter_map(|timed| timed.upgrade()).for_each(Timed::expire);
@@ -99,12 +99,12 @@ impl Wake for Deadlines {
                     break;
                 }
                 let Some((_, weak)) = watched.by_time.pop_first() else { break };
-                watched.times.remove(&id);
+                watched.by_id.remove(&id);
                 let Some(timed) = weak.upgrade() else { continue };
                 let deadline = timed.deadline();
                 if deadline > now {
                     watched.by_time.insert((deadline, id), weak);
-                    watched.times.insert(id, deadline);
+                    watched.by_id.insert(id, deadline);
                 } else {
                     due.push(timed);
                 }

@@ -10,11 +10,11 @@ use crate::metrics::Stopwatch;
 use crate::{Error, ErrorKind, Fencing, Result};
 
 impl LockQueue {
-    /// Creates the hold of an attempt that was sent at `sent`. The queue must have counted it already.
+    /// Creates the hold of an attempt that was sent at `sent`. The lock queue's count of holds must already include it.
     pub(super) fn grant(self: &Arc<Self>, attempt: Attempt, grant: Grant, sent: Time) -> Result<Ownership> {
         let (engine, options) = (&self.engine, &self.spec.options);
-        let is_omitted = grant.token.is_none() && options.declines_token();
-        let needs_token = options.token || (engine.capabilities.fencing == Fencing::Free && !is_omitted);
+        let is_token_omitted = grant.token.is_none() && options.declines_token();
+        let needs_token = options.token || (engine.capabilities.fencing == Fencing::Free && !is_token_omitted);
         let start = grant.valid_from.unwrap_or(sent);
         let lease = self.spec.lease.map(|lease| grant.lease.unwrap_or(lease).min(lease));
         let deadline = lease.map_or(Time::NEVER, |lease| start.after(lease).before(drift(lease)));

@@ -17,22 +17,23 @@ use crate::sync::{Wakers, lock, wake_all};
 pub(crate) struct Hold {
     lock_queue: Arc<LockQueue>,
     pub(super) holding: Arc<Holding>,
-    /// Identifies the current owner. An owner with any other epoch has released the hold.
+    /// Identifies the current owner, and increases with each release or hand-off. An owner with any other epoch has
+    /// released the hold.
     pub(super) epoch: AtomicU32,
     /// The end of the lease less drift, as a [`Time`].
     deadline: AtomicU64,
     pub(super) at_risk: AtomicBool,
     renewals: AtomicU64,
-    /// A caller has waited for the loss, so the backend watches the hold.
+    /// A caller has asked to be notified of a loss, so the backend watches the hold.
     pub(super) observed: AtomicBool,
     /// Each local hand-off needs a new token from the backend.
     pub(super) needs_token: bool,
     /// Rules out a hand-off, because an upgrade was requested or creating a token failed.
     pub(super) is_hand_off_disabled: AtomicBool,
-    /// The hand-off limit was reached, so other processes are due a turn.
-    pub(super) exhausted: AtomicBool,
+    /// The limit on consecutive local hand-offs was reached, so other processes should get the lock next.
+    pub(super) reached_hand_off_limit: AtomicBool,
     /// Whether the hold is currently included in the `holds` gauge.
-    pub(super) counted: AtomicBool,
+    pub(super) is_in_gauge: AtomicBool,
     status: Mutex<HoldStatus>,
 }
 
@@ -60,8 +61,8 @@ impl Hold {
             observed: AtomicBool::new(false),
             needs_token,
             is_hand_off_disabled: AtomicBool::new(false),
-            exhausted: AtomicBool::new(false),
-            counted: AtomicBool::new(false),
+            reached_hand_off_limit: AtomicBool::new(false),
+            is_in_gauge: AtomicBool::new(false),
             status: Mutex::default(),
         }
     }
@@ -204,8 +205,8 @@ impl Hold {
         id: &mut Option<u64>,
         cx: &mut Context<'_>,
     ) -> Poll<LossReason> {
-        let current = |hold: &Self| hold.epoch.load(Ordering::Acquire) == epoch;
-        if current(self) && self.is_live() && !self.observed.swap(true, Ordering::AcqRel) {
+        let is_current_owner = |hold: &Self| hold.epoch.load(Ordering::Acquire) == epoch;
+        if is_current_owner(self) && self.is_live() && !self.observed.swap(true, Ordering::AcqRel) {
             self.lock_queue.engine.subscribe(self);
             self.lock_queue.engine.backend.observe(&self.holding);
             if !self.is_live() {
@@ -214,7 +215,7 @@ impl Hold {
         }
         self.expire_if_due();
         let mut status = self.status();
-        if !current(self) {
+        if !is_current_owner(self) {
             return Poll::Pending;
         }
         if let Some(reason) = &status.loss {
@@ -238,7 +239,7 @@ impl Hold {
     }
 
     pub(super) fn remove_from_gauge(&self) {
-        if self.counted.swap(false, Ordering::AcqRel) {
+        if self.is_in_gauge.swap(false, Ordering::AcqRel) {
             self.lock_queue.labels.holds(-1.0);
         }
     }

@@ -20,12 +20,12 @@ pub(super) struct IoThread {
 
 impl IoThread {
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let first = {
+        let is_first = {
             let mut queued = lock(&self.queued);
             queued.push(Box::pin(task));
             queued.len() == 1
         };
-        if first {
+        if is_first {
             self.arrived.notify_one();
         }
     }
@@ -46,8 +46,8 @@ pub(super) fn thread() -> Result<Arc<IoThread>> {
     static THREAD: Mutex<Option<(u32, Arc<IoThread>)>> = Mutex::new(None);
     let generation = crate::fork::generation();
     let mut current = lock(&THREAD);
-    if let Some((made_in, thread)) = &*current
-        && *made_in == generation
+    if let Some((started_in_generation, thread)) = &*current
+        && *started_in_generation == generation
     {
         return Ok(thread.clone());
     }

@@ -31,22 +31,24 @@ impl Waiter {
 
 /// How long this process pauses after releasing a lock that other processes are waiting for. A waiter wakes in about a
 /// tenth of this time. Without the pause, a holder that re-acquires immediately would always win.
-const YIELD: Duration = Duration::from_millis(1);
+const YIELD_PAUSE: Duration = Duration::from_millis(1);
 
 /// The default upper bound of the poll interval.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The spec and the local waiters of a lock. All handles with the same target and options share one `LockQueue`.
+/// A lock's name, options and waiters in this process. All handles with the same target and options share one
+/// `LockQueue`.
 pub(crate) struct LockQueue {
     pub(crate) spec: Arc<Spec>,
+    /// Records metrics under this lock's metric labels.
     pub(crate) labels: Labels,
     queue: Mutex<Queue<Waiter>>,
     pub(super) contention: Contention,
     /// The [`Time`] until which this process yields to others, or zero if it isn't yielding.
     yield_until: AtomicU64,
-    /// Counts attempts that are in flight or still being abandoned.
+    /// Counts the *open* attempts: those that are in flight or still being abandoned.
     attempts: OnceLock<Arc<WaitGroup>>,
-    /// Tells the acquire task that the queue has changed.
+    /// Tells the acquire task, which waits at the backend for the first waiter, that the queue has changed.
     pub(super) changed: Notify,
     pub(super) engine: Arc<Engine>,
 }
@@ -88,7 +90,7 @@ impl LockQueue {
         let pause = match self.engine.capabilities.waiting {
             // Every waiter polls at least once in this time.
             Waiting::Poll => self.longest_pause(),
-            Waiting::Queue | Waiting::Watch => YIELD,
+            Waiting::Queue | Waiting::Watch => YIELD_PAUSE,
         };
         self.yield_until.store(clock.now().after(pause).as_nanos(), Ordering::Relaxed);
     }
@@ -111,8 +113,8 @@ impl LockQueue {
         }
     }
 
-    /// Returns whether the apparent holder may be one of this process's own abandoned attempts. `had_strays` says
-    /// whether any attempts were open before the request.
+    /// Returns whether the apparent holder may be a *stray*: an attempt of this process that is still being abandoned.
+    /// `had_strays` says whether any attempts were open before the request.
     pub(super) fn may_be_blocked_by_stray(&self, had_strays: bool) -> bool {
         (had_strays || self.open_attempts() > 0) && {
             let queue = self.queue();

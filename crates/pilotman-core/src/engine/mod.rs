@@ -6,7 +6,8 @@
 //! # An acquire
 //!
 //! 1. [`Engine::lock_queue`] looks up the lock's queue in the [registry].
-//! 2. [`LockQueue::acquire`] reserves the lock if no other task is ahead ([`queue::Queue::reserve`]).
+//! 2. [`LockQueue::acquire`] reserves the right to ask the backend, if no other task is ahead
+//!    ([`queue::Queue::reserve`]).
 //! 3. The caller makes one attempt, on the route that the [adapter] chooses: a system call (`attempt_locally`), a
 //!    [request] in its own future (`attempt_directly`), or a task on the [I/O thread](io) (`attempt_on_io`).
 //! 4. [`LockQueue::grant`] creates the hold, and registers it with the [deadlines] and the [renewer].
@@ -24,7 +25,7 @@
 //! # A hand-off
 //!
 //! 1. [`Ownership::end`] finds a waiter in the queue, and checks that the hold is still valid.
-//! 2. [`queue::Queue::hand_off`] returns that waiter, unless other processes are due a turn.
+//! 2. [`queue::Queue::hand_off`] returns that waiter, unless the limit on consecutive local hand-offs is reached.
 //! 3. [`Engine::next_token`] creates a fencing token, and the waiter gets a new ownership of the same hold.
 //!
 //! # A release
@@ -83,7 +84,7 @@ pub(crate) use lock_queue::LockQueue;
 pub(crate) use ownership::Ownership;
 
 /// The timeout for each phase of `close`: draining background releases, then closing the backend.
-const CLOSE_LIMIT: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state shared by a `Locks` and all of its locks and guards.
 pub(crate) struct Engine {
@@ -99,7 +100,7 @@ pub(crate) struct Engine {
     is_local: bool,
     registry: Arc<registry::Registry>,
     /// The holds that are subscribed to backend events, by id.
-    reported: Mutex<HashMap<AttemptId, Weak<Hold>>>,
+    subscribed_holds: Mutex<HashMap<AttemptId, Weak<Hold>>>,
     /// Attempts that wait in the backend's queue.
     enqueued: Mutex<HashMap<AttemptId, contention::Enqueued>>,
     /// Lease deadlines.
@@ -110,6 +111,7 @@ pub(crate) struct Engine {
     releaser: releaser::Releaser,
     closed: AtomicBool,
     backend_closed: AtomicBool,
+    /// The fork generation in which the engine was created. A forked child has a different one.
     generation: u32,
     /// The random half of all attempt ids, generated on first use.
     id_prefix: OnceLock<u64>,
@@ -140,7 +142,7 @@ impl Engine {
             random,
             runtime,
             labels,
-            reported: Mutex::default(),
+            subscribed_holds: Mutex::default(),
             enqueued: Mutex::default(),
             closed: AtomicBool::new(false),
             backend_closed: AtomicBool::new(false),
@@ -242,16 +244,16 @@ impl Engine {
     }
 
     fn unsubscribe(&self, hold: &Hold) {
-        lock(&self.reported).remove(&hold.id());
+        lock(&self.subscribed_holds).remove(&hold.id());
     }
 
     /// Subscribes the hold to the backend's events.
     fn subscribe(&self, hold: &Arc<Hold>) {
-        lock(&self.reported).insert(hold.id(), Arc::downgrade(hold));
+        lock(&self.subscribed_holds).insert(hold.id(), Arc::downgrade(hold));
     }
 
-    fn reported(&self, id: AttemptId) -> Option<Arc<Hold>> {
-        lock(&self.reported).get(&id)?.upgrade()
+    fn subscribed_hold(&self, id: AttemptId) -> Option<Arc<Hold>> {
+        lock(&self.subscribed_holds).get(&id)?.upgrade()
     }
 
     /// Implements [`Locks::close`](crate::Locks::close).
@@ -277,7 +279,7 @@ impl Engine {
 
     /// Waits for pending work, then closes the backend. If holds remain, the last one to end closes it instead.
     async fn drain(&self) {
-        if select::within(&self.clock, CLOSE_LIMIT, self.releaser.idle()).await.is_none() {
+        if select::within(&self.clock, CLOSE_TIMEOUT, self.releaser.idle()).await.is_none() {
             tracing::warn!(
                 lock.backend = self.kind,
                 pending = self.releaser.pending(),
@@ -285,7 +287,7 @@ impl Engine {
             );
         }
         if !self.has_holds() && !self.backend_closed.swap(true, Ordering::AcqRel) {
-            select::within(&self.clock, CLOSE_LIMIT, self.backend.close()).await;
+            select::within(&self.clock, CLOSE_TIMEOUT, self.backend.close()).await;
         }
     }
 
@@ -311,19 +313,19 @@ fn closed_during_wait() -> Error {
 
 impl crate::backend::Sink for Engine {
     fn lost(&self, id: AttemptId, reason: LossReason) {
-        if let Some(hold) = self.reported(id) {
+        if let Some(hold) = self.subscribed_hold(id) {
             hold.lose(reason, None);
         }
     }
 
     fn at_risk(&self, id: AttemptId) {
-        if let Some(hold) = self.reported(id) {
+        if let Some(hold) = self.subscribed_hold(id) {
             hold.set_at_risk(true);
         }
     }
 
     fn extended(&self, id: AttemptId, valid_from: Time) {
-        if let Some(hold) = self.reported(id) {
+        if let Some(hold) = self.subscribed_hold(id) {
             hold.extend(valid_from);
         }
     }

@@ -17,6 +17,7 @@ use crate::{Error, ErrorKind, LossReason, Result};
 pub(crate) struct Ownership {
     /// `None` only once the release has started.
     hold: Option<Arc<Hold>>,
+    /// Distinguishes this owner from earlier and later owners of the same hold.
     epoch: u32,
     token: Option<u64>,
     since: Stopwatch,
@@ -64,7 +65,7 @@ impl Ownership {
     pub(crate) fn received(&mut self) {
         self.is_received = true;
         let hold = self.hold();
-        if !hold.counted.swap(true, Ordering::AcqRel) {
+        if !hold.is_in_gauge.swap(true, Ordering::AcqRel) {
             hold.lock_queue().labels.holds(1.0);
         }
         if !hold.is_live() {
@@ -102,7 +103,8 @@ impl Ownership {
             hold.remove_from_gauge();
         }
         hold.expire_if_due();
-        let mut healthy = !hold.at_risk.load(Ordering::Acquire) && !hold.is_hand_off_disabled.load(Ordering::Acquire);
+        let mut can_hand_off =
+            !hold.at_risk.load(Ordering::Acquire) && !hold.is_hand_off_disabled.load(Ordering::Acquire);
         // The start of the hand-off. Set once the hold has been verified for a waiter.
         let mut hand_off_start = None;
         let (mut status, mut queue) = loop {
@@ -117,7 +119,8 @@ impl Ownership {
                 }
                 tracing::debug!(lock.name = lock_queue.spec.target.name.as_str(), "released after its loss");
                 if !released && reason != LossReason::HoldLimit {
-                    // Remove any remains. This is safe because a release only ever removes its own hold.
+                    // Remove whatever is left of the hold at the backend. This is safe because a release only ever
+                    // removes its own hold.
                     engine.releaser.clean_up(&hold);
                 }
                 return Ended::Now(Ok(Release::AlreadyLost(reason)));
@@ -132,13 +135,13 @@ impl Ownership {
             if let Some(reason) = engine.backend.verify(&hold.holding) {
                 hold.lose(reason, None);
             }
-            healthy = healthy && !engine.backend.is_left_free(&lock_queue.spec);
+            can_hand_off = can_hand_off && !engine.backend.is_left_free(&lock_queue.spec);
         };
         let epoch = self.epoch.wrapping_add(1);
         if queue.is_exhausted() {
-            hold.exhausted.store(true, Ordering::Relaxed);
+            hold.reached_hand_off_limit.store(true, Ordering::Relaxed);
         }
-        let step = match (healthy, engine.is_local) {
+        let step = match (can_hand_off, engine.is_local) {
             (false, _) => ReleaseStep::Backend,
             (true, true) => queue.hand_off_or_return(),
             (true, false) => queue.hand_off().map_or(ReleaseStep::Backend, ReleaseStep::Next),
@@ -240,7 +243,7 @@ fn deliver(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>)
         Some(reason) => hold.lose(reason.clone(), None),
         None => hold.disable_hand_off(),
     }
-    // Requeue before releasing, so that the waiter keeps its turn.
+    // Requeue before releasing, so that the waiter keeps its position.
     if !next.1.answer.is_closed() {
         lock_queue.update(|queue| queue.put_back(next));
     }

@@ -2,6 +2,9 @@
 //!
 //! The queue is a plain state machine behind an external mutex, so a model checker can explore every interleaving of
 //! its callers.
+//!
+//! A *turn* is the time for which this process keeps one grant from the backend, including its local hand-offs. A
+//! *reservation* sets room aside for a hold while a caller makes its own attempt.
 
 use std::collections::VecDeque;
 
@@ -23,8 +26,9 @@ pub(crate) struct Queue<W> {
     /// The number of local hand-offs since the last grant from the backend.
     hand_offs: u32,
     /// The hand-off limit for the current turn.
-    turn: u32,
-    /// Whether tasks that arrive during a turn must wait for the next one, because other processes queue too.
+    hand_off_limit: u32,
+    /// Whether tasks that arrive during a turn must wait for the next turn, behind the processes that are already in
+    /// the backend's queue.
     fair: bool,
 }
 
@@ -60,7 +64,7 @@ impl<W> Queue<W> {
             limit: limit.unwrap_or(u32::MAX),
             has_task: false,
             hand_offs: 0,
-            turn: MAX_HAND_OFFS,
+            hand_off_limit: MAX_HAND_OFFS,
             fair,
         }
     }
@@ -74,12 +78,12 @@ impl<W> Queue<W> {
         }
         self.out += 1;
         self.hand_offs = 0;
-        self.turn = MAX_HAND_OFFS;
+        self.hand_off_limit = MAX_HAND_OFFS;
         self.next_ticket += 1;
         Some(self.next_ticket)
     }
 
-    /// Reserves ahead of the waiters, for a non-waiting attempt during a free turn.
+    /// Reserves ahead of the waiters, for a non-waiting attempt while the lock is left free for polling programs.
     pub(crate) fn reserve_past(&mut self) -> Option<u64> {
         if self.out >= self.limit {
             return None;
@@ -104,8 +108,8 @@ impl<W> Queue<W> {
 
     /// Removes a waiter if it is still queued.
     pub(crate) fn cancel(&mut self, ticket: u64) -> Option<W> {
-        let at = self.waiting.binary_search_by_key(&ticket, |(ticket, _)| *ticket).ok()?;
-        self.waiting.remove(at).map(|(_, waiter)| waiter)
+        let index = self.waiting.binary_search_by_key(&ticket, |(ticket, _)| *ticket).ok()?;
+        self.waiting.remove(index).map(|(_, waiter)| waiter)
     }
 
     /// Returns whether a task is waiting and there is room for another hold.
@@ -133,8 +137,8 @@ impl<W> Queue<W> {
         self.out += 1;
         self.hand_offs = 0;
         let next = self.waiting.pop_front().map(|(_, waiter)| waiter);
-        self.turn = match self.fair {
-            // Allow at least one: the next local task may still arrive before the waiters of other processes.
+        self.hand_off_limit = match self.fair {
+            // Allow at least one hand-off: the next local task may still arrive before the waiters of other processes.
             true => u32::try_from(self.waiting.len()).unwrap_or(u32::MAX).clamp(1, MAX_HAND_OFFS),
             false => MAX_HAND_OFFS,
         };
@@ -147,15 +151,15 @@ impl<W> Queue<W> {
         ticket.zip(self.grant())
     }
 
-    /// Counts a grant to a single attempt that bypassed the waiters. The hold can't be handed off locally.
+    /// Counts a grant to a non-waiting attempt that bypassed the waiters. The hold can't be handed off locally.
     pub(crate) fn grant_past(&mut self) {
         self.out += 1;
-        (self.hand_offs, self.turn) = (0, 0);
+        (self.hand_offs, self.hand_off_limit) = (0, 0);
     }
 
     /// Returns the waiter that takes over a valid hold, unless other processes are due a turn.
     pub(crate) fn hand_off(&mut self) -> Option<Ticketed<W>> {
-        if self.hand_offs >= self.turn {
+        if self.hand_offs >= self.hand_off_limit {
             return None;
         }
         let next = self.waiting.pop_front()?;
@@ -165,13 +169,13 @@ impl<W> Queue<W> {
 
     /// Returns whether the hand-off limit has been reached while local waiters remain.
     pub(crate) fn is_exhausted(&self) -> bool {
-        self.hand_offs >= self.turn && !self.waiting.is_empty()
+        self.hand_offs >= self.hand_off_limit && !self.waiting.is_empty()
     }
 
     /// Inserts a waiter in ticket order, after its own attempt found the lock taken or its hand-off failed.
     pub(crate) fn put_back(&mut self, (ticket, waiter): Ticketed<W>) -> TaskAction {
-        let at = self.waiting.partition_point(|(other, _)| *other < ticket);
-        self.waiting.insert(at, (ticket, waiter));
+        let index = self.waiting.partition_point(|(other, _)| *other < ticket);
+        self.waiting.insert(index, (ticket, waiter));
         self.next_action()
     }
 
@@ -289,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn single_attempt_keeps_its_grant_and_others_come_next() {
+    fn grant_that_bypassed_waiters_is_not_handed_off() {
         let mut queue = Queue::new(Some(1), true);
         assert_eq!(queue.push("waits").1, TaskAction::Start);
         queue.grant_past();

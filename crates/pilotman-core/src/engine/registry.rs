@@ -16,7 +16,7 @@ use crate::backend::Spec;
 use crate::clock::Clock;
 use crate::sync::lock;
 
-/// The registry drops idle locks at this interval.
+/// The interval between *sweeps*, which drop the idle locks: those that no longer have a handle.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_IDLE: usize = 256;
 
@@ -80,7 +80,7 @@ impl Registry {
 
     /// Removes a queue that is being dropped. With `keep`, its spec stays until the next sweep.
     pub(super) fn remove(self: &Arc<Self>, queue: &LockQueue, keep: bool) {
-        // Without alarms, there would be no sweep.
+        // If the clock can't set alarms, no sweep would ever drop the spec.
         let keep = keep && self.clock.check().is_ok();
         let (key, mut state) = (&*queue.spec as &dyn LockKey, lock(&self.state));
         let has_room = state.idle < MAX_IDLE;

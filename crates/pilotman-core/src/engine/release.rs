@@ -15,7 +15,7 @@ use crate::primitives::Release;
 use crate::{Error, ErrorKind, LossReason, Result, Waiting};
 
 impl LockQueue {
-    /// Releases a hold at the backend. Set `is_counted` if the queue has already counted the release.
+    /// Releases a hold at the backend. Set `is_counted` if the queue has already removed the hold from its count.
     pub(super) fn release(self: &Arc<Self>, hold: &Arc<Hold>, is_counted: bool) -> Ended {
         self.unregister(hold);
         match self.engine.release_now(hold.holding()) {
@@ -33,9 +33,10 @@ impl LockQueue {
     ) -> Result<Release> {
         let result = match reply {
             Ok(Released::Free { others_wait }) => {
-                // Yielding to polling waiters can take half a second, so only do it at the hand-off limit.
+                // Yielding to polling waiters can take half a second, so only yield once the limit on consecutive local
+                // hand-offs is reached.
                 let polls = self.engine.capabilities.waiting == Waiting::Poll;
-                if others_wait && (!polls || hold.exhausted.load(Ordering::Relaxed)) {
+                if others_wait && (!polls || hold.reached_hand_off_limit.load(Ordering::Relaxed)) {
                     self.let_others_go_first(&*self.engine.clock);
                 }
                 Ok(Release::Released)
@@ -126,7 +127,7 @@ impl Unreleased {
                         return hold.lock_queue().after_release(&hold, released, false);
                     }
                     Answer::None if !engine.is_closed() => return Err(hold.lock_queue().add_context(no_answer(limit))),
-                    // The releaser repeats the request.
+                    // Dropping `self` has queued a background release, which repeats the request.
                     Answer::None | Answer::Missed => is_repeated = true,
                 }
             }

@@ -39,7 +39,7 @@ pub(super) struct Releaser {
 #[derive(Default)]
 struct Jobs {
     releases: Vec<PendingRelease>,
-    /// Lost holds, which their lock queues no longer count.
+    /// Lost holds whose leftovers must be removed from the backend. Their lock queues no longer count them.
     clean_ups: Vec<(Arc<Holding>, Pending)>,
     abandons: Vec<Stray>,
 }
@@ -53,7 +53,7 @@ impl Jobs {
 /// A cancelled or failed attempt that the backend may have granted.
 pub(super) struct Stray {
     pub(super) attempt: Attempt,
-    /// Keeps the attempt counted as open, because it may block new attempts.
+    /// Keeps the attempt in its lock queue's count of unresolved attempts, because it may block new attempts.
     pub(super) _lock_queue: (Arc<LockQueue>, Pending),
     pub(super) _pending: Pending,
 }
@@ -160,13 +160,13 @@ impl Flush {
             return release_all(engine.clone(), lease, releases).instrument(span).await;
         }
         // Group by kind and lease, so that each group runs independently and with its own timeout.
-        for (lease, jobs) in grouped(releases, PendingRelease::lease) {
+        for (lease, jobs) in group_by_lease(releases, PendingRelease::lease) {
             spawn(engine, "release", jobs.len(), release_all(engine.clone(), lease, jobs));
         }
-        for (lease, jobs) in grouped(clean_ups, |(hold, _)| hold.attempt.spec.lease) {
+        for (lease, jobs) in group_by_lease(clean_ups, |(hold, _)| hold.attempt.spec.lease) {
             spawn(engine, "clean_up", jobs.len(), clean_up_all(engine.clone(), lease, jobs));
         }
-        for (lease, jobs) in grouped(abandons, |stray| stray.attempt.spec.lease) {
+        for (lease, jobs) in group_by_lease(abandons, |stray| stray.attempt.spec.lease) {
             spawn(engine, "abandon", jobs.len(), abandon_all(engine.clone(), lease, jobs));
         }
     }
@@ -175,13 +175,13 @@ impl Flush {
 impl Drop for Flush {
     fn drop(&mut self) {
         if !self.ran {
-            let left = std::mem::take(&mut *lock(&self.engine.releaser.queued));
-            drop(left);
+            let unsent = std::mem::take(&mut *lock(&self.engine.releaser.queued));
+            drop(unsent);
         }
     }
 }
 
-fn grouped<T>(jobs: Vec<T>, lease: impl Fn(&T) -> Option<Duration>) -> HashMap<Option<Duration>, Vec<T>> {
+fn group_by_lease<T>(jobs: Vec<T>, lease: impl Fn(&T) -> Option<Duration>) -> HashMap<Option<Duration>, Vec<T>> {
     let mut groups: HashMap<_, Vec<T>> = HashMap::new();
     for job in jobs {
         groups.entry(lease(&job)).or_default().push(job);
@@ -201,25 +201,25 @@ async fn release_all(engine: Arc<Engine>, lease: Option<Duration>, mut jobs: Vec
     loop {
         let holdings: Vec<_> =
             jobs.iter().filter_map(|job| job.hold.as_ref()).map(|hold| hold.holding().clone()).collect();
-        let answers = within(&engine.clock, budget.limit, engine.backend.release(&holdings)).await;
+        let answers = within(&engine.clock, budget.request_timeout, engine.backend.release(&holdings)).await;
         let mut answers = answers.unwrap_or_default().into_iter();
-        let mut again = Vec::new();
+        let mut to_retry = Vec::new();
         for mut job in jobs {
-            match answers.next().unwrap_or_else(|| Err(no_answer(budget.limit))) {
+            match answers.next().unwrap_or_else(|| Err(no_answer(budget.request_timeout))) {
                 Err(error) if error.is_retryable() && !budget.is_over(&engine) => {
                     // Answer the caller now, and retry in the background.
                     if let (Some(reply), Some(hold)) = (job.reply.take(), &job.hold) {
                         let _ = reply.send(Err(hold.lock_queue().add_context(error)));
                     }
-                    again.push(job);
+                    to_retry.push(job);
                 }
                 answer => job.complete(answer),
             }
         }
-        if again.is_empty() {
+        if to_retry.is_empty() {
             return;
         }
-        jobs = again;
+        jobs = to_retry;
         budget.pause(&engine).await;
     }
 }
@@ -244,13 +244,13 @@ async fn abandon_all(engine: Arc<Engine>, lease: Option<Duration>, mut strays: V
     let mut budget = RetryBudget::new(&engine, lease);
     loop {
         let attempts: Vec<_> = strays.iter().map(|stray| stray.attempt.clone()).collect();
-        let answers = within(&engine.clock, budget.limit, engine.backend.abandon(&attempts)).await;
+        let answers = within(&engine.clock, budget.request_timeout, engine.backend.abandon(&attempts)).await;
         let mut answers = answers.unwrap_or_default().into_iter();
-        let mut again = Vec::new();
+        let mut to_retry = Vec::new();
         for stray in strays {
-            match answers.next().unwrap_or_else(|| Err(no_answer(budget.limit))) {
+            match answers.next().unwrap_or_else(|| Err(no_answer(budget.request_timeout))) {
                 Ok(()) => {}
-                Err(error) if error.is_retryable() && !budget.is_over(&engine) => again.push(stray),
+                Err(error) if error.is_retryable() && !budget.is_over(&engine) => to_retry.push(stray),
                 Err(error) => tracing::warn!(
                     %error,
                     lock.name = stray.attempt.spec.target.name.as_str(),
@@ -259,17 +259,17 @@ async fn abandon_all(engine: Arc<Engine>, lease: Option<Duration>, mut strays: V
                 ),
             }
         }
-        if again.is_empty() {
+        if to_retry.is_empty() {
             return;
         }
-        strays = again;
+        strays = to_retry;
         budget.pause(&engine).await;
     }
 }
 
 /// The request timeout, overall deadline and backoff of a retry loop.
 struct RetryBudget {
-    limit: Duration,
+    request_timeout: Duration,
     until: Time,
     pause: Duration,
 }
@@ -277,7 +277,7 @@ struct RetryBudget {
 impl RetryBudget {
     fn new(engine: &Engine, lease: Option<Duration>) -> Self {
         Self {
-            limit: operation_limit(lease),
+            request_timeout: operation_limit(lease),
             until: engine.clock.now().after(lease.unwrap_or(DEFAULT_RETRY_PERIOD).min(MAX_RETRY_PERIOD)),
             pause: FIRST_PAUSE,
         }

@@ -22,13 +22,13 @@ const MAX_BATCH_SIZE: usize = 1000;
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The longest pause after a failed renewal.
-const LONGEST_RETRY: Duration = Duration::from_secs(1);
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The renewal schedule of one `Locks`, served by a single loop.
 pub(super) struct Renewer {
     engine: Weak<Engine>,
     due: Mutex<Schedule>,
-    earlier: Notify,
+    wake_loop: Notify,
     running: AtomicBool,
     /// Set when the engine is dropped.
     ended: AtomicBool,
@@ -46,7 +46,7 @@ impl Renewer {
         Arc::new(Self {
             engine,
             due: Mutex::new(Schedule { holds: BTreeMap::new(), times: Default::default(), asleep_until: Time::ZERO }),
-            earlier: Notify::new(),
+            wake_loop: Notify::new(),
             running: AtomicBool::new(false),
             ended: AtomicBool::new(false),
         })
@@ -56,12 +56,12 @@ impl Renewer {
     pub(super) fn schedule(self: &Arc<Self>, hold: &Arc<Hold>, at: Time) {
         {
             let mut due = lock(&self.due);
-            if let Some(before) = due.times.insert(hold.id(), at) {
-                due.holds.remove(&(before, hold.id()));
+            if let Some(scheduled_at) = due.times.insert(hold.id(), at) {
+                due.holds.remove(&(scheduled_at, hold.id()));
             }
             due.holds.insert((at, hold.id()), Arc::downgrade(hold));
             if at < due.asleep_until {
-                self.earlier.notify_one();
+                self.wake_loop.notify_one();
             }
         }
         if !self.running.swap(true, Ordering::AcqRel) {
@@ -71,7 +71,7 @@ impl Renewer {
             let spawned = hold.engine().spawn(async move {
                 let _running = running;
                 while !renewer.ended.load(Ordering::Acquire) {
-                    renewer.round(&clock).await;
+                    renewer.renew_due_and_sleep(&clock).await;
                 }
             });
             if let Err(error) = spawned {
@@ -86,13 +86,13 @@ impl Renewer {
         let mut holds: Vec<_> = std::mem::take(&mut due.holds).into_iter().collect();
         let deadline = |hold: &Weak<Hold>| hold.upgrade().map_or(Time::NEVER, |hold| hold.deadline());
         holds.sort_by_cached_key(|(_, hold)| deadline(hold));
-        for (rank, ((before, id), hold)) in holds.into_iter().enumerate() {
+        for (rank, ((scheduled_at, id), hold)) in holds.into_iter().enumerate() {
             // Nanosecond offsets preserve the order.
-            let at = before.min(now.after(Duration::from_nanos(rank as u64)));
+            let at = scheduled_at.min(now.after(Duration::from_nanos(rank as u64)));
             due.times.insert(id, at);
             due.holds.insert((at, id), hold);
         }
-        self.earlier.notify_one();
+        self.wake_loop.notify_one();
     }
 
     pub(super) fn forget(&self, hold: &Hold) {
@@ -102,7 +102,7 @@ impl Renewer {
         }
     }
 
-    async fn round(&self, clock: &Arc<dyn crate::clock::Clock>) {
+    async fn renew_due_and_sleep(&self, clock: &Arc<dyn crate::clock::Clock>) {
         let (batches, next) = self.take_due(clock.now());
         if let Some(engine) = self.engine.upgrade() {
             for (lease, batch) in batches {
@@ -113,7 +113,7 @@ impl Renewer {
                 }
             }
         }
-        either(pin!(Sleep::until(clock.clone(), next)), pin!(self.earlier.notified())).await;
+        either(pin!(Sleep::until(clock.clone(), next)), pin!(self.wake_loop.notified())).await;
     }
 
     /// Returns the due holds, grouped by lease, and the next wakeup time. To form larger batches, includes holds that
@@ -163,7 +163,7 @@ impl Drop for RunningGuard {
 impl Drop for Engine {
     fn drop(&mut self) {
         self.renewer.ended.store(true, Ordering::Release);
-        self.renewer.earlier.notify_one();
+        self.renewer.wake_loop.notify_one();
     }
 }
 
@@ -203,7 +203,7 @@ fn apply(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: Time, an
             tracing::warn!(error = %hold.lock_queue().add_context(error), "a renewal failed and will be retried");
             hold.set_at_risk(true);
             // Add up to 50% jitter to spread out the retries.
-            let pause = (lease / 12).min(LONGEST_RETRY);
+            let pause = (lease / 12).min(MAX_RETRY_PAUSE);
             let jitter = Duration::from_nanos(engine.random.next() % (pause.as_nanos() as u64 / 2).max(1));
             engine.renewer.schedule(hold, engine.clock.now().after(pause + jitter));
         }

@@ -19,7 +19,7 @@ use crate::sync::{lock, wake_all};
 
 /// How a request has ended.
 pub(super) enum Answer<C, T> {
-    /// The backend replied. Returns the cleanup guard along with the reply.
+    /// The backend replied. Carries the reply, and the guard that would have cleaned up after the request.
     Received(C, T),
     /// The backend gave no answer in time.
     None,
@@ -34,7 +34,7 @@ struct Request<C> {
     /// The waker of the caller's task.
     task: Mutex<Option<Waker>>,
     /// Whether the backend has woken the request since the last poll.
-    is_answered: AtomicBool,
+    is_woken: AtomicBool,
     /// Whether the request expired between a wakeup and the next poll.
     is_missed: AtomicBool,
 }
@@ -60,7 +60,7 @@ impl Engine {
             until,
             cleanup: Mutex::new(CleanupSlot { kept: Some(cleanup), is_given_up: false }),
             task: Mutex::default(),
-            is_answered: AtomicBool::new(false),
+            is_woken: AtomicBool::new(false),
             is_missed: AtomicBool::new(false),
         });
         let timed: Weak<Request<C>> = Arc::downgrade(&request);
@@ -75,8 +75,8 @@ impl Engine {
                 Ok(Poll::Ready(answer)) => Poll::Ready(Answer::Received(cleanup, answer)),
                 Ok(Poll::Pending) => match request.keep(cleanup) {
                     None => Poll::Pending,
-                    Some(late) => {
-                        drop(late);
+                    Some(expired_cleanup) => {
+                        drop(expired_cleanup);
                         Poll::Ready(request.given_up())
                     }
                 },
@@ -93,13 +93,13 @@ impl<C> Request<C> {
         if !is_known {
             // Wakers run arbitrary code, so never clone or drop one under the mutex.
             let waker = waker.clone();
-            let other = lock(&self.task).replace(waker);
-            drop(other);
+            let replaced = lock(&self.task).replace(waker);
+            drop(replaced);
         }
-        self.is_answered.store(false, Ordering::Release);
+        self.is_woken.store(false, Ordering::Release);
     }
 
-    /// Stores the guard until the next poll, or returns it if the request expired during this one.
+    /// Stores the guard until the next poll, or returns it if the request expired during the current poll.
     fn keep(&self, kept: C) -> Option<C> {
         let mut cleanup = lock(&self.cleanup);
         if cleanup.is_given_up {
@@ -138,7 +138,7 @@ impl<C: Send + 'static> Wake for Request<C> {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.is_answered.store(true, Ordering::Release);
+        self.is_woken.store(true, Ordering::Release);
         self.wake_task();
     }
 }
@@ -149,7 +149,7 @@ impl<C: Send> Timed for Request<C> {
     }
 
     fn expire(self: Arc<Self>) {
-        self.is_missed.store(self.is_answered.load(Ordering::Acquire), Ordering::Release);
+        self.is_missed.store(self.is_woken.load(Ordering::Acquire), Ordering::Release);
         self.give_up();
         self.wake_task();
     }

@@ -1,4 +1,4 @@
-//! Times out a wait, and probes the backend beforehand to distinguish contention from an outage.
+//! Times out a wait. Before the timeout, it sends *probes*: extra attempts that distinguish contention from an outage.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(super) struct TimeLimit {
     ends: Time,
     /// Fires for each probe and at the timeout.
     timer: Sleep,
-    pause: Duration,
+    probe_interval: Duration,
     /// Whether the lock has been seen taken during this wait.
     is_contended: bool,
 }
@@ -37,9 +37,9 @@ impl TimeLimit {
             Wait::For(limit) => (limit, started),
             Wait::No | Wait::Forever => (Duration::MAX, clock.now()),
         };
-        let (ends, pause) = (since.after(limit), (limit / 4).min(MAX_FIRST_PROBE_DELAY));
-        let first = if is_contended { ends } else { since.after(pause) };
-        Self { limit, since, ends, timer: Sleep::until(clock, first), pause, is_contended }
+        let (ends, probe_interval) = (since.after(limit), (limit / 4).min(MAX_FIRST_PROBE_DELAY));
+        let first = if is_contended { ends } else { since.after(probe_interval) };
+        Self { limit, since, ends, timer: Sleep::until(clock, first), probe_interval, is_contended }
     }
 
     /// Resolves at the timeout: to `Ok` if the lock was seen taken, and to an error otherwise.
@@ -47,17 +47,17 @@ impl TimeLimit {
         let clock = &lock_queue.engine.clock;
         loop {
             std::task::ready!(Pin::new(&mut self.timer).poll(cx));
-            let (now, last) = (clock.now(), self.ends.after(GRACE));
+            let (now, grace_ends) = (clock.now(), self.ends.after(GRACE));
             self.is_contended = self.is_contended || lock_queue.is_contended_since(self.since);
             let next = match self.is_contended {
                 true if now >= self.ends => return Poll::Ready(Ok(())),
                 true => self.ends,
-                false if now >= last => return Poll::Ready(Err(lock_queue.no_answer(self.since, self.limit))),
-                false if now >= self.ends => last,
+                false if now >= grace_ends => return Poll::Ready(Err(lock_queue.no_answer(self.since, self.limit))),
+                false if now >= self.ends => grace_ends,
                 false => {
                     lock_queue.probe_in_background();
-                    self.pause *= 2;
-                    now.after(self.pause).min(self.ends)
+                    self.probe_interval *= 2;
+                    now.after(self.probe_interval).min(self.ends)
                 }
             };
             self.timer = Sleep::until(clock.clone(), next);

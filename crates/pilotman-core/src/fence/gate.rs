@@ -42,11 +42,11 @@ use crate::sync::lock;
 /// # }
 /// ```
 ///
-/// A gate is not persistent. If your data is, store the [`fences`](Self::fences) with it, and collect them into a new
-/// gate at startup.
+/// A gate is not persistent. If your data is persistent, store the [`fences`](Self::fences) with it, and collect them
+/// into a new gate at startup.
 #[derive(Debug, Default)]
 pub struct FenceGate {
-    /// The newest fence from each source, keyed by lock name.
+    /// The newest fence from each source (a backend and kind of lock), keyed by lock name.
     newest: Mutex<HashMap<Arc<str>, Vec<Fence>>>,
 }
 

@@ -121,10 +121,10 @@ impl Entry<'_> {
         let now = self.context.now;
         self.state.holders.retain(|holder| holder.expires > now);
         if let Some(id) = self.state.upgrading() {
-            let alone = self.state.holders.iter().all(|holder| holder.id == id);
+            let is_only_holder = self.state.holders.iter().all(|holder| holder.id == id);
             if !self.holds(id) {
                 self.state.queue().upgrading = None;
-            } else if alone {
+            } else if is_only_holder {
                 self.become_writer(id);
                 if let Some((_, upgraded)) = self.state.queue().upgrading.take() {
                     // If the upgrade was just cancelled, the hold stays a write until its release.
@@ -211,6 +211,7 @@ impl Entry<'_> {
         true
     }
 
+    /// Gives a hold a new fencing token. Returns `None` if there is no such hold.
     pub(super) fn mint(&mut self, id: AttemptId) -> Option<u64> {
         let token = self.next_token();
         self.state.holder(id)?.token = token;
@@ -227,11 +228,11 @@ impl Entry<'_> {
 
     pub(super) fn try_upgrade(&mut self, id: AttemptId) -> Option<bool> {
         self.state.holder(id)?;
-        let alone = self.state.holders.len() == 1;
-        if alone {
+        let is_only_holder = self.state.holders.len() == 1;
+        if is_only_holder {
             self.become_writer(id);
         }
-        Some(alone)
+        Some(is_only_holder)
     }
 
     pub(super) fn withdraw_upgrade(&mut self, id: AttemptId) {

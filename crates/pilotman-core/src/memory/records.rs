@@ -1,4 +1,4 @@
-//! The in-memory record store.
+//! The in-memory store for records: the small values that elections and scheduled jobs keep next to a mutex.
 
 use std::collections::HashMap;
 
@@ -8,14 +8,15 @@ use crate::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordStore, Recor
 use crate::clock::Time;
 use crate::sync::lock;
 
-/// The records of a space.
+/// The records of one namespace.
 pub(super) type Records = HashMap<RecordKey, StoredRecord>;
 
 pub(super) struct StoredRecord {
     version: RecordVersion,
     value: String,
+    /// When the holder that wrote this record made its first write.
     since: Time,
-    until: Time,
+    expires_at: Time,
 }
 
 impl RecordStore for MemoryBackend {
@@ -23,7 +24,7 @@ impl RecordStore for MemoryBackend {
         Box::pin(async move {
             let now = self.environment().clock.now();
             let records = lock(&self.space.records);
-            let stored = records.get(key).filter(|stored| stored.until > now);
+            let stored = records.get(key).filter(|stored| stored.expires_at > now);
             Ok(stored.map(|stored| Record {
                 version: stored.version,
                 value: stored.value.clone(),
@@ -36,17 +37,17 @@ impl RecordStore for MemoryBackend {
         Box::pin(async move {
             let now = self.environment().clock.now();
             let mut records = lock(&self.space.records);
-            records.retain(|_, stored| stored.until > now);
-            let before = records.get(key);
-            if before.is_some_and(|before| before.version > record.version) {
+            records.retain(|_, stored| stored.expires_at > now);
+            let previous = records.get(key);
+            if previous.is_some_and(|previous| previous.version > record.version) {
                 return Ok(false);
             }
-            let same_holder = before.filter(|before| before.version.token == record.version.token);
-            let since = same_holder.map_or(now, |before| before.since);
-            let until = record.keep.map_or(Time::NEVER, |keep| now.after(keep));
+            let same_holder = previous.filter(|previous| previous.version.token == record.version.token);
+            let since = same_holder.map_or(now, |previous| previous.since);
+            let expires_at = record.keep.map_or(Time::NEVER, |keep| now.after(keep));
             records.insert(
                 key.clone(),
-                StoredRecord { version: record.version, value: record.value.clone(), since, until },
+                StoredRecord { version: record.version, value: record.value.clone(), since, expires_at },
             );
             drop(records);
             self.space.record_written.notify_waiters();

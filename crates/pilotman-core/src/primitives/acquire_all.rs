@@ -2,7 +2,8 @@
 //!
 //! Acquiring in byte order of the names prevents deadlocks, provided that each lock has only one name. On some backends
 //! a lock has aliases: its hash, its number, or a path with different slashes. If a name may be an alias, the call
-//! never waits while holding a lock. It releases everything, waits for the contended lock, and starts over from there.
+//! never waits while holding a lock. It releases everything, waits for the contended lock, and then tries the others
+//! without waiting.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -17,9 +18,9 @@ use crate::engine::select::within;
 use crate::engine::{Engine, Wait};
 use crate::{Error, ErrorKind, Locks, Result};
 
-/// How far an attempt or a rollback may overrun the timeout.
+/// How far an attempt or a rollback (releasing the locks acquired so far) may overrun the timeout.
 const GRACE: Duration = Duration::from_millis(20);
-/// The initial and the maximum backoff between rounds.
+/// The initial and the maximum backoff before the call starts over.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 /// A run of this many hexadecimal digits may be a numeric lock key.
@@ -35,7 +36,8 @@ where
     let names: BTreeSet<String> = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
     let engine = locks.engine().clone();
     let since = engine.clock.now();
-    let mut call = Call { engine, wait, since, mutexes: Vec::new(), held: MultiGuard::new(), is_contended: false };
+    let mut call =
+        AcquireAll { engine, wait, since, mutexes: Vec::new(), held: MultiGuard::new(), is_contended: false };
     let has_aliases = call.prepare(locks, names)?;
     let acquired = match has_aliases {
         true => call.acquire_with_rollback().await,
@@ -51,7 +53,7 @@ where
 }
 
 /// The state of one `acquire_all` call.
-struct Call {
+struct AcquireAll {
     engine: Arc<Engine>,
     wait: Wait,
     since: Time,
@@ -61,20 +63,20 @@ struct Call {
     is_contended: bool,
 }
 
-impl Call {
+impl AcquireAll {
     /// Creates one mutex per distinct lock, in name order. Returns whether any name may be an alias.
-    fn prepare(&mut self, from: &Locks, names: BTreeSet<String>) -> Result<bool> {
+    fn prepare(&mut self, locks: &Locks, names: BTreeSet<String>) -> Result<bool> {
         if names.is_empty() {
             return Err(Error::misconfigured("no names were given, so there is nothing to acquire")
                 .with_backend(self.engine.kind));
         }
         let (count, has_alias) = (names.len(), names.iter().any(|name| may_be_alias(name)));
-        let mut locks = HashSet::new();
+        let mut physical_names = HashSet::new();
         for name in names {
-            let mutex = from.mutex(&name);
+            let mutex = locks.mutex(&name);
             // Report invalid names before acquiring anything.
             mutex.prepare()?;
-            if count == 1 || locks.insert(mutex.physical_name()?) {
+            if count == 1 || physical_names.insert(mutex.physical_name()?) {
                 self.mutexes.push(mutex);
             }
         }
@@ -96,12 +98,12 @@ impl Call {
     }
 
     /// Acquires one of the mutexes. Returns `false` if it is taken.
-    async fn acquire(&mut self, at: usize, wait: Wait) -> Result<bool> {
+    async fn acquire(&mut self, index: usize, wait: Wait) -> Result<bool> {
         // Contention for earlier locks explains a timeout only if it used up most of the time.
         if matches!(self.wait, Wait::For(limit) if self.remaining() > Some(limit / 2)) {
             self.is_contended = false;
         }
-        let mutex = &self.mutexes[at];
+        let mutex = &self.mutexes[index];
         let acquired = match (self.remaining(), wait) {
             // Try once even after the timeout, to learn whether the lock is taken. A local backend answers immediately.
             (Some(Duration::ZERO), _) | (Some(_), Wait::No) => {
@@ -139,8 +141,8 @@ impl Call {
     }
 
     async fn acquire_in_order(&mut self) -> Result<bool> {
-        for at in 0..self.mutexes.len() {
-            if !self.acquire(at, self.wait).await? {
+        for index in 0..self.mutexes.len() {
+            if !self.acquire(index, self.wait).await? {
                 return Ok(false);
             }
         }
@@ -153,15 +155,15 @@ impl Call {
             if !self.acquire(first, self.wait).await? {
                 return Ok(false);
             }
-            for at in (0..self.mutexes.len()).filter(|at| *at != first) {
-                if self.acquire(at, Wait::No).await? {
+            for index in (0..self.mutexes.len()).filter(|index| *index != first) {
+                if self.acquire(index, Wait::No).await? {
                     continue;
                 }
                 if self.wait == Wait::No || self.remaining() == Some(Duration::ZERO) {
                     return Ok(false);
                 }
                 self.release().await;
-                first = at;
+                first = index;
                 // Back off with jitter to avoid a livelock between two calls.
                 let jitter = self.engine.random.next() % pause.as_nanos() as u64;
                 Sleep::new(self.engine.clock.clone(), Duration::from_nanos(jitter)).await;

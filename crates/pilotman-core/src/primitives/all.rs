@@ -52,7 +52,7 @@ impl MultiGuard {
         self.guards.iter().map(Guard::name)
     }
 
-    /// Returns the worst state of the locks.
+    /// Returns the worst state among the locks. From best to worst: held, at risk, lost, released.
     pub fn state(&self) -> HoldState {
         let rank = |state: &HoldState| match state {
             HoldState::Held => 0,

@@ -1,4 +1,7 @@
 //! Leader election.
+//!
+//! A candidate *campaigns* by waiting for a mutex. Its *term* as leader lasts as long as it holds the mutex. The leader
+//! *proclaims* a value by writing it to the mutex's *record*, a small entry that the backend stores.
 
 use std::fmt;
 use std::future::Future;
@@ -28,9 +31,10 @@ const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The time between two calls of a health check.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
-type Health = Arc<dyn Fn() -> bool + Send + Sync>;
+type HealthCheck = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// An election: one of the processes that campaign under a name leads, until it resigns, dies or loses contact.
+/// An election among the processes that campaign under one name. The winner leads until it resigns, dies or loses
+/// contact.
 ///
 /// The leader holds the [`Mutex`] of the same name, and proclaims a value that others can read, such as its address.
 /// `pilotman status` therefore shows the leader, and holding the plain mutex blocks all candidates.
@@ -60,7 +64,7 @@ type Health = Arc<dyn Fn() -> bool + Send + Sync>;
 pub struct Election {
     mutex: Mutex,
     pause: Duration,
-    health: Option<Health>,
+    health: Option<HealthCheck>,
 }
 
 impl Election {
@@ -142,8 +146,8 @@ impl Election {
                 Sleep::until(self.clock().clone(), ends.min(now.after(HEALTH_INTERVAL))).await;
                 continue;
             }
-            let left = if limit == Duration::MAX { limit } else { ends.since(self.clock().now()) };
-            match either(pin!(fenced.try_acquire_for(left)), pin!(self.unhealthy())).await {
+            let time_left = if limit == Duration::MAX { limit } else { ends.since(self.clock().now()) };
+            match either(pin!(fenced.try_acquire_for(time_left)), pin!(self.unhealthy())).await {
                 Either::First(acquired) => match acquired? {
                     Some(guard) => break guard,
                     None => return Ok(None),
@@ -160,8 +164,8 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Any error of [`Self::campaign`]; `Misconfigured` for the guard of another lock, and `Lost` if it is no longer
-    /// held.
+    /// Any error of [`Self::campaign`]; `Misconfigured` for the guard of another lock, and `Lost` if the mutex is no
+    /// longer held.
     ///
     /// # Cancel safety
     ///
@@ -192,9 +196,9 @@ impl Election {
     /// Campaigns repeatedly and runs `work` during each term, until the work returns [`ControlFlow::Break`].
     ///
     /// If the work returns `Continue`, the process resigns, waits for the [`pause`](Self::pause) and campaigns again.
-    /// If the lock is lost or about to be, or the [`health`](Self::health) check fails, the work's future is dropped
-    /// and the same happens. If the work panics, the process resigns and the panic propagates. During an outage, the
-    /// process retries about once a second.
+    /// If the lock is lost or about to be, or the [`health`](Self::health) check fails, the work's future is dropped,
+    /// and the process likewise resigns and campaigns again. If the work panics, the process resigns and the panic
+    /// propagates. During an outage, the process retries about once a second.
     ///
     /// # Errors
     ///
@@ -282,7 +286,7 @@ impl Election {
     /// Returns the current leader, if any.
     ///
     /// The SQL backends don't know a holder's token. They may return the previous leader until a new one has proclaimed
-    /// its value, or a dead leader while the plain mutex is held.
+    /// its value, or a dead leader while a non-candidate holds the mutex.
     ///
     /// # Errors
     ///
@@ -366,7 +370,7 @@ impl Term {
         self.0.token
     }
 
-    /// Returns the fencing token of the term with its lock and source, for a resource to compare.
+    /// Returns the term's fencing token as a [`Fence`], to send to the protected resource with each write.
     pub fn fence(&self) -> Fence {
         self.0.held.fence_with_token(self.0.token)
     }

@@ -95,7 +95,7 @@ impl FencedGuard {
         self.0.token().unwrap_or_default()
     }
 
-    /// Returns the fencing token with its lock and source, for a resource to compare.
+    /// Returns the fencing token as a [`Fence`], to send to the protected resource with each write.
     pub fn fence(&self) -> Fence {
         self.0.held().fence_with_token(self.token())
     }

@@ -16,7 +16,7 @@ use crate::{Error, Fence, LossReason, Result, Votes};
 pub enum HoldState {
     /// The lock is held.
     Held,
-    /// The lock is held, but a renewal failed. Unless one succeeds, the lock is lost when its lease ends.
+    /// The lock is held, but a renewal failed. Unless a later renewal succeeds, the lock is lost when its lease ends.
     AtRisk,
     /// The lock was lost. This is final.
     Lost,
@@ -85,8 +85,8 @@ impl Guard {
         self.0.token()
     }
 
-    /// Returns the fencing token with its lock and source, for a resource to compare. `None` if no token came with the
-    /// hold.
+    /// Returns the fencing token as a [`Fence`], to send to the protected resource with each write. `None` if no token
+    /// came with the hold.
     pub fn fence(&self) -> Option<Fence> {
         self.held().fence()
     }
@@ -226,6 +226,7 @@ impl fmt::Debug for Guard {
 #[derive(Clone)]
 pub struct Held {
     hold: Arc<Hold>,
+    /// Distinguishes this handle's owner from later owners of the same hold, after local hand-offs.
     epoch: u32,
     token: Option<u64>,
 }
@@ -290,7 +291,7 @@ impl Held {
 
     /// See [`Guard::lost`].
     pub fn lost(&self) -> Lost {
-        Lost { hold: self.hold.clone(), epoch: self.epoch, waker: None }
+        Lost { hold: self.hold.clone(), epoch: self.epoch, waker_id: None }
     }
 
     pub(crate) fn lease(&self) -> Option<Duration> {
@@ -323,7 +324,7 @@ pub struct Lost {
     hold: Arc<Hold>,
     epoch: u32,
     /// The key of the waker registered with the hold.
-    waker: Option<u64>,
+    waker_id: Option<u64>,
 }
 
 impl Future for Lost {
@@ -331,20 +332,20 @@ impl Future for Lost {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<LossReason> {
         let this = &mut *self;
-        this.hold.poll_lost(this.epoch, &mut this.waker, cx)
+        this.hold.poll_lost(this.epoch, &mut this.waker_id, cx)
     }
 }
 
 impl Clone for Lost {
     fn clone(&self) -> Self {
-        Self { hold: self.hold.clone(), epoch: self.epoch, waker: None }
+        Self { hold: self.hold.clone(), epoch: self.epoch, waker_id: None }
     }
 }
 
 impl Drop for Lost {
     fn drop(&mut self) {
-        if let Some(waker) = self.waker {
-            self.hold.forget_waker(waker);
+        if let Some(waker_id) = self.waker_id {
+            self.hold.forget_waker(waker_id);
         }
     }
 }

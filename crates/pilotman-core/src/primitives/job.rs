@@ -1,4 +1,6 @@
 //! Scheduled jobs that run in one process at a time.
+//!
+//! With `at_least`, the last run is kept in the mutex's *record*, a small entry that the backend stores.
 
 use std::fmt;
 use std::future::Future;
@@ -160,6 +162,7 @@ pub enum JobStart {
 /// A run whose start has been recorded. It counts as failed unless [`finish`](Self::finish) records a success.
 #[derive(Debug)]
 pub struct JobRun {
+    /// Where the run is recorded, and the `at_least` interval. `None` if the job has no such interval.
     record: Option<(Records, Duration)>,
     token: u64,
     pid: u32,
@@ -196,7 +199,7 @@ impl Job {
     /// This is not the period of the schedule: a few minutes are enough for a nightly job. It must not be longer than
     /// [`at_most`](Self::at_most).
     ///
-    /// A run counts from its start, even if it fails, panics or is killed; see [`retry_failed`](Self::retry_failed).
+    /// A run starts the interval even if it fails, panics or is killed; see [`retry_failed`](Self::retry_failed).
     #[must_use]
     pub fn at_least(self, interval: Duration) -> Self {
         Self { at_least: Some(interval), ..self }
@@ -268,8 +271,8 @@ impl Job {
     ///
     /// # Errors
     ///
-    /// Any error of [`run`](Self::run); `Misconfigured` for the guard of another lock, and `Lost` if it is no longer
-    /// held. The work must not begin after an error: it might run twice.
+    /// Any error of [`run`](Self::run); `Misconfigured` for the guard of another lock, and `Lost` if the mutex is no
+    /// longer held. The work must not begin after an error: it might run twice.
     ///
     /// # Cancel safety
     ///
@@ -318,7 +321,8 @@ impl Job {
         JobOutcome::SkippedHeld(mutex_holders(&self.mutex).await.ok().and_then(|holders| holders.into_iter().next()))
     }
 
-    /// Runs `work` under the lock, or skips it.
+    /// Runs `work` under the lock, unless [`skip_if_held`](Self::skip_if_held) or [`at_least`](Self::at_least) skips
+    /// the run.
     ///
     /// # Errors
     ///

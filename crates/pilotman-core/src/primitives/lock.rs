@@ -74,7 +74,7 @@ impl Lock {
 
     /// Sets how long a hold lasts unless it is renewed. Renewal is automatic while the guard lives. A shorter lease
     /// frees a dead process's locks sooner, but tolerates only shorter outages. The default depends on the backend, and
-    /// is usually 30 s. Backends without leases reject the acquire.
+    /// is usually 30 s. Backends without leases reject an acquire that sets one.
     #[must_use]
     pub fn lease(self, lease: Duration) -> Self {
         self.with_options(|options| options.lease = Some(lease))
@@ -313,7 +313,8 @@ pub struct Mutex(Lock);
 
 /// A lock with a fixed number of permits. Each guard holds one permit. Dereferences to [`Lock`].
 ///
-/// All users of a name must give the same number of permits. The page of each backend says what happens otherwise.
+/// All users of a name must give the same number of permits. The page of each backend says what happens if the numbers
+/// differ.
 ///
 /// ```
 /// # use pilotman_core as pilotman;

@@ -22,7 +22,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Returns the value that the leader has proclaimed.
+    /// Returns the value that the leader has published, such as its address.
     pub fn value(&self) -> &str {
         &self.value
     }
@@ -64,18 +64,19 @@ impl fmt::Debug for Leader {
 pub struct Observer {
     election: Election,
     /// When to poll next.
-    due: Time,
+    next_poll: Time,
     /// The version last reported, or `Some(None)` for "no leader". `None` before the first report and after an error.
     reported: Option<Option<RecordVersion>>,
+    /// The newest version reported so far. A leader with an older version is not reported.
     newest: Option<RecordVersion>,
-    /// The version of the record that was read last.
-    seen: Option<RecordVersion>,
+    /// The version of the election's stored record at the last read, whether or not there was a leader.
+    last_read: Option<RecordVersion>,
     last_read_failed: bool,
 }
 
 impl Observer {
     pub(super) fn new(election: Election) -> Self {
-        Self { election, due: Time::ZERO, reported: None, newest: None, seen: None, last_read_failed: false }
+        Self { election, next_poll: Time::ZERO, reported: None, newest: None, last_read: None, last_read_failed: false }
     }
 
     /// Waits for a change and returns the new leader, or `None` if there is none. The first call returns the current
@@ -100,13 +101,13 @@ impl Observer {
         let clock = self.election.clock().clone();
         loop {
             match self.last_read_failed {
-                true => Sleep::until(clock.clone(), self.due).await,
-                false => self.election.records()?.changed(self.seen, self.due).await,
+                true => Sleep::until(clock.clone(), self.next_poll).await,
+                false => self.election.records()?.changed(self.last_read, self.next_poll).await,
             }
             let found = self.election.read().await;
             let jitter = self.election.random() % (POLL_INTERVAL.as_nanos() as u64 / 2);
-            self.due = clock.now().after(POLL_INTERVAL * 3 / 4 + Duration::from_nanos(jitter));
-            let (leader, seen) = match found {
+            self.next_poll = clock.now().after(POLL_INTERVAL * 3 / 4 + Duration::from_nanos(jitter));
+            let (leader, last_read) = match found {
                 Ok(found) => found,
                 Err(error) if self.last_read_failed && error.is_retryable() => continue,
                 Err(error) => {
@@ -116,7 +117,7 @@ impl Observer {
                 }
             };
             self.last_read_failed = false;
-            self.seen = seen;
+            self.last_read = last_read;
             let version = leader.as_ref().map(|leader| leader.version);
             if version.is_some() && version < self.newest || self.reported == Some(version) {
                 continue;

@@ -1,4 +1,4 @@
-//! Access to the records of a mutex.
+//! Access to a mutex's records: the small values that its holder stores at the backend for elections and jobs.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -36,17 +36,17 @@ impl Records {
         self.call_backend(async move { store(&engine)?.write(&key, &record).await }).await
     }
 
-    /// Waits until the backend reports a later record than `seen`, or until `due`.
-    pub(super) async fn changed(&self, seen: Option<RecordVersion>, due: Time) {
+    /// Waits until the backend reports a later record than `seen`, or until `deadline`.
+    pub(super) async fn changed(&self, seen: Option<RecordVersion>, deadline: Time) {
         let (engine, key) = (self.engine.clone(), self.key.clone());
-        let limit = due.since(engine.clock.now());
+        let limit = deadline.since(engine.clock.now());
         if limit.is_zero() {
             return;
         }
         let change = async move { within(&engine.clock, limit, store(&engine)?.changed(&key, seen)).await.transpose() };
         if let Err(error) = self.engine.call_backend(change).await {
             tracing::debug!(%error, "a record can't be watched; polling instead");
-            Sleep::until(self.engine.clock.clone(), due).await;
+            Sleep::until(self.engine.clock.clone(), deadline).await;
         }
     }
 
@@ -84,7 +84,7 @@ pub(super) async fn mutex_holders(mutex: &Lock) -> Result<Vec<Holder>> {
     Ok(holders)
 }
 
-/// Connects if necessary, then gives `request` one operation timeout.
+/// Connects if necessary, then runs `request` with the operation timeout.
 async fn call_with_timeout<T: Send + 'static>(
     engine: &Arc<Engine>,
     request: impl Future<Output = Result<T>> + Send + 'static,

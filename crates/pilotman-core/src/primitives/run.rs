@@ -51,7 +51,7 @@ impl Held {
     /// Completes when the work should stop: less than a sixth of the lease remains, or the lock is lost. Await it to
     /// stop cleanly before being cancelled. Never completes after a release.
     ///
-    /// With a short `hold_at_most`, the work gets at least half of that time.
+    /// It also completes before `hold_at_most` ends a leased hold, but leaves the work at least half of that limit.
     ///
     /// # Cost
     ///

@@ -16,8 +16,8 @@ use crate::{Error, ErrorKind, LockOptions, Name, Primitive, Result};
 
 /// A reader-writer lock: many readers or one writer. A waiting writer keeps new readers out.
 ///
-/// [`reader`](Self::reader) and [`writer`](Self::writer) return its two sides as [`Lock`]s, which also have fencing
-/// tokens and `run`.
+/// [`reader`](Self::reader) and [`writer`](Self::writer) return its shared and exclusive sides as [`Lock`]s, which also
+/// offer fencing tokens and `run`.
 ///
 /// ```
 /// # use pilotman_core as pilotman;

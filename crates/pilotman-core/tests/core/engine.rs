@@ -24,15 +24,15 @@ async fn one_holder_at_a_time() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn many_tasks_get_the_lock_one_at_a_time() {
     let locks = Locks::memory();
-    let inside = Arc::new(AtomicUsize::new(0));
+    let holders = Arc::new(AtomicUsize::new(0));
     let mut tasks = Vec::new();
     for _ in 0..1000 {
-        let (mutex, inside) = (locks.mutex("a"), inside.clone());
+        let (mutex, holders) = (locks.mutex("a"), holders.clone());
         tasks.push(tokio::spawn(async move {
             let guard = mutex.acquire().await.unwrap();
-            assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0);
+            assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0);
             tokio::task::yield_now().await;
-            inside.fetch_sub(1, Ordering::SeqCst);
+            holders.fetch_sub(1, Ordering::SeqCst);
             drop(guard);
         }));
     }
@@ -217,22 +217,22 @@ fn locks_that_nobody_uses_set_no_alarms() {
     let clock = ManualClock::new();
     let locks = Locks::builder(MemoryBackend::new()).clock(clock.clone()).build();
     drop(pollster::block_on(locks.mutex("a").acquire()).unwrap());
-    // The registry keeps an idle lock until its next sweep.
+    // The registry caches an unused lock for a few seconds, and has an alarm set to drop it.
     clock.advance(Duration::from_secs(5));
     assert_eq!(clock.next_alarm(), None);
 }
 
 #[test]
 fn futures_are_send() {
-    fn send<T: Send>(value: T) -> T {
+    fn assert_send<T: Send>(value: T) -> T {
         value
     }
     let locks = Locks::memory();
     let mutex = locks.mutex("a");
-    drop(send(mutex.acquire()));
-    drop(send(locks.acquire_all(["a"])));
-    drop(send(mutex.run(async |_| ())));
-    drop(send(locks.close()));
+    drop(assert_send(mutex.acquire()));
+    drop(assert_send(locks.acquire_all(["a"])));
+    drop(assert_send(mutex.run(async |_| ())));
+    drop(assert_send(locks.close()));
 }
 
 /// Size matters because these futures are moved on each call and embedded in callers' futures.

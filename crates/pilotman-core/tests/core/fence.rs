@@ -1,4 +1,5 @@
-//! Tests of the format and order of fences, and of `FenceGate`.
+//! Tests of the format and order of fences (fencing tokens with their lock and source), and of `FenceGate`, which
+//! rejects stale ones.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

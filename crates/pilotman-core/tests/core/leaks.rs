@@ -95,7 +95,7 @@ fn released_hold_is_not_observed() {
         assert!(poll_once(lost.as_mut()).is_pending());
     }
     assert_eq!(script.log(), ["release"]);
-    // A live hold is observed once, however many tasks wait for its loss.
+    // The engine calls `Backend::observe` once for a live hold, however many tasks wait for its loss.
     let guard = pollster::block_on(locks.mutex("a").acquire()).unwrap();
     for mut lost in [Box::pin(guard.lost()), Box::pin(guard.lost())] {
         assert!(poll_once(lost.as_mut()).is_pending());
@@ -166,7 +166,7 @@ async fn attempt_with_unknown_outcome_is_abandoned() {
 }
 
 #[test]
-fn a_short_lease_does_not_cut_short_the_release_of_a_long_one() {
+fn release_timeout_of_a_short_lease_does_not_apply_to_a_long_lease() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (backend, script) = Scripted::remote_shared("short and long");
     let locks = Locks::builder(backend).runtime(runtime.handle().clone()).build();
@@ -178,7 +178,7 @@ fn a_short_lease_does_not_cut_short_the_release_of_a_long_one() {
         // This exceeds the operation timeout of the short lease, but not that of the long one.
         script.delay_releases(Duration::from_millis(700));
         drop((long, short));
-        let outside = Locks::new(MemoryBackend::shared("short and long")).mutex("long");
-        eventually("the long one is released", async || outside.try_acquire().await.unwrap().is_some()).await;
+        let other_client = Locks::new(MemoryBackend::shared("short and long")).mutex("long");
+        eventually("the long one is released", async || other_client.try_acquire().await.unwrap().is_some()).await;
     });
 }

@@ -28,9 +28,9 @@ async fn loss_is_reported_after_the_guard_is_dropped() {
 async fn forced_release_spares_a_reader_that_arrived_after_the_inspection() {
     let locks = Locks::memory();
     let first = locks.rw_lock("a").read().await.unwrap();
-    let shown = locks.inspect("a", Primitive::Read).await.unwrap().holders;
+    let inspected = locks.inspect("a", Primitive::Read).await.unwrap().holders;
     let second = locks.rw_lock("a").read().await.unwrap();
-    assert_eq!(locks.force_release_of("a", Primitive::Read, &shown).await.unwrap().len(), 1);
+    assert_eq!(locks.force_release_of("a", Primitive::Read, &inspected).await.unwrap().len(), 1);
     assert_eq!((first.state(), second.state()), (HoldState::Lost, HoldState::Held));
 }
 
@@ -83,7 +83,7 @@ async fn several_locks_are_held_together_or_not_at_all() {
     let last = locks.mutex("b").acquire().await.unwrap();
     let mut all = Box::pin(locks.acquire_all(["a", "b"]));
     assert!(poll_once(all.as_mut()).is_pending());
-    // The first of them is lost during the wait for the second.
+    // Lock "a" is lost during the wait for "b".
     assert_eq!(locks.force_release("a", Primitive::Mutex).await.unwrap().len(), 1);
     drop(last);
     assert_eq!(with_timeout(all).await.unwrap_err().kind(), ErrorKind::Lost);
@@ -143,14 +143,14 @@ fn panicking_waker_does_not_suppress_other_losses() {
 }
 
 /// Blocks the timer thread, so that the alarms that become due meanwhile fire in one batch.
-struct Gate {
+struct TimerBlocker {
     reached: Sender<()>,
     open: Mutex<Receiver<()>>,
 }
 
-impl Wake for Gate {
+impl Wake for TimerBlocker {
     fn wake(self: Arc<Self>) {
-        // A test that has ended closes both channels, which opens the gate.
+        // A test that has ended closes both channels, which unblocks the thread.
         let _ = self.reached.send(());
         let _ = self.open.lock().unwrap().recv();
     }
@@ -160,14 +160,14 @@ impl Wake for Gate {
 async fn panicking_alarm_does_not_suppress_other_alarms() {
     let clock = SystemClock::new();
     let ((reached, is_reached), (open, is_open)) = (channel(), channel());
-    clock.arm(clock.now(), Waker::from(Arc::new(Gate { reached, open: Mutex::new(is_open) })));
+    clock.arm(clock.now(), Waker::from(Arc::new(TimerBlocker { reached, open: Mutex::new(is_open) })));
     is_reached.recv_timeout(TIMEOUT).unwrap();
-    let (same, later) = (Arc::new(Flag::default()), Arc::new(Flag::default()));
+    let (same_batch, later) = (Arc::new(Flag::default()), Arc::new(Flag::default()));
     let now = clock.now();
     clock.arm(now, Waker::from(Arc::new(PanickingWaker)));
-    clock.arm(now, same.clone().into());
+    clock.arm(now, same_batch.clone().into());
     drop(open);
-    eventually("the next alarm in the batch should fire", async || same.is_set()).await;
+    eventually("the next alarm in the batch should fire", async || same_batch.is_set()).await;
     clock.arm(clock.now(), later.clone().into());
     eventually("later alarms should fire", async || later.is_set()).await;
 }

@@ -14,13 +14,13 @@ use pilotman_core::{Capabilities, LockOptions, Locks, Name, Result, Target};
 #[derive(Debug)]
 struct IgnoresCase(MemoryBackend);
 
-fn lower(target: &Target) -> Target {
+fn lowercase_target(target: &Target) -> Target {
     let name = target.name.as_str().to_lowercase();
     Target { name: Name::new(name).unwrap(), primitive: target.primitive }
 }
 
-fn mapped(attempt: &Attempt) -> Attempt {
-    let spec = Spec { target: lower(&attempt.spec.target), ..Spec::clone(&attempt.spec) };
+fn lowercase_attempt(attempt: &Attempt) -> Attempt {
+    let spec = Spec { target: lowercase_target(&attempt.spec.target), ..Spec::clone(&attempt.spec) };
     Attempt { id: attempt.id, spec: Arc::new(spec), waits: attempt.waits }
 }
 
@@ -42,7 +42,7 @@ impl Backend for IgnoresCase {
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {
-        self.0.physical_name(&lower(target))
+        self.0.physical_name(&lowercase_target(target))
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
@@ -58,11 +58,11 @@ impl Backend for IgnoresCase {
     }
 
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
-        Box::pin(async { self.0.enqueue(&mapped(attempt)).await })
+        Box::pin(async { self.0.enqueue(&lowercase_attempt(attempt)).await })
     }
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
-        Box::pin(async { self.0.abandon(&attempts.iter().map(mapped).collect::<Vec<_>>()).await })
+        Box::pin(async { self.0.abandon(&attempts.iter().map(lowercase_attempt).collect::<Vec<_>>()).await })
     }
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
@@ -72,15 +72,15 @@ impl Backend for IgnoresCase {
 
 impl LocalBackend for IgnoresCase {
     fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
-        LocalBackend::try_acquire(&self.0, &mapped(attempt))
+        LocalBackend::try_acquire(&self.0, &lowercase_attempt(attempt))
     }
 
     fn release(&self, hold: &Holding) -> Result<Released> {
-        LocalBackend::release(&self.0, &Holding { attempt: mapped(&hold.attempt), state: None })
+        LocalBackend::release(&self.0, &Holding { attempt: lowercase_attempt(&hold.attempt), state: None })
     }
 
     fn mint(&self, hold: &Holding) -> Result<u64> {
-        LocalBackend::mint(&self.0, &Holding { attempt: mapped(&hold.attempt), state: None })
+        LocalBackend::mint(&self.0, &Holding { attempt: lowercase_attempt(&hold.attempt), state: None })
     }
 }
 
@@ -88,6 +88,7 @@ fn locks() -> Locks {
     Locks::new(IgnoresCase(MemoryBackend::new()))
 }
 
+/// `UPPER` and `LOWER` name the same lock. They look like numeric keys, so `acquire_all` treats them as aliases.
 const UPPER: &str = "ABCDEF0123456789";
 const LOWER: &str = "abcdef0123456789";
 

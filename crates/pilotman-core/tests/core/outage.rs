@@ -6,7 +6,7 @@ use crate::common::{Scripted, TIMEOUT, eventually, poll_once, with_timeout};
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{ErrorKind, Locks, Primitive, blocking};
 
-const LIMIT: Duration = Duration::from_millis(100);
+const WAIT_LIMIT: Duration = Duration::from_millis(100);
 
 #[tokio::test]
 async fn silent_server_is_unavailable() {
@@ -17,14 +17,14 @@ async fn silent_server_is_unavailable() {
     script.hang();
     let mutex = locks.mutex("a");
     let start = Instant::now();
-    assert_eq!(mutex.try_acquire_for(LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
-    assert!(start.elapsed() >= LIMIT, "the wait should last for the full timeout");
-    let error = mutex.acquire_timeout(LIMIT).await.unwrap_err();
+    assert_eq!(mutex.try_acquire_for(WAIT_LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert!(start.elapsed() >= WAIT_LIMIT, "the wait should last for the full timeout");
+    let error = mutex.acquire_timeout(WAIT_LIMIT).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(!error.to_string().contains("others"), "{error}");
-    assert_eq!(locks.try_acquire_all_for(["a", "b"], LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(locks.try_acquire_all_for(["a", "b"], WAIT_LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
     let locks = blocking::Locks::from(locks);
-    let blocked = std::thread::spawn(move || locks.mutex("a").try_acquire_for(LIMIT).map(drop));
+    let blocked = std::thread::spawn(move || locks.mutex("a").try_acquire_for(WAIT_LIMIT).map(drop));
     assert_eq!(blocked.join().unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
@@ -43,8 +43,8 @@ async fn concurrent_attempts_on_a_silent_server_are_all_unavailable() {
 #[tokio::test]
 async fn lock_held_elsewhere_is_contended() {
     let (backend, script) = Scripted::remote_shared("held by others");
-    let (locks, outside) = (Locks::new(backend), Locks::new(MemoryBackend::shared("held by others")));
-    let _other_guard = outside.mutex("a").acquire().await.unwrap();
+    let (locks, other_client) = (Locks::new(backend), Locks::new(MemoryBackend::shared("held by others")));
+    let _other_guard = other_client.mutex("a").acquire().await.unwrap();
     let mutex = locks.mutex("a");
     assert!(mutex.try_acquire().await.unwrap().is_none());
     // Long enough for an answer on a busy machine.
@@ -53,19 +53,19 @@ async fn lock_held_elsewhere_is_contended() {
     assert_eq!(mutex.acquire_timeout(limit).await.unwrap_err().kind(), ErrorKind::TimedOut);
     // Contention seen by an earlier wait doesn't count.
     script.hang();
-    assert_eq!(mutex.try_acquire_for(LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(mutex.try_acquire_for(WAIT_LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
 #[tokio::test]
 async fn late_waiter_also_sees_contention() {
     let (backend, _) = Scripted::remote_shared("late waiter");
-    let (locks, outside) = (Locks::new(backend), Locks::new(MemoryBackend::shared("late waiter")));
-    let other_guard = outside.mutex("a").acquire().await.unwrap();
+    let (locks, other_client) = (Locks::new(backend), Locks::new(MemoryBackend::shared("late waiter")));
+    let other_guard = other_client.mutex("a").acquire().await.unwrap();
     let mutex = locks.mutex("a");
     let mut first = Box::pin(mutex.acquire());
     assert!(poll_once(first.as_mut()).is_pending());
     eventually("a waiter should reach the backend", async || {
-        outside.inspect("a", Primitive::Mutex).await.unwrap().waiters.is_some_and(|waiters| waiters > 0)
+        other_client.inspect("a", Primitive::Mutex).await.unwrap().waiters.is_some_and(|waiters| waiters > 0)
     })
     .await;
     for _ in 0..2 {
@@ -86,9 +86,9 @@ async fn local_holder_means_contention_even_if_the_server_hangs() {
     assert!(locks.mutex("a").try_acquire().await.unwrap().is_none());
     // Different options use a different lock queue.
     for mutex in [locks.mutex("a"), locks.mutex("a").hold_at_most(TIMEOUT)] {
-        assert!(mutex.try_acquire_for(LIMIT).await.unwrap().is_none());
+        assert!(mutex.try_acquire_for(WAIT_LIMIT).await.unwrap().is_none());
     }
-    assert!(locks.rw_lock("b").try_write_for(LIMIT).await.unwrap().is_none());
-    assert_eq!(locks.rw_lock("b").try_read_for(LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
-    assert_eq!(locks.semaphore("a", 1).try_acquire_for(LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert!(locks.rw_lock("b").try_write_for(WAIT_LIMIT).await.unwrap().is_none());
+    assert_eq!(locks.rw_lock("b").try_read_for(WAIT_LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(locks.semaphore("a", 1).try_acquire_for(WAIT_LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
 }

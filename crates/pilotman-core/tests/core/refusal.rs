@@ -8,13 +8,13 @@ use crate::common::{Scripted, TIMEOUT};
 use pilotman_core::{ErrorKind, Locks};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-const TEST: &str = "PILOTMAN_TEST_REFUSED";
+const REFUSED_RESOURCE_VAR: &str = "PILOTMAN_TEST_REFUSED";
 
 /// Reruns a test in a child process that limits the resource named by `refused`.
 fn in_child(test: &str, refused: &str) {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", test, "--nocapture", "--test-threads=1"])
-        .env(TEST, refused)
+        .env(REFUSED_RESOURCE_VAR, refused)
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
@@ -32,7 +32,7 @@ fn in_child(test: &str, refused: &str) {
     }
 }
 
-fn limit(resource: Resource, most: u64) {
+fn set_soft_limit(resource: Resource, most: u64) {
     setrlimit(resource, Rlimit { current: Some(most), maximum: getrlimit(resource).maximum }).unwrap();
 }
 
@@ -54,17 +54,17 @@ fn address_space() -> u64 {
 
 #[test]
 fn resource_exhaustion_is_reported_as_unavailable() {
-    let Ok(refused) = std::env::var(TEST) else {
+    let Ok(refused) = std::env::var(REFUSED_RESOURCE_VAR) else {
         for refused in ["descriptors 0", "descriptors 1", "descriptors 2", "threads"] {
             in_child("refusal::resource_exhaustion_is_reported_as_unavailable", refused);
         }
         return;
     };
-    let all = getrlimit(Resource::Nofile).current.unwrap();
+    let original_limit = getrlimit(Resource::Nofile).current.unwrap();
     match refused.strip_prefix("descriptors ") {
-        Some(spare) => limit(Resource::Nofile, limit_with_spare(spare.parse().unwrap())),
+        Some(spare) => set_soft_limit(Resource::Nofile, limit_with_spare(spare.parse().unwrap())),
         // Less than the stack of a thread.
-        None => limit(Resource::As, address_space() + (1 << 20)),
+        None => set_soft_limit(Resource::As, address_space() + (1 << 20)),
     }
     let (local, remote) = (Locks::memory(), Locks::new(Scripted::remote().0));
     let guard = pollster::block_on(local.mutex("a").acquire())
@@ -77,7 +77,7 @@ fn resource_exhaustion_is_reported_as_unavailable() {
     ];
     let errors = attempts.map(|attempt| attempt.expect_err("waits and renewals need the background threads"));
     // Locks must work again once the limits are lifted.
-    limit(Resource::Nofile, all);
+    set_soft_limit(Resource::Nofile, original_limit);
     setrlimit(Resource::As, Rlimit { current: None, maximum: None }).unwrap();
     for error in errors {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");

@@ -6,37 +6,38 @@ use crate::common::{Scripted, TIMEOUT, poll_once, with_timeout};
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{ErrorKind, Locks};
 
+/// Returns locks on a scripted backend, the script of its failures, and another client of the same namespace.
 fn locks(space: &str) -> (Locks, std::sync::Arc<crate::common::Script>, Locks) {
     let (backend, script) = Scripted::remote_shared(space);
     (Locks::new(backend), script, Locks::new(MemoryBackend::shared(space)))
 }
 
-async fn assert_free(outside: &Locks, name: &str) {
-    assert!(outside.mutex(name).try_acquire().await.unwrap().is_some(), "{name} is still held");
+async fn assert_free(other_client: &Locks, name: &str) {
+    assert!(other_client.mutex(name).try_acquire().await.unwrap().is_some(), "{name} is still held");
 }
 
 #[tokio::test]
 async fn failed_acquire_all_releases_its_locks_before_returning() {
-    let (locks, script, outside) = locks("one of several");
+    let (locks, script, other_client) = locks("one of several");
     script.refuse("c");
     script.delay_releases(Duration::from_millis(50));
     for _ in 0..10 {
         assert_eq!(locks.acquire_all(["a", "b", "c"]).await.unwrap_err().kind(), ErrorKind::Misconfigured);
-        assert_free(&outside, "a").await;
-        assert_free(&outside, "b").await;
+        assert_free(&other_client, "a").await;
+        assert_free(&other_client, "b").await;
     }
 }
 
 #[tokio::test]
 async fn failed_attempt_is_abandoned_before_returning() {
-    let (locks, script, outside) = locks("without a token");
+    let (locks, script, other_client) = locks("without a token");
     for _ in 0..10 {
         script.drop_next_reply();
         locks.mutex("a").try_acquire().await.unwrap_err();
-        assert_free(&outside, "a").await;
+        assert_free(&other_client, "a").await;
         script.drop_next_reply();
         locks.mutex("a").acquire().await.unwrap_err();
-        assert_free(&outside, "a").await;
+        assert_free(&other_client, "a").await;
     }
 }
 
@@ -52,7 +53,7 @@ async fn failed_local_attempt_is_abandoned_before_returning() {
 
 #[tokio::test]
 async fn failed_hand_off_falls_back_to_a_new_attempt() {
-    let (locks, script, outside) = locks("hand-off without a token");
+    let (locks, script, other_client) = locks("hand-off without a token");
     let mutex = locks.mutex("a");
     let guard = mutex.acquire().await.unwrap();
     let mut next = Box::pin(mutex.acquire_timeout(TIMEOUT));
@@ -63,5 +64,5 @@ async fn failed_hand_off_falls_back_to_a_new_attempt() {
     let next = with_timeout(next).await.unwrap();
     assert!(next.token().is_some());
     next.release().await.unwrap();
-    assert_free(&outside, "a").await;
+    assert_free(&other_client, "a").await;
 }

@@ -43,13 +43,13 @@ async fn close_abandons_waits_before_closing_the_backend() {
     for round in 0..50 {
         let space = format!("closing {round}");
         let (backend, script) = Scripted::remote_shared(&space);
-        let (locks, outside) = (Locks::new(backend), Locks::new(MemoryBackend::shared(&space)));
-        let _other_guard = outside.mutex("a").acquire().await.unwrap();
+        let (locks, other_client) = (Locks::new(backend), Locks::new(MemoryBackend::shared(&space)));
+        let _other_guard = other_client.mutex("a").acquire().await.unwrap();
         let waiting = tokio::spawn({
             let mutex = locks.mutex("a");
             async move { mutex.acquire().await.map(drop) }
         });
-        wait_for_waiter(&outside).await;
+        wait_for_waiter(&other_client).await;
         with_timeout(locks.close()).await;
         assert_eq!(script.log(), ["abandon", "close"]);
         assert_eq!(with_timeout(waiting).await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
@@ -77,7 +77,7 @@ async fn backend_closes_after_the_last_release() {
 
 #[tokio::test]
 async fn close_continues_after_its_future_is_dropped() {
-    for again in [false, true] {
+    for closes_again in [false, true] {
         let (backend, script) = Scripted::remote();
         let locks = Locks::new(backend);
         let guard = locks.mutex("a").acquire().await.unwrap();
@@ -88,7 +88,7 @@ async fn close_continues_after_its_future_is_dropped() {
         // The poll may or may not complete. Only the order of the calls matters.
         let _ = poll_once(close.as_mut());
         drop(close);
-        if again {
+        if closes_again {
             with_timeout(locks.close()).await;
         }
         eventually("the backend should close after the release", async || script.log() == ["release", "close"]).await;
@@ -99,12 +99,12 @@ async fn close_continues_after_its_future_is_dropped() {
 async fn dropped_close_still_ends_waits_and_closes_the_backend() {
     let space = "closing and dropped";
     let (backend, script) = Scripted::remote_shared(space);
-    let (locks, outside) = (Locks::new(backend), Locks::new(MemoryBackend::shared(space)));
-    let _other_guard = outside.mutex("a").acquire().await.unwrap();
+    let (locks, other_client) = (Locks::new(backend), Locks::new(MemoryBackend::shared(space)));
+    let _other_guard = other_client.mutex("a").acquire().await.unwrap();
     let mutex = locks.mutex("a");
     let mut waiting = Box::pin(mutex.acquire());
     assert!(poll_once(waiting.as_mut()).is_pending());
-    wait_for_waiter(&outside).await;
+    wait_for_waiter(&other_client).await;
     let mut close = Box::pin(locks.close());
     let _ = poll_once(close.as_mut());
     drop(close);

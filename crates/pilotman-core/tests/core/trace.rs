@@ -16,12 +16,12 @@ use tracing::{Event, Metadata, Subscriber};
 struct Events(Arc<Mutex<Vec<String>>>);
 
 #[derive(Default)]
-struct Text {
+struct EventFields {
     message: String,
     token: Option<u64>,
 }
 
-impl Visit for Text {
+impl Visit for EventFields {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         if field.name() == "message" {
             self.message = format!("{value:?}");
@@ -50,7 +50,7 @@ impl Subscriber for Events {
     fn exit(&self, _: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let mut text = Text::default();
+        let mut text = EventFields::default();
         event.record(&mut text);
         let token = text.token.map(|token| format!(" {token}")).unwrap_or_default();
         self.0.lock().unwrap().push(text.message + &token);
@@ -84,8 +84,8 @@ fn each_holder_is_logged_with_its_own_token() {
 
 #[test]
 fn only_a_contended_acquire_logs_waiting() {
-    let outside = Locks::new(MemoryBackend::shared("logged"));
-    let _other_guard = pollster::block_on(outside.mutex("taken").acquire()).unwrap();
+    let other_client = Locks::new(MemoryBackend::shared("logged"));
+    let _other_guard = pollster::block_on(other_client.mutex("taken").acquire()).unwrap();
     let events = Events::default();
     tracing::subscriber::with_default(events.clone(), || {
         // Run everything on this thread, because the subscriber is thread-local.
