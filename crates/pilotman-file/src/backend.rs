@@ -35,8 +35,8 @@ impl FileBackend {
     ///
     /// # Errors
     ///
-    /// [`Misconfigured`](pilotman_core::ErrorKind::Misconfigured) if the directory is empty, contains a NUL, or is
-    /// relative without a working directory, or if `leave_free` is more than 90 %.
+    /// [`Misconfigured`](pilotman_core::ErrorKind::Misconfigured) if the directory's path is empty, contains a NUL, or
+    /// is relative without a working directory, or if `leave_free` is more than 90 %.
     pub fn new(mut options: FileOptions) -> Result<Self> {
         let refuse = |message: String| Error::misconfigured(message).with_backend("file");
         let absolute = std::path::absolute(&options.directory).map_err(|error| {
@@ -61,7 +61,8 @@ impl FileBackend {
         Ok(directory::open(&self.shared.options.directory, self.shared.trust)?.is_some())
     }
 
-    /// Releases a new hold without waking waiters, who couldn't get the lock either.
+    /// Releases a new hold because the same lock could not be acquired in a second directory. Wakes no waiters, because
+    /// they would fail there too.
     pub(crate) fn undo(&self, hold: &Holding) -> Result<()> {
         slot_of(hold).undo(&self.shared, hold)
     }
@@ -76,10 +77,10 @@ impl FileBackend {
         slot_of(hold).observe(&self.shared, hold);
     }
 
-    /// Implements [`Backend::watch`]. The waiter joins the lock's queue only if `queues` is set.
-    pub(crate) fn start_watch(&self, attempt: &Attempt, queues: bool) -> Result<Box<dyn Watch>> {
+    /// Implements [`Backend::watch`]. The waiter joins the lock's queue only if `joins_queue` is set.
+    pub(crate) fn start_watch(&self, attempt: &Attempt, joins_queue: bool) -> Result<Box<dyn Watch>> {
         let slot = attempt.spec.prepared.clone().downcast::<FileSlot>().map_err(|_| foreign_spec())?;
-        Ok(Box::new(FileWatch::new(&self.shared, slot, attempt, queues)?))
+        Ok(Box::new(FileWatch::new(&self.shared, slot, attempt, joins_queue)?))
     }
 
     /// Checks that locks work: creates, locks and removes a file.
@@ -246,6 +247,7 @@ impl LocalBackend for FileBackend {
     }
 }
 
+/// Returns the state that [`Backend::prepare`] created for the hold's lock.
 fn slot_of(hold: &Holding) -> &FileSlot {
     hold.attempt.spec.prepared()
 }

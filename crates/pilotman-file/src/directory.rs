@@ -145,7 +145,8 @@ fn create_parents(path: &Path, trust: Trust) -> std::io::Result<()> {
 
 /// Creates a directory with this mode. Succeeds if another process created it first.
 fn create_one(path: &Path, mode: u32) -> std::io::Result<()> {
-    // Some file systems can't rename without replacing. Any other error occurs again below.
+    // Fall back on a plain `mkdir` after any error, because some file systems lack `RENAME_NOREPLACE`. An error with
+    // another cause occurs again there, and is reported then.
     #[cfg(target_os = "linux")]
     if mode != PRIVATE_MODE && create_atomically(path, mode).is_ok() {
         return Ok(());
@@ -158,7 +159,7 @@ fn create_one(path: &Path, mode: u32) -> std::io::Result<()> {
     }
 }
 
-/// Creates a directory that appears with its final mode, so that it never refuses another user.
+/// Creates a directory that appears with its final mode, so that other users are not denied access in the meantime.
 #[cfg(target_os = "linux")]
 fn create_atomically(path: &Path, mode: u32) -> rustix::io::Result<()> {
     use pilotman_core::random::{Random, SystemRandom};
@@ -251,7 +252,7 @@ mod tests {
     fn shared_directory_appears_with_its_final_mode() {
         use rustix::fs::inotify;
 
-        for (path, wanted) in [("new", SHARED_MODE), ("new/locks", PARENT_MODE)] {
+        for (path, expected_mode) in [("new", SHARED_MODE), ("new/locks", PARENT_MODE)] {
             let root = tempfile::tempdir().unwrap();
             let watcher = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC).unwrap();
             inotify::add_watch(&watcher, root.path(), inotify::WatchFlags::ATTRIB).unwrap();
@@ -264,7 +265,7 @@ mod tests {
             // The loser of a race leaves nothing behind.
             create(&root.path().join("new"), trust(true)).unwrap();
             assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 1);
-            assert_eq!(mode(&root.path().join("new")), wanted);
+            assert_eq!(mode(&root.path().join("new")), expected_mode);
         }
     }
 

@@ -12,13 +12,15 @@ use crate::shared::Shared;
 
 /// Reports whether a missing directory can be created.
 pub(crate) fn missing(path: &Path) -> Finding {
-    let above = path.ancestors().find(|above| above.is_dir()).unwrap_or(Path::new("/"));
-    match rustix::fs::access(above, Access::WRITE_OK | Access::EXEC_OK) {
+    let ancestor = path.ancestors().find(|ancestor| ancestor.is_dir()).unwrap_or(Path::new("/"));
+    match rustix::fs::access(ancestor, Access::WRITE_OK | Access::EXEC_OK) {
         Ok(()) => Finding::fine("use", format!("{} does not exist yet; the first lock creates it", path.display())),
         Err(errno) => {
             let why = std::io::Error::from(errno);
-            let what = format!("{} does not exist and can't be created in {}: {why}", path.display(), above.display());
-            Finding::problem("use", what).advice("create it for the user that runs the jobs, or use another directory")
+            let message =
+                format!("{} does not exist and can't be created in {}: {why}", path.display(), ancestor.display());
+            Finding::problem("use", message)
+                .advice("create it for the user that runs the jobs, or use another directory")
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Reports file events with one thread per process, which runs only while there are subscriptions.
 //!
-//! A thread is needed because `observe` is called outside of any runtime, and a caller's runtime may have no I/O
-//! driver. Most changes cause an event at once. But a moved directory, a changed link and a remounted file system cause
-//! no event on the file, and some systems refuse events. So loss listeners are also called every second.
-//!
+//! A thread is needed because `Backend::observe` is called outside of any runtime, and a caller's runtime may have no
+//! I/O driver. Most changes cause an event at once. But a moved directory, a changed link and a remounted file system
+//! cause no event on the file, and some systems refuse events. So listeners that watch for a lost hold
+//! ([`Interest::Loss`]) are also called every second.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -49,8 +49,9 @@ pub(crate) enum Interest {
 /// A subscription to the events of a file, until it is dropped.
 pub(crate) struct Subscription {
     watcher: Arc<Watcher>,
-    /// `None` if the system refused events, so that only the periodic check remains.
+    /// The watch descriptor. `None` if the system refused events, so that only the periodic check remains.
     watch: Option<i32>,
+    /// Identifies the listener in the registry.
     number: u64,
 }
 
@@ -122,7 +123,7 @@ impl Drop for Subscription {
 }
 
 struct Watcher {
-    process: u32,
+    pid: u32,
     source: OnceLock<Source>,
     registry: Mutex<Registry>,
 }
@@ -136,11 +137,12 @@ struct Registry {
 }
 
 impl Registry {
-    /// Removes a listener. Returns the watch if it has no other listener.
+    /// Removes a listener. Returns `None` if `watch` doesn't have this listener. Otherwise the inner value is the watch
+    /// descriptor to remove from the kernel, if no listener is left on it.
     fn remove(&mut self, watch: Option<i32>, number: u64) -> Option<Option<i32>> {
         let listeners = self.listeners.get_mut(&watch)?;
-        let at = listeners.iter().position(|(known, ..)| *known == number)?;
-        listeners.swap_remove(at);
+        let index = listeners.iter().position(|(known, ..)| *known == number)?;
+        listeners.swap_remove(index);
         if !listeners.is_empty() {
             return Some(None);
         }
@@ -148,7 +150,8 @@ impl Registry {
         Some(watch)
     }
 
-    /// Removes a watch whose file was deleted. Loss listeners are still called every second.
+    /// Removes a watch whose file was deleted. Returns its listeners. The loss listeners among them are still called
+    /// every second.
     fn end(&mut self, watch: i32) -> Vec<Listener> {
         let ended = self.listeners.remove(&Some(watch)).unwrap_or_default();
         let listeners = ended.iter().map(|(.., listener)| listener.clone()).collect();
@@ -169,12 +172,12 @@ impl Watcher {
     fn get() -> Arc<Self> {
         static CURRENT: Mutex<Option<Arc<Watcher>>> = Mutex::new(None);
         let mut current = CURRENT.lock().unwrap_or_else(PoisonError::into_inner);
-        let process = std::process::id();
+        let pid = std::process::id();
         // After a fork, the child has the parent's event source but not its thread.
-        if let Some(watcher) = current.as_ref().filter(|watcher| watcher.process == process) {
+        if let Some(watcher) = current.as_ref().filter(|watcher| watcher.pid == pid) {
             return watcher.clone();
         }
-        let watcher = Arc::new(Self { process, source: OnceLock::new(), registry: Mutex::default() });
+        let watcher = Arc::new(Self { pid, source: OnceLock::new(), registry: Mutex::default() });
         *current = Some(watcher.clone());
         watcher
     }
@@ -193,17 +196,17 @@ impl Watcher {
 
     /// Runs until there has been no subscription for a while.
     fn run(&self) {
-        let mut checked = Instant::now();
+        let mut last_check = Instant::now();
         loop {
-            let rest = CHECK_INTERVAL.saturating_sub(checked.elapsed());
+            let until_check = CHECK_INTERVAL.saturating_sub(last_check.elapsed());
             match self.source.get() {
-                Some(source) => source.wait(rest, |watch, report| self.dispatch(watch, report)),
-                None => std::thread::sleep(rest),
+                Some(source) => source.wait(until_check, |watch, report| self.dispatch(watch, report)),
+                None => std::thread::sleep(until_check),
             }
-            if checked.elapsed() < CHECK_INTERVAL {
+            if last_check.elapsed() < CHECK_INTERVAL {
                 continue;
             }
-            checked = Instant::now();
+            last_check = Instant::now();
             let listeners = {
                 let mut registry = self.registry();
                 if registry.listeners.is_empty() {

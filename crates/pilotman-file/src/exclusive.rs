@@ -21,32 +21,35 @@ use crate::waiters::{OtherWaiters, Waiters};
 #[derive(Debug)]
 pub(crate) struct Exclusive {
     pub(crate) lock_path: LockPath,
+    /// The lock's key in the waiter table.
     pub(crate) key: u64,
+    /// The content for a new lock file: the lock's kind and name.
     note: Option<String>,
     has_readers: bool,
-    /// `None` for a reader-writer lock.
+    /// The *free turns*: intervals in which a mutex is left free for programs that poll. `None` for a reader-writer
+    /// lock.
     pub(crate) turns: Option<Turns>,
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    open: Option<Open>,
+    open: Option<OpenFile>,
     holder: Option<AttemptId>,
-    /// Whether the next attempt must check the path, even if it was just checked.
+    /// Whether the next attempt must check that the file is still at its path, even if that was just checked.
     recheck: bool,
-    observer: Option<Subscription>,
+    loss_subscription: Option<Subscription>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenFile {
     file: Arc<LockFile>,
     waiters: Arc<Waiters>,
 }
 
 impl Exclusive {
     pub(crate) fn new(lock_path: LockPath, note: Option<String>, turns: Option<Turns>) -> Self {
-        let state = State { open: None, holder: None, recheck: false, observer: None };
+        let state = State { open: None, holder: None, recheck: false, loss_subscription: None };
         // Only a mutex has free turns.
         let has_readers = turns.is_none();
         Self { key: lock_path.key(), lock_path, note, has_readers, turns, state: Mutex::new(state) }
@@ -66,7 +69,7 @@ impl Exclusive {
                 None => {
                     let file = open::open_or_create(&self.lock_path, shared.trust, Access::Lock, self.note.as_deref())?;
                     let waiters = shared.waiters(&self.lock_path.directory);
-                    state.open.insert(Open { file: Arc::new(file), waiters })
+                    state.open.insert(OpenFile { file: Arc::new(file), waiters })
                 }
             };
             let file = &*open.file;
@@ -77,7 +80,7 @@ impl Exclusive {
             .map_err(fail)?;
             let (now, recheck) = (shared.now(), !locked || std::mem::take(&mut state.recheck));
             // Check for a free turn only when the path is checked too.
-            let checks_turn = waits && locked && (recheck || file.is_stale(now));
+            let checks_turn = waits && locked && (recheck || file.is_path_check_due(now));
             match file.is_in_place(&self.lock_path.raw, now, recheck) {
                 Ok(true) => {
                     if checks_turn && self.turns.as_ref().is_some_and(Turns::refresh) {
@@ -115,11 +118,11 @@ impl Exclusive {
             return Ok(Released::Gone(LossReason::Gone));
         }
         state.holder = None;
-        state.observer = None;
+        state.loss_subscription = None;
         let Some(open) = &state.open else { return Ok(Released::Gone(LossReason::Gone)) };
         let file = &*open.file;
         let now = shared.now();
-        let lost = if file.is_stale(now) { file.loss(&self.lock_path.raw) } else { None };
+        let lost = if file.is_path_check_due(now) { file.loss(&self.lock_path.raw) } else { None };
         if let Some(turns) = &self.turns {
             turns.begin_if_due(shared, || open.waiters.peek(self.key) != OtherWaiters::Nobody);
         }
@@ -128,7 +131,7 @@ impl Exclusive {
             state.open = None;
             return Err(failed("can't unlock", &self.lock_path.path, errno).no_effect(false));
         }
-        let others_wait = shared.unlocked(file, &open.waiters, self.key);
+        let others_wait = shared.wake_waiters(file, &open.waiters, self.key);
         // The next holder may start a free turn, so this process must check for one on its next attempt.
         state.recheck |= others_wait;
         if !file.is_private() {
@@ -136,7 +139,7 @@ impl Exclusive {
             state.open = None;
         } else if !open.waiters.is_current(now) {
             let (file, waiters) = (open.file.clone(), shared.waiters(&self.lock_path.directory));
-            state.open = Some(Open { file, waiters });
+            state.open = Some(OpenFile { file, waiters });
         }
         Ok(lost.map_or(Released::Free { others_wait }, Released::Gone))
     }
@@ -174,32 +177,32 @@ impl Exclusive {
     }
 
     pub(crate) fn observe(&self, shared: &Shared, id: AttemptId) {
-        let Some(file) = self.held(id) else { return };
-        let observer = shared.observe(id, &file, &self.lock_path);
+        let Some(file) = self.held_file(id) else { return };
+        let loss_subscription = shared.observe(id, &file, &self.lock_path);
         let mut state = lock(&self.state);
         if state.holder == Some(id) {
-            state.observer = observer;
+            state.loss_subscription = loss_subscription;
         }
     }
 
     pub(crate) fn descriptor(&self, id: AttemptId) -> Option<Arc<OwnedFd>> {
-        self.held(id).map(|file| file.share_descriptor())
+        self.held_file(id).map(|file| file.share_descriptor())
     }
 
-    fn held(&self, id: AttemptId) -> Option<Arc<LockFile>> {
+    fn held_file(&self, id: AttemptId) -> Option<Arc<LockFile>> {
         let state = lock(&self.state);
         state.open.as_ref().filter(|_| state.holder == Some(id)).map(|open| open.file.clone())
     }
 
     /// Returns the file that attempts use, and its waiter table.
-    pub(crate) fn current(&self, shared: &Shared) -> Result<(Arc<LockFile>, Arc<Waiters>)> {
+    pub(crate) fn watch_target(&self, shared: &Shared) -> Result<(Arc<LockFile>, Arc<Waiters>)> {
         let state = &mut *lock(&self.state);
         let file = match &state.open {
             Some(open) => open.file.clone(),
             None => Arc::new(open::open_or_create(&self.lock_path, shared.trust, Access::Lock, self.note.as_deref())?),
         };
         let waiters = shared.waiters(&self.lock_path.directory);
-        state.open = Some(Open { file: file.clone(), waiters: waiters.clone() });
+        state.open = Some(OpenFile { file: file.clone(), waiters: waiters.clone() });
         state.recheck = true;
         Ok((file, waiters))
     }
@@ -209,10 +212,10 @@ impl Exclusive {
         lock(&self.state).recheck = true;
     }
 
-    /// Wakes waiters after a related file, such as the gate, was unlocked.
+    /// Wakes waiters after a writer has unlocked the *gate*, the file with which it kept new readers out.
     pub(crate) fn wake(&self, shared: &Shared) {
         if let Some(open) = &lock(&self.state).open {
-            shared.unlocked(&open.file, &open.waiters, self.key);
+            shared.wake_waiters(&open.file, &open.waiters, self.key);
         }
     }
 }

@@ -22,7 +22,7 @@ pub struct FallbackBackend {
     fallback: FileBackend,
 }
 
-/// The prepared specs of each directory.
+/// One lock's spec, prepared once for each directory.
 struct Specs {
     main: Arc<Spec>,
     /// `None` for a physical name outside both directories.
@@ -32,7 +32,7 @@ struct Specs {
 /// The holds in each directory.
 struct Holds {
     main: Holding,
-    /// `None` if the directory didn't exist.
+    /// `None` if the attempt didn't use the fallback directory, for example because it didn't exist.
     fallback: Option<Holding>,
 }
 
@@ -152,7 +152,7 @@ impl Backend for FallbackBackend {
 
     fn is_left_free(&self, spec: &Spec) -> bool {
         let specs = spec.prepared::<Specs>();
-        // Check both: the release of either hold may leave the lock free.
+        // Don't short-circuit: each call may commit its directory to leaving the lock free at the next release.
         let fallback = specs.fallback.as_ref().is_some_and(|spec| self.fallback.is_left_free(spec));
         self.main.is_left_free(&specs.main) | fallback
     }
@@ -206,7 +206,8 @@ impl Backend for FallbackBackend {
             if !is_in_both || !self.uses_fallback()? {
                 return self.main.force_release(target).await;
             }
-            // A holder that loses one hold releases the other, which then has no owner. So read the owners first.
+            // Read the fallback's holders first. A holder that loses the main hold starts to release the fallback's,
+            // and can then no longer be identified there.
             let known = self.fallback.inspect(target).await?.holders;
             let mut broken = self.main.force_release(target).await?;
             let mut others = self.fallback.force_release(target).await?;
@@ -234,8 +235,8 @@ impl Backend for FallbackBackend {
         Box::pin(async {
             let mut findings = self.main.diagnose().await?;
             if let Err(error) = self.fallback.check_exists() {
-                let what = format!("jobs that can't see the main lock directory will fail: {error}");
-                findings.push(Finding::warning("fallback", what));
+                let message = format!("jobs that can't see the main lock directory will fail: {error}");
+                findings.push(Finding::warning("fallback", message));
             }
             Ok(findings)
         })
@@ -277,7 +278,7 @@ impl RecordStore for FallbackBackend {
             if !self.uses_fallback()? {
                 return Ok(main);
             }
-            // Processes that can't see the main directory write only here.
+            // Processes that can't see the main directory write only to the fallback.
             let fallback = self.fallback.read_record(key)?;
             Ok(main.into_iter().chain(fallback).max_by_key(|record| record.version))
         })
@@ -295,7 +296,8 @@ impl FallbackBackend {
     /// Returns whether the fallback exists, is safe, and is not the main directory under another path.
     fn uses_fallback(&self) -> Result<bool> {
         let id = |backend: &FileBackend| rustix::fs::stat(&backend.options().directory).map(|stat| FileId::of(&stat));
-        // Another user may have created it first. Processes that have no other directory report that themselves.
+        // Ignore an unsafe fallback, such as one that another user created. Processes that use it as their only
+        // directory report the error.
         Ok(skip_unusable(self.fallback.check_exists())? && id(&self.main) != id(&self.fallback))
     }
 
@@ -407,7 +409,7 @@ fn add_holders(holders: &mut Vec<Holder>, others: Vec<Holder>) {
     let mut known: Vec<_> = holders.iter().map(|holder| (holder.owner.clone(), holder.primitive)).collect();
     for holder in others {
         match known.iter().position(|(owner, primitive)| *owner == holder.owner && *primitive == holder.primitive) {
-            Some(at) => drop(known.swap_remove(at)),
+            Some(index) => drop(known.swap_remove(index)),
             None => holders.push(holder),
         }
     }
@@ -437,7 +439,8 @@ mod tests {
     use pollster::block_on;
     use std::path::Path;
 
-    fn hidden(directory: &Path) -> Locks {
+    /// Returns locks that use one directory only, like a job that can't see the home directory.
+    fn without_home(directory: &Path) -> Locks {
         Locks::new(FileBackend::new(FileOptions::new(directory)).unwrap())
     }
 
@@ -449,12 +452,12 @@ mod tests {
     fn physical_name_is_same_lock_in_both_directories() {
         let root = tempfile::tempdir().unwrap();
         let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
-        let (with_home, hidden) = (with_home(&home, &fallback), hidden(&fallback));
-        drop(block_on(hidden.mutex("a").acquire()).unwrap());
-        for locks in [&with_home, &hidden] {
+        let (with_home, without_home) = (with_home(&home, &fallback), without_home(&fallback));
+        drop(block_on(without_home.mutex("a").acquire()).unwrap());
+        for locks in [&with_home, &without_home] {
             let path = locks.physical_name("a", Primitive::Mutex).unwrap();
             let guard = block_on(with_home.with_physical_names().mutex(&path).try_acquire()).unwrap().unwrap();
-            assert!(block_on(hidden.mutex("a").try_acquire()).unwrap().is_none());
+            assert!(block_on(without_home.mutex("a").try_acquire()).unwrap().is_none());
             assert_eq!(
                 block_on(with_home.with_physical_names().inspect(&path, Primitive::Mutex)).unwrap().holders.len(),
                 1
@@ -472,7 +475,7 @@ mod tests {
     fn child_inherits_both_holds() {
         let root = tempfile::tempdir().unwrap();
         let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
-        drop(block_on(hidden(&fallback).mutex("a").acquire()).unwrap());
+        drop(block_on(without_home(&fallback).mutex("a").acquire()).unwrap());
         let guard = block_on(with_home(&home, &fallback).mutex("a").acquire()).unwrap();
         let inherited = || {
             let listed = std::process::Command::new("ls").args(["-l", "/proc/self/fd"]).output().unwrap();
@@ -502,20 +505,21 @@ mod tests {
     fn locks_in_both_directories_exclude_locks_in_either() {
         let root = tempfile::tempdir().unwrap();
         let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
-        let (with_home, other, hidden) = (with_home(&home, &fallback), with_home(&home, &fallback), hidden(&fallback));
-        let released = self::hidden(&home);
+        let (with_home, other, without_home) =
+            (with_home(&home, &fallback), with_home(&home, &fallback), without_home(&fallback));
+        let old_version = self::without_home(&home);
         drop(block_on(with_home.mutex("a").acquire()).unwrap());
-        assert!(!fallback.exists(), "it was created without need");
+        assert!(!fallback.exists(), "the backend created the fallback directory");
         let mut last = 0;
-        let mut rises = |token: Option<u64>| {
+        let mut assert_increases = |token: Option<u64>| {
             assert!(token > Some(last), "{token:?} after {last}");
             last = token.unwrap();
         };
         for _ in 0..3 {
-            for locks in [&hidden, &with_home, &hidden, &other, &with_home] {
+            for locks in [&without_home, &with_home, &without_home, &other, &with_home] {
                 let guard = block_on(locks.mutex("a").fenced().unwrap().acquire()).unwrap();
-                rises(Some(guard.token()));
-                for locks in [&hidden, &with_home, &other] {
+                assert_increases(Some(guard.token()));
+                for locks in [&without_home, &with_home, &other] {
                     assert!(block_on(locks.mutex("a").try_acquire()).unwrap().is_none());
                 }
                 let found = block_on(with_home.inspect("a", Primitive::Mutex)).unwrap();
@@ -524,11 +528,14 @@ mod tests {
             }
         }
         // Older versions use only the main directory.
-        let guard = block_on(released.mutex("a").acquire()).unwrap();
+        let guard = block_on(old_version.mutex("a").acquire()).unwrap();
         assert!(block_on(with_home.mutex("a").try_acquire()).unwrap().is_none());
-        assert!(block_on(hidden.mutex("a").try_acquire()).unwrap().is_some(), "a failed attempt left a hold there");
+        assert!(
+            block_on(without_home.mutex("a").try_acquire()).unwrap().is_some(),
+            "a failed attempt left a hold there"
+        );
         drop(guard);
-        for locks in [&released, &hidden] {
+        for locks in [&old_version, &without_home] {
             let guard = block_on(locks.rw_lock("a").read()).unwrap();
             assert!(block_on(with_home.rw_lock("a").try_write()).unwrap().is_none());
             drop(block_on(with_home.rw_lock("a").read()).unwrap());
@@ -542,6 +549,6 @@ mod tests {
         let guard = block_on(with_home.mutex("a").acquire()).unwrap();
         assert_eq!(block_on(other.force_release("a", Primitive::Mutex)).unwrap().len(), 1);
         assert!(guard.ensure_held().is_err());
-        assert!(block_on(hidden.mutex("a").try_acquire()).unwrap().is_some());
+        assert!(block_on(without_home.mutex("a").try_acquire()).unwrap().is_some());
     }
 }

@@ -100,12 +100,12 @@ impl Files {
         if !directory.is_dir() {
             return Err(unusable(directory, "is not a directory", "create it first, or use another one"));
         }
-        let beside = |suffix: &str| directory.join([name, OsStr::new(suffix)].into_iter().collect::<OsString>());
+        let with_suffix = |suffix: &str| directory.join([name, OsStr::new(suffix)].into_iter().collect::<OsString>());
         Ok(Self {
             directory: directory.to_owned(),
-            record: beside(".fence"),
-            new_data: beside(".fence.data"),
-            new_record: beside(".fence.new"),
+            record: with_suffix(".fence"),
+            new_data: with_suffix(".fence.data"),
+            new_record: with_suffix(".fence.new"),
             data,
         })
     }
@@ -187,7 +187,8 @@ impl Files {
     }
 }
 
-/// Creates a file with the permissions of `old`, and flushes it to the disk. Replaces one that was left by a crash.
+/// Creates a file with the permissions of `old`, and flushes it to the disk. If a crash left a file at `path`, replaces
+/// it.
 fn create(path: &Path, old: &Path, contents: &[u8]) -> Result<File> {
     let make = || {
         check_size(contents.len() as u64)?;
@@ -205,14 +206,14 @@ fn create(path: &Path, old: &Path, contents: &[u8]) -> Result<File> {
         file.sync_all()?;
         Ok(file)
     };
-    let made = make();
-    if made.is_err() {
+    let result = make();
+    if result.is_err() {
         // Free the space of the partial file.
         let _ = fs::remove_file(path);
     }
-    made.map_err(io_error("can't write", path))
+    result.map_err(io_error("can't write", path))
 }
 
-fn io_error(what: &'static str, path: &Path) -> impl Fn(io::Error) -> Error {
-    move |error| failed(what, path, Errno::from_io_error(&error).unwrap_or(Errno::IO))
+fn io_error(action: &'static str, path: &Path) -> impl Fn(io::Error) -> Error {
+    move |error| failed(action, path, Errno::from_io_error(&error).unwrap_or(Errno::IO))
 }

@@ -59,7 +59,7 @@ const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct LastCheck(AtomicU64);
 
 impl LastCheck {
-    pub(crate) fn now(&self, now: Time) {
+    pub(crate) fn record(&self, now: Time) {
         self.0.store(now.as_nanos(), Ordering::Relaxed);
     }
 
@@ -70,7 +70,8 @@ impl LastCheck {
     }
 }
 
-/// How long a single attempt waits for a status check to release the lock.
+/// How long a non-waiting attempt retries while a *probe* has the lock. A probe is a status check that locks the file
+/// briefly to learn whether it is free.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(10);
 const PROBE_INTERVAL: Duration = Duration::from_micros(50);
 
@@ -140,7 +141,7 @@ impl LockFile {
         }
         let start = Instant::now();
         if has_readers {
-            // Retry once in any case: the check may have just ended, and not every check can mark the file.
+            // Retry once in any case: the check may have just ended, and `mark_as_probed` doesn't work everywhere.
             std::thread::yield_now();
             loop {
                 let was_probed = self.is_probed();
@@ -183,15 +184,16 @@ impl LockFile {
         rustix::fs::flock(&self.fd, FlockOperation::Unlock)
     }
 
-    /// Returns whether this is still the file at `path`. A lock on another file is worthless, and .NET removes the file
-    /// with each release. Other changes, such as a move, are noticed within [`PATH_CHECK_INTERVAL`], or at once with `recheck`.
+    /// Returns whether this is still the file at `path`. If it is not, locking it excludes nobody. A removal is noticed
+    /// at once, which matters because .NET removes the file with each release. Other changes, such as a move, are
+    /// noticed within [`PATH_CHECK_INTERVAL`], or at once with `recheck`.
     pub(crate) fn is_in_place(&self, path: &CStr, now: Time, recheck: bool) -> Result<bool> {
         if !recheck && !self.last_check.is_stale(now) {
             return Ok(rustix::fs::fstat(&self.fd)?.st_nlink > 0);
         }
         let in_place = self.id.is_at(path)?;
         if in_place {
-            self.last_check.now(now);
+            self.last_check.record(now);
         }
         Ok(in_place)
     }
@@ -218,7 +220,7 @@ impl LockFile {
     }
 
     /// Returns whether the path is due for a check.
-    pub(crate) fn is_stale(&self, now: Time) -> bool {
+    pub(crate) fn is_path_check_due(&self, now: Time) -> bool {
         self.last_check.is_stale(now)
     }
 

@@ -1,7 +1,7 @@
-//! The gate that gives writers preference: a waiting writer locks it, and readers must pass it.
+//! The *gate*, a second lock file that gives writers preference. A waiting writer *closes* it with an exclusive lock. A
+//! reader must *pass* it, by holding a shared lock on it during its attempt.
 //!
 //! The gate is itself a lock, so it opens when the writer's process dies.
-//!
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::shared::{Shared, lock, unix_millis};
 const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Twenty digits and a newline.
 const RECORD_LENGTH: usize = 21;
-/// How often a writer tries to close the gate while readers pass it.
+/// How many times a writer tries to close the gate while readers pass it.
 const MAX_CLOSE_ATTEMPTS: usize = 8;
 
 #[derive(Debug)]
@@ -128,16 +128,17 @@ pub(crate) fn is_closed(gate: &LockPath, shared: &Shared) -> bool {
 
 /// Returns whether the writer's last recorded attempt is too old.
 fn is_writer_stopped(gate: &LockFile) -> bool {
-    matches!(GateRecord::of(gate), GateRecord::LastAttempt(at) if unix_millis().abs_diff(at) > WRITER_TIMEOUT.as_millis() as u64)
+    matches!(GateRecord::of(gate), GateRecord::LastAttempt(millis)
+        if unix_millis().abs_diff(millis) > WRITER_TIMEOUT.as_millis() as u64)
 }
 
 /// The content of the gate's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum GateRecord {
-    Nothing,
+    Empty,
     /// The time of the writer's last attempt.
     LastAttempt(u64),
-    /// With exact names, the file may belong to another program. It is locked but never written.
+    /// Unknown content. With `names=exact`, the file may belong to another program, so it is locked but never written.
     Foreign,
 }
 
@@ -145,12 +146,13 @@ impl GateRecord {
     fn of(gate: &LockFile) -> Self {
         let mut content = [0; RECORD_LENGTH + 1];
         let Ok(length) = rustix::io::pread(gate.fd(), &mut content, 0) else { return Self::Foreign };
-        let note = content.get(..length).and_then(|content| content.strip_suffix(b"\n"));
-        let note =
-            note.filter(|_| length == RECORD_LENGTH).and_then(|note| std::str::from_utf8(note).ok()?.parse().ok());
-        match note {
-            Some(at) => Self::LastAttempt(at),
-            None if length == 0 => Self::Nothing,
+        let timestamp = content.get(..length).and_then(|content| content.strip_suffix(b"\n"));
+        let timestamp = timestamp
+            .filter(|_| length == RECORD_LENGTH)
+            .and_then(|timestamp| std::str::from_utf8(timestamp).ok()?.parse().ok());
+        match timestamp {
+            Some(millis) => Self::LastAttempt(millis),
+            None if length == 0 => Self::Empty,
             None => Self::Foreign,
         }
     }

@@ -18,12 +18,12 @@ use crate::shared::{Shared, lock};
 pub(crate) struct OwnHold {
     pub(crate) file: Arc<LockFile>,
     pub(crate) lock_path: Arc<LockPath>,
-    /// The number of the permit.
+    /// The index of the permit's file. 0 for a read.
     pub(crate) index: u32,
     /// The permits that this process holds, including this one.
     own_permits: Option<Arc<Mutex<HashSet<u32>>>>,
     released: AtomicBool,
-    observer: Mutex<Option<Subscription>>,
+    loss_subscription: Mutex<Option<Subscription>>,
 }
 
 impl OwnHold {
@@ -47,12 +47,19 @@ impl OwnHold {
         index: u32,
         own_permits: Option<Arc<Mutex<HashSet<u32>>>>,
     ) -> Self {
-        Self { file, lock_path, index, own_permits, released: AtomicBool::new(false), observer: Mutex::default() }
+        Self {
+            file,
+            lock_path,
+            index,
+            own_permits,
+            released: AtomicBool::new(false),
+            loss_subscription: Mutex::default(),
+        }
     }
 
     /// Marks the hold as ended. Returns whether it was still held.
     pub(crate) fn end(&self) -> bool {
-        *lock(&self.observer) = None;
+        *lock(&self.loss_subscription) = None;
         let ended = !self.released.swap(true, Ordering::AcqRel);
         if let Some(own_permits) = self.own_permits.as_ref().filter(|_| ended) {
             lock(own_permits).remove(&self.index);
@@ -73,9 +80,9 @@ impl OwnHold {
             return;
         }
         let subscription = shared.observe(id, &self.file, &self.lock_path);
-        let mut observer = lock(&self.observer);
+        let mut loss_subscription = lock(&self.loss_subscription);
         if self.is_held() {
-            *observer = subscription;
+            *loss_subscription = subscription;
         }
     }
 

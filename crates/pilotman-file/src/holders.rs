@@ -88,7 +88,7 @@ impl<'a> Holders<'a> {
             Primitive::Permit(_) => ("permit", "permit"),
             _ => ("write", "read"),
         };
-        let mut found = self.known(id);
+        let mut found = self.listed_by_kernel(id);
         if found.is_empty() {
             found.extend(self.probe(lock_path, exclusive != shared)?);
         }
@@ -104,17 +104,17 @@ impl<'a> Holders<'a> {
         Ok(found.into_iter().map(describe).collect())
     }
 
-    /// Returns the writer that keeps readers out while nobody holds the lock.
+    /// Returns the waiting writer that has locked the `gate` file. It keeps readers out even if nobody holds the lock.
     pub(crate) fn waiting_writer(&self, gate: &LockPath) -> Result<Option<Holder>> {
         let Some(id) = id(gate).ok().flatten().filter(|_| gate::is_closed(gate, self.shared)) else { return Ok(None) };
-        let writer = self.known(id).into_iter().find(|found| found.exclusive);
+        let writer = self.listed_by_kernel(id).into_iter().find(|found| found.exclusive);
         let mut holder = self.describe(id, &writer.unwrap_or(FoundLock { taker: None, exclusive: true }), None);
         holder.owner.push_str(", waiting to write");
         holder.primitive = Some("write");
         Ok(Some(holder))
     }
 
-    fn known(&self, id: FileId) -> Vec<FoundLock> {
+    fn listed_by_kernel(&self, id: FileId) -> Vec<FoundLock> {
         // The kernel shows no pid for a process of another pid namespace.
         let found = |lock: &Lock| FoundLock { taker: Some(lock.pid).filter(|pid| *pid > 0), exclusive: lock.exclusive };
         self.locks.of(id).iter().map(found).collect()
@@ -133,7 +133,8 @@ impl<'a> Holders<'a> {
         }
         let exclusive = !file.try_lock(LockMode::Shared).map_err(fail)?;
         let held = exclusive || (can_be_shared && !file.try_lock(LockMode::Exclusive).map_err(fail)?);
-        // Unlock before the mark ends. Closing the file then wakes waiters that failed because of the probe.
+        // Unlock before the file is closed, which removes the probe's mark. The close then wakes waiters that failed
+        // because of the probe.
         file.unlock().map_err(fail)?;
         Ok(held.then_some(FoundLock { taker: None, exclusive }))
     }

@@ -21,7 +21,7 @@ use crate::slot;
 use crate::token::Counter;
 
 /// Stands for a permit of any semaphore.
-const PERMIT: Primitive = Primitive::Permit(NonZeroU32::MIN);
+const ANY_PERMIT: Primitive = Primitive::Permit(NonZeroU32::MIN);
 
 /// Returns the holders of a name, for all primitives.
 pub(crate) fn inspect(shared: &Shared, target: &Target) -> Result<Inspection> {
@@ -37,6 +37,7 @@ pub(crate) fn inspect(shared: &Shared, target: &Target) -> Result<Inspection> {
     Ok(inspection)
 }
 
+/// Returns the holders of all primitives whose file names are derived from `base`.
 fn inspect_base(shared: &Shared, base: &Base, holders: &Holders<'_>) -> Result<Inspection> {
     let mut inspection = Inspection::default();
     let mutex = slot::lock_path(base, Primitive::Mutex)?;
@@ -51,7 +52,7 @@ fn inspect_base(shared: &Shared, base: &Base, holders: &Holders<'_>) -> Result<I
     inspection.holders.extend(rw_holders);
     let permits = LockPath::new(&base.directory, base.with(names::PERMITS))?;
     for permit in permit_files(shared, &permits)? {
-        inspection.holders.extend(skip_unusable(holders.of(&permit, PERMIT))?);
+        inspection.holders.extend(skip_unusable(holders.of(&permit, ANY_PERMIT))?);
     }
     Ok(inspection)
 }
@@ -104,9 +105,9 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
         } else {
             (name, Some(LockPath::new(directory, entry.clone())?))
         };
-        let sibling = names::SIBLINGS.iter().any(|ending| base.ends_with(ending));
-        let ours = names::is_mapped(base) || shared.options.names == NameRule::Exact;
-        if base.is_empty() || base.starts_with(".pilotman-") || sibling || !ours {
+        let is_sidecar = names::SIDECAR_SUFFIXES.iter().any(|ending| base.ends_with(ending));
+        let is_lock_name = names::is_mapped(base) || shared.options.names == NameRule::Exact;
+        if base.is_empty() || base.starts_with(".pilotman-") || is_sidecar || !is_lock_name {
             continue;
         }
         bases.entry(base.into()).or_default().extend(name_files);
@@ -117,7 +118,7 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
         if !is_file_or_gone(&directory.join(&file)) {
             continue;
         }
-        let exact = file.to_str().filter(|_| shared.options.names == NameRule::Exact).map(str::to_owned);
+        let exact_name = file.to_str().filter(|_| shared.options.names == NameRule::Exact).map(str::to_owned);
         let base = Base { directory: directory.clone(), file, is_exact: shared.options.names == NameRule::Exact };
         let mut inspection = match inspect_base(shared, &base, &holders) {
             Ok(inspection) => inspection,
@@ -127,7 +128,7 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
                 continue;
             }
         };
-        inspection.name = exact;
+        inspection.name = exact_name;
         for lock_path in name_files {
             if inspection.name.is_none() {
                 inspection.name = stored_name(shared, &lock_path);
@@ -150,6 +151,7 @@ fn stored_name(shared: &Shared, lock_path: &LockPath) -> Option<String> {
     parse_note(&content[..length])
 }
 
+/// Returns the logical name from a lock file's content: the line `pilotman <kind>`, then the name as a JSON string.
 fn parse_note(content: &[u8]) -> Option<String> {
     let mut lines = std::str::from_utf8(content).ok()?.lines();
     lines.next()?.strip_prefix("pilotman ")?;

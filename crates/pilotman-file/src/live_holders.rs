@@ -8,12 +8,13 @@ use std::io::ErrorKind;
 use crate::file::FileId;
 use crate::proc_locks::parse_line;
 
-/// The locks of all processes. They are read once and only if needed, because there may be many processes.
+/// Maps a file and the pid that locked it to the pid that holds the lock now. The map is built once and only if needed,
+/// because there may be many processes.
 #[derive(Debug, Default)]
 pub(crate) struct LiveHolders(OnceCell<HashMap<(FileId, u32), u32>>);
 
 impl LiveHolders {
-    /// Returns the current holder of the lock acquired by `taker`, or `None` if none is visible.
+    /// Returns the current holder of the lock acquired by the process `taker`, or `None` if none is visible.
     pub(crate) fn holder(&self, id: FileId, taker: u32) -> Option<u32> {
         match locks_of(taker) {
             Ok(locks) if locks.contains(&(id, taker)) => return Some(taker),

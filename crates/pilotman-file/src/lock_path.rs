@@ -33,7 +33,8 @@ impl LockPath {
         Self::new(&self.directory, name)
     }
 
-    /// Returns the file's key in the waiter table. It is never 0, and differs between files of a directory.
+    /// Returns the file's key in the table that records which locks have waiters. The key is never 0, and differs
+    /// between files of a directory.
     pub(crate) fn key(&self) -> u64 {
         key(&self.name)
     }

@@ -20,10 +20,10 @@ pub(crate) const RW: &str = ".rw";
 pub(crate) const GATE: &str = ".gate";
 pub(crate) const PERMITS: &str = ".permits";
 pub(crate) const FREE_TURN: &str = ".free-turn";
-pub(crate) const SIBLINGS: [&str; 6] = [TOKEN, OWNER, RW, GATE, PERMITS, FREE_TURN];
+pub(crate) const SIDECAR_SUFFIXES: [&str; 6] = [TOKEN, OWNER, RW, GATE, PERMITS, FREE_TURN];
 
 /// The length of the longest combination of suffixes.
-const SIBLING_MAX: usize = PERMITS.len() + TOKEN.len();
+const MAX_SUFFIX_BYTES: usize = PERMITS.len() + TOKEN.len();
 
 /// The directory and file name of a mutex. The files of other primitives have names derived from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Base {
     }
 }
 
-/// Returns the files of a target in `directory`, which is absolute.
+/// Returns the base name of a target's files in `directory`, which is absolute.
 pub(crate) fn for_target(directory: &Path, rule: NameRule, target: &Target) -> Result<Base> {
     let name = target.name.as_str();
     if !target.name.is_physical() {
@@ -69,7 +69,7 @@ pub(crate) fn map(directory: &Path, rule: NameRule, name: &str) -> Result<Base> 
         NameRule::DotNet => dotnet::file_name(name, room(directory)).ok_or_else(|| too_long(directory))?,
         NameRule::Strict => {
             let file = strict(name);
-            if file.len() + SIBLING_MAX > room(directory) {
+            if file.len() + MAX_SUFFIX_BYTES > room(directory) {
                 return Err(too_long(directory));
             }
             file
@@ -80,6 +80,7 @@ pub(crate) fn map(directory: &Path, rule: NameRule, name: &str) -> Result<Base> 
     Ok(Base { directory: directory.to_owned(), file: file.into(), is_exact: false })
 }
 
+/// Returns how many bytes of a path are left for a file name in `directory`.
 fn room(directory: &Path) -> usize {
     let length = directory.as_os_str().len();
     let slash = usize::from(directory != Path::new("/"));
@@ -128,14 +129,14 @@ fn exact(directory: &Path, name: &str) -> Result<Base> {
     if path == directory || name == "." {
         return refuse("it is the lock directory itself");
     }
-    if let Some(ending) = SIBLINGS.iter().find(|ending| file.as_encoded_bytes().ends_with(ending.as_bytes())) {
+    if let Some(ending) = SIDECAR_SUFFIXES.iter().find(|ending| file.as_encoded_bytes().ends_with(ending.as_bytes())) {
         return refuse(&format!("it ends in '{ending}', which is reserved for sidecar files"));
     }
     if file.as_encoded_bytes().starts_with(b".pilotman-") {
         return refuse("it begins with '.pilotman-', which is reserved for the backend's own files");
     }
-    if file.len() + SIBLING_MAX > NAME_MAX || path.as_os_str().len() + SIBLING_MAX > PATH_MAX {
-        return refuse(&format!("it is too long: a file name can have at most {} bytes", NAME_MAX - SIBLING_MAX));
+    if file.len() + MAX_SUFFIX_BYTES > NAME_MAX || path.as_os_str().len() + MAX_SUFFIX_BYTES > PATH_MAX {
+        return refuse(&format!("it is too long: a file name can have at most {} bytes", NAME_MAX - MAX_SUFFIX_BYTES));
     }
     Ok(Base { directory: parent.to_owned(), file: file.to_owned(), is_exact: true })
 }
@@ -157,7 +158,7 @@ mod tests {
         let files: std::collections::HashSet<_> = names.iter().map(|name| strict(name)).collect();
         assert_eq!(files.len(), names.len());
         for file in files {
-            assert!(file.len() + SIBLING_MAX <= NAME_MAX && !file.contains('/'), "{file}");
+            assert!(file.len() + MAX_SUFFIX_BYTES <= NAME_MAX && !file.contains('/'), "{file}");
         }
     }
 

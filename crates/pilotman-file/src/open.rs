@@ -15,7 +15,7 @@ use crate::failure::{failed, unusable};
 use crate::file::{LockFile, write_at};
 use crate::lock_path::LockPath;
 
-/// The longest lock name that is written into a lock file.
+/// The maximum size of a *note*: the lock's kind and name, written into its file for `list`. A longer note is omitted.
 const MAX_NOTE_BYTES: usize = 4096;
 /// Temp directory cleaners (systemd-tmpfiles) skip files with the sticky bit. The bit has no other effect.
 const STICKY: u32 = if cfg!(target_os = "linux") { 0o1000 } else { 0 };
@@ -66,7 +66,8 @@ pub(crate) fn open_existing(lock_path: &LockPath, trust: Trust, access: Access) 
     }
 }
 
-// Don't follow links, wait for FIFOs, acquire a terminal, or let children inherit the descriptor.
+// These flags keep an open from following a link, waiting for a FIFO or acquiring a controlling terminal, and keep
+// children from inheriting the descriptor.
 fn flags() -> OFlags {
     OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY
 }
@@ -77,7 +78,7 @@ fn open_in(
     trust: Trust,
     access: Access,
     note: Option<&str>,
-    may_repair: bool,
+    may_set_sticky_bit: bool,
 ) -> Result<Option<LockFile>> {
     // Don't use CREATE: Linux refuses it for files of other users in a sticky directory.
     let open = |mode: OFlags| rustix::fs::openat(directory, &lock_path.name, flags() | mode, Mode::empty());
@@ -100,11 +101,11 @@ fn open_in(
     };
     let stat = rustix::fs::fstat(&fd).map_err(|errno| open_error(directory, lock_path, errno))?;
     check_file(&lock_path.path, &stat, trust)?;
-    if may_repair && !lock_path.is_user_chosen && stat.st_uid == trust.user && mode(&stat) & STICKY != STICKY {
+    if may_set_sticky_bit && !lock_path.is_user_chosen && stat.st_uid == trust.user && mode(&stat) & STICKY != STICKY {
         // An older version created the file without the sticky bit. If it can't be set, the lock still works.
         let _ = rustix::fs::fchmod(&fd, Mode::from_raw_mode((mode(&stat) | STICKY) as _));
     }
-    // The disk may have been full when this backend created the file.
+    // Add a missing note: the disk may have been full when this backend created the file.
     if stat.st_size == 0 && stat.st_nlink == 1 && mode(&stat) & STICKY != 0 {
         write_note(&fd, lock_path, note);
     }
@@ -150,15 +151,15 @@ pub(crate) fn create(
         Err(Errno::NOENT) => return Ok(()),
         Err(errno) => return Err(fail(errno)),
     };
-    let wanted = STICKY | if trust.shared { 0o666 } else { 0o600 };
-    let made = rustix::fs::fchmod(&file, Mode::from_raw_mode(wanted as _))
+    let final_mode = STICKY | if trust.shared { 0o666 } else { 0o600 };
+    let result = rustix::fs::fchmod(&file, Mode::from_raw_mode(final_mode as _))
         .and_then(|()| fill(&file))
         .and_then(|()| rename_no_replace(directory, &temporary, &lock_path.name));
-    if made.is_err() {
+    if result.is_err() {
         // If this fails, an unused file remains.
         let _ = rustix::fs::unlinkat(directory, &temporary, AtFlags::empty());
     }
-    match made {
+    match result {
         Ok(()) | Err(Errno::EXIST) => Ok(()),
         Err(errno) => Err(fail(errno)),
     }
@@ -189,7 +190,7 @@ fn is_remote(directory: &OwnedFd) -> bool {
     })
 }
 
-/// Returns `false`: this is unknown on other systems.
+/// Returns `false`: network file systems are detected only on Linux.
 #[cfg(not(target_os = "linux"))]
 fn is_remote(_: &OwnedFd) -> bool {
     false

@@ -36,7 +36,7 @@ pub(crate) fn write(lock_path: &LockPath, shared: &Shared, id: AttemptId, token:
     if stat.st_nlink != 1 {
         return Err(unusable(&lock_path.path, "has other hard links", "remove it"));
     }
-    // With exact names, the file may belong to another program.
+    // With `names=exact`, the user chose the path, so the file may belong to another program.
     let mut start = [0; 16];
     let length = rustix::io::pread(file.fd(), &mut start, 0).map_err(fail)?;
     if !is_record(&start[..length]) {
@@ -174,11 +174,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let shared = Shared::new(FileOptions::new(directory.path()));
         let lock_path = LockPath::new(directory.path(), "a.owner".into()).unwrap();
-        for value in ["gold", "{\"owner\": \"me\"}\n"] {
-            std::fs::write(&lock_path.path, value).unwrap();
+        for precious_data in ["gold", "{\"owner\": \"me\"}\n"] {
+            std::fs::write(&lock_path.path, precious_data).unwrap();
             assert!(write(&lock_path, &shared, AttemptId(7), None).is_err());
             clear(&lock_path, &shared, AttemptId(7)).unwrap();
-            assert_eq!(std::fs::read_to_string(&lock_path.path).unwrap(), value);
+            assert_eq!(std::fs::read_to_string(&lock_path.path).unwrap(), precious_data);
         }
         for rest in ["", "{\"pid\":1", "{\"pi", "{\"command\":\"sh\",\"hold\":\"1\"}\n", "\0\0\0"] {
             std::fs::write(&lock_path.path, rest).unwrap();
@@ -192,13 +192,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let shared = Shared::new(FileOptions::new(directory.path()));
         let lock_path = LockPath::new(directory.path(), "a.owner".into()).unwrap();
-        let value = directory.path().join("value");
-        std::fs::write(&value, "gold").unwrap();
-        std::fs::hard_link(&value, &lock_path.path).unwrap();
+        let precious_data = directory.path().join("value");
+        std::fs::write(&precious_data, "gold").unwrap();
+        std::fs::hard_link(&precious_data, &lock_path.path).unwrap();
         assert!(write(&lock_path, &shared, AttemptId(7), None).is_err());
         std::fs::remove_file(&lock_path.path).unwrap();
-        std::os::unix::fs::symlink(&value, &lock_path.path).unwrap();
+        std::os::unix::fs::symlink(&precious_data, &lock_path.path).unwrap();
         assert!(write(&lock_path, &shared, AttemptId(7), None).is_err());
-        assert_eq!(std::fs::read_to_string(&value).unwrap(), "gold");
+        assert_eq!(std::fs::read_to_string(&precious_data).unwrap(), "gold");
     }
 }

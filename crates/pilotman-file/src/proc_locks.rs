@@ -25,7 +25,6 @@ impl Locks {
     ///
     /// The kernel returns a long list in pieces. It may repeat or omit entries if locks change meanwhile, so the list
     /// is read until two results agree.
-    ///
     pub(crate) fn read(wanted: impl Fn(FileId) -> bool) -> Self {
         let mut last = Self::default();
         for attempt in 0..MAX_READS {

@@ -25,15 +25,16 @@ use crate::shared::{Shared, lock, unix_millis};
 const TICKET_BYTES: u64 = 1 << 24;
 const MAX_TICKETS: u64 = i64::MAX as u64 / TICKET_BYTES;
 /// A waiter is skipped if it has made no attempt for this long. A running waiter makes one every 250 ms.
-const TURN_TIMEOUT_MS: u64 = 500;
+const WAITER_TIMEOUT_MS: u64 = 500;
 
 /// The queue of one lock.
 #[derive(Debug)]
 pub(crate) struct Queue {
     lock_path: LockPath,
-    /// Whether the queue may have tickets. Otherwise an acquire doesn't read it.
+    /// Whether the queue may have tickets. If `false`, a new acquire doesn't read the queue.
     is_contended: AtomicBool,
-    /// Stays open until a ticket takes it or the queue is empty, because closing it wakes the waiters.
+    /// The queue file, as opened by a caller without a ticket. It stays open until `join` moves it into a ticket or the
+    /// queue is empty, because closing it wakes the waiters.
     file: Mutex<Option<LockFile>>,
     tickets: Mutex<Vec<(AttemptId, Weak<Ticket>)>>,
 }
@@ -48,8 +49,8 @@ pub(crate) struct Ticket {
 }
 
 impl Queue {
-    /// Each permit count has its own queue: a semaphore that is full for one caller may admit callers with a higher
-    /// count.
+    /// Returns the queue of `lock_file`. Each permit count has its own queue: a semaphore that is full for one caller
+    /// may admit callers with a higher count.
     pub(crate) fn new(lock_file: &LockPath, permits: u32) -> Result<Self> {
         let lock_path =
             LockPath::new(&lock_file.directory, format!(".pilotman-queue-{:016x}-{permits}", lock_file.key()).into())?;
@@ -154,7 +155,7 @@ fn find(file: &LockFile, numbers: Range<u64>) -> rustix::io::Result<Option<Range
     }
 }
 
-/// Returns the number after the last ticket. The steps grow, so a long queue needs few calls.
+/// Returns the number after the last ticket. The search doubles its step, so a long queue needs few system calls.
 fn next_number(file: &LockFile) -> rustix::io::Result<u64> {
     let (mut next, mut step) = (0, 0);
     loop {
@@ -171,7 +172,7 @@ fn has_active_waiter(file: &LockFile, numbers: Range<u64>) -> rustix::io::Result
     let mut unread = vec![numbers];
     while let Some(numbers) = unread.pop() {
         let Some(bytes) = find(file, numbers.clone())? else { continue };
-        if unix_millis().wrapping_sub(bytes.end - 1) % TICKET_BYTES <= TURN_TIMEOUT_MS {
+        if unix_millis().wrapping_sub(bytes.end - 1) % TICKET_BYTES <= WAITER_TIMEOUT_MS {
             return Ok(true);
         }
         let stopped = bytes.start / TICKET_BYTES;

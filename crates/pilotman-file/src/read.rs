@@ -21,8 +21,11 @@ const MAX_SPARE_FILES: usize = 4;
 #[derive(Debug)]
 pub(crate) struct Readers {
     pub(crate) lock_path: Arc<LockPath>,
+    /// The lock's key in the waiter table.
     pub(crate) key: u64,
+    /// The content for a new lock file: the lock's kind and name.
     note: Option<String>,
+    /// The file that a waiting writer locks to keep new readers out.
     gate: Gate,
     state: Mutex<State>,
 }
@@ -99,18 +102,18 @@ impl Readers {
     }
 
     pub(crate) fn release(&self, shared: &Shared, hold: &OwnHold) -> Result<Released> {
-        let lost = if hold.file.is_stale(shared.now()) { hold.verify() } else { None };
+        let lost = if hold.file.is_path_check_due(shared.now()) { hold.verify() } else { None };
         if !hold.end() {
             return Ok(Released::Gone(LossReason::Gone));
         }
         hold.file.unlock().map_err(|errno| failed("can't unlock", &self.lock_path.path, errno).no_effect(false))?;
-        let others_wait = shared.unlocked(&hold.file, &self.waiters(shared), self.key);
+        let others_wait = shared.wake_waiters(&hold.file, &self.waiters(shared), self.key);
         self.keep_spare(hold.file.clone());
         Ok(lost.map_or(Released::Free { others_wait }, Released::Gone))
     }
 
     /// Returns a file that attempts use, and its waiter table.
-    pub(crate) fn current(&self, shared: &Shared) -> Result<(Arc<LockFile>, Arc<Waiters>)> {
+    pub(crate) fn watch_target(&self, shared: &Shared) -> Result<(Arc<LockFile>, Arc<Waiters>)> {
         let file = self.take_spare(shared)?;
         self.keep_spare(file.clone());
         Ok((file, self.waiters(shared)))

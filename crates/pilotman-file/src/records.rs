@@ -15,10 +15,10 @@ use crate::slot;
 use crate::token::lock_briefly;
 
 /// The length of the first line: token, revision, microseconds since 1970, and the length of the text.
-const HEAD: usize = 20 + 1 + 10 + 1 + 20 + 1 + 4 + 1;
-/// If the clock was set back by more than this many microseconds, a record counts as old, not new. Otherwise a job
-/// might not run for years.
-const CLOCK_ERROR: u64 = 60_000_000;
+const HEADER_BYTES: usize = 20 + 1 + 10 + 1 + 20 + 1 + 4 + 1;
+/// A record dated further in the future than this counts as infinitely old, because the clock was set back. Otherwise a
+/// job might not run for years.
+const MAX_CLOCK_ERROR_MICROS: u64 = 60_000_000;
 
 /// The content of a record's file.
 struct Content {
@@ -35,7 +35,7 @@ impl Content {
     }
 
     fn parse(content: &[u8]) -> Option<Self> {
-        let (head, text) = content.split_at_checked(HEAD)?;
+        let (head, text) = content.split_at_checked(HEADER_BYTES)?;
         let mut numbers = std::str::from_utf8(head).ok()?.strip_suffix('\n')?.split(' ');
         let mut number = || numbers.next()?.parse::<u64>().ok();
         let version = RecordVersion { token: number()?, revision: number()?.try_into().ok()? };
@@ -53,13 +53,13 @@ fn now() -> u64 {
 fn age(since: u64) -> Duration {
     match now().checked_sub(since) {
         Some(age) => Duration::from_micros(age),
-        None if since - now() <= CLOCK_ERROR => Duration::ZERO,
+        None if since - now() <= MAX_CLOCK_ERROR_MICROS => Duration::ZERO,
         None => Duration::MAX,
     }
 }
 
 impl FileBackend {
-    fn record(&self, key: &RecordKey) -> Result<LockPath> {
+    fn record_path(&self, key: &RecordKey) -> Result<LockPath> {
         let options = &self.shared.options;
         let base = names::map(&options.directory, options.names, key.name.as_str())?;
         slot::lock_path(&base, Primitive::Mutex)?.beside(match key.kind {
@@ -70,7 +70,7 @@ impl FileBackend {
     }
 
     pub(crate) fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
-        let lock_path = self.record(key)?;
+        let lock_path = self.record_path(key)?;
         let Some(file) = open::open_existing(&lock_path, self.shared.trust, Access::Lock)? else { return Ok(None) };
         lock_briefly(&file, &lock_path, LockMode::Shared)?;
         let content = read(&file, &lock_path)?;
@@ -78,15 +78,15 @@ impl FileBackend {
     }
 
     pub(crate) fn write_record(&self, key: &RecordKey, record: &NewRecord) -> Result<bool> {
-        let lock_path = self.record(key)?;
+        let lock_path = self.record_path(key)?;
         let file = open::open_or_create(&lock_path, self.shared.trust, Access::Write, None)?;
         lock_briefly(&file, &lock_path, LockMode::Exclusive)?;
-        let before = read(&file, &lock_path)?;
-        if before.as_ref().is_some_and(|before| before.version > record.version) {
+        let previous = read(&file, &lock_path)?;
+        if previous.as_ref().is_some_and(|previous| previous.version > record.version) {
             return Ok(false);
         }
-        let same_holder = before.filter(|before| before.version.token == record.version.token);
-        let since = same_holder.map_or_else(now, |before| before.since);
+        let same_holder = previous.filter(|previous| previous.version.token == record.version.token);
+        let since = same_holder.map_or_else(now, |previous| previous.since);
         let content = Content { version: record.version, since, value: record.value.clone() };
         let fail = |errno| failed("can't write the record", &lock_path.path, errno);
         write_at(file.fd(), &content.bytes(), 0).map_err(fail)?;
@@ -98,7 +98,7 @@ impl FileBackend {
 }
 
 fn read(file: &LockFile, lock_path: &LockPath) -> Result<Option<Content>> {
-    let mut content = [0; HEAD + NewRecord::MAX_BYTES];
+    let mut content = [0; HEADER_BYTES + NewRecord::MAX_BYTES];
     let length = rustix::io::pread(file.fd(), &mut content, 0)
         .map_err(|errno| failed("can't read the record", &lock_path.path, errno))?;
     match length {
@@ -143,7 +143,7 @@ mod tests {
         assert!(backend.write_record(&key, &record(8, "short")).unwrap());
         assert_eq!(backend.read_record(&key).unwrap().unwrap().value, "short");
         assert!(!backend.write_record(&key, &record(7, "late")).unwrap());
-        let path = backend.record(&key).unwrap().path;
+        let path = backend.record_path(&key).unwrap().path;
         std::fs::write(&path, "something else").unwrap();
         assert_eq!(backend.write_record(&key, &record(9, "x")).unwrap_err().kind(), ErrorKind::Misconfigured);
         assert_eq!(std::fs::read(&path).unwrap(), b"something else");
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn records_count_as_old_after_a_large_clock_change() {
         assert_eq!(age(now() + 1_000_000), Duration::ZERO);
-        assert_eq!(age(now() + 2 * CLOCK_ERROR), Duration::MAX);
+        assert_eq!(age(now() + 2 * MAX_CLOCK_ERROR_MICROS), Duration::MAX);
         assert!(age(now() - 5_000_000) >= Duration::from_secs(5));
     }
 }

@@ -20,7 +20,8 @@ use crate::waiters::Waiters;
 /// The maximum number of permit files kept open. A semaphore up to this size can be searched without closing a file,
 /// which would wake waiters.
 pub(crate) const MAX_SPARE_FILES: usize = 64;
-/// A larger semaphore first tries random permits from a growing range, so a mostly free one needs few files.
+/// A larger semaphore first tries random permits from a growing range of indexes (the *window*), so a mostly free
+/// semaphore creates few files.
 const FIRST_WINDOW: u32 = 16;
 const PROBES_PER_WINDOW: u32 = 4;
 
@@ -28,10 +29,12 @@ const PROBES_PER_WINDOW: u32 = 4;
 pub(crate) struct Permits {
     /// The directory of the lock files.
     pub(crate) lock_path: LockPath,
+    /// The lock's key in the waiter table.
     pub(crate) key: u64,
     count: u32,
+    /// The content for a new lock file: the lock's kind and name.
     note: Option<String>,
-    /// The permits that this process holds through this slot. Trying them is pointless.
+    /// The permits that this process holds through this `Permits`. Trying them is pointless.
     own_permits: Arc<Mutex<HashSet<u32>>>,
     state: Mutex<State>,
 }
@@ -40,6 +43,7 @@ pub(crate) struct Permits {
 struct State {
     /// Open files that this process has not locked.
     spare: Vec<(u32, Arc<LockFile>)>,
+    /// Counts the holders when other callers use a higher permit count.
     sizes: Sizes,
     /// Whether the last full search skipped a file that this process can't open.
     has_inaccessible_permits: bool,
@@ -65,7 +69,7 @@ impl Permits {
     pub(crate) fn acquire(&self, shared: &Shared, once: bool) -> Result<Option<OwnHold>> {
         let state = &mut *lock(&self.state);
         let Some(hold) = self.find_permit(state, shared, once)? else { return Ok(None) };
-        if !state.sizes.exceed(&self.lock_path, shared.trust, self.count, hold.index, &lock(&self.own_permits))? {
+        if !state.sizes.is_full(&self.lock_path, shared.trust, self.count, hold.index, &lock(&self.own_permits))? {
             return Ok(Some(hold));
         }
         self.put_back(state, &hold)?;
@@ -109,31 +113,31 @@ impl Permits {
         }
         // The semaphore is full only if each permit is taken.
         let start = (shared.random() % u64::from(self.count)) as u32;
-        let mut refusals = 0;
+        let mut unusable_files = 0;
         for index in (start..self.count).chain(0..start) {
             match self.try_index(state, shared, index, once) {
                 Ok(None) => {}
                 Err(error) if error.kind() == ErrorKind::Misconfigured => {
                     // Another user may have denied access to this file. Try the other permits, but not all of a huge
                     // semaphore.
-                    refusals += 1;
-                    if refusals == self.count.min(MAX_SPARE_FILES as u32) {
+                    unusable_files += 1;
+                    if unusable_files == self.count.min(MAX_SPARE_FILES as u32) {
                         return Err(error);
                     }
                 }
                 granted => return granted,
             }
         }
-        state.has_inaccessible_permits = refusals > 0;
+        state.has_inaccessible_permits = unusable_files > 0;
         Ok(None)
     }
 
     fn try_spare(&self, state: &mut State, shared: &Shared, once: bool) -> Result<Option<OwnHold>> {
-        let mut at = 0;
-        while at < state.spare.len() {
-            let (index, file) = state.spare[at].clone();
+        let mut position = 0;
+        while position < state.spare.len() {
+            let (index, file) = state.spare[position].clone();
             if self.try_lock(&file, once)? {
-                state.spare.swap_remove(at);
+                state.spare.swap_remove(position);
                 let lock_path = self.permit(index)?;
                 let in_place = file.is_in_place(&lock_path.raw, shared.now(), false);
                 if in_place.map_err(|errno| failed("can't check", &lock_path.path, errno))? {
@@ -144,15 +148,15 @@ impl Permits {
             // Someone else holds this permit, unless its file was removed and replaced.
             let in_place = file.is_in_place(&self.permit(index)?.raw, shared.now(), false);
             if in_place.map_err(|errno| failed("can't check", &self.lock_path.path, errno))? {
-                at += 1;
+                position += 1;
             } else {
-                state.spare.swap_remove(at);
+                state.spare.swap_remove(position);
             }
         }
         // Start the next attempt elsewhere, so that processes don't compete for the same permits.
         if !state.spare.is_empty() {
-            let by = shared.random() as usize % state.spare.len();
-            state.spare.rotate_left(by);
+            let offset = shared.random() as usize % state.spare.len();
+            state.spare.rotate_left(offset);
         }
         Ok(None)
     }
@@ -196,7 +200,7 @@ impl Permits {
     }
 
     pub(crate) fn release(&self, shared: &Shared, hold: &OwnHold) -> Result<Released> {
-        let lost = if hold.file.is_stale(shared.now()) { hold.verify() } else { None };
+        let lost = if hold.file.is_path_check_due(shared.now()) { hold.verify() } else { None };
         if !hold.end() {
             return Ok(Released::Gone(LossReason::Gone));
         }
@@ -206,7 +210,7 @@ impl Permits {
             Some(waiters) if waiters.is_current(shared.now()) => waiters.clone(),
             _ => state.waiters.insert(shared.waiters(&self.lock_path.directory)).clone(),
         };
-        let others_wait = shared.unlocked(&hold.file, &waiters, self.key);
+        let others_wait = shared.wake_waiters(&hold.file, &waiters, self.key);
         if state.spare.len() < MAX_SPARE_FILES && hold.file.is_private() && lost.is_none() {
             state.spare.push((hold.index, hold.file.clone()));
         }
@@ -214,7 +218,7 @@ impl Permits {
     }
 
     /// Returns the directory to watch, and the waiter table.
-    pub(crate) fn current(&self, shared: &Shared) -> Result<(OwnedFd, Arc<Waiters>)> {
+    pub(crate) fn watch_target(&self, shared: &Shared) -> Result<(OwnedFd, Arc<Waiters>)> {
         directory::open_or_create(&self.lock_path.directory, shared.trust)?;
         let directory = directory::open_or_create(&self.lock_path.path, shared.trust)?;
         let waiters = shared.waiters(&self.lock_path.directory);

@@ -18,7 +18,7 @@ use crate::file::LockFile;
 use crate::lock_path::LockPath;
 use crate::waiters::{OtherWaiters, Waiters};
 
-/// Without a waiter table, every Nth release assumes that others are waiting.
+/// Without a table that records the waiters, every Nth release assumes that others are waiting.
 const RELEASES_PER_ASSUMED_WAITER: u32 = 16;
 
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub(crate) struct Shared {
     pub(crate) trust: Trust,
     environment: OnceLock<Environment>,
     waiters: Mutex<HashMap<PathBuf, Arc<Waiters>>>,
-    unknown_releases: AtomicU32,
+    releases_without_table: AtomicU32,
 }
 
 impl Shared {
@@ -38,7 +38,7 @@ impl Shared {
             trust,
             environment: OnceLock::new(),
             waiters: Mutex::default(),
-            unknown_releases: AtomicU32::new(0),
+            releases_without_table: AtomicU32::new(0),
         }
     }
 
@@ -78,7 +78,7 @@ impl Shared {
         self.environment.get().map_or_else(|| SystemRandom::new().next(), |environment| environment.random.next())
     }
 
-    /// Returns the waiter table for a directory.
+    /// Returns a directory's waiter table, the file in which processes record which locks they wait for.
     pub(crate) fn waiters(&self, directory: &Path) -> Arc<Waiters> {
         let now = self.now();
         let mut waiters = lock(&self.waiters);
@@ -91,7 +91,7 @@ impl Shared {
     }
 
     /// Wakes the waiters for `key` after `file` was unlocked. Returns whether there are any.
-    pub(crate) fn unlocked(&self, file: &LockFile, waiters: &Waiters, key: u64) -> bool {
+    pub(crate) fn wake_waiters(&self, file: &LockFile, waiters: &Waiters, key: u64) -> bool {
         match waiters.take(key) {
             OtherWaiters::Nobody => false,
             OtherWaiters::Somebody => {
@@ -100,7 +100,7 @@ impl Shared {
             }
             OtherWaiters::Unknown => {
                 file.trigger_event();
-                self.unknown_releases.fetch_add(1, Ordering::Relaxed) % RELEASES_PER_ASSUMED_WAITER
+                self.releases_without_table.fetch_add(1, Ordering::Relaxed) % RELEASES_PER_ASSUMED_WAITER
                     == RELEASES_PER_ASSUMED_WAITER - 1
             }
         }

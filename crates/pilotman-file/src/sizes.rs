@@ -2,7 +2,6 @@
 //!
 //! A caller gets a permit only while the number of held permits is below its own count. It only tries to lock the first
 //! `count` files, so permits held beyond those must be counted separately.
-//!
 
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
@@ -17,7 +16,7 @@ use crate::lock_path::LockPath;
 use crate::open::{self, Access};
 
 /// Two changes of a directory within this time may have the same timestamp.
-const RESOLUTION: Duration = Duration::from_millis(50);
+const MTIME_RESOLUTION: Duration = Duration::from_millis(50);
 
 /// Caches the permit files, if some lie beyond the caller's own permit count.
 #[derive(Debug, Default)]
@@ -29,13 +28,13 @@ pub(crate) struct Sizes {
 }
 
 impl Sizes {
-    /// Returns whether others hold at least `count` permits, apart from permit `mine`.
-    pub(crate) fn exceed(
+    /// Returns whether at least `count` permits are held, not counting the one just acquired (`acquired_index`).
+    pub(crate) fn is_full(
         &mut self,
         permits: &LockPath,
         trust: Trust,
         count: u32,
-        mine: u32,
+        acquired_index: u32,
         own_permits: &HashSet<u32>,
     ) -> Result<bool> {
         let fail = |error: std::io::Error| {
@@ -43,13 +42,15 @@ impl Sizes {
         };
         let changed = std::fs::metadata(&permits.path).and_then(|found| found.modified()).map_err(fail)?;
         if self.changed != Some(changed) {
-            let settled = SystemTime::now().duration_since(changed).is_ok_and(|age| age > RESOLUTION);
+            let is_mtime_reliable = SystemTime::now().duration_since(changed).is_ok_and(|age| age > MTIME_RESOLUTION);
             self.files = files(permits, trust, count)?;
-            self.changed = Some(changed).filter(|_| settled);
+            self.changed = Some(changed).filter(|_| is_mtime_reliable);
         }
         let mut held = 0;
         for (index, file) in &self.files {
-            if *index != mine && (own_permits.contains(index) || is_held(file).map_err(|error| fail(error.into()))?) {
+            if *index != acquired_index
+                && (own_permits.contains(index) || is_held(file).map_err(|error| fail(error.into()))?)
+            {
                 held += 1;
             }
         }

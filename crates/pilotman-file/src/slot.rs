@@ -1,4 +1,4 @@
-//! The state of one name, primitive and set of options, kept between attempts and holds.
+//! A *slot*: the open files and other state of one name, primitive and set of options, kept between attempts and holds.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -27,9 +27,10 @@ pub(crate) struct FileSlot {
     /// `None` for readers, and on systems without queues.
     pub(crate) queue: Option<Queue>,
     counter: Counter,
-    token: bool,
+    needs_token: bool,
 }
 
+/// The files of each primitive. A waiting writer locks (*closes*) the `gate` file to keep new readers out.
 #[derive(Debug)]
 pub(crate) enum Files {
     Mutex(Exclusive),
@@ -56,7 +57,7 @@ impl FileSlot {
         let base = names::for_target(&shared.options.directory, shared.options.names, target)?;
         let lock_path = lock_path(&base, target.primitive)?;
         let gate = || LockPath::new(&base.directory, base.with(names::GATE));
-        // If the caller chose the path, the file belongs to the caller and stays empty.
+        // A new lock file gets a note with the lock's name, unless the caller chose the path and so owns the file.
         let has_note = !base.is_exact && !target.name.is_physical();
         let note = |kind: &str| has_note.then(|| format!("pilotman {kind}\n{}\n", json!(name)));
         let counter = Counter::new(lock_path.beside(names::TOKEN)?);
@@ -77,15 +78,15 @@ impl FileSlot {
                 return Err(pilotman_core::Error::unsupported("the file backend does not support upgradeable reads"));
             }
         };
-        Ok(Self { files, queue, counter, token: options.token })
+        Ok(Self { files, queue, counter, needs_token: options.token })
     }
 
     /// Makes one attempt. `waits` means that the caller is a waiter.
     pub(crate) fn try_acquire(&self, shared: &Shared, attempt: &Attempt, waits: bool) -> Result<Outcome> {
-        // A waiter that can't use every permit lets its ticket expire. Otherwise it would block others from taking a
-        // free permit.
-        let queues = waits && !matches!(&self.files, Files::Permit(permits) if permits.has_inaccessible_permits());
-        if queues && self.queue.as_ref().is_some_and(|queue| queue.has_earlier(shared, attempt)) {
+        // A waiter that can't use every permit bypasses the queue, so that its entry there expires. Otherwise it would
+        // block others from taking a free permit.
+        let uses_queue = waits && !matches!(&self.files, Files::Permit(permits) if permits.has_inaccessible_permits());
+        if uses_queue && self.queue.as_ref().is_some_and(|queue| queue.has_earlier(shared, attempt)) {
             return Ok(Outcome::Contended { retry_after: None });
         }
         let once = !attempt.waits;
@@ -103,14 +104,14 @@ impl FileSlot {
             Files::Permit(permits) => permits.acquire(shared, once)?.map(Some),
         };
         let Some(hold) = hold else {
-            let left = match &self.files {
+            let free_turn_left = match &self.files {
                 Files::Mutex(file) => file.turns.as_ref().and_then(Turns::remaining),
                 _ => None,
             };
-            return Ok(Outcome::Contended { retry_after: left });
+            return Ok(Outcome::Contended { retry_after: free_turn_left });
         };
         let mut grant = Grant::default();
-        if self.token {
+        if self.needs_token {
             match self.counter.next(shared) {
                 Ok(token) => grant.token = Some(token),
                 Err(error) => {

@@ -16,7 +16,7 @@ use crate::shared::{Shared, lock};
 
 /// Twenty digits and a newline. The length never changes, so each write replaces the whole content.
 const COUNTER_BYTES: usize = 21;
-/// A counter or record is locked for a few microseconds. Only a stopped process takes longer.
+/// A counter or record is locked for a few microseconds. Only a stopped process holds such a lock longer.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_micros(100);
 const MAX_LOCK_RETRIES: usize = 2_500;
 
@@ -41,19 +41,19 @@ impl Counter {
         self.update(shared, |last| Some(last.max(token))).map(drop)
     }
 
-    /// Replaces the last token with the result of `change`, and returns it.
+    /// Replaces the last token with the result of `change`, and returns the new token.
     fn update(&self, shared: &Shared, change: impl Fn(u64) -> Option<u64>) -> Result<u64> {
         let fail = |errno| failed("can't lock the token counter", &self.lock_path.path, errno);
-        let kept = &mut *lock(&self.file);
+        let cached_file = &mut *lock(&self.file);
         for _ in 0..MAX_RACES {
-            let file = match kept {
+            let file = match cached_file {
                 Some(file) => file,
-                None => kept.insert(self.open(shared)?),
+                None => cached_file.insert(self.open(shared)?),
             };
             lock_briefly(file, &self.lock_path, LockMode::Exclusive)?;
             let token = match file.id.is_at(&self.lock_path.raw) {
                 Ok(false) => {
-                    *kept = None;
+                    *cached_file = None;
                     continue;
                 }
                 Ok(true) => self.write(file, &change, shared.options.durable_tokens),
@@ -61,7 +61,7 @@ impl Counter {
             };
             if token.is_err() || file.unlock().is_err() {
                 // Closing the file unlocks it.
-                *kept = None;
+                *cached_file = None;
             }
             return token;
         }

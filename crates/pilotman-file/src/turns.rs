@@ -28,7 +28,7 @@ pub(crate) struct Turns {
     /// The end of the current free turn, as far as this process knows.
     free_until: AtomicU64,
     /// Whether the release of the current hold must start a free turn.
-    is_promised: AtomicBool,
+    begins_on_release: AtomicBool,
 }
 
 impl Turns {
@@ -41,7 +41,7 @@ impl Turns {
             period,
             held_since: AtomicU64::new(0),
             free_until: AtomicU64::new(0),
-            is_promised: AtomicBool::new(false),
+            begins_on_release: AtomicBool::new(false),
         }
     }
 
@@ -51,10 +51,10 @@ impl Turns {
         // The types differ between systems.
         #[allow(clippy::unnecessary_cast, clippy::cast_sign_loss)]
         let began = stat.st_mtime.max(0) as u64 * 1000 + stat.st_mtime_nsec as u64 / 1_000_000;
-        // A start in the future was written before the clock was set back.
-        let is_on = (began..began + TURN_MS).contains(&unix_millis());
-        self.free_until.store(if is_on { began + TURN_MS } else { 0 }, Ordering::Relaxed);
-        is_on
+        // Ignore a start in the future: it was written before the clock was set back.
+        let is_free_now = (began..began + TURN_MS).contains(&unix_millis());
+        self.free_until.store(if is_free_now { began + TURN_MS } else { 0 }, Ordering::Relaxed);
+        is_free_now
     }
 
     /// Returns the time left in the free turn, as far as this process knows.
@@ -80,18 +80,19 @@ impl Turns {
         periods(unix_millis()) > periods(self.held_since.load(Ordering::Relaxed))
     }
 
-    /// Returns whether the current hold must be released instead of handed off.
+    /// Returns whether the current hold must be released instead of handed off. If so, its release will start a free
+    /// turn.
     pub(crate) fn end_hand_offs(&self) -> bool {
         self.is_due() && {
-            self.is_promised.store(true, Ordering::Relaxed);
+            self.begins_on_release.store(true, Ordering::Relaxed);
             true
         }
     }
 
     /// Starts a free turn if one is due and others wait. Call it before a release.
     pub(crate) fn begin_if_due(&self, shared: &Shared, somebody_waits: impl FnOnce() -> bool) {
-        let is_promised = self.period.is_some() && self.is_promised.swap(false, Ordering::Relaxed);
-        if (is_promised || self.is_due() && somebody_waits())
+        let begins_on_release = self.period.is_some() && self.begins_on_release.swap(false, Ordering::Relaxed);
+        if (begins_on_release || self.is_due() && somebody_waits())
             && let Err(error) = self.begin(shared)
         {
             tracing::debug!(%error, "can't leave a lock free for other programs");

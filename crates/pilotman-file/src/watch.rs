@@ -35,8 +35,8 @@ const TIMER_JITTER: Duration = Duration::from_millis(150);
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const LAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-const CLOSED: u8 = 1;
-const OTHER: u8 = 2;
+const CLOSED_EVENT: u8 = 1;
+const OTHER_EVENT: u8 = 2;
 
 /// Passes events from the listener to the waiter.
 #[derive(Debug, Default)]
@@ -75,11 +75,12 @@ pub(crate) struct FileWatch {
     watched: Option<Watched>,
     /// Reports that another waiter has left the queue.
     queue_events: Option<Subscription>,
+    /// This waiter's position in the lock's queue.
     ticket: Option<Arc<Ticket>>,
-    /// Whether the first check is still due. It completes at once, because the caller's attempt may have come before
-    /// the watch.
-    fresh: bool,
-    /// The number of quick attempts since the last close event.
+    /// Whether `wait` has not run yet. Its first call returns at once, because the lock may have been released between
+    /// the caller's attempt and the start of the watch.
+    is_first_wait: bool,
+    /// How many of the [`CLOSE_RETRY_DELAYS`] were used since the last close event.
     quick_attempts: usize,
     pause: Duration,
 }
@@ -93,8 +94,8 @@ struct Watched {
 }
 
 impl FileWatch {
-    /// Begins a wait. The waiter joins the lock's queue only if `queues` is set.
-    pub(crate) fn new(shared: &Arc<Shared>, slot: Arc<FileSlot>, attempt: &Attempt, queues: bool) -> Result<Self> {
+    /// Begins a wait. The waiter joins the lock's queue only if `joins_queue` is set.
+    pub(crate) fn new(shared: &Arc<Shared>, slot: Arc<FileSlot>, attempt: &Attempt, joins_queue: bool) -> Result<Self> {
         let mut watch = Self {
             shared: shared.clone(),
             slot,
@@ -104,14 +105,14 @@ impl FileWatch {
             watched: None,
             queue_events: None,
             ticket: None,
-            fresh: true,
+            is_first_wait: true,
             quick_attempts: CLOSE_RETRY_DELAYS.len(),
             pause: FIRST_POLL_INTERVAL,
         };
-        if queues && let Err(error) = watch.join_queue() {
+        if joins_queue && let Err(error) = watch.join_queue() {
             tracing::debug!(%error, "competing for the lock without its queue");
         }
-        watch.follow()?;
+        watch.watch_current_file()?;
         watch.prepare()?;
         Ok(watch)
     }
@@ -120,7 +121,7 @@ impl FileWatch {
         let Some(queue) = &self.slot.queue else { return Ok(()) };
         let Some(ticket) = queue.join(&self.shared, self.id)? else { return Ok(()) };
         let signal = self.signal.clone();
-        match subscribe(ticket.file.fd(), Interest::Wake, Arc::new(move |_| signal.notify(OTHER))) {
+        match subscribe(ticket.file.fd(), Interest::Wake, Arc::new(move |_| signal.notify(OTHER_EVENT))) {
             Ok(events) => (self.queue_events, self.ticket) = (Some(events), Some(ticket)),
             // Drop the ticket: a polling waiter at the head of the queue would leave the lock idle between polls.
             Err(errno) => tracing::debug!(%errno, "file events are not available; polling without the queue"),
@@ -129,18 +130,18 @@ impl FileWatch {
     }
 
     /// Watches the file that attempts use now. Returns whether it is a new one.
-    fn follow(&mut self) -> Result<bool> {
+    fn watch_current_file(&mut self) -> Result<bool> {
         match &self.slot.files {
             Files::Mutex(file) | Files::Write { file, .. } => {
-                let (file, waiters) = file.current(&self.shared)?;
+                let (file, waiters) = file.watch_target(&self.shared)?;
                 Ok(self.watch(file.id, &file.fd(), waiters))
             }
             Files::Read(readers) => {
-                let (file, waiters) = readers.current(&self.shared)?;
+                let (file, waiters) = readers.watch_target(&self.shared)?;
                 Ok(self.watch(file.id, &file.fd(), waiters))
             }
             Files::Permit(permits) => {
-                let (directory, waiters) = permits.current(&self.shared)?;
+                let (directory, waiters) = permits.watch_target(&self.shared)?;
                 let id = rustix::fs::fstat(&directory).map(|stat| FileId::of(&stat)).map_err(|errno| {
                     crate::failure::failed("can't check the permits in", &permits.lock_path.path, errno)
                 })?;
@@ -157,15 +158,15 @@ impl FileWatch {
             return false;
         }
         // A search in a large semaphore closes files. That must not make other waiters search again.
-        let closing_counts = !matches!(&self.slot.files, Files::Permit(permits) if !permits.is_small());
+        let wakes_on_close = !matches!(&self.slot.files, Files::Permit(permits) if !permits.is_small());
         let signal = self.signal.clone();
         let is_behind = self.ticket.as_ref().map(|ticket| ticket.is_behind.clone()).unwrap_or_default();
         let listener = move |event| match event {
-            Event::Closed if closing_counts => signal.notify(CLOSED),
+            Event::Closed if wakes_on_close => signal.notify(CLOSED_EVENT),
             Event::Closed => {}
             // A release concerns only the first waiter.
             Event::Other if is_behind.load(Ordering::SeqCst) => {}
-            Event::Other => signal.notify(OTHER),
+            Event::Other => signal.notify(OTHER_EVENT),
         };
         let events = match subscribe(file.as_fd(), Interest::Wake, Arc::new(listener)) {
             Ok(events) => Some(events),
@@ -178,7 +179,8 @@ impl FileWatch {
         true
     }
 
-    /// Prepares the next attempt.
+    /// Prepares the next attempt, and records this waiter so that a release wakes it. A writer also closes the *gate*,
+    /// the lock file that keeps new readers out.
     fn prepare(&self) -> Result<()> {
         let key = match &self.slot.files {
             Files::Mutex(file) => {
@@ -201,9 +203,9 @@ impl FileWatch {
 
     fn next_pause(&mut self) -> Duration {
         let events = self.watched.as_ref().is_some_and(|watched| watched.events.is_some());
-        let pause = if let Some(quick_attempts) = CLOSE_RETRY_DELAYS.get(self.quick_attempts) {
+        let pause = if let Some(delay) = CLOSE_RETRY_DELAYS.get(self.quick_attempts) {
             self.quick_attempts += 1;
-            *quick_attempts
+            *delay
         } else if events {
             let jitter = self.shared.random() % TIMER_JITTER.as_nanos() as u64;
             TIMER_INTERVAL + Duration::from_nanos(jitter)
@@ -218,10 +220,10 @@ impl FileWatch {
     }
 
     async fn wait(&mut self) {
-        if std::mem::take(&mut self.fresh) {
+        if std::mem::take(&mut self.is_first_wait) {
             return;
         }
-        match self.follow() {
+        match self.watch_current_file() {
             // The last attempt used a file that was not watched yet.
             Ok(true) => return,
             Ok(false) => {}
@@ -231,7 +233,7 @@ impl FileWatch {
         let before = self.quick_attempts;
         let mut sleep = Sleep::new(self.shared.clock(), self.next_pause());
         let signal = self.signal.clone();
-        // If the future is dropped in the pause, the pause starts again.
+        // Count this pause only when it ends, so that it is repeated if the future is dropped.
         let after = std::mem::replace(&mut self.quick_attempts, before);
         let event = std::future::poll_fn(|cx| match signal.poll(cx) {
             Poll::Ready(events) => Poll::Ready(Some(events)),
@@ -240,7 +242,7 @@ impl FileWatch {
         .await;
         self.quick_attempts = match event {
             None => after,
-            Some(events) if events & CLOSED != 0 => 0,
+            Some(events) if events & CLOSED_EVENT != 0 => 0,
             Some(_) => CLOSE_RETRY_DELAYS.len(),
         };
         if event.is_some() {

@@ -10,12 +10,12 @@ fn directory(namespace: &str) -> PathBuf {
     std::env::temp_dir().join(format!("pilotman-{namespace}"))
 }
 
-/// Breaks a hold like an administrator who removes too many files.
+/// Breaks a hold by removing its lock file, as a careless cleanup would.
 fn lose(hold: &LoseHold<'_>) -> bool {
     hold.primitive == Primitive::Mutex && std::fs::remove_file(hold.physical).is_ok()
 }
 
-/// Removes both files: with one of them left, the lock is still held.
+/// Removes the lock file in the main and in the fallback directory: with one of them left, the lock is still held.
 fn lose_both(hold: &LoseHold<'_>) -> bool {
     lose(hold) && std::fs::remove_file(hold.physical.replace("/main/", "/fallback/")).is_ok()
 }

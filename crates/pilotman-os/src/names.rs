@@ -8,7 +8,8 @@ pub(crate) const MAX_UNITS: usize = 260;
 /// The prefix of the objects that all sessions share.
 pub(crate) const GLOBAL: &str = r"Global\";
 
-/// Returns the name of the kernel object with its prefix. An invalid name gets a hash.
+/// Returns the name of the kernel object with its prefix. If Windows would reject the name, it is sanitized and a hash
+/// is appended.
 pub(crate) fn dotnet(name: &str) -> String {
     format!("{GLOBAL}{}", safe(name.strip_prefix(GLOBAL).unwrap_or(name), MAX_UNITS - GLOBAL.len()))
 }
@@ -73,7 +74,7 @@ mod tests {
     fn names_match_the_dotnet_library() {
         for line in include_str!("../tests/dotnet-names.jsonl").lines() {
             let row: Vec<String> = serde_json::from_str(line).unwrap();
-            // The recording has a replacement character for half a surrogate pair, which `cut` omits.
+            // The test data has a replacement character for half a surrogate pair, which `cut` omits.
             let whole = |name: &str| name.replace('\u{fffd}', "");
             assert_eq!(whole(&dotnet(&row[0])), whole(row.last().unwrap()), "{:?}", row[0]);
         }

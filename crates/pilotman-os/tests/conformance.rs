@@ -5,14 +5,14 @@ use pilotman_os::{OsBackend, OsOptions};
 
 #[cfg(target_os = "linux")]
 fn main() -> std::process::ExitCode {
-    let directory = |place: &str| std::env::temp_dir().join(format!("pilotman-os-{place}"));
-    let connect = move |place: &str| {
-        OsBackend::new(OsOptions::new().directory(directory(place))).expect("these options are valid on Linux")
+    let directory = |namespace: &str| std::env::temp_dir().join(format!("pilotman-os-{namespace}"));
+    let connect = move |namespace: &str| {
+        OsBackend::new(OsOptions::new().directory(directory(namespace))).expect("these options are valid on Linux")
     };
-    pilotman_conformance::main_all([UnderTest::new("os", connect).clean_up(move |place| {
-        match std::fs::remove_dir_all(directory(place)) {
+    pilotman_conformance::main_all([UnderTest::new("os", connect).clean_up(move |namespace| {
+        match std::fs::remove_dir_all(directory(namespace)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                eprintln!("can't remove {}: {error}", directory(place).display());
+                eprintln!("can't remove {}: {error}", directory(namespace).display());
             }
             // The first lock creates the directory, and a filter may have selected no case that takes one.
             _ => {}

@@ -10,7 +10,7 @@ use rustix::io::Errno;
 
 use super::Interest;
 
-/// Events are available here, unless a limit is reached.
+/// Whether file events are expected to work, so that a failure deserves a warning.
 pub(super) const EXPECTED: bool = true;
 
 /// An event reported for a watch.
@@ -37,7 +37,7 @@ impl Source {
         let loss = WatchFlags::ATTRIB | WatchFlags::DELETE_SELF | WatchFlags::MOVE_SELF;
         let mask = match interest {
             Interest::Loss => loss,
-            // The last two matter for directories.
+            // `DELETE` and `MOVED_FROM` are for a semaphore, whose waiters watch a directory.
             Interest::Wake => {
                 loss | WatchFlags::ACCESS
                     | WatchFlags::CLOSE_WRITE

@@ -7,7 +7,7 @@ use rustix::io::Errno;
 
 use super::Interest;
 
-/// Events are never available here.
+/// Whether file events are expected to work, so that a failure deserves a warning.
 pub(super) const EXPECTED: bool = false;
 
 /// Never constructed.

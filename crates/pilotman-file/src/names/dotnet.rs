@@ -9,7 +9,8 @@ const MIN_LENGTH: usize = 12;
 const EXTENSION: &str = ".lock";
 const READABLE_LENGTH: usize = PORTABLE_LENGTH - HASH_LENGTH - EXTENSION.len();
 
-/// Returns the file name for a directory that leaves `room` bytes, or `None` if not even the shortest form fits.
+/// Returns the file name in the longest form that has at most `room` bytes, or `None` if not even the shortest form
+/// fits.
 pub(super) fn file_name(name: &str, room: usize) -> Option<String> {
     let hash = hash(name, HASH_LENGTH);
     let portable = format!("{}{hash}{EXTENSION}", readable(name));

@@ -1,4 +1,4 @@
-//! Accesses the waiter table through a shared memory mapping.
+//! Accesses the waiter table through a shared memory mapping. Each entry is the key of a lock that has waiters, or 0.
 
 use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
@@ -8,7 +8,7 @@ use rustix::fs::{FallocateFlags, Stat};
 use rustix::io::Errno;
 use rustix::mm::{MapFlags, ProtFlags};
 
-use super::{BUCKETS, BYTES, ENTRIES};
+use super::{BUCKET_ENTRIES, BUCKETS, TABLE_BYTES};
 use crate::file::check_size;
 
 /// A table that is mapped into memory.
@@ -24,40 +24,47 @@ unsafe impl Sync for MappedTable {}
 
 impl MappedTable {
     pub(super) fn new(fd: &OwnedFd, stat: &Stat) -> Result<Self, Errno> {
-        let fits_table = |bytes| u64::try_from(bytes).unwrap_or(0) >= BYTES as u64;
+        let fits_table = |bytes| u64::try_from(bytes).unwrap_or(0) >= TABLE_BYTES as u64;
         if !fits_table(stat.st_size) {
-            check_size(BYTES as u64)?;
+            check_size(TABLE_BYTES as u64)?;
         }
         // Allocate only if necessary: the call may wait for the file system's journal.
         if !fits_table(stat.st_size) || !fits_table(stat.st_blocks.saturating_mul(512)) {
             // This never shrinks the file, so processes may do it at the same time.
-            rustix::fs::fallocate(fd, FallocateFlags::empty(), 0, BYTES as u64)?;
+            rustix::fs::fallocate(fd, FallocateFlags::empty(), 0, TABLE_BYTES as u64)?;
         }
         // SAFETY: a new shared mapping, placed by the kernel, of a file that has at least this length.
         #[allow(unsafe_code)]
         let memory = unsafe {
-            rustix::mm::mmap(std::ptr::null_mut(), BYTES, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, fd, 0)?
+            rustix::mm::mmap(
+                std::ptr::null_mut(),
+                TABLE_BYTES,
+                ProtFlags::READ | ProtFlags::WRITE,
+                MapFlags::SHARED,
+                fd,
+                0,
+            )?
         };
         NonNull::new(memory.cast()).map(Self).ok_or(Errno::NOMEM)
     }
 
     fn bucket(&self, key: u64) -> &[AtomicU64] {
         let bucket = (key >> 32) as usize % BUCKETS;
-        // SAFETY: the mapping has BUCKETS × ENTRIES atomics, is aligned to a page, lives as long as `self`, and every
-        // process accesses it as atomics only. Any bit pattern is a valid u64.
+        // SAFETY: the mapping has BUCKETS × BUCKET_ENTRIES atomics, is aligned to a page, lives as long as `self`, and
+        // every process accesses it as atomics only. Any bit pattern is a valid u64.
         #[allow(unsafe_code)]
         unsafe {
-            std::slice::from_raw_parts(self.0.as_ptr().add(bucket * ENTRIES), ENTRIES)
+            std::slice::from_raw_parts(self.0.as_ptr().add(bucket * BUCKET_ENTRIES), BUCKET_ENTRIES)
         }
     }
 
     pub(super) fn mark(&self, key: u64) {
         let bucket = self.bucket(key);
-        let noted = bucket.iter().any(|entry| entry.load(Ordering::SeqCst) == key)
+        let is_recorded = bucket.iter().any(|entry| entry.load(Ordering::SeqCst) == key)
             || bucket.iter().any(|entry| entry.compare_exchange(0, key, Ordering::SeqCst, Ordering::SeqCst).is_ok());
-        if !noted {
+        if !is_recorded {
             // The bucket is full, so evict an entry. Its waiter falls back on its timer.
-            bucket[key as usize % ENTRIES].store(key, Ordering::SeqCst);
+            bucket[key as usize % BUCKET_ENTRIES].store(key, Ordering::SeqCst);
         }
         fence(Ordering::SeqCst);
     }
@@ -86,7 +93,7 @@ impl Drop for MappedTable {
     fn drop(&mut self) {
         // SAFETY: the mapping was made by `new` and nothing borrowed from it outlives `self`.
         #[allow(unsafe_code)]
-        if let Err(errno) = unsafe { rustix::mm::munmap(self.0.as_ptr().cast(), BYTES) } {
+        if let Err(errno) = unsafe { rustix::mm::munmap(self.0.as_ptr().cast(), TABLE_BYTES) } {
             tracing::debug!(%errno, "can't unmap the table of waiters");
         }
     }

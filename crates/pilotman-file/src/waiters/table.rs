@@ -3,7 +3,6 @@
 //! The table is a file in the lock directory. It contains only hints: a missing or stale entry causes a late or
 //! needless wake-up, but never breaks mutual exclusion. It is mapped into memory if that is safe, and otherwise
 //! accessed by system calls. Both methods see the same entries.
-//!
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -31,8 +30,8 @@ const FILE: &str = ".pilotman-waiters-1";
 const MODE: u32 = 0o1600;
 const BUCKETS: usize = 1024;
 /// The entries of a bucket fill a cache line.
-const ENTRIES: usize = 8;
-const BYTES: usize = BUCKETS * ENTRIES * size_of::<AtomicU64>();
+const BUCKET_ENTRIES: usize = 8;
+const TABLE_BYTES: usize = BUCKETS * BUCKET_ENTRIES * size_of::<AtomicU64>();
 
 /// Whether others wait for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,10 +49,14 @@ pub(crate) struct Waiters(Option<Table>);
 impl Waiters {
     /// Opens the table of a directory. If it can't be used, every release has to wake possible waiters.
     pub(crate) fn open(directory: &Path, trust: Trust) -> Self {
-        Self::open_by(directory, trust, method)
+        Self::open_with_method(directory, trust, method)
     }
 
-    fn open_by(directory: &Path, trust: Trust, method: impl FnOnce(&OwnedFd) -> Result<Method, Errno>) -> Self {
+    fn open_with_method(
+        directory: &Path,
+        trust: Trust,
+        method: impl FnOnce(&OwnedFd) -> Result<Method, Errno>,
+    ) -> Self {
         if trust.shared {
             return Self(None);
         }
@@ -66,8 +69,8 @@ impl Waiters {
         })
     }
 
-    /// Records a waiter for `key`. Call it before each attempt of a wait, after its subscription to events. Then a
-    /// release that misses the entry happened before the attempt.
+    /// Records a waiter for `key`. Call it before each attempt of a wait, after its subscription to events. Then either
+    /// a release sees the entry, or the attempt sees that release.
     pub(crate) fn mark(&self, key: u64) {
         match self.0.as_ref().map(|table| &table.entries) {
             Some(Entries::Mapped(entries)) => entries.mark(key),
@@ -103,7 +106,7 @@ impl Waiters {
         if !table.last_check.is_stale(now) {
             return true;
         }
-        table.last_check.now(now);
+        table.last_check.record(now);
         table.id.is_at(&table.lock_path.raw).unwrap_or(true)
     }
 }
@@ -127,7 +130,7 @@ enum Entries {
 enum Method {
     Map,
     Write,
-    /// Don't use a table: processes of different machines would see different ones.
+    /// Don't use a table: processes of different machines might see different entries.
     None,
 }
 
@@ -191,7 +194,7 @@ mod tests {
     #[test]
     fn entry_is_taken_once_through_either_access_method() {
         let directory = tempfile::tempdir().unwrap();
-        let open = |method| Waiters::open_by(directory.path(), trust(), move |_| Ok(method));
+        let open = |method| Waiters::open_with_method(directory.path(), trust(), move |_| Ok(method));
         for (one, two) in [(Method::Map, Method::Map), (Method::Write, Method::Map), (Method::Map, Method::Write)] {
             let (one, two) = (open(one), open(two));
             assert_eq!(two.take(7), OtherWaiters::Nobody);
@@ -208,7 +211,7 @@ mod tests {
     fn keys_of_a_bucket_have_separate_entries() {
         let directory = tempfile::tempdir().unwrap();
         for method in [Method::Map, Method::Write] {
-            let waiters = Waiters::open_by(directory.path(), trust(), move |_| Ok(method));
+            let waiters = Waiters::open_with_method(directory.path(), trust(), move |_| Ok(method));
             (1..=8).for_each(|key| waiters.mark(key));
             assert_eq!(waiters.take(99), OtherWaiters::Nobody);
             (1..=8).for_each(|key| assert_eq!(waiters.take(key), OtherWaiters::Somebody));
@@ -223,7 +226,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         drop(Waiters::open(directory.path(), trust()));
         let file = directory.path().join(FILE);
-        assert_eq!(std::fs::metadata(&file).unwrap().len(), BYTES as u64);
+        assert_eq!(std::fs::metadata(&file).unwrap().len(), TABLE_BYTES as u64);
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o620)).unwrap();
         assert_eq!(Waiters::open(directory.path(), trust()).take(1), OtherWaiters::Unknown);
         let shared = Trust { shared: true, ..trust() };

@@ -2,16 +2,15 @@
 //! mapping would kill the process.
 //!
 //! If two processes write at the same time, an entry may be lost. That causes a late wake-up.
-//!
 
 use std::os::fd::OwnedFd;
 
-use super::{BUCKETS, ENTRIES};
+use super::{BUCKET_ENTRIES, BUCKETS};
 use crate::file::write_at;
 
-const ENTRY: usize = size_of::<u64>();
+const ENTRY_BYTES: usize = size_of::<u64>();
 
-/// A table that is read and written by system calls.
+/// A table that is read and written by system calls. Each entry is the key of a lock that has waiters, or 0.
 #[derive(Debug)]
 pub(super) struct FileTable(OwnedFd);
 
@@ -21,20 +20,20 @@ impl FileTable {
     }
 
     /// Returns the offset of a key's bucket, and its entries. Entries beyond the end of the file are free.
-    fn bucket(&self, key: u64) -> (u64, [u64; ENTRIES]) {
-        let start = ((key >> 32) as usize % BUCKETS * ENTRIES * ENTRY) as u64;
-        let mut bytes = [0; ENTRIES * ENTRY];
+    fn bucket(&self, key: u64) -> (u64, [u64; BUCKET_ENTRIES]) {
+        let start = ((key >> 32) as usize % BUCKETS * BUCKET_ENTRIES * ENTRY_BYTES) as u64;
+        let mut bytes = [0; BUCKET_ENTRIES * ENTRY_BYTES];
         if let Err(errno) = rustix::io::pread(&self.0, &mut bytes, start) {
             tracing::debug!(%errno, "can't read the table of waiters; they rely on their timers");
         }
-        let (entries, _) = bytes.as_chunks::<ENTRY>();
-        let mut bucket = [0; ENTRIES];
+        let (entries, _) = bytes.as_chunks::<ENTRY_BYTES>();
+        let mut bucket = [0; BUCKET_ENTRIES];
         bucket.iter_mut().zip(entries).for_each(|(entry, bytes)| *entry = u64::from_ne_bytes(*bytes));
         (start, bucket)
     }
 
-    fn write(&self, start: u64, at: usize, value: u64) {
-        if let Err(errno) = write_at(&self.0, &value.to_ne_bytes(), start + (at * ENTRY) as u64) {
+    fn write(&self, start: u64, index: usize, value: u64) {
+        if let Err(errno) = write_at(&self.0, &value.to_ne_bytes(), start + (index * ENTRY_BYTES) as u64) {
             tracing::debug!(%errno, "can't write the table of waiters; they rely on their timers");
         }
     }
@@ -44,7 +43,7 @@ impl FileTable {
         if !bucket.contains(&key) {
             // If the bucket is full, evict an entry. Its waiter falls back on its timer.
             let free = bucket.iter().position(|entry| *entry == 0);
-            self.write(start, free.unwrap_or(key as usize % ENTRIES), key);
+            self.write(start, free.unwrap_or(key as usize % BUCKET_ENTRIES), key);
         }
     }
 
@@ -54,8 +53,8 @@ impl FileTable {
 
     pub(super) fn take(&self, key: u64) -> bool {
         let (start, bucket) = self.bucket(key);
-        let found: Vec<usize> = (0..ENTRIES).filter(|at| bucket[*at] == key).collect();
-        found.iter().for_each(|at| self.write(start, *at, 0));
+        let found: Vec<usize> = (0..BUCKET_ENTRIES).filter(|index| bucket[*index] == key).collect();
+        found.iter().for_each(|index| self.write(start, *index, 0));
         !found.is_empty()
     }
 }

@@ -105,7 +105,7 @@ fn broken_hold_is_not_handed_off() {
     let theirs = block_on(within(TIMEOUT, acquire(&other, Primitive::Mutex))).expect("the broken lock is still taken");
     // To a local waiter, the broken hold would look like a valid one.
     drop(guard);
-    assert!(block_on(within(Duration::from_millis(300), waiting.as_mut())).is_none(), "two hold the lock");
+    assert!(block_on(within(Duration::from_millis(300), waiting.as_mut())).is_none(), "the lock has two holders");
     assert_eq!(theirs.state(), HoldState::Held);
     drop(theirs);
     assert_eq!(block_on(within(TIMEOUT, waiting)).expect("the lock is taken").state(), HoldState::Held);
@@ -121,8 +121,8 @@ fn loss_is_reported_when_the_path_leads_to_another_directory() {
         std::fs::create_dir(&directory).unwrap();
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
         std::fs::set_permissions(&directory, private).unwrap();
-        let (moved, turned) = (locks(&directory), locks(&link));
-        let (one, other) = (block_on(acquire(&moved, kind())), block_on(acquire(&turned, permits(9))));
+        let (direct, through_link) = (locks(&directory), locks(&link));
+        let (one, other) = (block_on(acquire(&direct, kind())), block_on(acquire(&through_link, permits(9))));
         let (mut one_lost, mut other_lost) = (Box::pin(one.lost()), Box::pin(other.lost()));
         assert!(crate::common::poll_once(one_lost.as_mut()).is_none());
         assert!(crate::common::poll_once(other_lost.as_mut()).is_none());

@@ -1,4 +1,4 @@
-//! Tests fenced writes to files. The tests of the crate `pilotman` cover the rules that all resources share.
+//! Tests fenced writes to files. The tests of the crate `pilotman` cover the rules for all fenced resources.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -11,9 +11,9 @@ fn token(token: u64) -> Fence {
 }
 
 #[track_caller]
-fn assert_misconfigured(error: Error, words: &str) {
+fn assert_misconfigured(error: Error, expected_text: &str) {
     assert!(error.kind() == ErrorKind::Misconfigured && error.advice().is_some(), "{error}");
-    assert!(error.to_string().contains(words) && error.lock() == Some("invoice:42"), "{error}");
+    assert!(error.to_string().contains(expected_text) && error.lock() == Some("invoice:42"), "{error}");
 }
 
 #[test]

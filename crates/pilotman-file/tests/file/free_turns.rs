@@ -1,4 +1,4 @@
-//! Tests `leave_free`: a contended mutex is left free from time to time for single attempts.
+//! Tests `leave_free`: a contended mutex is left free from time to time (a *free turn*) for non-waiting attempts.
 
 use std::fs::File;
 use std::path::Path;
@@ -11,7 +11,7 @@ use pilotman_core::{Locks, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
 use pollster::block_on;
 
-/// With this share, a free turn is due after each hold that lasts for a period.
+/// The percentage of time left free. A free turn is due after each hold that lasts for [`period`].
 const SHARE: u32 = 90;
 
 fn locks(directory: &Path, share: u32) -> Locks {
@@ -37,26 +37,30 @@ fn waiter(locks: &Locks) -> std::thread::JoinHandle<Instant> {
 #[test]
 fn single_attempts_get_the_lock_in_free_turns() {
     let directory = tempfile::tempdir().unwrap();
-    let (ours, plain) = (locks(directory.path(), SHARE), locks(directory.path(), 0));
+    let (ours, without_option) = (locks(directory.path(), SHARE), locks(directory.path(), 0));
     let guard = block_on(ours.mutex("m").acquire()).unwrap();
-    let waits = [waiter(&plain), waiter(&ours)];
+    let waits = [waiter(&without_option), waiter(&ours)];
     sleep(period());
-    let begun = Instant::now();
+    let released_at = Instant::now();
     drop(guard);
     // Waiters leave the lock free, even in a new process.
     let late = waiter(&locks(directory.path(), 0));
-    let plain_file = File::open(ours.physical_name("m", Primitive::Mutex).unwrap()).unwrap();
-    for single in [&locks(directory.path(), 0), &plain, &ours] {
+    let other_program = File::open(ours.physical_name("m", Primitive::Mutex).unwrap()).unwrap();
+    for single in [&locks(directory.path(), 0), &without_option, &ours] {
         let guard = block_on(single.mutex("m").try_acquire()).unwrap();
-        assert!(begun.elapsed() >= FreeTurns::LENGTH || guard.is_some(), "a single attempt failed");
+        assert!(released_at.elapsed() >= FreeTurns::LENGTH || guard.is_some(), "a single attempt failed");
         drop(guard);
-        let locked = plain_file.try_lock();
-        assert!(begun.elapsed() >= FreeTurns::LENGTH || locked.is_ok(), "another program's attempt failed");
-        plain_file.unlock().unwrap();
+        let locked = other_program.try_lock();
+        assert!(released_at.elapsed() >= FreeTurns::LENGTH || locked.is_ok(), "another program's attempt failed");
+        other_program.unlock().unwrap();
     }
     for waits in waits.into_iter().chain([late]) {
-        let at = waits.join().unwrap();
-        assert!(at >= begun + FreeTurns::LENGTH - Duration::from_millis(10), "{:?}", at - begun);
+        let acquired_at = waits.join().unwrap();
+        assert!(
+            acquired_at >= released_at + FreeTurns::LENGTH - Duration::from_millis(10),
+            "{:?}",
+            acquired_at - released_at
+        );
     }
 }
 
@@ -67,11 +71,11 @@ fn local_hand_offs_end_when_a_free_turn_is_due() {
     let guard = block_on(ours.mutex("m").acquire()).unwrap();
     let waits: Vec<_> = (0..3).map(|_| waiter(&ours)).collect();
     sleep(period());
-    let begun = Instant::now();
+    let released_at = Instant::now();
     drop(guard);
     let file = File::open(ours.physical_name("m", Primitive::Mutex).unwrap()).unwrap();
     eventually("the lock was not left free", || file.try_lock().is_ok());
-    assert!(begun.elapsed() < FreeTurns::LENGTH || waits.iter().any(|waits| waits.is_finished()));
+    assert!(released_at.elapsed() < FreeTurns::LENGTH || waits.iter().any(|waits| waits.is_finished()));
     file.unlock().unwrap();
     for waits in waits {
         waits.join().unwrap();

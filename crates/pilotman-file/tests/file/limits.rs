@@ -88,8 +88,8 @@ fn process_without_free_descriptors_gets_errors() {
     let directory = child_directory();
     let before = getrlimit(Resource::Nofile);
     let used = std::fs::read_dir("/dev/fd").unwrap().count() as u64;
-    for more in 0..8 {
-        setrlimit(Resource::Nofile, Rlimit { current: Some(used + more), ..before }).unwrap();
+    for spare_descriptors in 0..8 {
+        setrlimit(Resource::Nofile, Rlimit { current: Some(used + spare_descriptors), ..before }).unwrap();
         for primitive in [MUTEX, Primitive::Read, Primitive::Write, permits(2)] {
             let lock = fenced(&directory, "a", primitive);
             match lock.try_acquire() {
@@ -121,12 +121,12 @@ fn as_nobody(test: &str, role: &str, directory: &Path) -> std::process::Child {
 #[test]
 fn users_share_locks_with_any_umask() {
     const TEST: &str = "limits::users_share_locks_with_any_umask";
-    let every = [MUTEX, Primitive::Write, Primitive::Read, permits(2)];
+    let primitives = [MUTEX, Primitive::Write, Primitive::Read, permits(2)];
     let mut options = pilotman_core::LockOptions::default();
     options.token = true;
     let use_all = |directory: &Path, expected: u64| {
         let backend = shared_backend(directory);
-        for primitive in every {
+        for primitive in primitives {
             let lock = lock_with(&backend, "a", primitive, options.clone());
             let held = lock.take();
             assert!(held.token >= Some(expected), "{primitive}: {:?}", held.token);
@@ -178,20 +178,20 @@ fn file_without_permission_is_named_and_skipped() {
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
     let directory = root.path().join("locks");
     let backend = shared_backend(&directory);
-    let close = |path: PathBuf, mode| std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap();
-    let closed = lock_of(&backend, "closed", MUTEX);
-    assert!(closed.is_free());
-    close(path_of(&closed), 0o600);
+    let set_mode = |path: PathBuf, mode| std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap();
+    let inaccessible = lock_of(&backend, "closed", MUTEX);
+    assert!(inaccessible.is_free());
+    set_mode(path_of(&inaccessible), 0o600);
     let mut options = pilotman_core::LockOptions::default();
     options.token = true;
-    let counted = lock_with(&backend, "counted", MUTEX, options);
-    assert!(counted.is_free());
-    close(format!("{}.token", path_of(&counted).display()).into(), 0o644);
-    let half = lock_of(&backend, "half", permits(2));
-    let held = (half.take(), half.take());
-    half.release(&held.0);
-    half.release(&held.1);
-    close(path_of(&half).join("0"), 0o600);
+    let with_token = lock_with(&backend, "counted", MUTEX, options);
+    assert!(with_token.is_free());
+    set_mode(format!("{}.token", path_of(&with_token).display()).into(), 0o644);
+    let half_accessible = lock_of(&backend, "half", permits(2));
+    let held = (half_accessible.take(), half_accessible.take());
+    half_accessible.release(&held.0);
+    half_accessible.release(&held.1);
+    set_mode(path_of(&half_accessible).join("0"), 0o600);
     assert_succeeds(as_nobody(TEST, "other", &directory));
 }
 

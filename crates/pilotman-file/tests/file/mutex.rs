@@ -21,7 +21,7 @@ fn only_the_holder_can_release_and_only_once() {
     let (one, two) = (lock(directory.path(), "a", MUTEX), lock(directory.path(), "a", MUTEX));
     let first = one.take();
     assert!(two.try_acquire().unwrap().is_none());
-    assert!(one.try_acquire().unwrap().is_none(), "the same slot got the lock twice");
+    assert!(one.try_acquire().unwrap().is_none(), "the same client got the lock twice");
     assert_eq!(one.release(&first), FREE);
     let second = two.take();
     assert_eq!(one.release(&first), GONE);
@@ -81,7 +81,7 @@ fn removed_file_that_is_still_open_is_not_locked() {
     assert!(one.try_acquire().unwrap().is_none());
     two.release(&held);
     assert!(one.is_free());
-    // A file that was moved still has a link. That is noticed within a second.
+    // A move doesn't change the link count, so it takes up to a second to be noticed.
     std::fs::rename(&path, directory.path().join("moved")).unwrap();
     std::thread::sleep(Duration::from_millis(1100));
     let held = two.take();
@@ -152,7 +152,7 @@ impl DotNetHolder {
             rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
             let held = rustix::fs::fstat(&file).unwrap();
             match rustix::fs::stat(path) {
-                Ok(there) if (there.st_dev, there.st_ino) == (held.st_dev, held.st_ino) => {
+                Ok(at_path) if (at_path.st_dev, at_path.st_ino) == (held.st_dev, held.st_ino) => {
                     return Some(Self(file, path.to_owned()));
                 }
                 _ => {}
@@ -277,13 +277,13 @@ fn tokens_increase_across_processes() {
 #[test]
 fn damaged_counter_is_refused_and_leaves_the_lock_free() {
     let directory = tempfile::tempdir().unwrap();
-    let (with, without) = (fenced(directory.path(), "a", MUTEX), lock(directory.path(), "a", MUTEX));
-    let held = with.take();
-    with.release(&held);
-    let counter = format!("{}.token", with.backend.physical_name(&with.spec.target).unwrap());
+    let (with_token, without_token) = (fenced(directory.path(), "a", MUTEX), lock(directory.path(), "a", MUTEX));
+    let held = with_token.take();
+    with_token.release(&held);
+    let counter = format!("{}.token", with_token.backend.physical_name(&with_token.spec.target).unwrap());
     std::fs::write(&counter, "").unwrap();
-    let error = with.refusal();
+    let error = with_token.refusal();
     assert_eq!(error.kind(), pilotman_core::ErrorKind::Misconfigured);
     assert!(error.has_no_effect() && error.to_string().contains(".token"), "{error}");
-    assert!(without.is_free());
+    assert!(without_token.is_free());
 }

@@ -11,8 +11,8 @@ fn locks(directory: &std::path::Path) -> Locks {
     Locks::new(FileBackend::new(FileOptions::new(directory)).unwrap())
 }
 
-/// File names that the .NET library produced for 511 names. Each line is `[name, physical name]`, without the second if
-/// they are equal.
+/// File names that the .NET library produced for 511 names. Each line is `[name, physical name]`, or `[name]` if the
+/// two are equal.
 #[test]
 fn names_match_the_dotnet_library() {
     let directory = tempfile::tempdir().unwrap();

@@ -10,7 +10,7 @@ use pilotman_file::{FileBackend, FileOptions};
 use pollster::block_on;
 
 /// After this time without an attempt, a waiter may be skipped. A busy machine can stall a test for that long.
-const TURN_TIMEOUT: Duration = Duration::from_millis(500);
+const WAITER_TIMEOUT: Duration = Duration::from_millis(500);
 
 struct Waiter {
     lock: Lock,
@@ -40,7 +40,7 @@ fn waiters_acquire_in_order_of_arrival() {
         drop(waiters.remove(4));
         for _ in 0..12 {
             let first = waiters.remove(0);
-            assert!(!waiters.iter().any(Waiter::acquires) || start.elapsed() > TURN_TIMEOUT, "{primitive}");
+            assert!(!waiters.iter().any(Waiter::acquires) || start.elapsed() > WAITER_TIMEOUT, "{primitive}");
             assert!(first.acquires(), "{primitive}");
             waiters.push(Waiter::new(directory.path(), primitive));
         }
@@ -54,7 +54,7 @@ fn new_wait_queues_but_single_attempt_does_not() {
     let late = lock(directory.path(), "a", Primitive::Mutex);
     assert!(late.is_free());
     let outcome = late.backend.begin_wait(&late.attempt(false)).unwrap();
-    assert!(matches!(outcome, Outcome::Contended { .. }) || start.elapsed() > TURN_TIMEOUT);
+    assert!(matches!(outcome, Outcome::Contended { .. }) || start.elapsed() > WAITER_TIMEOUT);
 }
 
 #[test]
@@ -74,11 +74,11 @@ fn finished_wait_closes_queue_file() {
 fn stopped_waiters_are_skipped_until_they_resume() {
     let directory = tempfile::tempdir().unwrap();
     let [_stopped, resumed, _also_stopped, last] = [(); 4].map(|()| Waiter::new(directory.path(), Primitive::Mutex));
-    std::thread::sleep(TURN_TIMEOUT + Duration::from_millis(10));
+    std::thread::sleep(WAITER_TIMEOUT + Duration::from_millis(10));
     assert!(last.acquires());
     let start = Instant::now();
     assert!(resumed.acquires());
-    assert!(!last.acquires() || start.elapsed() > TURN_TIMEOUT);
+    assert!(!last.acquires() || start.elapsed() > WAITER_TIMEOUT);
 }
 
 #[test]
@@ -106,12 +106,13 @@ fn waiter_that_cannot_open_a_permit_is_skipped() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second] = [(); 2].map(|()| Waiter::new(directory.path(), permits(2)));
     let holder = lock(directory.path(), "a", permits(2));
-    // The obstacle exists only for the first waiter, like a file of another user.
+    // A directory replaces the permit's file only while the first waiter tries. This simulates a file that only the
+    // second waiter may open.
     let obstacle = Path::new(&holder.backend.physical_name(&holder.spec.target).unwrap()).join("1");
     std::fs::create_dir(&obstacle).unwrap();
     let _held = holder.take();
     assert!(!first.acquires());
-    std::thread::sleep(TURN_TIMEOUT + Duration::from_millis(10));
+    std::thread::sleep(WAITER_TIMEOUT + Duration::from_millis(10));
     assert!(!first.acquires());
     std::fs::remove_dir(&obstacle).unwrap();
     assert!(second.acquires());

@@ -77,8 +77,8 @@ fn directory_that_others_can_write_is_refused() {
     assert!(lock_of(&sharing, "a", Primitive::Write).is_free());
     assert!(lock_of(&sharing, "a", permits(2)).is_free());
     // Directories in a shared directory are shared too.
-    let below = Path::new(&sharing.physical_name(&target("a", permits(2))).unwrap()).to_owned();
-    assert_eq!(std::fs::metadata(below).unwrap().permissions().mode() & 0o7777, 0o1777);
+    let permit_directory = Path::new(&sharing.physical_name(&target("a", permits(2))).unwrap()).to_owned();
+    assert_eq!(std::fs::metadata(permit_directory).unwrap().permissions().mode() & 0o7777, 0o1777);
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn directory_fifo_and_socket_are_refused_as_lock_files() {
 #[test]
 fn symbolic_links_are_refused() {
     let directory = tempfile::tempdir().unwrap();
-    let value = directory.path().join("value");
+    let link_target = directory.path().join("value");
     for primitive in [MUTEX, Primitive::Read, Primitive::Write, permits(1)] {
         let lock = lock(directory.path(), "a", primitive);
         let path = if matches!(primitive, Primitive::Permit(_)) {
@@ -113,20 +113,20 @@ fn symbolic_links_are_refused() {
             path_of(&lock)
         };
         // Following a dangling link would create the file that it names.
-        symlink(&value, &path).unwrap();
+        symlink(&link_target, &path).unwrap();
         assert_refused(&lock, "symbolic link");
-        assert!(!value.exists());
-        std::fs::write(&value, "gold").unwrap();
+        assert!(!link_target.exists());
+        std::fs::write(&link_target, "gold").unwrap();
         assert_refused(&lock, "symbolic link");
-        assert_eq!(std::fs::read_to_string(&value).unwrap(), "gold");
+        assert_eq!(std::fs::read_to_string(&link_target).unwrap(), "gold");
         std::fs::remove_file(&path).unwrap();
-        std::fs::remove_file(&value).unwrap();
+        std::fs::remove_file(&link_target).unwrap();
     }
     for (primitive, ending) in [(MUTEX, ".token"), (Primitive::Read, ".token"), (permits(1), ".token")] {
         let lock = fenced(directory.path(), "b", primitive);
-        symlink(&value, format!("{}{ending}", path_of(&lock).display())).unwrap();
+        symlink(&link_target, format!("{}{ending}", path_of(&lock).display())).unwrap();
         assert_refused(&lock, "symbolic link");
-        assert!(!value.exists());
+        assert!(!link_target.exists());
     }
 }
 

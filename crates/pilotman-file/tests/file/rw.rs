@@ -51,20 +51,22 @@ fn primitives_of_one_name_are_independent() {
 fn waiting_writer_goes_before_new_readers() {
     let directory = tempfile::tempdir().unwrap();
     let lock = |primitive| lock(directory.path(), "a", primitive);
-    let (reader, late, writer) = (lock(Read), lock(Read), lock(Write));
+    let (reader, new_reader, writer) = (lock(Read), lock(Read), lock(Write));
     let reading = reader.take();
-    let written = std::thread::spawn(move || {
+    let writer_thread = std::thread::spawn(move || {
         let held = writer.wait_long();
         (writer, held)
     });
-    eventually("the gate stayed open", || late.try_acquire().unwrap().map(|held| late.release(&held)).is_none());
+    eventually("the waiting writer lets readers in", || {
+        new_reader.try_acquire().unwrap().map(|held| new_reader.release(&held)).is_none()
+    });
     assert!(lock(Write).try_acquire().unwrap().is_none());
     let waiting = std::thread::spawn(move || {
-        let held = late.wait_long();
-        late.release(&held);
+        let held = new_reader.wait_long();
+        new_reader.release(&held);
     });
     reader.release(&reading);
-    let (writer, held) = written.join().unwrap();
+    let (writer, held) = writer_thread.join().unwrap();
     assert!(reader.try_acquire().unwrap().is_none());
     writer.release(&held);
     waiting.join().unwrap();
@@ -75,33 +77,33 @@ fn waiting_writer_goes_before_new_readers() {
 fn abandoned_wait_of_a_writer_lets_readers_in() {
     let directory = tempfile::tempdir().unwrap();
     let lock = |primitive| lock(directory.path(), "a", primitive);
-    let (reader, late, writer) = (lock(Read), lock(Read), lock(Write));
+    let (reader, new_reader, writer) = (lock(Read), lock(Read), lock(Write));
     let reading = reader.take();
     assert!(writer.wait_for(Duration::from_millis(50)).is_none());
-    assert!(late.is_free());
+    assert!(new_reader.is_free());
     // Check the same for an explicit abandon, and then for a wait that succeeds.
     let attempt = writer.attempt(true);
     let watch = pollster::block_on(writer.backend.watch(&attempt)).unwrap();
-    assert!(late.try_acquire().unwrap().is_none());
+    assert!(new_reader.try_acquire().unwrap().is_none());
     pollster::block_on(writer.backend.abandon(&[attempt])).remove(0).unwrap();
-    assert!(late.is_free());
+    assert!(new_reader.is_free());
     drop(watch);
     reader.release(&reading);
     let held = writer.wait_long();
-    assert!(late.try_acquire().unwrap().is_none());
+    assert!(new_reader.try_acquire().unwrap().is_none());
     writer.release(&held);
-    assert!(late.is_free(), "the writer kept the gate after its release");
+    assert!(new_reader.is_free(), "the writer still blocks readers after its release");
 }
 
 #[test]
 fn waiting_reader_is_woken_when_the_writer_stops_waiting() {
     let directory = tempfile::tempdir().unwrap();
     let lock = |primitive| lock(directory.path(), "a", primitive);
-    let (reader, late, writer) = (lock(Read), lock(Read), lock(Write));
+    let (reader, new_reader, writer) = (lock(Read), lock(Read), lock(Write));
     let _reading = reader.take();
     let attempt = writer.attempt(true);
     let watch = pollster::block_on(writer.backend.watch(&attempt)).unwrap();
-    let mut waiting = Box::pin(late.wait());
+    let mut waiting = Box::pin(new_reader.wait());
     assert!(poll_once(waiting.as_mut()).is_none());
     drop(watch);
     assert!(pollster::block_on(within(TIMEOUT, waiting)).is_some());
@@ -145,8 +147,8 @@ fn semaphore_has_exactly_its_permits() {
     for count in [1, 2, 3, 7, 64, 65, 100] {
         let name = format!("of {count}");
         let locks: Vec<_> = (0..3).map(|_| lock(directory.path(), &name, permits(count))).collect();
-        let turns = locks.iter().cycle();
-        let held: Vec<_> = turns.clone().take(count as usize).map(|lock| (lock, lock.take())).collect();
+        let round_robin = locks.iter().cycle();
+        let held: Vec<_> = round_robin.clone().take(count as usize).map(|lock| (lock, lock.take())).collect();
         for lock in &locks {
             assert!(lock.try_acquire().unwrap().is_none(), "{count}");
         }
@@ -220,25 +222,25 @@ fn stopped_writer_blocks_readers_only_briefly() {
         return drop(writer.release(&held));
     }
     let directory = tempfile::tempdir().unwrap();
-    let (reader, late) = (lock(directory.path(), "a", Read), lock(directory.path(), "a", Read));
+    let (reader, new_reader) = (lock(directory.path(), "a", Read), lock(directory.path(), "a", Read));
     let reading = reader.take();
     let writer = child(TEST, "writer", directory.path()).spawn().unwrap();
-    eventually("the gate stayed open", || !late.is_free());
+    eventually("the waiting writer lets readers in", || !new_reader.is_free());
     let pid = Pid::from_raw(writer.id().try_into().unwrap()).unwrap();
     kill_process(pid, Signal::STOP).unwrap();
     assert!(waitpid(Some(pid), WaitOptions::UNTRACED).unwrap().unwrap().1.stopped(), "the writer is still running");
     reader.release(&reading);
-    let inspect = || pollster::block_on(late.backend.inspect(&late.spec.target)).unwrap().holders;
-    if !late.is_free() {
+    let inspect = || pollster::block_on(new_reader.backend.inspect(&new_reader.spec.target)).unwrap().holders;
+    if !new_reader.is_free() {
         let holders = inspect();
         let named = format!("pid {} ", writer.id());
         assert!(holders.is_empty() || holders[0].owner.starts_with(&named), "{holders:?}");
     }
-    eventually("the stopped writer still blocks readers", || late.is_free());
+    eventually("the stopped writer still blocks readers", || new_reader.is_free());
     assert_eq!(inspect(), [], "status shows a holder of a free lock");
     let reading = reader.take();
     kill_process(pid, Signal::CONT).unwrap();
-    eventually("the resumed writer let readers in", || !late.is_free());
+    eventually("the resumed writer let readers in", || !new_reader.is_free());
     reader.release(&reading);
     assert_succeeds(writer);
 }

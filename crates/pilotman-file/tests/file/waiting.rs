@@ -12,7 +12,7 @@ use pilotman_core::backend::{Backend, Released};
 const KINDS: [fn() -> Primitive; 4] = [|| Primitive::Mutex, || Primitive::Read, || Primitive::Write, || permits(2)];
 
 /// Acquires everything that a waiter for `primitive` could get.
-fn block(directory: &std::path::Path, primitive: Primitive) -> Vec<(Lock, Held)> {
+fn hold_against(directory: &std::path::Path, primitive: Primitive) -> Vec<(Lock, Held)> {
     let lock = match primitive {
         Primitive::Read => lock(directory, "a", Primitive::Write),
         other => lock(directory, "a", other),
@@ -46,15 +46,15 @@ fn release_wakes_a_waiter() {
         let mut delays = Vec::new();
         for _ in 0..15 {
             let directory = tempfile::tempdir().unwrap();
-            let held = block(directory.path(), kind());
+            let held = hold_against(directory.path(), kind());
             let woken = waiter(directory.path(), kind());
             assert!(woken.try_recv().is_err());
             let (lock, hold) = &held[0];
             let start = Instant::now();
             let released = lock.release(hold);
             assert_eq!(released, Released::Free { others_wait: true }, "{}", kind());
-            let (at, ..) = woken.recv_timeout(TIMEOUT).unwrap();
-            delays.push(at.saturating_duration_since(start));
+            let (acquired_at, ..) = woken.recv_timeout(TIMEOUT).unwrap();
+            delays.push(acquired_at.saturating_duration_since(start));
         }
         delays.sort();
         println!("{}: woken after {:?} (median), {:?} (most)", kind(), delays[7], delays[14]);
@@ -80,7 +80,7 @@ fn waiter_gets_lock_after_holder_crash() {
     const TEST: &str = "waiting::waiter_gets_lock_after_holder_crash";
     if let Some(role) = role() {
         let kind = KINDS[role.parse::<usize>().unwrap()];
-        let _held = block(&child_directory(), kind());
+        let _held = hold_against(&child_directory(), kind());
         println!("holding");
         std::thread::sleep(Duration::from_secs(600));
     }
@@ -95,8 +95,8 @@ fn waiter_gets_lock_after_holder_crash() {
             assert!(woken.try_recv().is_err());
             let start = Instant::now();
             holder.kill().unwrap();
-            let (at, ..) = woken.recv_timeout(TIMEOUT).unwrap();
-            delays.push(at.saturating_duration_since(start));
+            let (acquired_at, ..) = woken.recv_timeout(TIMEOUT).unwrap();
+            delays.push(acquired_at.saturating_duration_since(start));
             holder.wait().unwrap();
         }
         delays.sort();
@@ -108,7 +108,7 @@ fn waiter_gets_lock_after_holder_crash() {
 #[test]
 fn waiter_gets_lock_after_file_removal() {
     let directory = tempfile::tempdir().unwrap();
-    let held = block(directory.path(), Primitive::Mutex);
+    let held = hold_against(directory.path(), Primitive::Mutex);
     let woken = waiter(directory.path(), Primitive::Mutex);
     assert!(woken.try_recv().is_err());
     let path = held[0].0.backend.physical_name(&held[0].0.spec.target).unwrap();
@@ -121,7 +121,7 @@ fn waiter_gets_lock_after_file_removal() {
 fn waiters_do_not_wake_each_other() {
     for kind in KINDS {
         let directory = tempfile::tempdir().unwrap();
-        let _held = block(directory.path(), kind());
+        let _held = hold_against(directory.path(), kind());
         let others: Vec<_> = (0..3).map(|_| waiter(directory.path(), kind())).collect();
         std::thread::sleep(Duration::from_millis(100));
         let lock = lock(directory.path(), "a", kind());
@@ -143,7 +143,7 @@ fn waiters_do_not_wake_each_other() {
 #[test]
 fn dropped_wait_loses_no_event() {
     let directory = tempfile::tempdir().unwrap();
-    let held = block(directory.path(), Primitive::Mutex);
+    let held = hold_against(directory.path(), Primitive::Mutex);
     let lock = lock(directory.path(), "a", Primitive::Mutex);
     let attempt = lock.attempt(true);
     let mut watch = pollster::block_on(lock.backend.watch(&attempt)).unwrap();

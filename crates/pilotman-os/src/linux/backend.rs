@@ -16,7 +16,7 @@ use super::entries::AttemptResult;
 use super::inspect;
 use super::latch::{ATTEMPT_TIMEOUT, RELEASE_TIMEOUT, RETRY_TIMEOUT};
 use super::shared::Shared;
-use super::slot::{Slot, domain, physical};
+use super::slot::{Slot, domain, physical_name};
 use super::watch::{BUSY_RETRY_INTERVAL, OsWatch};
 use crate::OsOptions;
 use crate::sync::lock;
@@ -42,10 +42,15 @@ impl OsBackend {
         &self.shared.options
     }
 
-    /// Makes one attempt. With `queues`, leaves a free lock to earlier waiters.
-    fn attempt(&self, attempt: &Attempt, queues: bool) -> Result<Outcome> {
+    /// Makes one attempt. With `respects_queue`, leaves a free lock to earlier waiters.
+    fn attempt(&self, attempt: &Attempt, respects_queue: bool) -> Result<Outcome> {
         Ok(
-            match self.shared.current()?.attempt(attempt.spec.prepared::<Slot>(), attempt.id, attempt.waits, queues)? {
+            match self.shared.current()?.attempt(
+                attempt.spec.prepared::<Slot>(),
+                attempt.id,
+                attempt.waits,
+                respects_queue,
+            )? {
                 AttemptResult::Granted(token) => Outcome::Granted(Grant { token: Some(token), ..Grant::default() }),
                 AttemptResult::Contended => Outcome::Contended { retry_after: None },
                 AttemptResult::Busy => Outcome::Contended { retry_after: Some(BUSY_RETRY_INTERVAL) },
@@ -95,7 +100,7 @@ impl Backend for OsBackend {
 
     fn physical_name(&self, target: &Target) -> Result<String> {
         let slot = Slot::new(self.shared.options.names, &self.shared.location, target)?;
-        Ok(physical(&self.shared.location, domain(slot.kind), slot.key))
+        Ok(physical_name(&self.shared.location, domain(slot.kind), slot.key))
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
@@ -122,7 +127,7 @@ impl Backend for OsBackend {
         Box::pin(async move {
             let abandon = |attempt: &Attempt| {
                 let slot = attempt.spec.prepared::<Slot>();
-                self.shared.find(|process| process.release(slot, attempt.id, true, RETRY_TIMEOUT)).map(drop)
+                self.shared.find_in_tables(|process| process.release(slot, attempt.id, true, RETRY_TIMEOUT)).map(drop)
             };
             attempts.iter().map(abandon).collect()
         })
@@ -138,11 +143,11 @@ impl Backend for OsBackend {
 
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
         let slot = hold.attempt.spec.prepared::<Slot>();
-        let found = self.shared.find(|process| {
+        let is_replaced = self.shared.find_in_tables(|process| {
             let held = process.find_hold(slot, hold.attempt.id, ATTEMPT_TIMEOUT)?.is_some();
             Ok(held.then(|| process.table.is_replaced()))
         });
-        match found {
+        match is_replaced {
             Ok(Some(false)) => None,
             Ok(Some(true)) => Some(LossReason::Replaced),
             Ok(None) => Some(LossReason::Gone),
@@ -156,7 +161,7 @@ impl Backend for OsBackend {
     fn observe(&self, hold: &Arc<Holding>) {
         let Some(environment) = self.shared.environment() else { return };
         let (slot, id) = (hold.attempt.spec.prepared::<Slot>(), hold.attempt.id);
-        let observed = self.shared.find(|process| {
+        let observed = self.shared.find_in_tables(|process| {
             let Some(entry) = process.find_hold(slot, id, RELEASE_TIMEOUT)? else { return Ok(None) };
             if lock(&process.observed).insert(id, (entry, environment.events.clone())).is_none() {
                 process.observers.fetch_add(1, Ordering::SeqCst);
@@ -205,7 +210,7 @@ impl LocalBackend for OsBackend {
 
     fn release(&self, hold: &Holding) -> Result<Released> {
         let (slot, id) = (hold.attempt.spec.prepared::<Slot>(), hold.attempt.id);
-        let released = self.shared.find(|process| {
+        let released = self.shared.find_in_tables(|process| {
             if process.observers.load(Ordering::SeqCst) > 0 && lock(&process.observed).remove(&id).is_some() {
                 process.observers.fetch_sub(1, Ordering::SeqCst);
             }
@@ -221,7 +226,7 @@ impl LocalBackend for OsBackend {
 
     fn mint(&self, hold: &Holding) -> Result<u64> {
         let (slot, id) = (hold.attempt.spec.prepared::<Slot>(), hold.attempt.id);
-        let minted = self.shared.find(|process| process.next_token(slot, id))?;
+        let minted = self.shared.find_in_tables(|process| process.next_token(slot, id))?;
         minted.ok_or_else(|| Error::lost(LossReason::Gone))
     }
 }

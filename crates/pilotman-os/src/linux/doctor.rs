@@ -55,21 +55,21 @@ pub(crate) fn diagnose(shared: &Shared) -> Result<Vec<Finding>> {
 fn removal_finding(shared: &Shared, owner: u32) -> Finding {
     let whose = if shared.options.shared { "the user who created the shared table" } else { "this user" };
     if owner >= FIRST_REGULAR_USER && !DYNAMIC_USERS.contains(&owner) {
-        let what = format!(
+        let message = format!(
             "systemd-logind with RemoveIPC=yes (its default) removes the files of {whose} (id {owner}), and so the \
              locks, from /dev/shm when the last session of that user ends"
         );
-        return Finding::note("logout", what)
+        return Finding::note("logout", message)
             .advice("enable lingering for that user (loginctl enable-linger), or set another directory");
     }
-    let what = format!(
+    let message = format!(
         "systemd removes the files of {whose} (id {owner}), and so the locks, from /dev/shm when the last unit of that \
          user with RemoveIPC=yes or DynamicUser=yes stops"
     );
-    Finding::note("unit", what).advice("set a directory, such as the unit's RuntimeDirectory=")
+    Finding::note("unit", message).advice("set a directory, such as the unit's RuntimeDirectory=")
 }
 
-/// Returns the user whose files systemd may remove, if the table is in `/dev/shm` and that user is not root.
+/// Returns the table's owner if systemd may remove the table, that is, if it is in `/dev/shm` and not owned by root.
 fn owner(shared: &Shared) -> Option<u32> {
     if shared.options.directory.is_some() {
         return None;

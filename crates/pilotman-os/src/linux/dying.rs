@@ -1,12 +1,13 @@
 //! Finds out whether a process that the kernel reports dead has really stopped.
 //!
-//! The lock thread of a process can end a moment before its other threads. One of them may be in a long system call
-//! that writes to the protected resource. So the lock is handed off only when all of them have stopped.
+//! The kernel reports the death when the process's *lock thread*, the owner of its robust futex, ends. That can happen
+//! a moment before the other threads end. One of them may be in a long system call that writes to the protected
+//! resource. So the lock is handed off only when all of them have stopped.
 
 use std::fs;
 
 /// SIGKILL as a bit of a signal mask.
-const SIGKILL: u64 = 1 << 8;
+const SIGKILL_BIT: u64 = 1 << 8;
 
 /// Returns a process's start time in clock ticks, or `None` if the process doesn't exist or is hidden.
 pub(crate) fn start_of(pid: u32) -> Option<u64> {
@@ -14,18 +15,19 @@ pub(crate) fn start_of(pid: u32) -> Option<u64> {
 }
 
 fn parse_start(stat: &[u8]) -> Option<u64> {
-    // The name may contain anything, even half a character where the kernel truncated it. No field after it contains a
-    // parenthesis.
+    // The command name may contain anything, even half a character where the kernel truncated it. No field after it
+    // contains a parenthesis.
     let stat = String::from_utf8_lossy(stat);
     let (_, fields) = stat.rsplit_once(')')?;
     fields.split_ascii_whitespace().nth(19)?.parse().ok()
 }
 
 /// Returns whether all threads of the process have stopped running. A process that called `exec`, or that `/proc`
-/// doesn't show, counts as stopped. `start` is zero if the start time was unknown when the process joined.
+/// doesn't show, counts as stopped. `start` is zero if the start time was unknown when the process joined the lock
+/// table.
 pub(crate) fn has_stopped(pid: u32, start: u64) -> bool {
     match start_of(pid) {
-        Some(other) if start == 0 || other == start => {}
+        Some(actual_start) if start == 0 || actual_start == start => {}
         _ => return true,
     }
     let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else { return true };
@@ -40,7 +42,7 @@ fn may_still_act(status: &str) -> bool {
     let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
     let ended = field("State:").is_none_or(|state| state.starts_with(['Z', 'X']));
     let pending = field("SigPnd:").and_then(|mask| u64::from_str_radix(mask, 16).ok()).unwrap_or(0);
-    !ended && pending & SIGKILL != 0
+    !ended && pending & SIGKILL_BIT != 0
 }
 
 /// Returns whether the process has certainly ended.
@@ -48,7 +50,7 @@ pub(crate) fn is_gone(pid: u32, start: u64) -> bool {
     let Some(process) = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw) else { return true };
     match rustix::process::test_kill_process(process) {
         Err(rustix::io::Errno::SRCH) => true,
-        _ => start != 0 && start_of(pid).is_some_and(|other| other != start),
+        _ => start != 0 && start_of(pid).is_some_and(|actual_start| actual_start != start),
     }
 }
 

@@ -1,4 +1,6 @@
-//! Acquires and releases locks by reading and updating the entries in a bucket's chain.
+//! Acquires and releases locks by reading and updating the entries in the lock table. Each entry is a hold or a wait.
+//! The entries of a hash bucket form a linked list (its *chain*), guarded by a briefly held futex lock (its *latch*). A
+//! *member* is a process's slot in the table.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,7 +10,7 @@ use pilotman_core::backend::AttemptId;
 use pilotman_core::{Error, Result};
 
 use super::latch::{ATTEMPT_TIMEOUT, Latched, RELEASE_TIMEOUT, RETRY_TIMEOUT};
-use super::layout::{ENTRIES, Entry, HELD, LAST_TRY, NAME_BYTES, NOTIFIED, PERMIT, READ, WAITING, WRITE};
+use super::layout::{ENTRIES, Entry, HELD, NAME_BYTES, NOTIFIED, PERMIT, READ, SINCE_IS_LAST_ATTEMPT, WAITING, WRITE};
 use super::process::{Liveness, Process, free_member, has_stopped, is_dead, now};
 use super::slot::Slot;
 use super::wait::Wait;
@@ -22,18 +24,20 @@ const MAX_BLOCKERS: usize = 100;
 const STALLED_WAITER_MS: u64 = 2000;
 
 /// A free lock stays reserved for a notified waiter until its last attempt is this old, in milliseconds.
-const TURN_TIMEOUT_MS: u64 = 500;
+const RESERVATION_TIMEOUT_MS: u64 = 500;
 
 /// The state of one key, as seen by one attempt.
 struct Survey {
     holds: u32,
+    /// A writer holds the lock.
     writes: bool,
     /// Another attempt waits to write.
     writer_waits: bool,
     /// The entry of this attempt, and whether it is a hold.
-    mine: Option<(u32, bool)>,
+    own_entry: Option<(u32, bool)>,
     /// The queue positions of the waiters that were notified and are about to try.
     notified: Vec<u64>,
+    /// The indexes of dead processes' entries.
     dead: Vec<u32>,
 }
 
@@ -47,10 +51,16 @@ pub(crate) enum AttemptResult {
 }
 
 impl Process {
-    /// Makes one attempt. With `waits`, gives up early, since the caller tries again. With `queues`, leaves a free
-    /// lock to earlier waiters.
-    pub(crate) fn attempt(&self, slot: &Slot, id: AttemptId, waits: bool, queues: bool) -> Result<AttemptResult> {
-        match self.try_attempt(slot, id, queues, if waits { RETRY_TIMEOUT } else { ATTEMPT_TIMEOUT }) {
+    /// Makes one attempt. With `waits`, waits only briefly for the latch, since the caller tries again. With
+    /// `respects_queue`, leaves a free lock to earlier waiters.
+    pub(crate) fn attempt(
+        &self,
+        slot: &Slot,
+        id: AttemptId,
+        waits: bool,
+        respects_queue: bool,
+    ) -> Result<AttemptResult> {
+        match self.try_attempt(slot, id, respects_queue, if waits { RETRY_TIMEOUT } else { ATTEMPT_TIMEOUT }) {
             Ok(token) => {
                 self.stalled_owners.clear(slot.bucket());
                 Ok(token.map_or(AttemptResult::Contended, AttemptResult::Granted))
@@ -60,7 +70,7 @@ impl Process {
         }
     }
 
-    fn try_attempt(&self, slot: &Slot, id: AttemptId, queues: bool, timeout: Duration) -> Result<Option<u64>> {
+    fn try_attempt(&self, slot: &Slot, id: AttemptId, respects_queue: bool, timeout: Duration) -> Result<Option<u64>> {
         for _ in 0..2 {
             let mut latched = self.latch(&self.table.buckets[slot.bucket()], timeout)?;
             let mut survey = latched.survey(slot, id)?;
@@ -70,18 +80,18 @@ impl Process {
                 }
                 survey = latched.survey(slot, id)?;
             }
-            if let Some((index, true)) = survey.mine {
+            if let Some((index, true)) = survey.own_entry {
                 return Ok(self.entry(index).map(|entry| entry.token.load(Ordering::Relaxed)));
             }
-            let own = survey.mine.and_then(|(index, _)| self.entry(index));
-            let turn = own.map_or(u64::MAX, |entry| entry.token.load(Ordering::Relaxed));
-            let reserved = survey.notified.iter().filter(|other| queues && **other < turn).count();
+            let own = survey.own_entry.and_then(|(index, _)| self.entry(index));
+            let queue_position = own.map_or(u64::MAX, |entry| entry.token.load(Ordering::Relaxed));
+            let reserved = survey.notified.iter().filter(|other| respects_queue && **other < queue_position).count();
             if !survey.admits(slot, reserved as u32) {
                 self.note_blockers(&latched, slot, id, &survey)?;
                 return Ok(None);
             }
             let token = self.table.header.token.0.fetch_add(1, Ordering::SeqCst) + 1;
-            match survey.mine {
+            match survey.own_entry {
                 Some((index, _)) => {
                     if let Some(entry) = self.entry(index) {
                         entry.limit.store(slot.limit, Ordering::Relaxed);
@@ -104,10 +114,10 @@ impl Process {
             }
             return Ok(Some(token));
         }
-        Err(self.full())
+        Err(self.table_full_error())
     }
 
-    fn full(&self) -> Error {
+    fn table_full_error(&self) -> Error {
         let path = self.table.location.path.display();
         Error::unavailable(format!("the lock table {path} is full: it has {ENTRIES} holds and waits"))
             .with_advice("hold fewer locks at a time, or use another directory for some of them")
@@ -117,9 +127,9 @@ impl Process {
     /// Adds a waiter to the table.
     pub(crate) fn add_waiter(&self, slot: &Slot, id: AttemptId) -> Result<Arc<Wait>> {
         for _ in 0..2 {
-            let turn = self.table.header.turn.0.fetch_add(1, Ordering::SeqCst) + 1;
+            let queue_position = self.table.header.last_queue_position.0.fetch_add(1, Ordering::SeqCst) + 1;
             let mut latched = self.latch(&self.table.buckets[slot.bucket()], RETRY_TIMEOUT)?;
-            if latched.add(slot, id, WAITING, turn) {
+            if latched.add(slot, id, WAITING, queue_position) {
                 let index = latched.added;
                 drop(latched);
                 let wait = Arc::new(Wait::new(index));
@@ -129,11 +139,11 @@ impl Process {
             drop(latched);
             self.sweep(RETRY_TIMEOUT)?;
         }
-        Err(self.full())
+        Err(self.table_full_error())
     }
 
-    /// Removes the entry of an attempt: its wait, or its hold if `holds`. Returns whether others wait if it was a hold,
-    /// and `None` if there was nothing to remove. After an error, the lock thread tries again in the background.
+    /// Removes the entry of an attempt: its wait, or its hold if `holds`. If it removed a hold, returns whether others
+    /// wait; otherwise returns `None`. After an error, the lock thread tries again in the background.
     pub(crate) fn release(&self, slot: &Slot, id: AttemptId, holds: bool, timeout: Duration) -> Result<Option<bool>> {
         self.try_release(slot, id, holds, timeout).map_err(|error| {
             // Queue the release for a retry, because the caller may not try again.
@@ -204,7 +214,7 @@ impl Process {
     /// remove.
     pub(super) fn sweep(&self, timeout: Duration) -> Result<bool> {
         let mut dead = Vec::new();
-        let mut all = true;
+        let mut is_complete = true;
         for member in self.table.members.iter() {
             let word = member.word.load(Ordering::SeqCst);
             if is_dead(word) {
@@ -212,7 +222,7 @@ impl Process {
                 if has_stopped(member) {
                     dead.push((member, word, generation));
                 } else {
-                    all = false;
+                    is_complete = false;
                 }
             }
         }
@@ -225,7 +235,7 @@ impl Process {
                 // A process was stopped while it changed this chain. Continue with the others.
                 Err(error) => {
                     tracing::debug!(%error, "can't sweep a chain of the table yet");
-                    all = false;
+                    is_complete = false;
                 }
             }
         }
@@ -237,33 +247,34 @@ impl Process {
                 let _ = entry.owner.compare_exchange(owner, 0, Ordering::SeqCst, Ordering::SeqCst);
             }
         }
-        if all {
+        if is_complete {
             for (member, word, generation) in dead {
-                // Another process may have used this member since, and died. Whether that one has stopped is unknown.
+                // Another process may have used this member since, and died. That process may still have running
+                // threads.
                 if member.generation.load(Ordering::SeqCst) == generation {
                     free_member(member, word);
                 }
             }
         }
-        Ok(all)
+        Ok(is_complete)
     }
 
     /// Records the processes that block this waiter, so that the lock thread can watch for their death.
     fn note_blockers(&self, latched: &Latched<'_>, slot: &Slot, id: AttemptId, survey: &Survey) -> Result<()> {
-        let Some((mine, false)) = survey.mine else { return Ok(()) };
+        let Some((own_entry, false)) = survey.own_entry else { return Ok(()) };
         let Some(wait) = lock(&self.waits).get(&id).cloned() else { return Ok(()) };
         let mut blockers = Vec::new();
         latched.each(|index, entry| {
             let owner = entry.owner.load(Ordering::Relaxed);
             // Include waiters: a notified waiter that dies before its attempt can't notify the next one.
-            if index != mine && has_key(entry, slot.key) && owner != self.owner && !blockers.contains(&owner) {
+            if index != own_entry && has_key(entry, slot.key) && owner != self.owner && !blockers.contains(&owner) {
                 blockers.push(owner);
             }
             blockers.len() < MAX_BLOCKERS
         })?;
-        if let Some(entry) = self.entry(mine) {
+        if let Some(entry) = self.entry(own_entry) {
             entry.since.store(now(), Ordering::Relaxed);
-            entry.limit.store(LAST_TRY, Ordering::Relaxed);
+            entry.limit.store(SINCE_IS_LAST_ATTEMPT, Ordering::Relaxed);
             entry.state.store(WAITING, Ordering::SeqCst);
         }
         if wait.set_blockers(blockers) {
@@ -275,7 +286,7 @@ impl Process {
 
 /// Returns whether a waiter has gone so long without an attempt that it is considered stopped.
 pub(super) fn is_stalled(entry: &Entry) -> bool {
-    entry.limit.load(Ordering::Relaxed) == LAST_TRY
+    entry.limit.load(Ordering::Relaxed) == SINCE_IS_LAST_ATTEMPT
         && now().abs_diff(entry.since.load(Ordering::Relaxed)) > STALLED_WAITER_MS
 }
 
@@ -305,8 +316,14 @@ impl Survey {
 
 impl Latched<'_> {
     fn survey(&self, slot: &Slot, id: AttemptId) -> Result<Survey> {
-        let mut survey =
-            Survey { holds: 0, writes: false, writer_waits: false, mine: None, notified: Vec::new(), dead: Vec::new() };
+        let mut survey = Survey {
+            holds: 0,
+            writes: false,
+            writer_waits: false,
+            own_entry: None,
+            notified: Vec::new(),
+            dead: Vec::new(),
+        };
         self.each(|index, entry| {
             if !has_key(entry, slot.key) {
                 return true;
@@ -315,7 +332,7 @@ impl Latched<'_> {
             let holds = entry.state.load(Ordering::Relaxed) == HELD;
             let writes = entry.kind.load(Ordering::Relaxed) == WRITE;
             if owner == self.process.owner && attempt_of(entry) == id {
-                survey.mine = Some((index, holds));
+                survey.own_entry = Some((index, holds));
             } else if owner != self.process.owner && self.process.liveness(owner) == Liveness::Dead {
                 survey.dead.push(index);
             } else if holds {
@@ -325,7 +342,7 @@ impl Latched<'_> {
                 survey.writer_waits |= writes && !is_stalled(entry);
                 if entry.state.load(Ordering::Relaxed) == NOTIFIED
                     && entry.kind.load(Ordering::Relaxed) == slot.kind
-                    && now().abs_diff(entry.since.load(Ordering::Relaxed)) <= TURN_TIMEOUT_MS
+                    && now().abs_diff(entry.since.load(Ordering::Relaxed)) <= RESERVATION_TIMEOUT_MS
                 {
                     survey.notified.push(entry.token.load(Ordering::Relaxed));
                 }
@@ -353,9 +370,9 @@ impl Latched<'_> {
         let kept = if name.len() <= NAME_BYTES { name } else { &[] };
         entry.length.store(kept.len() as u32, Ordering::Relaxed);
         for (word, bytes) in entry.name.iter().zip(kept.chunks(8)) {
-            let mut whole = [0; 8];
-            whole[..bytes.len()].copy_from_slice(bytes);
-            word.store(u64::from_le_bytes(whole), Ordering::Relaxed);
+            let mut padded = [0; 8];
+            padded[..bytes.len()].copy_from_slice(bytes);
+            word.store(u64::from_le_bytes(padded), Ordering::Relaxed);
         }
         self.link(index, entry);
         self.added = index;
@@ -386,8 +403,8 @@ impl Latched<'_> {
     }
 
     /// Notifies the waiter that has waited longest among those not notified yet. Writers come first, since a waiting
-    /// writer keeps readers out. With `readers`, does nothing if a writer waits.
-    pub(super) fn notify_next(&mut self, key: [u64; 2], readers: bool) -> Result<()> {
+    /// writer keeps readers out. With `readers_only`, does nothing if a writer waits.
+    pub(super) fn notify_next(&mut self, key: [u64; 2], readers_only: bool) -> Result<()> {
         let mut first: Option<(bool, u64, u32)> = None;
         self.each(|index, entry| {
             if has_key(entry, key) && entry.state.load(Ordering::Relaxed) == WAITING {
@@ -398,7 +415,7 @@ impl Latched<'_> {
         })?;
         let Some((_, _, index)) = first else { return Ok(()) };
         let Some(entry) = self.process.entry(index) else { return Ok(()) };
-        if !readers || entry.kind.load(Ordering::Relaxed) == READ {
+        if !readers_only || entry.kind.load(Ordering::Relaxed) == READ {
             entry.state.store(NOTIFIED, Ordering::SeqCst);
             self.notify(entry.owner.load(Ordering::Relaxed));
         }
@@ -425,11 +442,11 @@ impl Latched<'_> {
         self.notify_next(key, false)
     }
 
-    /// Breaks the holds of a key for which `wanted` returns `true`.
-    pub(super) fn break_holds(&mut self, key: [u64; 2], mut wanted: impl FnMut(&Entry) -> bool) -> Result<()> {
+    /// Breaks the holds of a key for which `should_break` returns `true`.
+    pub(super) fn break_holds(&mut self, key: [u64; 2], mut should_break: impl FnMut(&Entry) -> bool) -> Result<()> {
         for index in self.entries()? {
             let Some(entry) = self.process.entry(index) else { continue };
-            if !has_key(entry, key) || entry.state.load(Ordering::Relaxed) != HELD || !wanted(entry) {
+            if !has_key(entry, key) || entry.state.load(Ordering::Relaxed) != HELD || !should_break(entry) {
                 continue;
             }
             let owner = entry.owner.load(Ordering::Relaxed);

@@ -5,7 +5,7 @@ use std::path::Path;
 use pilotman_core::Error;
 use rustix::io::Errno;
 
-/// Returns the error for a failed call that changed nothing.
+/// Returns the error for a failed call that changed nothing. `what` begins the message, such as "can't open".
 pub(crate) fn failed(what: &str, path: &Path, errno: Errno) -> Error {
     let message = format!("{what} {}", path.display());
     let (error, advice) = match errno {

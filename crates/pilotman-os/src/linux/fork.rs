@@ -1,18 +1,18 @@
-//! Detects forks, so that a child doesn't use its parent's table membership.
+//! Detects forks, so that a child doesn't act as its parent in the lock table.
 
 use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 static GENERATION: AtomicU32 = AtomicU32::new(0);
 
-/// Returns the number of forks between the process that called [`count`] first and this one. A bare `clone` is not
-/// counted.
+/// Returns the number of forks between the process that first called [`start_counting`] and this one. A bare `clone` is
+/// not counted.
 pub(crate) fn generation() -> u32 {
     GENERATION.load(Ordering::Relaxed)
 }
 
 /// Starts to count forks.
-pub(crate) fn count() {
+pub(crate) fn start_counting() {
     extern "C" fn in_child() {
         GENERATION.fetch_add(1, Ordering::Relaxed);
     }

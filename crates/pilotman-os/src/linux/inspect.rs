@@ -13,7 +13,7 @@ use super::latch::RETRY_TIMEOUT;
 use super::layout::{Entry, HELD, NAME_BYTES, WRITE};
 use super::process::{Liveness, Process};
 use super::shared::Shared;
-use super::slot::{DOMAINS, Slot, bucket, domain, key, physical, primitive_name};
+use super::slot::{DOMAINS, Slot, bucket, domain, key, physical_name, primitive_name};
 use super::stalled_owner::{STALL_TIMEOUT, stalled_thread};
 use super::watch::BUSY_RETRY_INTERVAL;
 
@@ -22,11 +22,11 @@ pub(crate) async fn inspect(shared: &Shared, target: &Target) -> Result<Inspecti
     let slot = Slot::new(shared.options.names, &shared.location, target)?;
     let mut inspection = Inspection::default();
     inspection.name = Some(target.name.as_str().to_owned());
-    inspection.physical = physical(&shared.location, domain(slot.kind), slot.key);
+    inspection.physical = physical_name(&shared.location, domain(slot.kind), slot.key);
     inspection.waiters = Some(0);
     let Some(process) = shared.existing()? else { return Ok(inspection) };
-    let own = [domain(slot.kind)];
-    for name in if target.name.is_physical() { &own[..] } else { &DOMAINS } {
+    let own_domain = [domain(slot.kind)];
+    for name in if target.name.is_physical() { &own_domain[..] } else { &DOMAINS } {
         let key = match target.name.is_physical() {
             true => slot.key,
             false => key(shared.options.names, name, target.name.as_str())?,
@@ -59,7 +59,7 @@ pub(crate) async fn list(shared: &Shared) -> Result<Vec<Inspection>> {
             continue;
         }
         for snapshot in retry_while_stalled(shared, || Snapshot::all(&process, index)).await? {
-            let physical = physical(&shared.location, domain(snapshot.kind), snapshot.key);
+            let physical = physical_name(&shared.location, domain(snapshot.kind), snapshot.key);
             let inspection = found.entry(physical).or_insert_with_key(|physical| {
                 let mut inspection = Inspection::default();
                 inspection.name.clone_from(&snapshot.name);
@@ -82,19 +82,21 @@ pub(crate) async fn force_release(shared: &Shared, target: &Target, shown: Optio
         let mut latched = process.latch(&process.table.buckets[slot.bucket()], RETRY_TIMEOUT)?;
         latched.break_holds(slot.key, |entry| {
             let snapshot = Snapshot::from_entry(entry);
-            // Tokens are unique.
-            let wanted = shown.is_none_or(|shown| shown.iter().any(|holder| holder.token == Some(snapshot.token)));
-            if wanted {
+            // Tokens are unique, so a token identifies a hold.
+            let should_break =
+                shown.is_none_or(|shown| shown.iter().any(|holder| holder.token == Some(snapshot.token)));
+            if should_break {
                 broken.push(snapshot);
             }
-            wanted
+            should_break
         })
     })
     .await?;
     Ok(broken.iter().filter(|snapshot| !snapshot.is_dead(&process)).map(|snapshot| snapshot.holder(&process)).collect())
 }
 
-/// Repeats `work` while another process holds the latch, without blocking this thread.
+/// Repeats `work` while another process holds the *latch* (the internal lock on a hash bucket of the table), without
+/// blocking this thread.
 async fn retry_while_stalled<T>(shared: &Shared, mut work: impl FnMut() -> Result<T>) -> Result<T> {
     let start = Instant::now();
     loop {
@@ -120,7 +122,7 @@ struct Snapshot {
 }
 
 impl Snapshot {
-    /// Copies the entries of a chain.
+    /// Copies all entries of a bucket.
     fn all(process: &Process, bucket: usize) -> Result<Vec<Self>> {
         let mut all = Vec::new();
         process.latch(&process.table.buckets[bucket], RETRY_TIMEOUT)?.each(|_, entry| {

@@ -1,4 +1,5 @@
-//! Joins a table: starts the lock thread, which claims a member slot for this process.
+//! Joins a lock table by starting the *lock thread*, which claims one of the table's per-process slots (a *member*).
+//! Other processes consider this process alive for as long as that thread runs.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
@@ -23,7 +24,7 @@ const PANIC_PAUSE: Duration = Duration::from_millis(10);
 /// Returns this process as a member of the table at `location`, and joins the table if necessary.
 pub(crate) fn join(location: &TablePath) -> Result<Arc<Process>> {
     static JOINED: Mutex<Vec<Weak<Process>>> = Mutex::new(Vec::new());
-    fork::count();
+    fork::start_counting();
     let mut joined = lock(&JOINED);
     joined.retain(|process| process.strong_count() > 0);
     let known = joined.iter().filter_map(Weak::upgrade).find(|process| {
@@ -41,18 +42,18 @@ fn start(table: Arc<Table>) -> Result<Arc<Process>> {
     // Leaked, because the thread and the kernel use it until the thread ends.
     let robust: &'static Robust = Box::leak(Box::new(Robust::new()));
     let (report, reported) = mpsc::channel();
-    let slot: Arc<OnceLock<Weak<Process>>> = Arc::default();
-    let (thread_table, thread_slot) = (table.clone(), slot.clone());
+    let process_cell: Arc<OnceLock<Weak<Process>>> = Arc::default();
+    let (thread_table, thread_cell) = (table.clone(), process_cell.clone());
     let fail = |errno| failed("can't join the lock table", &table.location.path, errno);
     let started = std::thread::Builder::new().name("pilotman-os".into()).stack_size(256 * 1024).spawn(move || {
         let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
         let claimed = robust.register().and_then(|()| claim(&thread_table, robust, tid));
         let index = claimed.ok().flatten();
-        // The receiver waits for this.
+        // This can't fail, because `start` is waiting for the message.
         let _ = report.send(claimed.map(|index| (tid, index)));
         if let Some(index) = index {
             // If this thread ended, so would all holds. The pause avoids a tight loop if the code panics repeatedly.
-            while !catch_panic(|| thread::run(&thread_table, &thread_slot, index)) {
+            while !catch_panic(|| thread::run(&thread_table, &thread_cell, index)) {
                 std::thread::sleep(PANIC_PAUSE);
             }
         }
@@ -72,9 +73,9 @@ fn start(table: Arc<Table>) -> Result<Arc<Process>> {
         Err(_) => return Err(fail(Errno::AGAIN)),
     };
     let process = Arc::new(Process::new(table, robust, tid, index));
-    slot.get_or_init(|| Arc::downgrade(&process));
+    process_cell.get_or_init(|| Arc::downgrade(&process));
     process.wake(process.member());
-    // Otherwise dead members would pile up in a table on which nobody waits.
+    // Remove dead processes now, or they would pile up in a table on which nobody waits.
     if let Err(error) = process.sweep(ATTEMPT_TIMEOUT) {
         tracing::debug!(%error, "can't remove the entries of dead processes yet");
     }
@@ -97,7 +98,7 @@ fn claim(table: &Table, robust: &'static Robust, tid: u32) -> Result<Option<u32>
             member.start.store(dying::start_of(pid).unwrap_or(0), Ordering::SeqCst);
             member.user.store(rustix::process::geteuid().as_raw(), Ordering::SeqCst);
             member.generation.fetch_add(1, Ordering::SeqCst);
-            robust.cover(&member.word);
+            robust.set_process_futex(&member.word);
             member.word.store(tid, Ordering::SeqCst);
             return Ok(Some(index as u32));
         }

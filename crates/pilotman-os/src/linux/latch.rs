@@ -1,5 +1,6 @@
 //! Bucket latches. A latch is a futex lock, held for a fraction of a microsecond while a process reads or changes the
-//! bucket's chain. If its owner dies, the next owner repairs the chain.
+//! *chain*, the linked list of holds and waits in one hash bucket of the table. If the latch's owner dies, the next
+//! owner repairs the chain.
 
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -34,6 +35,7 @@ pub(crate) struct Latched<'a> {
     bucket: &'a Bucket,
     /// Where the search for a free entry starts.
     next_free: MutexGuard<'a, usize>,
+    /// The processes to wake when the latch is released, as [`Entry::owner`] values.
     notify: Vec<u64>,
     /// The index of the last added entry.
     pub(super) added: u32,
@@ -68,9 +70,9 @@ impl Process {
         mut next_free: MutexGuard<'a, usize>,
         timeout: Duration,
     ) -> Result<Latched<'a>> {
-        let (mut since, mut waiters) = (None, 0);
+        let (mut since, mut waiters_bit) = (None, 0);
         loop {
-            let result = self.try_latch(&bucket.latch, waiters);
+            let result = self.try_latch(&bucket.latch, waiters_bit);
             if let LatchResult::Taken(abandoned) = result {
                 let latched = Latched { process: self, bucket, next_free, notify: Vec::new(), added: 0 };
                 if abandoned {
@@ -81,29 +83,29 @@ impl Process {
             self.robust.end();
             drop(next_free);
             let waited = since.get_or_insert_with(Instant::now).elapsed();
-            let Some(rest) = timeout.checked_sub(waited) else {
+            let Some(remaining) = timeout.checked_sub(waited) else {
                 return Err(latch_timeout(if let LatchResult::Owned(word) = result { word & TID } else { 0 }));
             };
             match result {
-                LatchResult::Owned(word) => self.sleep_on(&bucket.latch, word, rest),
+                LatchResult::Owned(word) => self.sleep_on(&bucket.latch, word, remaining),
                 _ => std::thread::sleep(Duration::from_micros(50)),
             }
             // Other processes may sleep on this latch, too.
-            waiters = WAITERS;
+            waiters_bit = WAITERS;
             next_free = lock(&self.next_free);
             self.robust.begin(&bucket.latch);
         }
     }
 
-    fn try_latch(&self, latch: &AtomicU32, waiters: u32) -> LatchResult {
-        if latch.compare_exchange(0, self.tid | waiters, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
+    fn try_latch(&self, latch: &AtomicU32, waiters_bit: u32) -> LatchResult {
+        if latch.compare_exchange(0, self.tid | waiters_bit, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
             return LatchResult::Taken(false);
         }
         let mut spins = 0;
         loop {
             let word = latch.load(Ordering::SeqCst);
-            let take = |waiters: u32| {
-                latch.compare_exchange(word, self.tid | waiters, Ordering::SeqCst, Ordering::SeqCst).is_ok()
+            let take = |waiters_bit: u32| {
+                latch.compare_exchange(word, self.tid | waiters_bit, Ordering::SeqCst, Ordering::SeqCst).is_ok()
             };
             if word & TID != 0 {
                 spins += 1;
@@ -112,7 +114,7 @@ impl Process {
                 }
                 std::hint::spin_loop();
             } else if word & DIED == 0 {
-                if take(waiters) {
+                if take(waiters_bit) {
                     return LatchResult::Taken(false);
                 }
             } else if !self.all_stopped() {
@@ -133,13 +135,13 @@ impl Process {
         let limit = Timespec { tv_sec: 0, tv_nsec: i64::from(limit.subsec_nanos()) };
         let slept = futex::wait(latch, futex::Flags::empty(), waited, Some(&limit));
         if slept == Err(Errno::TIMEDOUT) && self.is_orphan(word & TID) {
-            // The latch was taken by a thread that briefly outlived its process's lock thread. The kernel doesn't mark
-            // such a latch as abandoned.
+            // The latch was taken by a thread that briefly outlived its process's lock thread, which owns the robust
+            // futex list. The kernel doesn't mark such a latch as abandoned.
             let _ = latch.compare_exchange(waited, DIED | WAITERS, Ordering::SeqCst, Ordering::SeqCst);
         }
     }
 
-    /// Returns whether no living process of the table has this thread.
+    /// Returns whether `tid` belongs to no living process of the table, and no dead process still has running threads.
     fn is_orphan(&self, tid: u32) -> bool {
         self.table.members.iter().all(|member| member.word.load(Ordering::SeqCst) & TID != tid) && self.all_stopped()
     }
@@ -158,11 +160,11 @@ impl Latched<'_> {
 
     /// Calls `visit` with each entry until it returns `false`. `visit` may remove the entry from the chain.
     pub(super) fn each(&self, mut visit: impl FnMut(u32, &Entry) -> bool) -> Result<()> {
-        let mut at = self.bucket.head.load(Ordering::Relaxed);
+        let mut link_value = self.bucket.head.load(Ordering::Relaxed);
         for _ in 0..=ENTRIES {
-            let Some(index) = at.checked_sub(1) else { return Ok(()) };
+            let Some(index) = link_value.checked_sub(1) else { return Ok(()) };
             let Some(entry) = self.process.entry(index) else { break };
-            at = entry.next.load(Ordering::Relaxed);
+            link_value = entry.next.load(Ordering::Relaxed);
             if !visit(index, entry) {
                 return Ok(());
             }
@@ -196,9 +198,9 @@ impl Latched<'_> {
         for step in 0..ENTRIES {
             let index = (*self.next_free + step) % ENTRIES;
             let entry = &self.process.table.entries[index];
-            let unused = &self.process.table.header.unused.0;
-            if unused.load(Ordering::Relaxed) <= index as u32 {
-                unused.fetch_max(index as u32 + 1, Ordering::SeqCst);
+            let first_unused = &self.process.table.header.first_unused.0;
+            if first_unused.load(Ordering::Relaxed) <= index as u32 {
+                first_unused.fetch_max(index as u32 + 1, Ordering::SeqCst);
             }
             if entry.owner.load(Ordering::Relaxed) == 0
                 && entry.owner.compare_exchange(0, self.process.owner, Ordering::SeqCst, Ordering::SeqCst).is_ok()
@@ -226,16 +228,17 @@ impl Latched<'_> {
         if head.load(Ordering::Relaxed) == index + 1 {
             head.store(next, Ordering::SeqCst);
         } else {
-            self.each(|_, before| {
-                let found = before.next.load(Ordering::Relaxed) == index + 1;
+            self.each(|_, previous| {
+                let found = previous.next.load(Ordering::Relaxed) == index + 1;
                 if found {
-                    before.next.store(next, Ordering::SeqCst);
+                    previous.next.store(next, Ordering::SeqCst);
                 }
                 !found
             })?;
         }
         entry.bucket.store(0, Ordering::SeqCst);
-        // From here on, a sweep may free it too, and another process may claim it.
+        // Compare the owner: from here on, a sweep for dead processes may free the entry, and another process may claim
+        // it.
         let _ = entry.owner.compare_exchange(owner, 0, Ordering::SeqCst, Ordering::SeqCst);
         *self.next_free = index as usize;
         Ok(())

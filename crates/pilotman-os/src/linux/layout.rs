@@ -13,7 +13,7 @@ pub(crate) const ENTRIES: usize = 32_768;
 pub(crate) const NAME_BYTES: usize = 104;
 
 /// The maximum length of a process's labels, in bytes.
-pub(crate) const LABELS: usize = 28;
+pub(crate) const LABEL_BYTES: usize = 28;
 
 /// Identifies a file as a table of this layout.
 pub(crate) const MAGIC: u64 = u64::from_le_bytes(*b"pltmn-o1");
@@ -30,7 +30,7 @@ pub(crate) const WAITING: u32 = 2;
 pub(crate) const NOTIFIED: u32 = 3;
 
 /// Stored in a waiter's [`Entry::limit`] to indicate that [`Entry::since`] is the time of its last attempt.
-pub(crate) const LAST_TRY: u32 = u32::MAX;
+pub(crate) const SINCE_IS_LAST_ATTEMPT: u32 = u32::MAX;
 
 /// Kinds of an entry.
 pub(crate) const MUTEX: u32 = 1;
@@ -56,15 +56,15 @@ pub(crate) struct Header {
     /// The last fencing token of any lock in the table.
     pub(crate) token: CachePadded<AtomicU64>,
     /// The last queue position assigned to a waiter.
-    pub(crate) turn: CachePadded<AtomicU64>,
+    pub(crate) last_queue_position: CachePadded<AtomicU64>,
     /// The high-water mark: entries from this index on have never been used, and scans skip them.
-    pub(crate) unused: CachePadded<AtomicU32>,
+    pub(crate) first_unused: CachePadded<AtomicU32>,
 }
 
 impl Layout {
     /// Returns the entries that have ever been used.
     pub(crate) fn used(&self) -> &[Entry] {
-        let used = self.header.unused.0.load(Ordering::SeqCst) as usize;
+        let used = self.header.first_unused.0.load(Ordering::SeqCst) as usize;
         &self.entries[..used.min(ENTRIES)]
     }
 }
@@ -76,10 +76,10 @@ pub(crate) struct CachePadded<T>(pub(crate) T);
 /// The slot of one process that uses the table.
 #[repr(C, align(64))]
 pub(crate) struct Member {
-    /// The futex word, which holds the id of the process's lock thread, or zero if the slot is free. The kernel sets
-    /// `DIED` when the thread ends.
+    /// The futex word, which holds the id of the process's *lock thread* (see `thread.rs`), or zero if the slot is
+    /// free. The kernel sets `DIED` when the thread ends.
     pub(crate) word: AtomicU32,
-    /// Incremented and woken when the process has something to check.
+    /// The futex on which the lock thread sleeps. Incrementing and waking it makes that thread check the table.
     pub(crate) inbox: AtomicU32,
     /// The number of processes that have used this member.
     pub(crate) generation: AtomicU32,
@@ -90,26 +90,26 @@ pub(crate) struct Member {
     /// The id of the thread that claimed this member. It is set before the other fields, and cleared after them.
     pub(crate) claimed: AtomicU32,
     /// The generation that wrote the labels. The first pilotman version neither writes nor clears them.
-    pub(crate) labelled: AtomicU32,
+    pub(crate) labels_generation: AtomicU32,
     /// The labels of the process, padded with zeros.
-    pub(crate) labels: [AtomicU32; LABELS / 4],
+    pub(crate) labels: [AtomicU32; LABEL_BYTES / 4],
 }
 
 impl Member {
-    /// Stores up to [`LABELS`] bytes of the process's labels.
+    /// Stores up to [`LABEL_BYTES`] bytes of the process's labels.
     pub(crate) fn set_labels(&self, labels: &str) {
-        let mut bytes = [0; LABELS];
-        let length = labels.len().min(LABELS);
+        let mut bytes = [0; LABEL_BYTES];
+        let length = labels.len().min(LABEL_BYTES);
         bytes[..length].copy_from_slice(&labels.as_bytes()[..length]);
         for (word, bytes) in self.labels.iter().zip(bytes.chunks_exact(4)) {
             word.store(bytes.iter().rev().fold(0, |word, byte| word << 8 | u32::from(*byte)), Ordering::Relaxed);
         }
-        self.labelled.store(self.generation.load(Ordering::SeqCst), Ordering::Release);
+        self.labels_generation.store(self.generation.load(Ordering::SeqCst), Ordering::Release);
     }
 
     /// Returns the labels of the process, which may be empty.
     pub(crate) fn labels(&self) -> String {
-        if self.labelled.load(Ordering::Acquire) != self.generation.load(Ordering::SeqCst) {
+        if self.labels_generation.load(Ordering::Acquire) != self.generation.load(Ordering::SeqCst) {
             return String::new();
         }
         let bytes: Vec<u8> = self.labels.iter().flat_map(|word| word.load(Ordering::Relaxed).to_le_bytes()).collect();
@@ -117,7 +117,7 @@ impl Member {
     }
 }
 
-/// A chain of entries, and the latch that guards it.
+/// A linked list of entries (a *chain*), and the futex lock that guards it (the *latch*).
 #[repr(C)]
 pub(crate) struct Bucket {
     pub(crate) latch: AtomicU32,
@@ -138,13 +138,14 @@ pub(crate) struct Entry {
     pub(crate) state: AtomicU32,
     /// The token of a hold, or the queue position of a wait.
     pub(crate) token: AtomicU64,
-    /// Milliseconds since 1970 at which the hold or wait began. For a wait with [`LAST_TRY`] as `limit`, when it last
-    /// tried.
+    /// Milliseconds since 1970 at which the hold or wait began. For a wait with [`SINCE_IS_LAST_ATTEMPT`] as `limit`,
+    /// the time of its last attempt.
     pub(crate) since: AtomicU64,
     pub(crate) attempt: [AtomicU64; 2],
+    /// The length of `name`, in bytes.
     pub(crate) length: AtomicU32,
-    /// The number of permits of a semaphore. For a wait, [`LAST_TRY`] if `since` is the time of its last attempt. The
-    /// first pilotman version doesn't set that marker.
+    /// A semaphore's number of permits. For a wait, [`SINCE_IS_LAST_ATTEMPT`] if `since` is the time of its last
+    /// attempt. The first pilotman version doesn't set that marker.
     pub(crate) limit: AtomicU32,
     pub(crate) name: [AtomicU64; NAME_BYTES / 8],
 }

@@ -1,6 +1,6 @@
 //! The Linux implementation: a lock table in shared memory, and one robust futex for each process.
 //!
-//! The main modules depend on each other in one direction: `backend`, `watch`, `shared`, `join`, `thread`, `entries`,
+//! The main modules, from the highest layer to the lowest: `backend`, `watch`, `shared`, `join`, `thread`, `entries`,
 //! `latch`, `process`, `table`, `layout`.
 
 mod backend;

@@ -23,18 +23,21 @@ const TABLE_CHECK_INTERVAL_MS: u64 = 1000;
 pub(crate) struct Process {
     pub(crate) table: Arc<Table>,
     pub(crate) robust: &'static Robust,
-    /// The id of the lock thread.
+    /// The id of the *lock thread*, which owns this process's robust futex and wakes its waiters.
     pub(crate) tid: u32,
+    /// The index of this process's slot (its [`Member`]) in the table.
     index: u32,
     /// The [`Entry::owner`] value of this process's entries.
     pub(crate) owner: u64,
     /// The fork generation in which this membership was created.
     generation: u32,
-    /// Guards the pending entry of the robust list. The value is where the search for a free entry starts.
+    /// Where the search for a free table entry starts. The mutex also limits this process to one bucket lock (*latch*)
+    /// at a time, because the robust list can name only one pending futex.
     pub(super) next_free: Mutex<usize>,
     pub(super) waits: Mutex<HashMap<AttemptId, Arc<Wait>>>,
     /// Holds whose loss is watched, with their entries.
     pub(super) observed: Mutex<HashMap<AttemptId, (u32, Events)>>,
+    /// The size of `observed`, readable without its mutex.
     pub(super) observers: AtomicUsize,
     /// When the path of the table was last checked.
     last_check: AtomicU64,

@@ -2,8 +2,9 @@
 //! left by a dead owner, and wakes one waiter. A forked child doesn't inherit the list.
 //!
 //! A guard may be dropped on any thread, and the thread that took the lock may have ended long ago. So the list belongs
-//! to the lock thread, which lives as long as the process, and other threads only write to the memory that the kernel
-//! reads. The list has one entry, the futex word of the process, and a pending entry, the latch in use.
+//! to a dedicated *lock thread*, which lives as long as the process, and other threads only write to the memory that
+//! the kernel reads. The list's only entry is the futex word of the process. Its `pending` pointer names the *latch*
+//! (the futex lock on a bucket of the table) that the process is taking or holding.
 
 use std::sync::atomic::{AtomicIsize, AtomicPtr, AtomicU32, Ordering};
 
@@ -49,7 +50,7 @@ impl Robust {
     }
 
     /// Sets the futex word of the process. Call this before the thread id is written to the word.
-    pub(crate) fn cover(&self, word: &AtomicU32) {
+    pub(crate) fn set_process_futex(&self, word: &AtomicU32) {
         let offset = (&raw const *word as isize).wrapping_sub(&raw const self.node as isize);
         self.offset.store(offset, Ordering::SeqCst);
     }
@@ -84,7 +85,7 @@ mod tests {
         std::thread::spawn(move || {
             let tid = rustix::thread::gettid().as_raw_nonzero().get() as u32;
             robust.register().unwrap();
-            robust.cover(&WORD);
+            robust.set_process_futex(&WORD);
             WORD.store(tid, Ordering::SeqCst);
             robust.begin(&LATCH);
             LATCH.store(tid | WAITERS, Ordering::SeqCst);

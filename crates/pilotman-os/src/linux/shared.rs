@@ -9,7 +9,7 @@ use pilotman_core::random::{Random, SystemRandom};
 use pilotman_core::{Error, Result};
 
 use super::join::join;
-use super::layout::LABELS;
+use super::layout::LABEL_BYTES;
 use super::process::{Process, now};
 use super::table::TablePath;
 use crate::OsOptions;
@@ -75,31 +75,31 @@ impl Shared {
         joined.retain(|process| process.is_this_process() && process.is_used());
         let process = join(&self.location)?;
         if let Some(environment) = self.environment().filter(|environment| !environment.labels().is_empty()) {
-            process.member().set_labels(environment.labelled("", LABELS + 1).trim_start());
+            process.member().set_labels(environment.labelled("", LABEL_BYTES + 1).trim_start());
         }
         joined.push(process.clone());
         Ok(process)
     }
 
     /// Calls `work` with each table that may contain holds, newest first, until it returns a value.
-    pub(crate) fn find<T>(&self, mut work: impl FnMut(&Process) -> Result<Option<T>>) -> Result<Option<T>> {
+    pub(crate) fn find_in_tables<T>(&self, mut work: impl FnMut(&Process) -> Result<Option<T>>) -> Result<Option<T>> {
         let (last, others) = {
             let joined = lock(&self.joined);
-            let mut here = joined.iter().rev().filter(|process| process.is_this_process());
-            let last = here.next().cloned();
+            let mut not_inherited = joined.iter().rev().filter(|process| process.is_this_process());
+            let last = not_inherited.next().cloned();
             // Usually there is no other table, and so no allocation.
-            (last, here.cloned().collect::<Vec<_>>())
+            (last, not_inherited.cloned().collect::<Vec<_>>())
         };
         // An error with one table must not hide what is in another.
-        let mut failed = None;
+        let mut first_error = None;
         for process in last.into_iter().chain(others) {
             match work(&process) {
                 Ok(None) => {}
                 Ok(found) => return Ok(found),
-                Err(error) => failed = failed.or(Some(error)),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        failed.map_or(Ok(None), Err)
+        first_error.map_or(Ok(None), Err)
     }
 
     /// Returns the current table, or `None` if it does not exist yet. Never creates it.

@@ -20,6 +20,7 @@ pub(crate) struct Slot {
 /// The kinds of locks that one name can have. They are independent of each other.
 pub(crate) const DOMAINS: [&str; 3] = ["mutex", "rw", "permit"];
 
+/// Returns which of the [`DOMAINS`] an entry's kind belongs to.
 pub(crate) fn domain(kind: u32) -> &'static str {
     match kind {
         READ | WRITE => "rw",
@@ -80,23 +81,23 @@ pub(crate) fn key(rule: NameRule, domain: &str, name: &str) -> Result<[u64; 2]> 
     }
     hash.update(physical.as_bytes());
     let digest = hash.finalize();
-    let word = |at: usize| digest[at..at + 8].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
+    let word = |offset: usize| digest[offset..offset + 8].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
     Ok([word(0), word(8)])
 }
 
 /// Returns the physical name of a lock.
-pub(crate) fn physical(location: &TablePath, domain: &str, key: [u64; 2]) -> String {
+pub(crate) fn physical_name(location: &TablePath, domain: &str, key: [u64; 2]) -> String {
     format!("{}#{domain}-{}", location.path.display(), hex(key))
 }
 
-/// Parses a name that [`physical`] returned.
+/// Parses a name that [`physical_name`] returned.
 fn key_of_physical(location: &TablePath, domain: &str, name: &str) -> Result<[u64; 2]> {
     let words = name.rsplit_once(&format!("#{domain}-")).and_then(|(table, key)| {
         let word = |range| u64::from_str_radix(key.get(range)?, 16).ok();
         Some((table, [word(0..16)?, word(16..32)?]))
     });
     match words {
-        Some((table, key)) if physical(location, domain, key) == name || table.is_empty() => Ok(key),
+        Some((table, key)) if physical_name(location, domain, key) == name || table.is_empty() => Ok(key),
         Some((_, key)) if name.ends_with(&hex(key)) => Err(Error::invalid_name(format!(
             "the physical name belongs to another lock table; this one is {}",
             location.path.display()

@@ -1,4 +1,5 @@
-//! Tracks how long a process has held a latch, to distinguish a stopped process from a slow one.
+//! Tracks how long a process has held a *latch* (the internal lock on a hash bucket of the table), to distinguish a
+//! stopped process from a slow one.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,19 +16,19 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// An owner that was not seen for this time is forgotten.
 const FORGET_AFTER: Duration = Duration::from_secs(1);
 
-/// The stalled owner of each chain. A single attempt gives up early to meet its timeout, so this remembers the owner
-/// between attempts.
+/// For each bucket, the thread that held its latch when an attempt timed out. A single attempt gives up early to meet
+/// its timeout, so this remembers the owner between attempts.
 #[derive(Default)]
 pub(crate) struct StalledOwners {
     known: Mutex<HashMap<usize, StalledOwner>>,
     /// Whether `known` has entries, so that the common case can skip the mutex.
-    any: AtomicBool,
+    has_entries: AtomicBool,
 }
 
 struct StalledOwner {
     thread: u32,
-    first: Instant,
-    last: Instant,
+    first_seen: Instant,
+    last_seen: Instant,
 }
 
 impl StalledOwners {
@@ -38,22 +39,22 @@ impl StalledOwners {
 
     fn record(&self, bucket: usize, thread: u32, now: Instant) -> bool {
         let mut known = lock(&self.known);
-        known.retain(|_, owner| now.duration_since(owner.last) < FORGET_AFTER);
-        let owner = known.entry(bucket).or_insert(StalledOwner { thread, first: now, last: now });
+        known.retain(|_, owner| now.duration_since(owner.last_seen) < FORGET_AFTER);
+        let owner = known.entry(bucket).or_insert(StalledOwner { thread, first_seen: now, last_seen: now });
         if owner.thread != thread {
-            *owner = StalledOwner { thread, first: now, last: now };
+            *owner = StalledOwner { thread, first_seen: now, last_seen: now };
         }
-        owner.last = now;
-        self.any.store(true, Ordering::Relaxed);
-        now.duration_since(owner.first) < STALL_TIMEOUT
+        owner.last_seen = now;
+        self.has_entries.store(true, Ordering::Relaxed);
+        now.duration_since(owner.first_seen) < STALL_TIMEOUT
     }
 
-    /// Forgets the stalled owner of a chain.
+    /// Forgets the stalled owner of a bucket's latch.
     pub(super) fn clear(&self, bucket: usize) {
-        if self.any.load(Ordering::Relaxed) {
+        if self.has_entries.load(Ordering::Relaxed) {
             let mut known = lock(&self.known);
             known.remove(&bucket);
-            self.any.store(!known.is_empty(), Ordering::Relaxed);
+            self.has_entries.store(!known.is_empty(), Ordering::Relaxed);
         }
     }
 }
@@ -99,15 +100,15 @@ mod tests {
         let stalled_owners = StalledOwners::default();
         let record = |bucket, thread, steps| stalled_owners.record(bucket, thread, start + step * steps);
         assert!((0..4).all(|steps| record(7, 1, steps)) && !record(7, 1, 4) && !record(7, 1, 5));
-        assert!(record(8, 1, 5), "each chain counts alone");
-        assert!(record(7, 2, 5), "so does each thread");
+        assert!(record(8, 1, 5), "each bucket is timed separately");
+        assert!(record(7, 2, 5), "a new owner restarts the timer");
         assert!((6..9).all(|steps| record(7, 2, steps)));
         stalled_owners.clear(7);
         assert!(record(7, 2, 9), "the thread released the latch in between");
-        assert!(record(7, 2, 12), "nobody saw the thread for long");
+        assert!(record(7, 2, 12), "an owner that was not seen for a while is forgotten");
         for bucket in [7, 8] {
             stalled_owners.clear(bucket);
         }
-        assert!(!stalled_owners.any.load(Ordering::Relaxed));
+        assert!(!stalled_owners.has_entries.load(Ordering::Relaxed));
     }
 }

@@ -20,7 +20,7 @@ use super::failure::{failed, unusable};
 use super::layout::{Header, Layout, MAGIC};
 
 const SIZE: usize = size_of::<Layout>();
-/// How often to retry opening while other processes replace the table.
+/// How many times to retry opening while other processes replace the table.
 const MAX_OPEN_ATTEMPTS: usize = 64;
 /// How long another process may take to reset the table. This allows for a slow disk just after boot.
 const RESET_TIMEOUT: Duration = Duration::from_secs(2);
@@ -114,8 +114,8 @@ impl Table {
                 Ok(()) => {}
                 Err(Errno::WOULDBLOCK) => {
                     if since.elapsed() >= RESET_TIMEOUT {
-                        let what = format!("another process is resetting {}", location.path.display());
-                        return Err(Error::unavailable(what).no_effect(true));
+                        let message = format!("another process is resetting {}", location.path.display());
+                        return Err(Error::unavailable(message).no_effect(true));
                     }
                     attempts -= 1;
                     std::thread::sleep(Duration::from_millis(1));
@@ -132,9 +132,9 @@ impl Table {
             if table.header.magic.load(Ordering::Acquire) != MAGIC {
                 return Err(directory::damaged(&location.path));
             }
-            match table.fits(context) {
-                Fit::Match => return Ok(table),
-                Fit::UnknownBoot => {
+            match table.compare_context(context) {
+                ContextMatch::Match => return Ok(table),
+                ContextMatch::UnknownBoot => {
                     if table.adopt(context).map_err(fail)? {
                         return Ok(table);
                     }
@@ -144,7 +144,9 @@ impl Table {
                 mismatch => match rustix::fs::flock(&table._file, FlockOperation::NonBlockingLockExclusive) {
                     Ok(()) if table.is_replaced() => {}
                     Ok(()) => table.reset(context),
-                    Err(Errno::WOULDBLOCK) if mismatch == Fit::OtherNamespace => return Err(other_namespace(location)),
+                    Err(Errno::WOULDBLOCK) if mismatch == ContextMatch::OtherNamespace => {
+                        return Err(other_namespace(location));
+                    }
                     Err(Errno::WOULDBLOCK) => {
                         // Other processes may try the same and block each other, so stagger the retries.
                         drop(table);
@@ -168,10 +170,10 @@ impl Table {
         Ok(Self { layout, location: location.clone(), _file: file, id })
     }
 
-    /// Resets the table, which no other process uses. If this is interrupted, the table still doesn't match, and the
-    /// next process resets it.
+    /// Resets the table, which no other process uses. If this is interrupted, the table's boot id is wrong, so the next
+    /// process resets it again.
     fn reset(&self, context: &PidContext) {
-        // Until the end of the reset, the table matches no process.
+        // Store a wrong boot id until the reset is complete.
         self.header.boot.store(!context.boot, Ordering::SeqCst);
         const WORD: usize = size_of::<AtomicU64>();
         let (all, header) = (SIZE / WORD, size_of::<Header>() / WORD);
@@ -180,8 +182,8 @@ impl Table {
         #[allow(unsafe_code)]
         let words = unsafe { std::slice::from_raw_parts(self.layout.as_ptr().cast::<AtomicU64>(), all) };
         words[header..].iter().for_each(|word| word.store(0, Ordering::Relaxed));
-        self.header.turn.0.store(0, Ordering::Relaxed);
-        self.header.unused.0.store(0, Ordering::Relaxed);
+        self.header.last_queue_position.0.store(0, Ordering::Relaxed);
+        self.header.first_unused.0.store(0, Ordering::Relaxed);
         // A token far beyond any clock value can only be corrupt, so ignore it.
         let last = Some(self.header.token.0.load(Ordering::Relaxed)).filter(|last| *last < u64::MAX / 2);
         self.header.token.0.store(first_token().max(last.unwrap_or(0)), Ordering::Relaxed);
@@ -205,23 +207,24 @@ impl Table {
         }
         // The attempt to get an exclusive lock has dropped the shared one.
         match rustix::fs::flock(&self._file, FlockOperation::NonBlockingLockShared) {
-            Ok(()) => Ok(!self.is_replaced() && matches!(self.fits(context), Fit::Match | Fit::UnknownBoot)),
+            Ok(()) => Ok(!self.is_replaced()
+                && matches!(self.compare_context(context), ContextMatch::Match | ContextMatch::UnknownBoot)),
             Err(Errno::WOULDBLOCK) => Ok(false),
             Err(errno) => Err(errno),
         }
     }
 
-    fn fits(&self, context: &PidContext) -> Fit {
+    fn compare_context(&self, context: &PidContext) -> ContextMatch {
         let boot = self.header.boot.load(Ordering::Relaxed);
         let known = boot != UNKNOWN_BOOT && context.boot != UNKNOWN_BOOT;
         if known && boot != context.boot {
-            Fit::OtherBoot
+            ContextMatch::OtherBoot
         } else if self.header.pid_namespace.load(Ordering::Relaxed) != context.pid_namespace {
-            Fit::OtherNamespace
+            ContextMatch::OtherNamespace
         } else if known {
-            Fit::Match
+            ContextMatch::Match
         } else {
-            Fit::UnknownBoot
+            ContextMatch::UnknownBoot
         }
     }
 
@@ -248,8 +251,9 @@ impl Drop for Table {
     }
 }
 
+/// How the boot id and PID namespace in a table's header compare with those of this process.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fit {
+enum ContextMatch {
     Match,
     /// The table's boot id or the current one is unknown.
     UnknownBoot,
@@ -305,7 +309,7 @@ fn create(location: &TablePath, directory: &OwnedFd, context: &PidContext) -> Re
         ),
         errno => fail(errno),
     })?;
-    let made = fill(location, file, context).and_then(|()| {
+    let made = initialize(location, file, context).and_then(|()| {
         match rustix::fs::linkat(directory, &*temporary, directory, &*location.file, AtFlags::empty()) {
             Ok(()) | Err(Errno::EXIST) => Ok(()),
             Err(errno) => Err(fail(errno)),
@@ -315,7 +319,7 @@ fn create(location: &TablePath, directory: &OwnedFd, context: &PidContext) -> Re
     made.and(removed)
 }
 
-fn fill(location: &TablePath, file: OwnedFd, context: &PidContext) -> Result<()> {
+fn initialize(location: &TablePath, file: OwnedFd, context: &PidContext) -> Result<()> {
     let fail = |errno| failed("can't create the lock table", &location.path, errno);
     if !is_supported(&file).map_err(fail)? {
         return Err(unusable(
@@ -384,18 +388,22 @@ mod tests {
         let hidden = PidContext { boot: UNKNOWN_BOOT, ..known };
         for (first, second) in [(known, hidden), (hidden, known), (hidden, hidden)] {
             let one = Table::open_from(&location, &first).unwrap();
-            one.header.turn.0.store(4711, Ordering::SeqCst);
+            one.header.last_queue_position.0.store(4711, Ordering::SeqCst);
             let two = Table::open_from(&location, &second).unwrap();
-            assert_eq!((one.id, two.header.turn.0.load(Ordering::SeqCst)), (two.id, 4711), "the table was not reset");
+            assert_eq!(
+                (one.id, two.header.last_queue_position.0.load(Ordering::SeqCst)),
+                (two.id, 4711),
+                "the table was not reset"
+            );
             drop((one, two));
             // A table that nobody uses may be from an earlier boot, so it is reset.
             let token = Table::open_from(&location, &hidden).unwrap().header.token.0.load(Ordering::SeqCst);
             let reset = Table::open_from(&location, &hidden).unwrap();
-            assert_eq!(reset.header.turn.0.load(Ordering::SeqCst), 0);
+            assert_eq!(reset.header.last_queue_position.0.load(Ordering::SeqCst), 0);
             assert!(reset.header.token.0.load(Ordering::SeqCst) >= token);
         }
         let other = PidContext { boot: !known.boot, ..known };
         let _used = Table::open_from(&location, &known).unwrap();
-        assert!(Table::open_from(&location, &other).is_err(), "a known boot is compared");
+        assert!(Table::open_from(&location, &other).is_err(), "a table in use with another boot id must be refused");
     }
 }

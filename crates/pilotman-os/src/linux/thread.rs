@@ -1,5 +1,6 @@
-//! The lock thread of the process. It sleeps until its inbox changes, or until a process that blocks one of its waiters
-//! dies. One thread is enough for any number of waiters.
+//! The *lock thread*, which owns the robust futex of this process and wakes its waiters. It sleeps until its *inbox* (a
+//! futex in the table) signals a change, or until a process that blocks one of its waiters dies. One thread is enough
+//! for any number of waiters.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
@@ -35,7 +36,7 @@ const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RELEASE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs until the process leaves the table.
-pub(super) fn run(table: &Arc<Table>, slot: &OnceLock<Weak<Process>>, index: u32) {
+pub(super) fn run(table: &Arc<Table>, process_cell: &OnceLock<Weak<Process>>, index: u32) {
     let member = &table.members[index as usize];
     let mut pause = MIN_SWEEP_PAUSE;
     let mut has_waitv = true;
@@ -43,12 +44,12 @@ pub(super) fn run(table: &Arc<Table>, slot: &OnceLock<Weak<Process>>, index: u32
         let inbox = member.inbox.load(Ordering::SeqCst);
         let mut limit = None;
         let mut words = Vec::new();
-        // Until the joining thread fills `slot`, there is nothing to do but sleep.
-        if let Some(process) = slot.get() {
+        // Until the joining thread fills `process_cell`, there is nothing to do but sleep.
+        if let Some(process) = process_cell.get() {
             let Some(process) = process.upgrade() else { return leave(table, member) };
             process.deliver();
-            let died = process.watch(&mut words);
-            if died && !process.sweep_quietly() {
+            let died = process.watch_blockers(&mut words);
+            if died && !process.sweep_logging_errors() {
                 limit = Some(pause);
                 pause = (pause * 2).min(MAX_SWEEP_PAUSE);
             } else {
@@ -88,7 +89,8 @@ fn timespec(time: Duration) -> Timespec {
     Timespec { tv_sec: time.as_secs() as i64, tv_nsec: i64::from(time.subsec_nanos()) }
 }
 
-/// Sleeps until one of the words changes from the given value or is woken.
+/// Sleeps until the inbox or a watched process's futex changes or is woken. Each of `words` is a member's index and the
+/// expected value of its futex.
 fn sleep(
     table: &Table,
     member: &Member,
@@ -116,7 +118,8 @@ fn sleep(
     }
 }
 
-/// Frees the member for another process. If entries of this process remain, the next sweep removes them.
+/// Frees this process's slot in the table. If the process still has entries, marks it as dead instead, so that the next
+/// sweep for dead processes removes them.
 fn leave(table: &Table, member: &Member) {
     let owner = |word: u64| word as u32 == (member_index(table, member) + 1);
     let has_entries = table.used().iter().any(|entry| owner(entry.owner.load(Ordering::SeqCst)));
@@ -177,7 +180,7 @@ impl Process {
 
     /// Collects the futex words of the processes that block waiters, with their current values. Returns whether one of
     /// them has died.
-    fn watch(&self, words: &mut Vec<(u32, u32)>) -> bool {
+    fn watch_blockers(&self, words: &mut Vec<(u32, u32)>) -> bool {
         let mut blockers: Vec<u64> = lock(&self.waits).values().flat_map(|wait| wait.blockers()).collect();
         blockers.sort_unstable();
         blockers.dedup();
@@ -205,7 +208,7 @@ impl Process {
         died
     }
 
-    fn sweep_quietly(&self) -> bool {
+    fn sweep_logging_errors(&self) -> bool {
         self.sweep(RETRY_TIMEOUT).unwrap_or_else(|error| {
             tracing::debug!(%error, "can't remove the entries of dead processes yet");
             false

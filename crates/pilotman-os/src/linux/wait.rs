@@ -1,4 +1,4 @@
-//! The state that a waiter shares with the lock thread.
+//! The state that a waiter shares with the *lock thread*, the background thread that wakes it.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ pub(crate) struct Wait {
     pub(super) entry: u32,
     notified: AtomicBool,
     waker: Mutex<Option<Waker>>,
-    /// The owners of the entries that block it.
+    /// The other processes that hold or wait for the same lock, as `Entry::owner` values.
     blockers: Mutex<Vec<u64>>,
 }
 

@@ -21,7 +21,7 @@ use crate::sync::lock;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_JITTER: Duration = Duration::from_millis(150);
 
-/// How soon to try again when another process holds the latch.
+/// How soon to try again when another process holds the *latch*, the internal lock on a hash bucket of the table.
 pub(super) const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Wakes one waiting attempt when it should retry.
@@ -70,7 +70,7 @@ impl OsWatch {
 
     async fn wait(&mut self) {
         let is_busy = match self.join_queue() {
-            // The last attempt was made in another table.
+            // Retry at once: the waiter was not in this table's queue during its last attempt.
             Ok(true) => return,
             Ok(false) => false,
             // The next attempt fails in the same way, and reports it.

@@ -25,7 +25,7 @@ use crate::sync::lock;
 pub struct OsBackend {
     options: OsOptions,
     security: Arc<Security>,
-    /// The lock thread of each hold and wait.
+    /// For each hold or wait, the background thread that owns its kernel object or waits for it.
     lock_threads: Mutex<HashMap<AttemptId, Arc<LockThread>>>,
 }
 

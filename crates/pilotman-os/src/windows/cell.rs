@@ -1,4 +1,4 @@
-//! Passes the result of a wait from the lock thread to the waiter.
+//! Passes the result of a wait from the background thread that waits for the kernel object to the waiting task.
 
 use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};

@@ -105,7 +105,7 @@ fn text(buffer: &[u64], entry: UNICODE_STRING) -> Option<String> {
     if start % 2 != 0 || start + units * 2 > size_of_val(buffer) {
         return None;
     }
-    // SAFETY: the check above shows that it lies within the buffer, in which any bits are a valid value.
+    // SAFETY: the check above shows that the string lies within the buffer, in which any bits are a valid value.
     #[allow(unsafe_code)]
     let units = unsafe { std::slice::from_raw_parts(entry.Buffer.cast_const(), units) };
     String::from_utf16(units).ok()

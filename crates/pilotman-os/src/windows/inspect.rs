@@ -75,7 +75,8 @@ pub(crate) fn list(options: &OsOptions) -> Result<Vec<Inspection>> {
     Ok(found.into_values().collect())
 }
 
-/// Returns the lock that a mutex belongs to: its name if that is known, its physical name and its primitive.
+/// Returns the lock that a kernel mutex belongs to: the lock's name if it is known, its physical name and its
+/// primitive.
 fn lock_of(rule: NameRule, prefix: &str, object: &str) -> Option<(Option<String>, String, Primitive)> {
     let physical = format!("{prefix}{object}");
     if object.starts_with(PART) {

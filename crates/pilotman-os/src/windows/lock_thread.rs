@@ -24,7 +24,7 @@ use crate::sync::lock;
 pub(crate) struct LockThread {
     pub(super) wake_event: Object,
     pub(super) commands: Mutex<VecDeque<Command>>,
-    /// The number of objects that its waits need.
+    /// The total number of kernel objects in this thread's waits.
     pub(super) load: AtomicUsize,
 }
 
@@ -44,7 +44,7 @@ pub(super) enum Command {
 static LOCK_THREADS: Mutex<Vec<Arc<LockThread>>> = Mutex::new(Vec::new());
 
 impl LockThread {
-    /// Returns the thread that makes single attempts.
+    /// Returns the thread that makes all non-waiting attempts.
     pub(crate) fn first() -> Result<Arc<Self>> {
         let mut lock_threads = lock(&LOCK_THREADS);
         match lock_threads.first() {
@@ -82,6 +82,7 @@ impl LockThread {
         Ok(lock_thread)
     }
 
+    /// Sends a command without waiting for a reply.
     fn tell(&self, command: Command) -> Result<()> {
         let mut commands = lock(&self.commands);
         commands.push_back(command);
@@ -92,6 +93,7 @@ impl LockThread {
         })
     }
 
+    /// Sends a command and blocks until the thread replies.
     fn ask<T>(&self, command: impl FnOnce(Sender<Result<T>>) -> Command) -> Result<T> {
         let (sender, receiver) = mpsc::channel();
         self.tell(command(sender))?;

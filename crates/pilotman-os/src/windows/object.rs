@@ -41,7 +41,7 @@ pub(crate) struct Object {
     class: Class,
 }
 
-// SAFETY: any thread can use a handle. Calls that depend on mutex ownership run on lock threads.
+// SAFETY: any thread can use a handle. Calls that depend on mutex ownership run on the dedicated *lock threads*.
 #[allow(unsafe_code)]
 unsafe impl Send for Object {}
 // SAFETY: as above.

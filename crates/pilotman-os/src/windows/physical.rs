@@ -23,7 +23,7 @@ pub(crate) const STRICT: &str = "pilotman-strict.";
 pub(crate) const PART: &str = "pilotman.";
 /// Separates the hash from the number of the permit.
 pub(crate) const PERMIT: &str = ".permit";
-/// The maximum number of handles that a semaphore keeps open: the permits that one attempt tries.
+/// The maximum number of handles that a semaphore keeps open. One attempt tries at most this many permits.
 const MAX_OPEN: usize = MAX_TRIED_PERMITS as usize;
 
 /// The kernel objects of one lock.
@@ -31,7 +31,7 @@ const MAX_OPEN: usize = MAX_TRIED_PERMITS as usize;
 pub(crate) struct Physical {
     pub(crate) name: String,
     pub(crate) layout: Layout,
-    /// The names of permits and token counters, without their suffix.
+    /// The common prefix of the object names of the lock's permits and token counter.
     derived: String,
     security: Arc<Security>,
     open: Mutex<HashMap<u32, Arc<Object>>>,
@@ -145,7 +145,7 @@ impl Physical {
     }
 }
 
-/// Returns the session of this process.
+/// Returns the Windows session id of this process.
 pub(crate) fn session() -> u32 {
     static SESSION: OnceLock<u32> = OnceLock::new();
     *SESSION.get_or_init(|| {

@@ -1,4 +1,4 @@
-//! The loop of a lock thread: it takes, waits for and releases objects.
+//! The loop of a *lock thread*, which takes, waits for and releases kernel objects on behalf of other threads.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub(super) fn objects(physical: &Physical) -> u32 {
 pub(super) struct LockLoop {
     lock_thread: Arc<LockThread>,
     holds: HashMap<AttemptId, Hold>,
-    /// The pending waits, oldest first.
+    /// The pending waits, in order of arrival. `refresh` moves the ones that it handles to the end.
     waits: Vec<Waiting>,
     /// The names of the mutexes that this thread owns. Windows would let it take them again.
     owned: HashSet<String>,
@@ -55,7 +55,7 @@ struct Waiting {
     physical: Arc<Physical>,
     cell: Arc<Cell>,
     objects: Vec<(u32, Arc<Object>)>,
-    /// When to wait for other permits, or to reopen the objects.
+    /// When to search the permits that are not in `objects`, or to reopen the objects.
     next_check: Option<Instant>,
     lock_thread: Arc<LockThread>,
 }
@@ -91,8 +91,8 @@ impl LockLoop {
     }
 
     fn run_once(&mut self) {
-        // Take one command at a time, so that a panic doesn't lose the others. Take only those that exist now, so that
-        // waits get their turn: new commands set the event.
+        // Take one command at a time, so that a panic doesn't lose the others. Take only those that are queued now, so
+        // that commands can't starve the waits. A later command sets `wake_event`, so it is not missed.
         let now = lock(&self.lock_thread.commands).len();
         for _ in 0..now {
             let Some(command) = self.next() else { break };
@@ -136,7 +136,7 @@ impl LockLoop {
         self.search(id, physical, first, 1)
     }
 
-    /// Takes one of the permits, starting `steps` after `first`. Tries many in one call.
+    /// Takes one of the permits, starting `steps` after `first`. Tries up to 64 in each system call.
     fn search(&mut self, id: AttemptId, physical: &Physical, first: u32, steps: u32) -> Result<bool> {
         let count = physical.count();
         let mut steps = steps..count.min(MAX_TRIED_PERMITS);

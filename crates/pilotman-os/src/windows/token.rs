@@ -49,8 +49,8 @@ impl Counter {
     }
 
     pub(crate) fn advance(&self) -> u64 {
-        // SAFETY: the view has this size, is aligned to a page, and lives as long as `self`. All processes access it in
-        // this way.
+        // SAFETY: the view has this size, is aligned to a page, and lives as long as `self`. All processes access it as
+        // an atomic.
         #[allow(unsafe_code)]
         let counter = unsafe { AtomicU64::from_ptr(self.view.Value.cast()) };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -69,8 +69,8 @@ unsafe impl Sync for Counter {}
 
 impl Drop for Counter {
     fn drop(&mut self) {
-        // SAFETY: this owns both, and nothing uses them afterwards. A view that could not be created is null, and is
-        // skipped.
+        // SAFETY: this owns the view and the mapping, and nothing uses them afterwards. A view that could not be
+        // created is null, and is skipped.
         #[allow(unsafe_code)]
         unsafe {
             if !self.view.Value.is_null() {

@@ -46,8 +46,8 @@ fn name(directory: &Path) -> String {
 /// Numbers in a file, which the processes of a test share.
 struct Board(File);
 
-/// Offsets of the per-worker values: its role and run number while it holds the lock, its last killed run, and its
-/// number of completed holds.
+/// Board offsets of three values for each worker. `HOLDING`: its role and run number while it holds the lock. `KILLED`:
+/// its last killed run. `TURNS`: its number of completed holds. Each start of a worker process is a new *run*.
 const HOLDING: usize = 0;
 const KILLED: usize = WORKERS;
 const TURNS: usize = 2 * WORKERS;
@@ -83,7 +83,7 @@ impl Board {
     /// Returns the roles of the living workers that hold the lock, all at one moment. Returns nothing if they change
     /// meanwhile.
     fn holders(&self) -> Vec<u64> {
-        // Read the turns first: a worker that released and acquired again between the two reads has a higher count.
+        // Read `TURNS` first: a worker that released and acquired again between the two reads has a higher count.
         let look = || {
             [TURNS, HOLDING, KILLED].map(|kind| (0..WORKERS).map(|worker| self.get(kind + worker)).collect::<Vec<_>>())
         };
@@ -164,7 +164,7 @@ fn role() -> Option<(usize, PathBuf)> {
     Some((number, std::env::var_os(DIRECTORY).unwrap().into()))
 }
 
-/// Returns the number of this run among all workers of the test.
+/// Returns this worker process's run number, which is unique within the test.
 fn run() -> u64 {
     std::env::var(RUN).unwrap().parse().unwrap()
 }
@@ -357,11 +357,11 @@ fn lock_passes_on_only_after_all_threads_have_stopped() {
         let guard = locks(&directory).mutex(name(&directory)).acquire().unwrap();
         // Each thread counts in its own slot for as long as it can.
         std::thread::scope(|scope| {
-            for place in 0..THREADS {
+            for thread_index in 0..THREADS {
                 let board = Board::open(&directory);
                 scope.spawn(move || {
                     for count in 1.. {
-                        board.set(place, count);
+                        board.set(thread_index, count);
                     }
                 });
             }
@@ -372,9 +372,9 @@ fn lock_passes_on_only_after_all_threads_have_stopped() {
     let locks = locks(directory.path());
     let mutex = locks.mutex(name(directory.path()));
     let board = Board::open(directory.path());
-    let counts = || (0..THREADS).map(|place| board.get(place)).collect::<Vec<_>>();
+    let counts = || (0..THREADS).map(|thread_index| board.get(thread_index)).collect::<Vec<_>>();
     for round in 0..ROUNDS {
-        (0..THREADS).for_each(|place| board.set(place, 0));
+        (0..THREADS).for_each(|thread_index| board.set(thread_index, 0));
         let mut holder = Worker::start("kill::lock_passes_on_only_after_all_threads_have_stopped", directory.path(), 0);
         let start = Instant::now();
         while counts().contains(&0) {
@@ -393,9 +393,9 @@ fn lock_passes_on_only_after_all_threads_have_stopped() {
                 break guard;
             }
         };
-        let seen = counts();
+        let counts_at_grant = counts();
         std::thread::sleep(Duration::from_millis(5));
-        assert_eq!(counts(), seen, "a thread still counted after the lock had passed on, in round {round}");
+        assert_eq!(counts(), counts_at_grant, "a thread still counted after the lock had passed on, in round {round}");
         guard.release().unwrap();
         killer.join().unwrap();
         holder.child.wait().unwrap();

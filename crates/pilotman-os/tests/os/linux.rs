@@ -196,13 +196,13 @@ fn odd_names_are_distinct() {
 fn removed_table_loses_holds_and_is_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let (one, other) = (locks(directory.path()), locks(directory.path()));
-    let (watched, asked) = (one.mutex("a").acquire().unwrap(), one.mutex("b").acquire().unwrap());
+    let (watched, polled) = (one.mutex("a").acquire().unwrap(), one.mutex("b").acquire().unwrap());
     let lost = watched.lost();
     std::fs::remove_file(table(directory.path())).unwrap();
-    assert_eq!(asked.ensure_held().unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(polled.ensure_held().unwrap_err().kind(), ErrorKind::Lost);
     pollster::block_on(lost);
     assert_eq!(watched.state(), HoldState::Lost);
-    // Within a second, all processes find the new one.
+    // Within a second, all processes find the new table.
     eventually("both use the new table", || {
         let (mine, theirs) = (one.mutex("c").try_acquire().unwrap(), other.mutex("c").try_acquire().unwrap());
         mine.is_some() && theirs.is_none() && table(directory.path()).exists()
@@ -220,18 +220,18 @@ fn unused_table_of_other_boot_or_namespace_is_reset() {
         return;
     }
     // The offsets of the header's `boot` and `pid_namespace` fields.
-    for at in [8, 16] {
+    for offset in [8, 16] {
         let directory = tempfile::tempdir().unwrap();
         let path = table(directory.path());
         let locks_now = locks(directory.path());
         let guard = locks_now.mutex("a").acquire().unwrap();
-        std::fs::File::options().write(true).open(&path).unwrap().write_all_at(&[1; 8], at).unwrap();
-        let is_new = || {
+        std::fs::File::options().write(true).open(&path).unwrap().write_all_at(&[1; 8], offset).unwrap();
+        let is_reset = || {
             let mut number = [0; 8];
-            std::fs::File::open(&path).unwrap().read_exact_at(&mut number, at).unwrap();
+            std::fs::File::open(&path).unwrap().read_exact_at(&mut number, offset).unwrap();
             number != [1; 8]
         };
-        if at == 16 {
+        if offset == 16 {
             // The table is in use, so a process of another namespace gets an error.
             assert!(child(TEST, "stranger", directory.path()).wait().unwrap().success());
             assert!(directory.path().join("refused").exists());
@@ -240,7 +240,7 @@ fn unused_table_of_other_boot_or_namespace_is_reset() {
         drop(locks_now);
         // The lock thread of this process leaves the table a moment later.
         eventually("the table is reset", || {
-            locks(directory.path()).mutex("a").try_acquire().is_ok_and(|guard| guard.is_some()) && is_new()
+            locks(directory.path()).mutex("a").try_acquire().is_ok_and(|guard| guard.is_some()) && is_reset()
         });
     }
 }
@@ -250,7 +250,7 @@ fn process_of_other_pid_namespace_is_refused() {
     const TEST: &str = "linux::process_of_other_pid_namespace_is_refused";
     if let Some((_, directory)) = role() {
         assert_refused(refusal(&directory), ErrorKind::Misconfigured, "PID namespace");
-        // Its own directory works there.
+        // A table in a separate directory works in this namespace.
         let own = tempfile::tempdir_in(&directory).unwrap();
         assert!(locks(own.path()).mutex("a").try_acquire().unwrap().is_some());
         std::fs::write(directory.join("refused"), "").unwrap();
@@ -357,12 +357,12 @@ fn force_release_spares_holders_that_were_not_shown() {
     let locks = locks(directory.path());
     let semaphore = locks.semaphore("a", 2);
     let kind = Primitive::Permit(2.try_into().unwrap());
-    let (first, stays) = (semaphore.acquire().unwrap(), semaphore.acquire().unwrap());
+    let (first, shown_and_held) = (semaphore.acquire().unwrap(), semaphore.acquire().unwrap());
     let shown = locks.inspect("a", kind).unwrap().holders;
     first.release().unwrap();
     let second = semaphore.acquire().unwrap();
     assert_eq!(locks.force_release_of("a", kind, &shown).unwrap().len(), 1);
-    assert!(stays.ensure_held().is_err() && second.ensure_held().is_ok());
+    assert!(shown_and_held.ensure_held().is_err() && second.ensure_held().is_ok());
 }
 
 #[test]
@@ -401,21 +401,21 @@ fn stopped_writer_blocks_readers_only_briefly() {
     }
     let directory = tempfile::tempdir().unwrap();
     let locks = locks(directory.path());
-    let is_open = || locks.rw_lock("a").reader().try_acquire().unwrap().is_some();
+    let admits_readers = || locks.rw_lock("a").reader().try_acquire().unwrap().is_some();
     let reading = locks.rw_lock("a").reader().acquire().unwrap();
     let mut writer = child(TEST, "writer", directory.path());
-    eventually("the writer keeps readers out", || !is_open());
+    eventually("the writer keeps readers out", || !admits_readers());
     let pid = Pid::from_raw(writer.id().try_into().unwrap()).unwrap();
     kill_process(pid, Signal::STOP).unwrap();
     assert!(waitpid(Some(pid), WaitOptions::UNTRACED).unwrap().unwrap().1.stopped(), "all of its threads are stopped");
     reading.release().unwrap();
     let holders = || locks.inspect("a", Primitive::Read).unwrap().holders;
-    if !is_open() {
+    if !admits_readers() {
         let named = format!("pid {} ", writer.id());
         let holders = holders();
         assert!(holders.is_empty() || holders[0].owner.starts_with(&named), "{holders:?}");
     }
-    eventually("the writer loses its turn", is_open);
+    eventually("the writer loses its turn", admits_readers);
     assert_eq!(holders(), [], "nobody keeps readers out");
     kill_process(pid, Signal::CONT).unwrap();
     assert!(writer.wait().unwrap().success(), "the writer gets its turn when it continues");

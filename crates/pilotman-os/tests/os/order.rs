@@ -8,7 +8,7 @@ use pilotman_core::{LockOptions, Name, Primitive, Target};
 use pilotman_os::{OsBackend, OsOptions};
 
 /// A waiter may be skipped 500 ms after its last attempt. The range allows for the backend's coarse clock.
-const TURN_TIMEOUT: std::ops::Range<Duration> = Duration::from_millis(480)..Duration::from_millis(520);
+const RESERVATION_TIMEOUT: std::ops::Range<Duration> = Duration::from_millis(480)..Duration::from_millis(520);
 
 #[test]
 fn released_lock_is_reserved_for_first_waiter_until_it_stalls() {
@@ -29,14 +29,14 @@ fn released_lock_is_reserved_for_first_waiter_until_it_stalls() {
         let _watches = [&first, &stopped, &last].map(|waiter| pollster::block_on(backend.watch(waiter)).unwrap());
         release(attempt(1, false));
         if acquires(&last) || is_granted(backend.begin_wait(&attempt(5, false)).unwrap()) {
-            assert!(start.elapsed() > TURN_TIMEOUT.start, "{primitive}: the first waiter was passed");
+            assert!(start.elapsed() > RESERVATION_TIMEOUT.start, "{primitive}: the first waiter was overtaken");
             continue;
         }
         assert!(acquires(&first));
         release(first.clone());
         assert!(acquires(&attempt(6, false)), "a single attempt doesn't queue");
         release(attempt(6, false));
-        std::thread::sleep(TURN_TIMEOUT.end);
+        std::thread::sleep(RESERVATION_TIMEOUT.end);
         assert!(acquires(&last), "{primitive}: a stopped waiter keeps the lock reserved");
     }
 }

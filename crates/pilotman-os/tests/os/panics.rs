@@ -1,4 +1,5 @@
-//! Tests that when user code panics on the lock thread, holds survive and other waiters are still notified.
+//! Tests that when user code panics on the *lock thread* (the background thread that keeps the holds alive), holds
+//! survive and other waiters are still notified.
 
 use std::path::{Path, PathBuf};
 #[cfg(windows)]

@@ -19,12 +19,12 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(1900);
 const ROLE: &str = "PILOTMAN_OS_TEST_ROLE";
 const DIRECTORY: &str = "PILOTMAN_OS_TEST_DIRECTORY";
 
-/// The offsets of members and buckets in the table, and their sizes.
-const MEMBERS: u64 = 4096;
-const MEMBER: u64 = 64;
-const BUCKETS: u64 = MEMBERS + 2048 * MEMBER;
-const BUCKET: u64 = 8;
-const TID: u32 = 0x3fff_ffff;
+/// The layout of the table's *members* (per-process slots) and hash buckets.
+const MEMBERS_OFFSET: u64 = 4096;
+const MEMBER_BYTES: u64 = 64;
+const BUCKETS_OFFSET: u64 = MEMBERS_OFFSET + 2048 * MEMBER_BYTES;
+const BUCKET_BYTES: u64 = 8;
+const TID_MASK: u32 = 0x3fff_ffff;
 
 fn locks(directory: &Path) -> Locks {
     let backend = OsBackend::new(OsOptions::new().directory(directory)).unwrap();
@@ -40,7 +40,7 @@ fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// A stopped process that uses the table, and a latch that it owns.
+/// A stopped process that uses the table, and the *latch* (a bucket's internal lock) that it owns.
 struct Stopped {
     child: Child,
     table: File,
@@ -49,9 +49,9 @@ struct Stopped {
 }
 
 impl Stopped {
-    /// Stops a process that, according to the table, is changing the chain of the mutex `a`. A real stop at that point
-    /// can't be timed.
-    fn at(directory: &Path, locks: &Locks) -> Self {
+    /// Starts and stops a process, then writes its thread id into the latch of the mutex `a`. A real hold of a latch is
+    /// too brief to hit with a signal.
+    fn owning_latch(directory: &Path, locks: &Locks) -> Self {
         let child = Command::new(std::env::current_exe().unwrap())
             .args(["stopped::another_process", "--exact", "--nocapture", "--test-threads=1"])
             .env(ROLE, "another")
@@ -70,19 +70,22 @@ impl Stopped {
 
         let path = directory.join(format!("pilotman-os-1-{}", rustix::process::geteuid().as_raw()));
         let table = File::options().read(true).write(true).open(path).unwrap();
-        let number = |at: u64| {
+        let read_u32 = |offset: u64| {
             let mut bytes = [0; 4];
-            table.read_exact_at(&mut bytes, at).unwrap();
+            table.read_exact_at(&mut bytes, offset).unwrap();
             u32::from_ne_bytes(bytes)
         };
         // A member's first field is its thread id, and the fourth is its pid.
-        let member = (0..2048).map(|index| MEMBERS + index * MEMBER).find(|at| number(at + 12) == child.id()).unwrap();
-        let thread = number(member) & TID;
+        let member = (0..2048)
+            .map(|index| MEMBERS_OFFSET + index * MEMBER_BYTES)
+            .find(|offset| read_u32(offset + 12) == child.id())
+            .unwrap();
+        let thread = read_u32(member) & TID_MASK;
         assert_ne!(thread, 0);
         let physical = locks.physical_name("a", Primitive::Mutex).unwrap();
         let (_, key) = physical.rsplit_once('-').unwrap();
-        let chain = u64::from_str_radix(&key[..16], 16).unwrap() % 4096;
-        let stopped = Self { child, table, latch: BUCKETS + chain * BUCKET };
+        let bucket = u64::from_str_radix(&key[..16], 16).unwrap() % 4096;
+        let stopped = Self { child, table, latch: BUCKETS_OFFSET + bucket * BUCKET_BYTES };
         stopped.write(thread);
         stopped
     }
@@ -131,7 +134,7 @@ fn another_process() {
 fn timeouts_are_kept_and_other_locks_work() {
     let directory = tempfile::tempdir().unwrap();
     let locks = locks(directory.path());
-    let mut stopped = Stopped::at(directory.path(), &locks);
+    let mut stopped = Stopped::owning_latch(directory.path(), &locks);
 
     let stopped_at = Instant::now();
     let start = Instant::now();
@@ -161,8 +164,8 @@ fn timeouts_are_kept_and_other_locks_work() {
         "{error:?}"
     );
     assert!(longest < SHORT_TIMEOUT, "{longest:?}");
-    let looked = locks.inspect("a", Primitive::Mutex).unwrap_err();
-    assert!(looked.to_string().contains("was stopped"), "{looked}");
+    let inspect_error = locks.inspect("a", Primitive::Mutex).unwrap_err();
+    assert!(inspect_error.to_string().contains("was stopped"), "{inspect_error}");
 
     stopped.continues();
     assert!(locks.mutex("a").try_acquire_for(TIMEOUT).unwrap().is_some());
@@ -173,7 +176,7 @@ fn waiter_gets_lock_when_stopped_process_continues_or_dies() {
     let directory = tempfile::tempdir().unwrap();
     let locks = locks(directory.path());
     for end in [Stopped::continues as fn(&mut Stopped), Stopped::dies, Stopped::dies_unnoticed] {
-        let mut stopped = Stopped::at(directory.path(), &locks);
+        let mut stopped = Stopped::owning_latch(directory.path(), &locks);
         let waiting = locks.mutex("a");
         // On a very busy machine, the wait may fail because it takes too long.
         let waiter = std::thread::spawn(move || {
@@ -197,16 +200,16 @@ fn failed_release_is_retried() {
     let directory = tempfile::tempdir().unwrap();
     let locks = locks(directory.path());
     let (held, dropped) = (locks.mutex("a").acquire().unwrap(), locks.semaphore("s", 2).acquire().unwrap());
-    let mut stopped = Stopped::at(directory.path(), &locks);
+    let mut stopped = Stopped::owning_latch(directory.path(), &locks);
     let start = Instant::now();
     let error = held.release().unwrap_err();
     assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
     assert!(error.kind() == ErrorKind::Unavailable && !error.has_no_effect(), "{error:?}");
     assert!(error.to_string().contains("was stopped"), "{error}");
     drop(dropped);
-    assert!(locks.semaphore("s", 2).try_acquire().unwrap().is_some(), "other chains are not blocked");
+    assert!(locks.semaphore("s", 2).try_acquire().unwrap().is_some(), "other buckets are not blocked");
     stopped.continues();
-    // Only the lock thread can release it now: `inspect` makes no attempt.
+    // Only the background retry can release it now: `inspect` makes no attempt.
     eventually("the lock is released", || locks.inspect("a", Primitive::Mutex).unwrap().holders.is_empty());
     assert!(locks.mutex("a").try_acquire().unwrap().is_some());
 }

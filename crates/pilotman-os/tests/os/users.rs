@@ -15,11 +15,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const ROLE: &str = "PILOTMAN_OS_TEST_ROLE";
 const USER: &str = "PILOTMAN_OS_TEST_USER";
 const DIRECTORY: &str = "PILOTMAN_OS_TEST_DIRECTORY";
-/// The prefix of output lines for the test.
+/// The prefix of the lines in which a child process reports to the test.
 const MARK: &str = "to the test: ";
 
-const ONE: u32 = 65_534;
-const OTHER: u32 = 54_321;
+const FIRST_USER: u32 = 65_534;
+const SECOND_USER: u32 = 54_321;
 
 fn locks(directory: &Path, shared: bool) -> Locks {
     let options = OsOptions::new().directory(directory).shared(shared);
@@ -30,7 +30,7 @@ fn locks(directory: &Path, shared: bool) -> Locks {
 fn can_switch_users() -> bool {
     // In a user namespace, root may have no other users.
     let becomes = |user: &u32| Command::new("true").uid(*user).gid(*user).status().is_ok_and(|status| status.success());
-    let root = rustix::process::geteuid().is_root() && [ONE, OTHER].iter().all(becomes);
+    let root = rustix::process::geteuid().is_root() && [FIRST_USER, SECOND_USER].iter().all(becomes);
     if !root {
         println!("skipped: needs root to become two other users");
     }
@@ -154,25 +154,25 @@ fn users_exclude_each_other_in_new_shared_directory() {
     }
     let top = world_writable_directory();
     let directory = top.path().join("above/locks");
-    let mut holder = User::start(TEST, "hold", ONE, &directory);
+    let mut holder = User::start(TEST, "hold", FIRST_USER, &directory);
     let first = token(&holder.next_message());
     // All users have access, despite the first user's umask of 077.
     let modes = [&directory, &top.path().join("above")].map(|path| {
         let stat = std::fs::metadata(path).unwrap();
-        assert_eq!(stat.uid(), ONE);
+        assert_eq!(stat.uid(), FIRST_USER);
         stat.mode() & 0o7777
     });
     assert_eq!(modes, [0o1777, 0o755]);
     let left: Vec<_> = std::fs::read_dir(top.path().join("above")).unwrap().collect();
     assert_eq!(left.len(), 1, "{left:?}");
 
-    assert_eq!(run_role(TEST, "try", OTHER, &directory), "contended");
-    assert!(run_role(TEST, "private", OTHER, &directory).contains("belongs to another user"));
-    let mut waiter = User::start(TEST, "wait", OTHER, &directory);
+    assert_eq!(run_role(TEST, "try", SECOND_USER, &directory), "contended");
+    assert!(run_role(TEST, "private", SECOND_USER, &directory).contains("belongs to another user"));
+    let mut waiter = User::start(TEST, "wait", SECOND_USER, &directory);
     assert_eq!(waiter.next_message(), "waits");
-    let seen = locks(&directory, true);
-    let holders = seen.inspect("a", pilotman_core::Primitive::Mutex).unwrap().holders;
-    assert!(holders.len() == 1 && holders[0].owner.ends_with(&format!("user {ONE}")), "{holders:?}");
+    let observer = locks(&directory, true);
+    let holders = observer.inspect("a", pilotman_core::Primitive::Mutex).unwrap().holders;
+    assert!(holders.len() == 1 && holders[0].owner.ends_with(&format!("user {FIRST_USER}")), "{holders:?}");
     holder.release();
     assert_eq!(holder.next_message(), "released");
     let second = token(&waiter.next_message());
@@ -180,9 +180,9 @@ fn users_exclude_each_other_in_new_shared_directory() {
     drop(waiter);
 
     // A waiter also notices the death of another user's holder.
-    let mut holder = User::start(TEST, "hold", OTHER, &directory);
+    let mut holder = User::start(TEST, "hold", SECOND_USER, &directory);
     let third = token(&holder.next_message());
-    let mut waiter = User::start(TEST, "wait", ONE, &directory);
+    let mut waiter = User::start(TEST, "wait", FIRST_USER, &directory);
     assert_eq!(waiter.next_message(), "waits");
     holder.child.kill().unwrap();
     assert!(token(&waiter.next_message()) > third);
@@ -195,7 +195,7 @@ fn table_of_other_user_works_after_boot() {
         return;
     }
     let top = world_writable_directory();
-    let before = token(&run_role(TEST, "try", ONE, top.path()));
+    let before = token(&run_role(TEST, "try", FIRST_USER, top.path()));
     let table = top.path().join("pilotman-os-1-shared");
     let file = std::fs::File::options().write(true).open(&table).unwrap();
     // Simulate a reboot by changing the header's boot id. The other user can't remove the table, and so must reset it.
@@ -203,13 +203,13 @@ fn table_of_other_user_works_after_boot() {
     // Set the table's last token ahead of the clock.
     let before = before + 1_000_000_000_000;
     file.write_all_at(&before.to_le_bytes(), 64).unwrap();
-    let mut holder = User::start(TEST, "hold", OTHER, top.path());
+    let mut holder = User::start(TEST, "hold", SECOND_USER, top.path());
     assert!(token(&holder.next_message()) > before);
-    assert_eq!(run_role(TEST, "try", ONE, top.path()), "contended");
-    assert_eq!(std::fs::metadata(&table).unwrap().uid(), ONE, "the file was not replaced");
+    assert_eq!(run_role(TEST, "try", FIRST_USER, top.path()), "contended");
+    assert_eq!(std::fs::metadata(&table).unwrap().uid(), FIRST_USER, "the file was not replaced");
     holder.release();
     assert_eq!(holder.next_message(), "released");
-    assert!(token(&run_role(TEST, "try", ONE, top.path())) > before);
+    assert!(token(&run_role(TEST, "try", FIRST_USER, top.path())) > before);
 }
 
 #[test]
@@ -222,14 +222,14 @@ fn directory_without_access_is_an_error_with_advice() {
     let directory = top.path().join("mine");
     std::fs::create_dir(&directory).unwrap();
     mode(&directory, 0o755);
-    chown(&directory, Some(ONE), None).unwrap();
-    let refused = run_role(TEST, "try", OTHER, &directory);
+    chown(&directory, Some(FIRST_USER), None).unwrap();
+    let refused = run_role(TEST, "try", SECOND_USER, &directory);
     assert!(refused.starts_with("Misconfigured") && refused.contains("chmod 1777"), "{refused}");
     // Once the table exists, all users can use it.
-    let first = token(&run_role(TEST, "try", ONE, &directory));
-    assert!(token(&run_role(TEST, "try", OTHER, &directory)) > first);
+    let first = token(&run_role(TEST, "try", FIRST_USER, &directory));
+    assert!(token(&run_role(TEST, "try", SECOND_USER, &directory)) > first);
     // A table without access for others is refused.
     mode(&directory.join("pilotman-os-1-shared"), 0o600);
-    let refused = run_role(TEST, "try", OTHER, &directory);
+    let refused = run_role(TEST, "try", SECOND_USER, &directory);
     assert!(refused.starts_with("Misconfigured") && refused.contains("chmod 666"), "{refused}");
 }

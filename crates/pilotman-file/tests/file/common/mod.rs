@@ -26,7 +26,7 @@ pub(crate) fn target(name: &str, primitive: Primitive) -> Target {
     Target { name: Name::new(name).unwrap(), primitive }
 }
 
-/// One name, primitive and set of options of a backend.
+/// A lock prepared on a backend: one name, primitive and set of options.
 #[derive(Clone)]
 pub(crate) struct Lock {
     pub(crate) backend: Arc<FileBackend>,
@@ -102,6 +102,7 @@ impl Lock {
         }
     }
 
+    /// Makes an attempt that must fail with an error, and returns the error.
     pub(crate) fn refusal(&self) -> Error {
         self.try_acquire().expect_err("the attempt succeeded")
     }
