@@ -84,7 +84,7 @@ impl Backend for MySqlBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;
-        // The server notices a lost client at once, but during a wait it checks only once a second.
+        // The server notices a lost client at once, but while the client's session waits, it checks only once a second.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
         capabilities.inspect = true;
         capabilities.force_release = true;
@@ -146,7 +146,9 @@ impl Backend for MySqlBackend {
     }
 
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
-        let wanted = self.connector.mysql.sessions.max_sessions;
-        Box::pin(self.sessions.visit(move |session| Box::pin(async move { doctor::diagnose(session, wanted).await })))
+        let max_sessions = self.connector.mysql.sessions.max_sessions;
+        Box::pin(
+            self.sessions.visit(move |session| Box::pin(async move { doctor::diagnose(session, max_sessions).await })),
+        )
     }
 }

@@ -16,10 +16,10 @@ use crate::options::MySql;
 use crate::statements::{is_on, number, text};
 
 /// The `wait_timeout` of sessions, in seconds. 24 days is the longest that the server accepts on all platforms.
-pub(crate) const IDLE_TIMEOUT: usize = 2_147_483;
+pub(crate) const IDLE_TIMEOUT_SECONDS: usize = 2_147_483;
 /// Overrides a server-wide limit on the rows of a result.
 pub(crate) const SET_NO_ROW_LIMIT: &str = "SET SESSION sql_select_limit=4294967295";
-const IDENTITY: &str = "SELECT CONNECTION_ID(), VERSION(), @@global.read_only, @@global.innodb_read_only, \
+const IDENTITY_QUERY: &str = "SELECT CONNECTION_ID(), VERSION(), @@global.read_only, @@global.innodb_read_only, \
                         (SELECT HOST FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID()), \
                         UNIX_TIMESTAMP() LIMIT 1";
 
@@ -28,10 +28,11 @@ pub(crate) struct Connector {
     pub(crate) mysql: MySql,
     pub(crate) environment: EnvironmentCell,
     pub(crate) tokens: TokenHistory,
-    /// The latest process list snapshot, shared by all waits.
+    /// The latest snapshot of the server's process list. All waits share it to check that their sessions are alive.
     pub(crate) snapshot: tokio::sync::Mutex<Option<Snapshot>>,
-    /// The transport that last worked after the driver's TLS had failed. Later logins try it first, because the server
-    /// logs each failed handshake and counts it towards `max_connect_errors`.
+    /// The transport (unencrypted, or this crate's TLS tunnel) that last worked after the driver's TLS had failed.
+    /// Later logins try it first, because the server logs each failed handshake and counts it towards
+    /// `max_connect_errors`.
     pub(crate) fallback: Mutex<Option<(Server, Transport)>>,
 }
 
@@ -49,7 +50,7 @@ impl TokenHistory {
         self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn keep(&self, name: &str, token: u64) {
+    pub(crate) fn record_token(&self, name: &str, token: u64) {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         if last.as_ref().is_none_or(|(_, last)| *last < token) {
             *last = Some((name.to_owned(), token));
@@ -60,7 +61,7 @@ impl TokenHistory {
 /// A snapshot of a server's process list.
 pub(crate) struct Snapshot {
     pub(crate) server: Server,
-    pub(crate) at: Time,
+    pub(crate) taken_at: Time,
     /// Each session's client address and current command, by connection id.
     pub(crate) sessions: HashMap<u64, (String, String)>,
 }
@@ -80,7 +81,7 @@ pub(crate) struct Identity {
     /// The client's host and port, if any. Distinguishes sessions that have the same id.
     pub(crate) client: String,
     /// The start of the session, in seconds since 1970 by the server's clock.
-    pub(crate) began: u64,
+    pub(crate) began_seconds: u64,
     pub(crate) is_mariadb: bool,
     /// Whether a proxy was found to give the session to other clients.
     pub(crate) is_shared: bool,
@@ -100,14 +101,14 @@ impl Connector {
     /// Connects to the first host that accepts a session.
     pub(crate) async fn connect_to_any_host(self: &Arc<Self>) -> Result<(Server, Conn, Identity)> {
         let connector = self.clone();
-        let open = move |host, address| connector.clone().begin(Server { host, address });
+        let open = move |host, address| connector.clone().open_session(Server { host, address });
         connect_any(&self.environment.get()?.clock, &self.mysql.hosts, self.mysql.connect_timeout, open).await
     }
 
-    async fn begin(self: Arc<Self>, server: Server) -> Result<(Server, Conn, Identity)> {
+    async fn open_session(self: Arc<Self>, server: Server) -> Result<(Server, Conn, Identity)> {
         let (mut conn, host) = (self.log_in(&server).await?, &server.host);
         let failed = |error| failure::connect_error(&host.to_string(), &self.mysql.user_name(), error);
-        let row: Option<Row> = catch_panic(conn.query_first(IDENTITY)).await.map_err(failed)?;
+        let row: Option<Row> = catch_panic(conn.query_first(IDENTITY_QUERY)).await.map_err(failed)?;
         let not_mysql = || {
             Error::misconfigured(format!("{host} is not a MySQL or MariaDB server"))
                 .with_advice("check the port")
@@ -136,20 +137,22 @@ impl Connector {
             version if !is_mariadb && version >= [5, 7, 8] => ", SESSION max_execution_time=0",
             _ => "",
         };
-        // If somebody has locked the token table, fail before the heartbeat ends the session and its holds.
+        // If somebody has locked the token table, fail before a missed heartbeat ends the session and its holds.
         let lock_timeout = (self.mysql.sessions.heartbeat / 2).as_secs().max(1);
         let settings = format!(
-            "{SET_NO_ROW_LIMIT}, SESSION wait_timeout={IDLE_TIMEOUT}, SESSION interactive_timeout={IDLE_TIMEOUT}, \
+            "{SET_NO_ROW_LIMIT}, SESSION wait_timeout={IDLE_TIMEOUT_SECONDS}, \
+             SESSION interactive_timeout={IDLE_TIMEOUT_SECONDS}, \
              SESSION autocommit=1, SESSION lock_wait_timeout={lock_timeout}, \
              SESSION innodb_lock_wait_timeout={lock_timeout}{no_timeout}"
         );
         catch_panic(conn.query_drop(settings)).await.map_err(failed)?;
         if self.mysql.trusts_proxy {
             // A proxy may assign the session only when the client changes a setting.
-            row = catch_panic(conn.query_first(IDENTITY)).await.map_err(failed)?.ok_or_else(not_mysql)?;
+            row = catch_panic(conn.query_first(IDENTITY_QUERY)).await.map_err(failed)?.ok_or_else(not_mysql)?;
         }
-        let (id, began) = number(&row, 0).zip(number(&row, 5)).ok_or_else(not_mysql)?;
-        let identity = Identity { id, client: text(&row, 4).unwrap_or_default(), began, is_mariadb, is_shared: false };
+        let (id, began_seconds) = number(&row, 0).zip(number(&row, 5)).ok_or_else(not_mysql)?;
+        let identity =
+            Identity { id, client: text(&row, 4).unwrap_or_default(), began_seconds, is_mariadb, is_shared: false };
         Ok((server, conn, identity))
     }
 
@@ -190,14 +193,14 @@ mod tests {
     fn too_old_servers_are_refused() {
         let connector = Connector::new(MySql::host("h").unwrap());
         let host = Host::Tcp("h".into(), 1);
-        for (version, is_mariadb, fine) in [
+        for (version, is_mariadb, is_accepted) in [
             ("5.7.4", false, false),
             ("5.7.5", false, true),
             ("9.7.4", false, true),
             ("10.0.1-MariaDB", true, false),
             ("10.0.2-MariaDB", true, true),
         ] {
-            assert_eq!(connector.check_version(&host, version, is_mariadb).is_ok(), fine, "{version}");
+            assert_eq!(connector.check_version(&host, version, is_mariadb).is_ok(), is_accepted, "{version}");
         }
     }
 }

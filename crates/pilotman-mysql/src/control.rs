@@ -15,10 +15,10 @@ use crate::failure::{self, catch_panic};
 use crate::statements::text;
 
 /// The minimum number of attempts to end a session. Further attempts are made only while the backend exists.
-const MIN_ATTEMPTS: u32 = 5;
+const MIN_KILL_TRIES: u32 = 5;
 /// The maximum number of attempts, about an hour's worth. By then, the server has noticed the lost connection, or never
 /// will.
-const MAX_ATTEMPTS: u32 = 125;
+const MAX_KILL_TRIES: u32 = 125;
 /// The longest pause between attempts.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -35,13 +35,14 @@ impl Control {
     /// Connects to the server.
     pub(crate) async fn open(connector: &Arc<Connector>, server: &Server) -> Result<Self> {
         let limit = connector.mysql.connect_timeout;
-        let late = || Error::unavailable(format!("{} accepted no second connection within {limit:?}", server.host));
+        let timeout_error =
+            || Error::unavailable(format!("{} accepted no second connection within {limit:?}", server.host));
         let open = async {
             let mut control = Self { connector: connector.clone(), conn: connector.log_in(server).await? };
             control.rows(SET_NO_ROW_LIMIT).await?;
             Ok(control)
         };
-        connector.environment.within(limit, Box::pin(open), late).await
+        connector.environment.within(limit, Box::pin(open), timeout_error).await
     }
 
     async fn rows(&mut self, sql: &str) -> Result<Vec<Row>> {
@@ -66,8 +67,8 @@ impl Control {
         const SQL: &str = "SELECT ID, HOST, COMMAND FROM information_schema.PROCESSLIST \
                            WHERE USER=(SELECT USER FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID())";
         let connector = self.connector.clone();
-        let late = || Error::unavailable(format!("the server didn't answer within {OPERATION_LIMIT:?}"));
-        let rows = connector.environment.within(OPERATION_LIMIT, self.rows(SQL), late).await?;
+        let timeout_error = || Error::unavailable(format!("the server didn't answer within {OPERATION_LIMIT:?}"));
+        let rows = connector.environment.within(OPERATION_LIMIT, self.rows(SQL), timeout_error).await?;
         let read = |row: &Row| Some((text(row, 0)?.parse().ok()?, (text(row, 1)?, text(row, 2)?)));
         Ok(rows.iter().filter_map(read).collect())
     }
@@ -75,74 +76,76 @@ impl Control {
     /// Returns whether the session exists. Its id may belong to another session by now, after a restart or on another
     /// server with the same name.
     async fn exists(&mut self, identity: &Identity) -> Result<bool> {
-        let Identity { id, client, began, .. } = identity;
+        let Identity { id, client, began_seconds, .. } = identity;
         let rows = self.rows(&format!("SELECT HOST FROM information_schema.PROCESSLIST WHERE ID={id}")).await?;
         if rows.first().and_then(|row| text(row, 0)).as_ref() != Some(client) {
             return Ok(false);
         }
         // Clients of a Unix socket have no port to tell them apart, so check that the server hasn't restarted.
-        let is_older = format!("SHOW GLOBAL STATUS WHERE Variable_name='Uptime' AND Value+{began}>=UNIX_TIMESTAMP()");
-        Ok(client.contains(':') || !self.rows(&is_older).await?.is_empty())
+        let uptime_query =
+            format!("SHOW GLOBAL STATUS WHERE Variable_name='Uptime' AND Value+{began_seconds}>=UNIX_TIMESTAMP()");
+        Ok(client.contains(':') || !self.rows(&uptime_query).await?.is_empty())
     }
 
-    /// Returns whether the session existed.
-    async fn kill(mut self, what: &str, identity: &Identity) -> Result<bool> {
+    /// Sends `KILL QUERY` or `KILL CONNECTION` for a session. Returns whether the session existed.
+    async fn kill(mut self, kill_kind: &str, identity: &Identity) -> Result<bool> {
         let connector = self.connector.clone();
-        let late = || Error::unavailable(format!("the server didn't run KILL {what} within {OPERATION_LIMIT:?}"));
+        let timeout_error =
+            || Error::unavailable(format!("the server didn't run KILL {kill_kind} within {OPERATION_LIMIT:?}"));
         let id = identity.id;
         let work = async {
             if !self.exists(identity).await? {
                 return Ok(false);
             }
-            self.rows(&format!("KILL {what} {id}")).await?;
+            self.rows(&format!("KILL {kill_kind} {id}")).await?;
             Ok(true)
         };
-        connector.environment.within(OPERATION_LIMIT, work, late).await
+        connector.environment.within(OPERATION_LIMIT, work, timeout_error).await
     }
 }
 
-/// Completes when a waiting session no longer exists, when its answer got lost, or when the server can't be checked. A
-/// wait sends nothing, so the end of its connection would not be noticed otherwise.
-pub(crate) async fn session_is_silent(connector: &Arc<Connector>, server: &Server, identity: &Identity) {
+/// Completes when a waiting session no longer exists, when the reply to its `GET_LOCK` got lost, or when the server
+/// can't be checked. A wait sends nothing, so the end of its connection would not be noticed otherwise.
+pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Server, identity: &Identity) {
     let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else {
         return std::future::pending().await;
     };
     let heartbeat = connector.mysql.sessions.heartbeat;
-    // `age` is the maximum age of a reusable snapshot.
-    let (mut pause, mut age, mut failed) = (heartbeat, heartbeat / 4, 0);
-    while failed < MAX_FAILED_CHECKS {
+    // `max_age` is the maximum age of a reusable snapshot.
+    let (mut pause, mut max_age, mut failed_checks) = (heartbeat, heartbeat / 4, 0);
+    while failed_checks < MAX_FAILED_CHECKS {
         Sleep::new(clock.clone(), pause).await;
-        let command_of = recent_command(connector, server, identity, age).await;
-        let has_answered = matches!(&command_of, Ok(Some(command)) if command == "Sleep");
-        match command_of {
+        let lookup = recent_command(connector, server, identity, max_age).await;
+        let has_answered = matches!(&lookup, Ok(Some(command)) if command == "Sleep");
+        match lookup {
             Ok(None) => return,
-            // The session is idle, but its answer didn't arrive.
-            Ok(Some(_)) if has_answered && age.is_zero() => return,
-            Ok(Some(_)) => failed = 0,
+            // A second, fresh snapshot confirms that the session is idle, but its reply didn't arrive.
+            Ok(Some(_)) if has_answered && max_age.is_zero() => return,
+            Ok(Some(_)) => failed_checks = 0,
             // The server may have no free connection for this check.
             Err(error) => {
                 tracing::debug!(%error, "can't check a wait");
-                failed += 1;
+                failed_checks += 1;
             }
         }
-        (pause, age) = if has_answered { (heartbeat / 4, Duration::ZERO) } else { (heartbeat, heartbeat / 4) };
+        (pause, max_age) = if has_answered { (heartbeat / 4, Duration::ZERO) } else { (heartbeat, heartbeat / 4) };
     }
 }
 
-/// Returns what a session is doing, from a snapshot that is at most `age` old. Returns `None` if the session
+/// Returns what a session is doing, from a snapshot that is at most `max_age` old. Returns `None` if the session
 /// doesn't exist.
 async fn recent_command(
     connector: &Arc<Connector>,
     server: &Server,
     identity: &Identity,
-    age: Duration,
+    max_age: Duration,
 ) -> Result<Option<String>> {
     let clock = connector.environment.get()?.clock.clone();
     let mut last = connector.snapshot.lock().await;
-    let is_fresh = |snapshot: &Snapshot| snapshot.server == *server && clock.now().since(snapshot.at) < age;
+    let is_fresh = |snapshot: &Snapshot| snapshot.server == *server && clock.now().since(snapshot.taken_at) < max_age;
     if !last.as_ref().is_some_and(is_fresh) {
         let sessions = Control::open(connector, server).await?.snapshot().await?;
-        *last = Some(Snapshot { server: server.clone(), at: clock.now(), sessions });
+        *last = Some(Snapshot { server: server.clone(), taken_at: clock.now(), sessions });
     }
     let snapshot = last.as_ref().and_then(|snapshot| snapshot.sessions.get(&identity.id));
     // The id may belong to another session, after a restart or on another server with the same name.
@@ -156,19 +159,19 @@ pub(crate) async fn end_session(connector: Arc<Connector>, server: Server, ident
         return;
     }
     let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else { return };
-    let backend = Arc::downgrade(&connector);
-    let mut kept = Some(connector);
+    let weak_connector = Arc::downgrade(&connector);
+    let mut strong_connector = Some(connector);
     let mut pause = Duration::from_millis(250);
-    for nth in 1..=MAX_ATTEMPTS {
-        let Some(connector) = kept.clone().or_else(|| backend.upgrade()) else { return };
+    for nth in 1..=MAX_KILL_TRIES {
+        let Some(connector) = strong_connector.clone().or_else(|| weak_connector.upgrade()) else { return };
         let ended = async { Control::open(&connector, &server).await?.end_session(&identity).await };
         match ended.await {
             Ok(()) => return,
             Err(error) => tracing::debug!(%error, "can't end a session"),
         }
         drop(connector);
-        if nth == MIN_ATTEMPTS {
-            kept = None;
+        if nth == MIN_KILL_TRIES {
+            strong_connector = None;
             tracing::warn!(
                 lock.backend = "mysql",
                 connection = identity.id,

@@ -9,20 +9,20 @@ use crate::session::MySqlSession;
 use crate::statements::{is_on, number, text};
 use crate::{failure, tokens};
 
-const SETTINGS: &str = "SELECT @@global.max_connections, @@global.wait_timeout, @@session.wait_timeout, VERSION(), \
-                        @@global.read_only, @@global.innodb_flush_log_at_trx_commit, @@session.max_user_connections, \
-                        CURRENT_USER(), @@global.log_bin, @@global.sync_binlog";
+const SETTINGS_QUERY: &str = "SELECT @@global.max_connections, @@global.wait_timeout, @@session.wait_timeout, \
+                              VERSION(), @@global.read_only, @@global.innodb_flush_log_at_trx_commit, \
+                              @@session.max_user_connections, CURRENT_USER(), @@global.log_bin, @@global.sync_binlog";
 
 /// Acquires and releases a lock that no other session uses.
 const TEST_LOCK: &str = "SELECT GET_LOCK(CONCAT('pilotman doctor ',CONNECTION_ID()),0), \
                          RELEASE_LOCK(CONCAT('pilotman doctor ',CONNECTION_ID()))";
 
 /// Returns the findings about a server.
-pub(crate) async fn diagnose(session: &mut MySqlSession, wanted: usize) -> Result<Vec<Finding>> {
-    let rows = session.rows(SETTINGS).await.map_err(failure::statement_error)?;
+pub(crate) async fn diagnose(session: &mut MySqlSession, max_sessions: usize) -> Result<Vec<Finding>> {
+    let rows = session.rows(SETTINGS_QUERY).await.map_err(failure::statement_error)?;
     let mut findings = Vec::new();
     let row = rows.first().ok_or_else(|| Error::unavailable("the server returned no settings").no_effect(true))?;
-    let number = |at: usize| number(row, at).unwrap_or(0);
+    let number = |index: usize| number(row, index).unwrap_or(0);
     let version = text(row, 3).unwrap_or_default();
     findings.push(match session.rows(TEST_LOCK).await.map_err(failure::statement_error) {
         Ok(_) => Finding::fine("version", format!("{version}: a session can hold several locks")),
@@ -49,16 +49,17 @@ pub(crate) async fn diagnose(session: &mut MySqlSession, wanted: usize) -> Resul
         .advice("use the same server everywhere, and set read_only on replicas"),
         false => Finding::fine("primary", "the server accepts writes"),
     });
-    findings.push(connections(session, number(0), number(6), wanted as u64).await);
-    findings.push(idle(number(1), number(2)));
-    findings.push(vanished_clients(status(session, "SHOW GLOBAL VARIABLES LIKE 'tcp_keepalive_time'").await));
-    findings.push(rights(session, &text(row, 7).unwrap_or_default(), &version).await);
+    findings.push(connections_finding(session, number(0), number(6), max_sessions as u64).await);
+    findings.push(idle_timeout_finding(number(1), number(2)));
+    findings
+        .push(vanished_clients_finding(show_number(session, "SHOW GLOBAL VARIABLES LIKE 'tcp_keepalive_time'").await));
+    findings.push(kill_rights_finding(session, &text(row, 7).unwrap_or_default(), &version).await);
     // MariaDB also flushes on commit with `innodb_flush_log_at_trx_commit=3`.
-    findings.push(tokens(session, matches!(number(5), 1 | 3) && (!is_on(row, 8) || number(9) == 1)).await);
-    let galera = status(session, "SHOW GLOBAL STATUS LIKE 'wsrep_cluster_size'").await;
+    findings.push(tokens_finding(session, matches!(number(5), 1 | 3) && (!is_on(row, 8) || number(9) == 1)).await);
+    let galera = show_number(session, "SHOW GLOBAL STATUS LIKE 'wsrep_cluster_size'").await;
     let group = session.rows("SHOW GLOBAL VARIABLES LIKE 'group_replication_single_primary_mode'").await;
-    let has_primary = group.ok().and_then(|rows| text(rows.first()?, 1)).is_none_or(|value| value != "OFF");
-    findings.push(failover(galera.unwrap_or(0), has_primary));
+    let has_single_primary = group.ok().and_then(|rows| text(rows.first()?, 1)).is_none_or(|value| value != "OFF");
+    findings.push(failover_finding(galera.unwrap_or(0), has_single_primary));
     if session.mysql().tls == TlsMode::Prefer && session.mysql().certificates.authorities.is_some() {
         findings.push(
             Finding::warning("tls", "ca-file has no effect, because ssl-mode=preferred checks no certificate")
@@ -73,7 +74,7 @@ async fn is_replicating(session: &mut MySqlSession) -> bool {
     /// The column `Replica_SQL_Running`.
     const IS_RUNNING: usize = 11;
     if session.is_mariadb() {
-        return status(session, "SHOW GLOBAL STATUS LIKE 'Slaves_running'").await > Some(0);
+        return show_number(session, "SHOW GLOBAL STATUS LIKE 'Slaves_running'").await > Some(0);
     }
     // MySQL 8.0.22 renamed the statement.
     for sql in ["SHOW REPLICA STATUS", "SHOW SLAVE STATUS"] {
@@ -84,7 +85,7 @@ async fn is_replicating(session: &mut MySqlSession) -> bool {
     false
 }
 
-fn vanished_clients(keepalive_seconds: Option<u64>) -> Finding {
+fn vanished_clients_finding(keepalive_seconds: Option<u64>) -> Finding {
     match keepalive_seconds {
         Some(seconds @ 1..=600) => {
             Finding::fine("vanished clients", format!("the server probes a silent client after {seconds} s"))
@@ -97,25 +98,32 @@ fn vanished_clients(keepalive_seconds: Option<u64>) -> Finding {
     }
 }
 
-async fn connections(session: &mut MySqlSession, max_connections: u64, user_limit: u64, wanted: u64) -> Finding {
-    if (1..wanted).contains(&user_limit) {
-        let text = format!("this user is limited to {user_limit} connections, but this client may open {wanted}");
+async fn connections_finding(
+    session: &mut MySqlSession,
+    max_connections: u64,
+    user_limit: u64,
+    max_sessions: u64,
+) -> Finding {
+    if (1..max_sessions).contains(&user_limit) {
+        let text = format!("this user is limited to {user_limit} connections, but this client may open {max_sessions}");
         return Finding::warning("connections", text).advice("raise max_user_connections, or lower max-sessions");
     }
-    let used = status(session, "SHOW GLOBAL STATUS LIKE 'Threads_connected'").await;
+    let used = show_number(session, "SHOW GLOBAL STATUS LIKE 'Threads_connected'").await;
     let Some(used) = used else { return Finding::note("connections", "this user may not see how many are open") };
     let left = max_connections.saturating_sub(used);
-    match left < wanted {
+    match left < max_sessions {
         true => Finding::warning(
             "connections",
-            format!("the server has {left} of {max_connections} connections left, and this client may open {wanted}"),
+            format!(
+                "the server has {left} of {max_connections} connections left, and this client may open {max_sessions}"
+            ),
         )
         .advice("raise max_connections, or lower max-sessions"),
         false => Finding::fine("connections", format!("the server has {left} of {max_connections} connections left")),
     }
 }
 
-fn idle(server_timeout: u64, session_timeout: u64) -> Finding {
+fn idle_timeout_finding(server_timeout: u64, session_timeout: u64) -> Finding {
     match session_timeout >= 86_400 {
         true => Finding::fine(
             "idle sessions",
@@ -130,7 +138,7 @@ fn idle(server_timeout: u64, session_timeout: u64) -> Finding {
 }
 
 /// Reports whether this user can end sessions of other users.
-async fn rights(session: &mut MySqlSession, user: &str, version: &str) -> Finding {
+async fn kill_rights_finding(session: &mut MySqlSession, user: &str, version: &str) -> Finding {
     let rows = session.rows("SHOW GRANTS").await.unwrap_or_default();
     match rows.iter().filter_map(|row| text(row, 0)).any(|grant| allows_kill(&grant, version)) {
         true => Finding::fine("rights", format!("{user} may end the sessions of all users")),
@@ -143,19 +151,19 @@ async fn rights(session: &mut MySqlSession, user: &str, version: &str) -> Findin
 
 fn allows_kill(grant: &str, version: &str) -> bool {
     let Some((privileges, _)) = grant.split_once(" ON *.* ") else { return false };
-    // MariaDB 11 removed this right from `SUPER`.
+    // MariaDB 11 removed the right to kill other users' sessions from `SUPER`.
     let is_super_enough = !version.contains("MariaDB") || version_numbers(version) < [11, 0, 1];
     ["ALL PRIVILEGES", "CONNECTION_ADMIN", "CONNECTION ADMIN"].iter().any(|privilege| privileges.contains(privilege))
         || (is_super_enough && privileges.contains("SUPER"))
 }
 
-async fn tokens(session: &mut MySqlSession, is_durable: bool) -> Finding {
-    const CLOCK: &str = "tokens continue from the server's clock, which must not be set back";
-    let table = session.mysql().quoted_table();
+async fn tokens_finding(session: &mut MySqlSession, is_durable: bool) -> Finding {
+    const CLOCK_NOTE: &str = "tokens continue from the server's clock, which must not be set back";
+    let table = session.mysql().quoted_token_table();
     let finding = match tokens::check(session).await.map_err(failure::statement_error) {
         Ok(has_transactions) if !(has_transactions && is_durable) => Finding::note(
             "tokens",
-            format!("the server may lose the last fencing tokens in a crash; then {CLOCK}"),
+            format!("the server may lose the last fencing tokens in a crash; then {CLOCK_NOTE}"),
         )
         .advice("use an InnoDB table, and set innodb_flush_log_at_trx_commit=1 and, with a binary log, sync_binlog=1"),
         Ok(_) => Finding::fine("tokens", format!("fencing tokens come from the table {table}, and writes are durable")),
@@ -168,8 +176,8 @@ async fn tokens(session: &mut MySqlSession, is_durable: bool) -> Finding {
 }
 
 /// Reports other servers with the same data but separate locks.
-fn failover(galera_size: u64, has_primary: bool) -> Finding {
-    let cluster = match (galera_size, has_primary) {
+fn failover_finding(galera_size: u64, has_single_primary: bool) -> Finding {
+    let cluster = match (galera_size, has_single_primary) {
         (0 | 1, true) => {
             return Finding::note("failover", "locks end with this server; a replacement doesn't know them");
         }
@@ -180,7 +188,8 @@ fn failover(galera_size: u64, has_primary: bool) -> Finding {
         .advice("use the same server everywhere")
 }
 
-async fn status(session: &mut MySqlSession, sql: &str) -> Option<u64> {
+/// Runs a `SHOW` statement, and returns the value in its first row as a number.
+async fn show_number(session: &mut MySqlSession, sql: &str) -> Option<u64> {
     number(session.rows(sql).await.ok()?.first()?, 1)
 }
 
@@ -192,10 +201,10 @@ mod tests {
 
     #[test]
     fn clusters_with_separate_locks_are_reported() {
-        for (galera_size, has_primary, severity) in
+        for (galera_size, has_single_primary, severity) in
             [(0, true, Severity::Note), (3, true, Severity::Warning), (0, false, Severity::Warning)]
         {
-            assert_eq!(failover(galera_size, has_primary).severity, severity);
+            assert_eq!(failover_finding(galera_size, has_single_primary).severity, severity);
         }
     }
 
@@ -207,6 +216,9 @@ mod tests {
 
     #[test]
     fn lost_session_settings_are_reported() {
-        assert_eq!((idle(28_800, 28_800).severity, idle(60, 2_147_483).severity), (Severity::Warning, Severity::Fine));
+        assert_eq!(
+            (idle_timeout_finding(28_800, 28_800).severity, idle_timeout_finding(60, 2_147_483).severity),
+            (Severity::Warning, Severity::Fine)
+        );
     }
 }

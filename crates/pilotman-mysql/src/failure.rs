@@ -10,8 +10,8 @@ const UNKNOWN_DATABASE: u16 = 1049;
 const UNKNOWN_TABLE: u16 = 1146;
 const INTERRUPTED: u16 = 1317;
 const NEEDS_TLS: u16 = 3159;
-/// The errors of a connect that a retry can avoid.
-const TEMPORARY: &[u16] = &[
+/// The error numbers with which a server refuses a connection only temporarily.
+const TEMPORARY_CONNECT_ERRORS: &[u16] = &[
     1021, 1037, 1038, 1041, 1114, 1135, // Out of disk space, memory or threads.
     1205, 1317, 1969, 3024, // A statement timed out or was killed.
     1047, 3032, 3168, // Galera is not ready, or the server is offline.
@@ -41,7 +41,7 @@ pub(crate) fn is_bad_name(error: &ClientError) -> bool {
     matches!(code(error), Some(1059 | 3057 | 4163))
 }
 
-/// Returns whether the session has ended.
+/// Returns whether this error means that the session has ended.
 pub(crate) fn ends_session(error: &ClientError) -> bool {
     match code(error) {
         // The server shuts down; the session was killed or idle for too long; packets can't be read or written.
@@ -62,33 +62,35 @@ pub(crate) fn is_tls(error: &ClientError) -> bool {
 
 /// Returns the error for a failed statement.
 pub(crate) fn statement_error(error: ClientError) -> Error {
-    let ClientError::Server(server_error) = &error else { return lost(error) };
-    let text = |what: &str| format!("{what}: {} ({})", sanitize(&server_error.message), server_error.code);
+    let ClientError::Server(server_error) = &error else { return connection_error(error) };
+    let with_cause = |summary: &str| format!("{summary}: {} ({})", sanitize(&server_error.message), server_error.code);
     match server_error.code {
-        1213 | 3058 => Error::new(ErrorKind::Deadlock, text("the server found a deadlock"))
+        1213 | 3058 => Error::new(ErrorKind::Deadlock, with_cause("the server found a deadlock"))
             .with_advice("acquire locks in the same order everywhere"),
-        _ if is_bad_name(&error) => Error::invalid_name(text("the server doesn't accept this lock name"))
+        _ if is_bad_name(&error) => Error::invalid_name(with_cause("the server doesn't accept this lock name"))
             .with_advice("map names with names=dotnet or names=strict"),
-        INTERRUPTED => Error::unavailable(text("the statement was cancelled")),
-        DATABASE_DENIED | 1095 | 1142 | 1143 | 1227 | 1370 => Error::misconfigured(text("the user lacks a permission"))
-            .with_advice("grant the permissions that the backend's documentation lists"),
-        NO_DATABASE => Error::misconfigured(text("no database is set"))
+        INTERRUPTED => Error::unavailable(with_cause("the statement was cancelled")),
+        DATABASE_DENIED | 1095 | 1142 | 1143 | 1227 | 1370 => {
+            Error::misconfigured(with_cause("the user lacks a permission"))
+                .with_advice("grant the permissions that the backend's documentation lists")
+        }
+        NO_DATABASE => Error::misconfigured(with_cause("no database is set"))
             .with_advice("set the database that contains the token and record tables"),
         1290 | 1792 | 1836 => {
-            Error::misconfigured(text("the server is read-only")).with_advice("connect to the primary")
+            Error::misconfigured(with_cause("the server is read-only")).with_advice("connect to the primary")
         }
         // The database is missing; a column is missing, too small or required; the table's engine can't be used.
         UNKNOWN_DATABASE | 1054 | 1264 | 1364 | 1406 | 1286 | 1665 | 3161 => {
-            Error::misconfigured(text("the table can't be used"))
+            Error::misconfigured(with_cause("the table can't be used"))
                 .with_advice("compare the table's name and definition with the backend's documentation")
         }
         // Galera clusters and other servers that speak the protocol may lack `GET_LOCK`.
         code if matches!(code, 1064 | 1235 | 1305) || server_error.message.contains("pxc_strict_mode") => {
-            Error::misconfigured(text("the server doesn't support the statement"))
+            Error::misconfigured(with_cause("the server doesn't support the statement"))
                 .with_advice("use a MySQL or MariaDB server that allows GET_LOCK")
         }
-        _ if ends_session(&error) => return lost(error),
-        _ => Error::unavailable(text("the server rejected the statement")),
+        _ if ends_session(&error) => return connection_error(error),
+        _ => Error::unavailable(with_cause("the server rejected the statement")),
     }
     .no_effect(true)
 }
@@ -101,7 +103,7 @@ pub(crate) fn read_only_error(host: &str) -> Error {
 }
 
 /// Returns the error for a failed connection.
-pub(crate) fn lost(error: ClientError) -> Error {
+pub(crate) fn connection_error(error: ClientError) -> Error {
     Error::unavailable("the connection to the server failed").with_source(error).no_effect(false)
 }
 
@@ -121,7 +123,7 @@ pub(crate) fn login_error(host: &str, user: &str, error: ClientError) -> Error {
 
 /// Returns the error for a failed connect.
 pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error {
-    let misconfigured = |what: &str| Error::misconfigured(format!("{host} {what}"));
+    let misconfigured = |summary: &str| Error::misconfigured(format!("{host} {summary}"));
     let ClientError::Server(server_error) = &error else {
         return match &error {
             error if has_no_tls(error) => misconfigured("doesn't support TLS, but ssl-mode requires it")
@@ -151,25 +153,26 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
         .with_source(error)
         .no_effect(true);
     };
-    let text = |what: &str| format!("{host} {what}: {} ({})", sanitize(&server_error.message), server_error.code);
+    let with_cause =
+        |summary: &str| format!("{host} {summary}: {} ({})", sanitize(&server_error.message), server_error.code);
     match server_error.code {
-        ACCESS_DENIED | 1698 => Error::misconfigured(text(&format!("refuses the user {user:?}"))).with_advice(
+        ACCESS_DENIED | 1698 => Error::misconfigured(with_cause(&format!("refuses the user {user:?}"))).with_advice(
             "check the user, the password, the user's allowed hosts, and whether it needs a client certificate",
         ),
-        DATABASE_DENIED => Error::misconfigured(text("denies the user access to the database")),
-        UNKNOWN_DATABASE => Error::misconfigured(text("has no such database"))
+        DATABASE_DENIED => Error::misconfigured(with_cause("denies the user access to the database")),
+        UNKNOWN_DATABASE => Error::misconfigured(with_cause("has no such database"))
             .with_advice("use an existing database; only fencing tokens need one"),
-        1129 | 1130 => Error::misconfigured(text("refuses the address of this client")),
+        1129 | 1130 => Error::misconfigured(with_cause("refuses the address of this client")),
         NEEDS_TLS => {
-            Error::misconfigured(text("requires TLS")).with_advice("set ssl-mode=preferred or ssl-mode=required")
+            Error::misconfigured(with_cause("requires TLS")).with_advice("set ssl-mode=preferred or ssl-mode=required")
         }
-        1040 | 1203 | 1226 => Error::unavailable(text("accepts no more connections"))
+        1040 | 1203 | 1226 => Error::unavailable(with_cause("accepts no more connections"))
             .with_advice("raise max_connections or the user's limits on the server, or lower max-sessions"),
-        1053 => Error::unavailable(text("is shutting down")),
-        code if TEMPORARY.contains(&code) || ends_session(&error) => {
-            Error::unavailable(text("accepts no sessions at the moment"))
+        1053 => Error::unavailable(with_cause("is shutting down")),
+        code if TEMPORARY_CONNECT_ERRORS.contains(&code) || ends_session(&error) => {
+            Error::unavailable(with_cause("accepts no sessions at the moment"))
         }
-        _ => Error::misconfigured(text("refuses the session")),
+        _ => Error::misconfigured(with_cause("refuses the session")),
     }
     .no_effect(true)
 }

@@ -77,7 +77,8 @@ use crate::failure;
 /// The longest lock name that fits the table, in bytes.
 const MAX_LOCK_NAME: usize = 512;
 
-/// Creates the table `pilotman_fence`, unless it exists. It has a row for each lock and source that has written.
+/// Creates the table `pilotman_fence`, unless it exists. It has a row for each pair of a lock and a token
+/// [`source`](Fence::source) that a write has used.
 pub const CREATE_TABLE: &str = "\
 CREATE TABLE IF NOT EXISTS pilotman_fence (
     lock_name VARBINARY(512) NOT NULL,

@@ -6,7 +6,7 @@ use pilotman_core::{Primitive, Result, Target};
 
 use crate::names::LockName;
 use crate::session::MySqlSession;
-use crate::statements::{LABELS, literal, number, text};
+use crate::statements::{LABELS_ATTRIBUTE, literal, number, text};
 use crate::{failure, tokens};
 
 /// The state of a lock.
@@ -16,26 +16,26 @@ pub(crate) struct LockState {
     holder: Option<Holder>,
     waiters: Option<usize>,
     token: Option<u64>,
-    /// The number of locks that this session holds, if known.
-    in_session: Option<u64>,
+    /// The number of locks that the holder's session holds, if known.
+    locks_in_session: Option<u64>,
 }
 
 /// Returns the state of a lock.
 pub(crate) async fn find(session: &mut MySqlSession, name: &LockName) -> Result<LockState> {
-    let at_server = name.on(session.is_mariadb()).to_owned();
-    let sql = format!("SELECT IS_USED_LOCK({})", literal(&at_server));
+    let physical = name.on_server(session.is_mariadb()).to_owned();
+    let sql = format!("SELECT IS_USED_LOCK({})", literal(&physical));
     let rows = session.rows(&sql).await.map_err(failure::statement_error)?;
     let id = rows.first().and_then(|row| number(row, 0));
     let holder = match id {
         Some(id) => Some(holder(session, id).await?),
         None => None,
     };
-    let (waiters, in_session) = match id {
-        Some(id) => counts(session, &at_server, id).await,
+    let (waiters, locks_in_session) = match id {
+        Some(id) => counts(session, &physical, id).await,
         None => (Some(0), None),
     };
     let token = tokens::last(session, name.as_str()).await;
-    Ok(LockState { id, holder, waiters, token, in_session })
+    Ok(LockState { id, holder, waiters, token, locks_in_session })
 }
 
 async fn holder(session: &mut MySqlSession, id: u64) -> Result<Holder> {
@@ -48,10 +48,11 @@ async fn holder(session: &mut MySqlSession, id: u64) -> Result<Holder> {
         // Not every user may see the sessions of others.
         _ => format!("connection {id}"),
     };
-    // Without a performance schema, as on MariaDB by default, the server keeps no labels.
+    // Without a performance schema, as on MariaDB by default, the server doesn't keep the connection attribute with the
+    // holder's labels.
     let sql = format!(
         "SELECT ATTR_VALUE FROM performance_schema.session_account_connect_attrs \
-         WHERE PROCESSLIST_ID={id} AND ATTR_NAME='{LABELS}'"
+         WHERE PROCESSLIST_ID={id} AND ATTR_NAME='{LABELS_ATTRIBUTE}'"
     );
     if let Ok(Some(labels)) = session.value(&sql).await
         && !labels.is_empty()
@@ -65,7 +66,7 @@ async fn holder(session: &mut MySqlSession, id: u64) -> Result<Holder> {
 /// Returns the number of waiters for a lock, and the number of locks that the holder's session holds. Both are in
 /// `performance_schema`, which few users may read, and need an instrument that is off by default on MariaDB.
 async fn counts(session: &mut MySqlSession, name: &str, id: u64) -> (Option<usize>, Option<u64>) {
-    // MySQL shows names in lower case, and treats them as equal.
+    // MySQL shows names in lower case, and ignores case when it compares them.
     let name = if session.is_mariadb() { literal(name) } else { format!("LOWER({})", literal(name)) };
     let sql = format!(
         "SELECT CAST(SUM(l.OBJECT_NAME={name} AND l.LOCK_STATUS='PENDING') AS SIGNED), \
@@ -73,8 +74,8 @@ async fn counts(session: &mut MySqlSession, name: &str, id: u64) -> (Option<usiz
          FROM performance_schema.metadata_locks l JOIN performance_schema.threads t ON t.THREAD_ID=l.OWNER_THREAD_ID \
          WHERE l.OBJECT_TYPE='USER LEVEL LOCK'"
     );
-    let known = |row: &Row| Some((number(row, 0)?, number(row, 1)?));
-    match session.rows(&sql).await.ok().and_then(|rows| known(rows.first()?)) {
+    let parse_counts = |row: &Row| Some((number(row, 0)?, number(row, 1)?));
+    match session.rows(&sql).await.ok().and_then(|rows| parse_counts(rows.first()?)) {
         Some((waiters, held)) if held > 0 => (Some(usize::try_from(waiters).unwrap_or(usize::MAX)), Some(held)),
         _ => (None, None),
     }
@@ -91,8 +92,8 @@ pub(crate) fn inspection(target: &Target, physical: String, found: LockState) ->
     inspection
 }
 
-/// Ends the session that holds a lock, and returns the holder with the number of other locks that it lost. With `shown`,
-/// ends only one of those holders, and returns it as it was shown.
+/// Ends the session that holds a lock, and returns the holder with the number of other locks that it lost. If `shown`
+/// lists the holders of an earlier inspection, ends the holder only if it is among them, and omits that number.
 pub(crate) async fn end_holder(
     session: &mut MySqlSession,
     name: &LockName,
@@ -103,7 +104,7 @@ pub(crate) async fn end_holder(
     if shown.as_ref().is_some_and(|shown| !holder.is_among(shown)) {
         return Ok(Vec::new());
     }
-    holder.owner = match found.in_session {
+    holder.owner = match found.locks_in_session {
         _ if shown.is_some() => holder.owner,
         Some(1) => holder.owner,
         Some(held) => format!("{}, with {} other locks that ended too", holder.owner, held - 1),
@@ -111,11 +112,13 @@ pub(crate) async fn end_holder(
     };
     let is_own = id == session.id();
     // Check the holder again: it may have released the lock meanwhile.
-    let sql = format!("KILL CONNECTION IF(IS_USED_LOCK({})={id},{id},0)", literal(name.on(session.is_mariadb())));
+    let sql =
+        format!("KILL CONNECTION IF(IS_USED_LOCK({})={id},{id},0)", literal(name.on_server(session.is_mariadb())));
     match session.rows(&sql).await {
         // A session that kills itself always gets an error.
         _ if is_own => session.mark_lost(),
         Ok(_) => {}
+        // 1094: no such connection. 1095: this user may not kill it.
         Err(error) if failure::code(&error) == Some(1094) => return Ok(Vec::new()),
         Err(error) if failure::code(&error) == Some(1095) => {
             return Err(failure::statement_error(error).with_advice(

@@ -10,7 +10,7 @@ use pilotman_core::backend::{BoxFuture, within};
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
 use pilotman_session::{Attempted, Driver, Granted, Session, Stop};
 
-use crate::connect::{Connector, IDLE_TIMEOUT};
+use crate::connect::{Connector, IDLE_TIMEOUT_SECONDS};
 use crate::control;
 use crate::failure::{self, catch_panic};
 use crate::request::MySqlRequest;
@@ -22,7 +22,7 @@ use crate::tokens;
 const MAX_RELEASES: usize = 200;
 /// The ping interval of a session with holds. It is short enough to report a killed session within a second, even on a
 /// busy machine.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const PING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Opens sessions for [`Sessions`](pilotman_session::Sessions). Cheap to clone.
 #[derive(Clone)]
@@ -47,7 +47,8 @@ impl Driver for MySqlDriver {
 }
 
 impl MySqlSession {
-    /// Removes the idle timeout of a wait. A grant counts only after the server has confirmed that.
+    /// Restores the long idle timeout that the wait had lowered. A grant counts only after this succeeds, because until
+    /// then the server may have ended the session.
     async fn finish_wait(&mut self, request: &MySqlRequest, granted: Result<bool>) -> Result<Option<Granted<()>>> {
         if !matches!(granted, Ok(true)) {
             self.undo(self.name(request)).await;
@@ -55,7 +56,7 @@ impl MySqlSession {
                 return granted.map(|_| None);
             }
         }
-        self.set_idle_timeout(IDLE_TIMEOUT as u64).await?;
+        self.set_idle_timeout(IDLE_TIMEOUT_SECONDS as u64).await?;
         if granted? { self.with_token(request).await.map(Some) } else { Ok(None) }
     }
 
@@ -65,7 +66,8 @@ impl MySqlSession {
         Error::unavailable("a waiting session doesn't respond").no_effect(false)
     }
 
-    /// Adds the requested fencing token. If that fails, releases the hold.
+    /// Checks that no proxy has changed the session, and adds the requested fencing token. If either fails, releases
+    /// the hold.
     async fn with_token(&mut self, request: &MySqlRequest) -> Result<Granted<()>> {
         if let Err(error) = self.check_proxy().await {
             self.undo(self.name(request)).await;
@@ -120,8 +122,8 @@ impl Session for MySqlSession {
         // The server also grants locks to stopped processes. This timeout then ends the session, which has no other
         // holds.
         let seconds = self.mysql().sessions.claim_seconds();
-        let prepared = within(&clock, limit, self.set_idle_timeout(seconds)).await;
-        prepared.ok_or_else(|| self.timed_out())??;
+        let timeout_set = within(&clock, limit, self.set_idle_timeout(seconds)).await;
+        timeout_set.ok_or_else(|| self.timed_out())??;
         let granted = self.wait(self.name(request), &mut stop).await;
         let finished = within(&clock, limit, Box::pin(self.finish_wait(request, granted))).await;
         finished.ok_or_else(|| self.timed_out())?
@@ -132,16 +134,16 @@ impl Session for MySqlSession {
             let released = self.call(Call::Release, self.name(request)).await.map_err(failure::statement_error)?;
             return Ok(vec![released.as_deref() == Some("1")]);
         }
-        let mut found = Vec::with_capacity(holds.len());
+        let mut released = Vec::with_capacity(holds.len());
         for part in holds.chunks(MAX_RELEASES) {
             let sql = statements::release(part.iter().map(|(request, ())| self.name(request)));
             let rows = self.rows(&sql).await.map_err(failure::statement_error)?;
             let row = rows
                 .first()
                 .ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned no result for a release"))?;
-            found.extend((0..part.len()).map(|at| text(row, at).as_deref() == Some("1")));
+            released.extend((0..part.len()).map(|index| text(row, index).as_deref() == Some("1")));
         }
-        Ok(found)
+        Ok(released)
     }
 
     async fn mint(&mut self, request: &MySqlRequest) -> Result<u64> {
@@ -157,7 +159,7 @@ impl Session for MySqlSession {
             return self.check_proxy().await;
         }
         let answer = catch_panic(self.conn.ping()).await;
-        self.mark_lost_if_fatal(answer).map_err(failure::lost)
+        self.mark_lost_if_fatal(answer).map_err(failure::connection_error)
     }
 
     fn is_usable(&self) -> bool {
@@ -165,12 +167,12 @@ impl Session for MySqlSession {
     }
 
     fn closed(&self) -> BoxFuture<'static, ()> {
-        // The driver hides its socket.
+        // The driver doesn't expose its socket, so only a ping can detect a closed connection.
         Box::pin(future::pending())
     }
 
     fn longest_silence(&self) -> Option<Duration> {
-        Some(CHECK_INTERVAL)
+        Some(PING_INTERVAL)
     }
 
     fn end_remotely(&self) -> BoxFuture<'static, ()> {

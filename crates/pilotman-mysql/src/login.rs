@@ -7,10 +7,10 @@ use mysql_async::{Conn, OptsBuilder};
 use pilotman_core::Result;
 use pilotman_session::{Host, Source};
 
-use crate::connect::{Connector, IDLE_TIMEOUT, Server};
+use crate::connect::{Connector, IDLE_TIMEOUT_SECONDS, Server};
 use crate::failure::{self, catch_panic};
 use crate::options::TlsMode;
-use crate::statements::LABELS;
+use crate::statements::LABELS_ATTRIBUTE;
 use crate::tls;
 
 /// How long a connection is idle before TCP sends keepalives.
@@ -23,13 +23,14 @@ const MAX_PACKET: usize = 16 << 20;
 pub(crate) enum Transport {
     Plain,
     DriverTls,
+    /// TLS through this crate's own relay, for certificates that the driver refuses.
     #[cfg(unix)]
     Tunnel(std::net::SocketAddr),
 }
 
 impl Transport {
     /// Returns whether a connection without TLS may avoid this error.
-    fn has_failed(self, error: &mysql_async::Error) -> bool {
+    fn is_tls_failure(self, error: &mysql_async::Error) -> bool {
         match self {
             Self::Plain => false,
             Self::DriverTls => failure::is_tls(error),
@@ -43,16 +44,16 @@ impl Connector {
     /// Opens a connection without checking what kind of server answers.
     pub(crate) async fn log_in(&self, server: &Server) -> Result<Conn> {
         let fallback = || self.fallback.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = fallback().clone().filter(|(known, _)| known == server);
-        if let Some((_, transport)) = known {
+        let remembered = fallback().clone().filter(|(remembered, _)| remembered == server);
+        if let Some((_, transport)) = remembered {
             match self.log_in_over(server, transport).await? {
                 Ok(conn) => return Ok(conn),
                 // The server's TLS settings may have changed, so start over.
                 Err(_) => *fallback() = None,
             }
         }
-        let is_plain = self.mysql.tls == TlsMode::Disable || matches!(server.host, Host::Unix(_));
-        let first = if is_plain { Transport::Plain } else { Transport::DriverTls };
+        let is_unencrypted = self.mysql.tls == TlsMode::Disable || matches!(server.host, Host::Unix(_));
+        let first = if is_unencrypted { Transport::Plain } else { Transport::DriverTls };
         let (mut transport, mut tls_error) = (first, None);
         loop {
             let error = match self.log_in_over(server, transport).await? {
@@ -69,7 +70,7 @@ impl Connector {
                 #[cfg(unix)]
                 (Transport::DriverTls, Some(address)) if failure::is_certificate(&error) => Transport::Tunnel(address),
                 // Like other clients, connect without TLS, because this mode checks nothing anyway.
-                _ if self.mysql.tls == TlsMode::Prefer && transport.has_failed(&error) => {
+                _ if self.mysql.tls == TlsMode::Prefer && transport.is_tls_failure(&error) => {
                     tls_error = Some(error).filter(|error| !failure::has_no_tls(error));
                     Transport::Plain
                 }
@@ -85,7 +86,7 @@ impl Connector {
         }
     }
 
-    /// Makes one attempt. The outer error means that a password or certificate can't be read.
+    /// Makes one login attempt. The outer error means that a password or certificate can't be read.
     async fn log_in_over(&self, server: &Server, transport: Transport) -> Result<mysql_async::Result<Conn>> {
         let (mysql, options) = (&self.mysql, self.driver_options(server)?);
         Ok(match transport {
@@ -109,12 +110,12 @@ impl Connector {
             .pass(password)
             .db_name(mysql.database.clone())
             .connect_attribute("program_name", mysql.application_name.clone())
-            .connect_attribute(LABELS, self.environment.get()?.labels())
+            .connect_attribute(LABELS_ATTRIBUTE, self.environment.get()?.labels())
             .prefer_socket(false)
             .stmt_cache_size(0)
             .tcp_keepalive(Some(KEEPALIVE))
             .max_allowed_packet(Some(MAX_PACKET))
-            .wait_timeout(Some(IDLE_TIMEOUT));
+            .wait_timeout(Some(IDLE_TIMEOUT_SECONDS));
         Ok(match &server.host {
             Host::Tcp(host, port) => {
                 let addresses = server.address.map(|address| vec![address.ip()]);

@@ -6,48 +6,50 @@ use pilotman_core::{Error, NameRule, Result};
 use sha2::{Digest, Sha256, Sha512};
 
 /// The longest name that both servers accept, in UTF-16 units.
-const MAX_UNITS: usize = 64;
+const MAX_UTF16_UNITS: usize = 64;
 /// The longest name that MariaDB accepts, in bytes.
 const MAX_EXACT_BYTES: usize = 192;
 /// The length of the .NET library's hash.
-const DOTNET_HASH: usize = 32;
-/// The length of the readable prefix of a strict name.
+const DOTNET_HASH_LENGTH: usize = 32;
+/// The length of the readable prefix with `names=strict`.
 const READABLE_LENGTH: usize = 11;
 
 /// A lock's name on the server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct LockName {
-    usual: Arc<str>,
-    /// MySQL refuses characters outside the Basic Multilingual Plane; MariaDB accepts them.
+    on_mariadb: Arc<str>,
+    /// The name on MySQL, if it differs. MySQL refuses characters outside the Basic Multilingual Plane; MariaDB accepts
+    /// them.
     on_mysql: Option<Arc<str>>,
 }
 
 impl LockName {
     /// Maps `name` with this rule.
     pub(crate) fn new(name: &str, rule: NameRule) -> Result<Self> {
-        let usual = match rule {
+        let on_mariadb = match rule {
             NameRule::Strict => strict(name),
             NameRule::Exact => exact(name)?,
             _ => dotnet(name),
         };
-        let is_wide = |c: char| c.len_utf16() > 1;
-        let on_mysql = (rule != NameRule::Exact && usual.contains(is_wide)).then(|| {
-            let plain: String = usual.chars().map(|c| if is_wide(c) { '_' } else { c }).take(DOTNET_HASH).collect();
-            (plain + &dotnet_hash(name)).into()
+        let is_outside_bmp = |c: char| c.len_utf16() > 1;
+        let on_mysql = (rule != NameRule::Exact && on_mariadb.contains(is_outside_bmp)).then(|| {
+            let prefix: String =
+                on_mariadb.chars().map(|c| if is_outside_bmp(c) { '_' } else { c }).take(DOTNET_HASH_LENGTH).collect();
+            (prefix + &dotnet_hash(name)).into()
         });
-        Ok(Self { usual: usual.into(), on_mysql })
+        Ok(Self { on_mariadb: on_mariadb.into(), on_mysql })
     }
 
     /// Returns the name used on MariaDB. MySQL uses the same name unless it contains unsupported characters.
     pub(crate) fn as_str(&self) -> &str {
-        &self.usual
+        &self.on_mariadb
     }
 
     /// Returns the name on this kind of server.
-    pub(crate) fn on(&self, is_mariadb: bool) -> &str {
+    pub(crate) fn on_server(&self, is_mariadb: bool) -> &str {
         match &self.on_mysql {
             Some(name) if !is_mariadb => name,
-            _ => &self.usual,
+            _ => &self.on_mariadb,
         }
     }
 }
@@ -55,33 +57,33 @@ impl LockName {
 /// Maps a name like the .NET library.
 fn dotnet(name: &str) -> String {
     let lower: String = name.chars().map(lower).collect();
-    if lower == name && units(name) <= MAX_UNITS {
+    if lower == name && utf16_units(name) <= MAX_UTF16_UNITS {
         return lower;
     }
     // The .NET library cuts by UTF-16 units. Half of a surrogate pair is sent as a replacement character.
-    let start: Vec<u16> = lower.encode_utf16().take(MAX_UNITS - DOTNET_HASH).collect();
+    let start: Vec<u16> = lower.encode_utf16().take(MAX_UTF16_UNITS - DOTNET_HASH_LENGTH).collect();
     String::from_utf16_lossy(&start) + &dotnet_hash(name)
 }
 
 /// Returns the first 160 bits of SHA-512 in base 32, least significant bits first.
 fn dotnet_hash(name: &str) -> String {
     let digest = Sha512::digest(name.as_bytes());
-    let bit = |at: usize| usize::from(digest[at / 8] >> (at % 8) & 1);
-    base32(DOTNET_HASH, |at| (0..5).fold(0, |value, offset| value | bit(at * 5 + offset) << offset))
+    let bit = |index: usize| usize::from(digest[index / 8] >> (index % 8) & 1);
+    base32(DOTNET_HASH_LENGTH, |index| (0..5).fold(0, |value, offset| value | bit(index * 5 + offset) << offset))
 }
 
 fn base32(length: usize, value: impl Fn(usize) -> usize) -> String {
     const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
-    (0..length).map(|at| char::from(ALPHABET[value(at) % 32])).collect()
+    (0..length).map(|index| char::from(ALPHABET[value(index) % 32])).collect()
 }
 
 /// Returns the start of the name and a hash of the whole name.
 fn strict(name: &str) -> String {
-    let plain = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c.to_ascii_lowercase() } else { '_' };
-    let readable: String = name.chars().take(READABLE_LENGTH).map(plain).collect();
+    let sanitize = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c.to_ascii_lowercase() } else { '_' };
+    let readable: String = name.chars().take(READABLE_LENGTH).map(sanitize).collect();
     let digest = Sha256::digest(name.as_bytes());
-    let bit = |at: usize| digest.get(at / 8).map_or(0, |byte| usize::from(byte >> (7 - at % 8) & 1));
-    let hash = base32(52, |at| (0..5).fold(0, |value, offset| value << 1 | bit(at * 5 + offset)));
+    let bit = |index: usize| digest.get(index / 8).map_or(0, |byte| usize::from(byte >> (7 - index % 8) & 1));
+    let hash = base32(52, |index| (0..5).fold(0, |value, offset| value << 1 | bit(index * 5 + offset)));
     format!("{readable}.{hash}")
 }
 
@@ -100,7 +102,7 @@ fn exact(name: &str) -> Result<String> {
     Ok(name.to_owned())
 }
 
-fn units(name: &str) -> usize {
+fn utf16_units(name: &str) -> usize {
     name.encode_utf16().count()
 }
 
@@ -155,17 +157,17 @@ mod tests {
     #[test]
     fn names_for_mysql_stay_in_the_basic_plane() {
         let name = LockName::new("🚂", NameRule::DotNet).unwrap();
-        assert_eq!(name.on(true), "🚂");
-        assert_eq!(name.on(false), format!("_{}", dotnet_hash("🚂")));
+        assert_eq!(name.on_server(true), "🚂");
+        assert_eq!(name.on_server(false), format!("_{}", dotnet_hash("🚂")));
         let name = LockName::new("plain", NameRule::DotNet).unwrap();
-        assert_eq!(name.on(false), name.on(true));
+        assert_eq!(name.on_server(false), name.on_server(true));
     }
 
     #[test]
     fn exact_names_are_accepted_or_refused() {
         assert_eq!(mapped("a b/ü", NameRule::Exact), "a b/ü");
-        for odd in ["Flyway-1", "LOCKS.TABLE", "É", &"x".repeat(192)] {
-            assert_eq!(mapped(odd, NameRule::Exact), odd);
+        for accepted in ["Flyway-1", "LOCKS.TABLE", "É", &"x".repeat(192)] {
+            assert_eq!(mapped(accepted, NameRule::Exact), accepted);
         }
         for bad in ["", &"x".repeat(193)] {
             let error = LockName::new(bad, NameRule::Exact).unwrap_err();
@@ -178,11 +180,11 @@ mod tests {
         fn mapped_names_fit_both_servers(name in "\\PC{1,80}") {
             for rule in [NameRule::DotNet, NameRule::Strict] {
                 let mapped = LockName::new(&name, rule).unwrap();
-                for server in [mapped.on(true), mapped.on(false)] {
-                    prop_assert!(units(server) <= MAX_UNITS && server.len() <= 192, "{server}");
+                for server in [mapped.on_server(true), mapped.on_server(false)] {
+                    prop_assert!(utf16_units(server) <= MAX_UTF16_UNITS && server.len() <= 192, "{server}");
                     prop_assert!(server.chars().all(|c| lower(c) == c));
                 }
-                prop_assert!(mapped.on(false).chars().all(|c| c.len_utf16() == 1));
+                prop_assert!(mapped.on_server(false).chars().all(|c| c.len_utf16() == 1));
             }
         }
 

@@ -7,7 +7,7 @@ use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::{Certificates, Host, ObjectNames, SessionOptions, Source, host_and_port, option_setters};
 
 /// The default port of both servers.
-const PORT: u16 = 3306;
+const DEFAULT_PORT: u16 = 3306;
 const OBJECT_NAMES: ObjectNames = ObjectNames {
     max_length: 64,
     allows: |c| c.is_ascii_alphanumeric() || "_$-".contains(c),
@@ -24,12 +24,13 @@ pub enum TlsMode {
     /// Encrypts if the server supports it, and accepts any certificate.
     #[default]
     Prefer,
-    /// Requires encryption, and accepts any certificate. If a certificate authority is set, checks it as
+    /// Requires encryption, and accepts any certificate. If a certificate authority is set, checks the certificate as
     /// [`Self::VerifyFull`] does.
     Require,
     /// Requires encryption, and a certificate issued by a trusted authority for this host or [`MySql::tls_name`].
     VerifyFull,
-    /// Requires encryption, and a certificate issued by an authority in [`MySql::ca`]. On Unix, it may be for any host.
+    /// Requires encryption, and a certificate issued by an authority in [`MySql::ca`]. On Unix, the certificate may be
+    /// for any host.
     VerifyCa,
 }
 
@@ -66,18 +67,18 @@ pub struct MySql {
 }
 
 fn parse_host(text: &str) -> Result<Host> {
-    let bad = |why: &str| {
+    let invalid = |why: &str| {
         // Don't quote the text, which may be a misplaced password.
         Error::misconfigured(format!("the MySQL host {why}"))
             .with_advice("write it as in db.example, db.example:3306, [::1]:3306, or as the path of a socket")
     };
     if text.starts_with('/') {
         return match text.contains('\0') {
-            true => Err(bad("is not a valid socket path")),
+            true => Err(invalid("is not a valid socket path")),
             false => Ok(Host::Unix(text.to_owned())),
         };
     }
-    let (host, port) = host_and_port(text, PORT).map_err(bad)?;
+    let (host, port) = host_and_port(text, DEFAULT_PORT).map_err(invalid)?;
     Ok(Host::Tcp(host.to_owned(), port))
 }
 
@@ -155,7 +156,7 @@ impl MySql {
         /// all databases of a server share its locks. Default: none.
         prefix,
         /// Sets the session limits and timeouts. Sessions with holds are checked four times a second regardless of the
-        /// heartbeat, because the driver hides its socket.
+        /// heartbeat, because the driver doesn't report a closed connection by itself.
         sessions,
     }
 
@@ -179,7 +180,7 @@ impl MySql {
         self
     }
 
-    /// Sets the fencing token table, as `table` or `database.table`. The first token creates it. Default:
+    /// Sets the fencing token table, as `table` or `database.table`. The backend creates it on first use. Default:
     /// `pilotman_fencing_token`.
     ///
     /// # Errors
@@ -190,8 +191,9 @@ impl MySql {
         Ok(self)
     }
 
-    /// Sets the table that stores election and scheduled job records, as `name` or `database.name`. The first record
-    /// creates it. All participants of an election or a job must use the same table. Default: `pilotman_record`.
+    /// Sets the table that stores election and scheduled job records, as `name` or `database.name`. The backend creates
+    /// it on the first write. All participants of an election or a job must use the same table. Default:
+    /// `pilotman_record`.
     ///
     /// # Errors
     ///
@@ -208,7 +210,7 @@ impl MySql {
     }
 
     /// Returns the quoted name of the token table for SQL.
-    pub(crate) fn quoted_table(&self) -> String {
+    pub(crate) fn quoted_token_table(&self) -> String {
         OBJECT_NAMES.quote(&self.token_table)
     }
 
@@ -248,9 +250,9 @@ mod tests {
         ] {
             assert_eq!(parse_host(text).unwrap(), host, "{text}");
         }
-        for bad in ["", ":1", "h:", "h:x", "h:0", "h:70000", "[::1]x", "u@h", "a b", "h/db", "/a\0"] {
-            let error = parse_host(bad).unwrap_err();
-            assert!(error.to_string().contains("write it as in"), "{bad}: {error}");
+        for invalid in ["", ":1", "h:", "h:x", "h:0", "h:70000", "[::1]x", "u@h", "a b", "h/db", "/a\0"] {
+            let error = parse_host(invalid).unwrap_err();
+            assert!(error.to_string().contains("write it as in"), "{invalid}: {error}");
         }
     }
 
@@ -263,9 +265,9 @@ mod tests {
     #[test]
     fn table_names_are_quoted_or_refused() {
         let named = |name: &str| MySql::host("h").unwrap().token_table(name);
-        assert_eq!(named("a.b-c").unwrap().quoted_table(), "`a`.`b-c`");
-        for bad in ["", "a.", "a.b.c", "a`b", "a\0", "ä", "a b"] {
-            assert!(named(bad).is_err(), "{bad}");
+        assert_eq!(named("a.b-c").unwrap().quoted_token_table(), "`a`.`b-c`");
+        for invalid in ["", "a.", "a.b.c", "a`b", "a\0", "ä", "a b"] {
+            assert!(named(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -9,7 +9,8 @@ use crate::failure;
 use crate::session::MySqlSession;
 
 impl MySqlSession {
-    /// Fails if a trusted proxy has moved this connection to another session. Without one, sends nothing.
+    /// Fails if a trusted proxy has moved this connection to another session. Sends no query unless `proxy=session` is
+    /// set.
     pub(crate) async fn check_proxy(&mut self) -> Result<()> {
         if !self.mysql().trusts_proxy {
             return Ok(());
@@ -18,7 +19,8 @@ impl MySqlSession {
         if id == Some(self.id().to_string()) { Ok(()) } else { Err(self.mark_shared()) }
     }
 
-    /// Gives up a session that other clients use too, and returns the error for it.
+    /// Gives up a session that other clients use too, and returns the error for it. The error says that the operation
+    /// may have taken effect.
     pub(crate) fn mark_shared(&mut self) -> Error {
         self.identity.is_shared = true;
         self.mark_lost();

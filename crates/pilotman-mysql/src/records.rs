@@ -10,13 +10,14 @@ use crate::backend::MySqlBackend;
 use crate::failure;
 use crate::session::MySqlSession;
 use crate::statements::{number, text};
-use crate::tokens::NOW;
+use crate::tokens::NOW_MICROS;
 
 async fn read(session: &mut MySqlSession, key: &RecordKey) -> Result<Option<Record>> {
     let table = session.mysql().quoted_records();
     // Use signed numbers: after the server's clock was set back, a record can be in the future.
     let sql = format!(
-        "SELECT token,revision,GREATEST(0,CAST({NOW} AS SIGNED)-CAST(since AS SIGNED)),HEX(value) FROM {table} WHERE id='{}'",
+        "SELECT token,revision,GREATEST(0,CAST({NOW_MICROS} AS SIGNED)-CAST(since AS SIGNED)),\
+         HEX(value) FROM {table} WHERE id='{}'",
         record_id(key)
     );
     let rows = match session.rows(&sql).await {
@@ -40,26 +41,28 @@ async fn read(session: &mut MySqlSession, key: &RecordKey) -> Result<Option<Reco
 async fn write(session: &mut MySqlSession, key: &RecordKey, record: &NewRecord) -> Result<bool> {
     let table = session.mysql().quoted_records();
     let (id, NewRecord { version: RecordVersion { token, revision }, value, .. }) = (record_id(key), record);
-    let is_later = format!("(token<{token} OR token={token} AND revision<={revision})");
+    let is_not_older = format!("(token<{token} OR token={token} AND revision<={revision})");
     // MySQL assigns from left to right, and later expressions see the new values.
     let sql = format!(
-        "INSERT INTO {table} (id,name,token,revision,since,value) VALUES ('{id}',LEFT(X'{}',256),{token},{revision},{NOW},X'{}') \
-         ON DUPLICATE KEY UPDATE value=IF({is_later},VALUES(value),value),since=IF(token<{token},VALUES(since),since),\
-         revision=IF({is_later},{revision},revision),token=GREATEST(token,{token})",
+        "INSERT INTO {table} (id,name,token,revision,since,value) \
+         VALUES ('{id}',LEFT(X'{}',256),{token},{revision},{NOW_MICROS},X'{}') \
+         ON DUPLICATE KEY UPDATE value=IF({is_not_older},VALUES(value),value),\
+         since=IF(token<{token},VALUES(since),since),\
+         revision=IF({is_not_older},{revision},revision),token=GREATEST(token,{token})",
         hex(key.name.as_str().as_bytes()),
         hex(value.as_bytes())
     );
     let written = match session.rows(&sql).await {
         Err(error) if failure::is_missing_table(&error) => {
-            let make = format!(
+            let create_table = format!(
                 "CREATE TABLE IF NOT EXISTS {table} (id VARCHAR(80) CHARACTER SET ascii COLLATE ascii_bin NOT NULL PRIMARY KEY, \
                  name VARBINARY(256) NOT NULL, token BIGINT UNSIGNED NOT NULL, revision INT UNSIGNED NOT NULL, \
                  since BIGINT UNSIGNED NOT NULL, value VARBINARY(2048) NOT NULL) ENGINE=InnoDB"
             );
-            session.rows(&make).await.map_err(|error| {
+            session.rows(&create_table).await.map_err(|error| {
                 failure::statement_error(error).with_advice(format!(
-                    "elections and jobs need a table: let an administrator create it ({make}), and grant SELECT, INSERT and \
-                     UPDATE"
+                    "elections and jobs need a table: let an administrator create it ({create_table}), \
+                     and grant SELECT, INSERT and UPDATE"
                 ))
             })?;
             session.rows(&sql).await
@@ -69,7 +72,8 @@ async fn write(session: &mut MySqlSession, key: &RecordKey, record: &NewRecord) 
     written.map_err(failure::statement_error)?;
     let found = session.rows(&format!("SELECT token,revision FROM {table} WHERE id='{id}'")).await;
     let found = found.map_err(|error| failure::statement_error(error).no_effect(false))?;
-    let column_equals = |at: usize, expected: u64| found.first().and_then(|row| number(row, at)) == Some(expected);
+    let column_equals =
+        |index: usize, expected: u64| found.first().and_then(|row| number(row, index)) == Some(expected);
     Ok(column_equals(0, *token) && column_equals(1, u64::from(*revision)))
 }
 

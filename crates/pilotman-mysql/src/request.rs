@@ -8,6 +8,7 @@ use crate::names::LockName;
 #[derive(Debug, Clone)]
 pub(crate) struct MySqlRequest {
     pub(crate) name: LockName,
+    /// Whether the caller wants a fencing token.
     pub(crate) token: bool,
 }
 
@@ -19,7 +20,7 @@ impl Request for MySqlRequest {
     }
 
     fn can_join(&self, _: &Self) -> bool {
-        // The server counts the holds of a session, and would grant the lock twice.
+        // Two holds of one lock can't share a session: `GET_LOCK` is re-entrant, and would grant both.
         false
     }
 }

@@ -106,7 +106,7 @@ impl MySqlSession {
         };
         // A proxy may recognize `GET_LOCK` only in unprepared statements.
         if !self.mysql().trusts_proxy && self.statements[call as usize].is_due() {
-            let prepared = catch_panic(self.conn.prep(sql(statements::PARAMETER))).await;
+            let prepared = catch_panic(self.conn.prep(sql(statements::NAME_PARAMETER))).await;
             match self.mark_lost_if_fatal(prepared) {
                 Err(error) if self.is_lost => return Err(error),
                 prepared => self.statements[call as usize].set(prepared),
@@ -120,7 +120,7 @@ impl MySqlSession {
         Ok(self.mark_lost_if_fatal(row)?.and_then(|row| text(&row, 0)))
     }
 
-    /// Runs a statement, and returns the number that it generated.
+    /// Runs a statement, and returns its `LAST_INSERT_ID`.
     pub(crate) async fn insert(&mut self, sql: &str) -> mysql_async::Result<Option<u64>> {
         let answer = catch_panic(self.conn.query_drop(sql)).await;
         self.mark_lost_if_fatal(answer)?;
@@ -128,7 +128,7 @@ impl MySqlSession {
     }
 
     pub(crate) fn name<'a>(&self, request: &'a MySqlRequest) -> &'a str {
-        request.name.on(self.is_mariadb())
+        request.name.on_server(self.is_mariadb())
     }
 
     /// Sets how long the session may be idle before the server ends it.
@@ -144,19 +144,19 @@ impl MySqlSession {
         let (connector, server, identity) = (self.connector.clone(), self.server.clone(), self.identity.clone());
         let (answer, was_cancelled) = {
             let mut work = pin!(catch_panic(self.conn.query_first::<Row, _>(sql)));
-            let asked = async {
+            let control_after_stop = async {
                 stop.requested().await;
                 Control::open(&connector, &server).await
             };
             tokio::select! {
                 biased;
                 answer = &mut work => (answer, false),
-                () = control::session_is_silent(&connector, &server, &identity) => {
+                () = control::until_wait_is_broken(&connector, &server, &identity) => {
                     let error = "a session that waits doesn't respond";
                     // This isn't a server error, so the session is closed.
                     (Err(mysql_async::Error::Other(error.into())), false)
                 }
-                control = asked => match control {
+                control = control_after_stop => match control {
                     Ok(control) => {
                         let (answer, ended) = tokio::join!(work, control.end_statement(&identity));
                         if let Err(error) = ended {
@@ -173,7 +173,7 @@ impl MySqlSession {
         WaitResult { answer, was_cancelled }
     }
 
-    /// Releases a lock after a wait that failed or was stopped, because the server may have granted the lock first.
+    /// Releases a lock after an acquire that failed or was stopped, because the server may have granted the lock first.
     pub(crate) async fn undo(&mut self, name: &str) {
         if self.is_lost {
             return;

@@ -4,7 +4,7 @@ use mysql_async::{Row, Value};
 use pilotman_session::hex;
 
 /// The connection attribute with a program's labels.
-pub(crate) const LABELS: &str = "pilotman_labels";
+pub(crate) const LABELS_ATTRIBUTE: &str = "pilotman_labels";
 
 /// The `GET_LOCK` timeout: one year, the maximum that both servers accept. The wait restarts when it expires.
 const MAX_WAIT_SECONDS: u32 = 31_536_000;
@@ -12,23 +12,23 @@ const MAX_WAIT_SECONDS: u32 = 31_536_000;
 /// The result of [`attempt`] and [`wait`] if the session already has the lock.
 pub(crate) const ALREADY_HELD: &str = "2";
 
-/// The result of [`attempt`] and [`wait`] if the server became read-only, such as a replica.
+/// The result of [`attempt`] and [`wait`] if the server has become read-only, for example because it is now a replica.
 pub(crate) const READ_ONLY: &str = "3";
 
-/// Returns whether the server is read-only. Newer servers return a word instead of a number.
+/// An SQL condition that is true if the server is read-only. Newer servers return a word instead of a number.
 const IS_READ_ONLY: &str = "CONCAT(@@global.read_only) NOT IN ('0','OFF')";
 
 /// The placeholder for a lock name in a prepared statement. The name is hex-encoded, so the connection's character set
 /// can't alter it.
-pub(crate) const PARAMETER: &str = "CONVERT(UNHEX(?) USING utf8mb4)";
+pub(crate) const NAME_PARAMETER: &str = "CONVERT(UNHEX(?) USING utf8mb4)";
 
 /// Returns a name as a literal that doesn't depend on the server's settings.
 pub(crate) fn literal(name: &str) -> String {
     format!("_utf8mb4 0x{}", hex(name.as_bytes()))
 }
 
-/// Makes an attempt that doesn't wait. The statement checks that the session doesn't already hold the lock, because
-/// MySQL treats some different names as equal. `name` is a [`literal`] or [`PARAMETER`].
+/// Returns the SQL for an attempt that doesn't wait. The statement checks that the session doesn't already hold the
+/// lock, because MySQL treats some different names as equal. `name` is a [`literal`] or [`NAME_PARAMETER`].
 pub(crate) fn attempt(name: &str) -> String {
     get_lock(name, 0)
 }
@@ -40,31 +40,31 @@ fn get_lock(name: &str, seconds: u32) -> String {
     )
 }
 
-/// Waits for a lock, in a session that holds nothing.
+/// Returns the SQL that waits for a lock, in a session that holds nothing.
 pub(crate) fn wait(name: &str) -> String {
     get_lock(&literal(name), MAX_WAIT_SECONDS)
 }
 
-/// Releases a lock if this session has it.
+/// Returns the SQL that releases a lock if this session has it.
 pub(crate) fn undo(name: &str) -> String {
     let name = literal(name);
     format!("SELECT CASE WHEN IS_USED_LOCK({name})=CONNECTION_ID() THEN RELEASE_LOCK({name}) END")
 }
 
-/// Releases one lock. `name` is a [`literal`] or [`PARAMETER`].
+/// Returns the SQL that releases one lock. `name` is a [`literal`] or [`NAME_PARAMETER`].
 pub(crate) fn release_one(name: &str) -> String {
     format!("SELECT RELEASE_LOCK({name}) AS r")
 }
 
-/// Releases several locks.
+/// Returns the SQL that releases several locks.
 pub(crate) fn release<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let calls: Vec<_> = names.map(|name| format!("RELEASE_LOCK({})", literal(name))).collect();
     format!("SELECT {}", calls.join(","))
 }
 
 /// Returns a column as text, or `None` if it is null or doesn't exist.
-pub(crate) fn text(row: &Row, at: usize) -> Option<String> {
-    match row.as_ref(at)? {
+pub(crate) fn text(row: &Row, index: usize) -> Option<String> {
+    match row.as_ref(index)? {
         Value::Bytes(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
         Value::Int(number) => Some(number.to_string()),
         Value::UInt(number) => Some(number.to_string()),
@@ -73,13 +73,13 @@ pub(crate) fn text(row: &Row, at: usize) -> Option<String> {
 }
 
 /// Returns a column as a number.
-pub(crate) fn number(row: &Row, at: usize) -> Option<u64> {
-    text(row, at)?.parse().ok()
+pub(crate) fn number(row: &Row, index: usize) -> Option<u64> {
+    text(row, index)?.parse().ok()
 }
 
 /// Returns whether a setting is on. Some settings are words, others numbers.
-pub(crate) fn is_on(row: &Row, at: usize) -> bool {
-    text(row, at).is_some_and(|text| !["", "0", "OFF"].contains(&text.to_ascii_uppercase().as_str()))
+pub(crate) fn is_on(row: &Row, index: usize) -> bool {
+    text(row, index).is_some_and(|text| !["", "0", "OFF"].contains(&text.to_ascii_uppercase().as_str()))
 }
 
 #[cfg(test)]

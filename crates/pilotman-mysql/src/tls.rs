@@ -12,7 +12,7 @@ pub(crate) fn check(mysql: &MySql) -> Result<CertificateCheck> {
         (TlsMode::Disable | TlsMode::Prefer, _) | (TlsMode::Require, false) => Ok(CertificateCheck::Nothing),
         (TlsMode::VerifyFull, _) | (TlsMode::Require, true) => Ok(CertificateCheck::AuthorityAndName),
         (TlsMode::VerifyCa, true) => Ok(CertificateCheck::Authority),
-        // Anybody can get a certificate from the system's authorities.
+        // Anybody can get a certificate from the system's authorities, so they prove nothing without a host name check.
         (TlsMode::VerifyCa, false) => Err(Error::misconfigured("ssl-mode=verify-ca needs a certificate authority")
             .with_advice("set ca-file, or use ssl-mode=verify-identity")
             .no_effect(true)),
@@ -21,10 +21,10 @@ pub(crate) fn check(mysql: &MySql) -> Result<CertificateCheck> {
 
 /// Returns the settings for one connection. If the driver checks the authority, it always checks the name too.
 pub(crate) fn options(mysql: &MySql) -> Result<SslOpts> {
-    let checks = check(mysql)? != CertificateCheck::Nothing;
+    let verifies_certificate = check(mysql)? != CertificateCheck::Nothing;
     install_crypto_provider();
     let mut options = SslOpts::default();
-    if checks {
+    if verifies_certificate {
         let roots = mysql.certificates.trusted()?.into_iter().map(|root| root.as_ref().to_vec().into()).collect();
         options = options.with_root_certs(roots).with_disable_built_in_roots(true);
     } else {

@@ -9,57 +9,58 @@ use crate::failure;
 use crate::session::MySqlSession;
 use crate::statements::{literal, number};
 
-/// The server's time in UTC, because local time goes back once a year.
-pub(crate) const NOW: &str = "CAST(TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TIMESTAMP(6)) AS UNSIGNED)";
+/// The server's time in microseconds since 1970. It uses UTC, because local time goes back once a year.
+pub(crate) const NOW_MICROS: &str = "CAST(TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TIMESTAMP(6)) AS UNSIGNED)";
 
 /// Returns a new token for a lock that this session holds. This is a durable write.
 pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> {
-    let table = session.mysql().quoted_table();
+    let table = session.mysql().quoted_token_table();
     // Tokens can only be lost before a session begins, or when the table is dropped. Check in those two cases.
     let is_first = session.is_first_token();
     if is_first {
         check_for_lost_tokens(session).await;
     }
-    let sql = increment(&table, name, session.tokens().last());
+    let sql = next_token_sql(&table, name, session.tokens().last());
     let token = match session.insert(&sql).await {
         Err(error) if failure::is_missing_table(&error) => {
             if !is_first {
                 check_for_lost_tokens(session).await;
             }
             // Several sessions may do this at the same time.
-            let made = session.rows(&create_table_sql(&table)).await;
-            made.map_err(|error| failure::statement_error(error).with_advice(advice(&table)))?;
+            let created = session.rows(&create_table_sql(&table)).await;
+            created.map_err(|error| failure::statement_error(error).with_advice(advice(&table)))?;
             session.insert(&sql).await
         }
         token => token,
     };
     match token.map_err(failure::statement_error)? {
         Some(token) if token > 0 => {
-            session.tokens().keep(name, token);
+            session.tokens().record_token(name, token);
             Ok(token)
         }
         _ => Err(Error::new(ErrorKind::Internal, "the server returned no number for a fencing token").no_effect(false)),
     }
 }
 
-/// Returns the statement that creates a token: the server's time, or one more than the greatest known token.
-fn increment(table: &str, name: &str, last: Option<(String, u64)>) -> String {
-    let least = format!("GREATEST({NOW},{})", last.map_or(1, |(_, last)| last.saturating_add(1)));
+/// Returns the statement that creates a token: the server's time, or one more than the greatest known token if that is
+/// larger.
+fn next_token_sql(table: &str, name: &str, last: Option<(String, u64)>) -> String {
+    let floor = format!("GREATEST({NOW_MICROS},{})", last.map_or(1, |(_, last)| last.saturating_add(1)));
     // Use `IF`, because MariaDB compares signed numbers in a three-argument `GREATEST`.
     format!(
-        "INSERT INTO {table} (name, token) VALUES ({},LAST_INSERT_ID({least})) \
-         ON DUPLICATE KEY UPDATE token=LAST_INSERT_ID(IF(token<{least},{least},token+1))",
-        bytes(name)
+        "INSERT INTO {table} (name, token) VALUES ({},LAST_INSERT_ID({floor})) \
+         ON DUPLICATE KEY UPDATE token=LAST_INSERT_ID(IF(token<{floor},{floor},token+1))",
+        binary_literal(name)
     )
 }
 
 /// Checks that a token could be created, without changing anything: the table exists, or this user may create it.
 /// Returns whether the table's engine has transactions, and thus keeps its rows in a crash.
 pub(crate) async fn check(session: &mut MySqlSession) -> mysql_async::Result<bool> {
-    let table = session.mysql().quoted_table();
+    let table = session.mysql().quoted_token_table();
     let mut exists = true;
     // For a missing table, the `INSERT` alone would not check the `SELECT` privilege.
-    for sql in [increment(&table, "check", None), format!("SELECT token FROM {table}")] {
+    for sql in [next_token_sql(&table, "check", None), format!("SELECT token FROM {table}")] {
         match session.rows(&format!("EXPLAIN {sql}")).await {
             Err(error) if failure::is_missing_table(&error) => exists = false,
             explained => drop(explained?),
@@ -84,11 +85,11 @@ pub(crate) async fn check(session: &mut MySqlSession) -> mysql_async::Result<boo
 /// Warns if the table lost the last token of this process.
 async fn check_for_lost_tokens(session: &mut MySqlSession) {
     let Some((name, last)) = session.tokens().last() else { return };
-    let is_known = match read(session, &name).await {
+    let is_intact = match read(session, &name).await {
         Ok(token) => token >= Some(last),
         Err(error) => !failure::is_missing_table(&error),
     };
-    if !is_known {
+    if !is_intact {
         session.tokens().gaps.record_gap();
         tracing::warn!(
             lock.backend = "mysql",
@@ -121,11 +122,11 @@ pub(crate) async fn last(session: &mut MySqlSession, name: &str) -> Option<u64> 
 }
 
 async fn read(session: &mut MySqlSession, name: &str) -> mysql_async::Result<Option<u64>> {
-    let table = session.mysql().quoted_table();
-    let rows = session.rows(&format!("SELECT token FROM {table} WHERE name={}", bytes(name))).await?;
+    let table = session.mysql().quoted_token_table();
+    let rows = session.rows(&format!("SELECT token FROM {table} WHERE name={}", binary_literal(name))).await?;
     Ok(rows.first().and_then(|row| number(row, 0)))
 }
 
-fn bytes(name: &str) -> String {
+fn binary_literal(name: &str) -> String {
     literal(name).replace("_utf8mb4 ", "")
 }

@@ -1,8 +1,8 @@
 //! Encrypts a connection on behalf of the driver, for certificates that the driver refuses.
 //!
-//! The driver accepts neither a certificate verifier nor a stream, but it can connect to a Unix socket. So it connects to
-//! a private socket, and a task relays that to the server over TLS. The login is sent only after the server's certificate
-//! has passed the same checks as on the other database backends.
+//! The driver accepts neither a custom certificate verifier nor an existing stream, but it can connect to a Unix
+//! socket. So it connects to a private socket, and a task relays that to the server over TLS. The login is sent only
+//! after the server's certificate has passed the same checks as on the other database backends.
 
 use std::fs::Permissions;
 use std::io;
@@ -63,7 +63,7 @@ async fn start_relay(
     write_packet(&mut server, 2, &login).await?;
     let ((mut from_driver, mut to_driver), (mut from_server, mut to_server)) =
         (driver.into_split(), tokio::io::split(server));
-    // The server has counted the TLS request, so its packet numbers are one ahead until the login ends.
+    // The server has counted the TLS request, so its sequence ids are one ahead until the login ends.
     let requests = async {
         loop {
             if let Err(error) = forward(&mut from_driver, &mut to_server, 1).await {
@@ -92,30 +92,31 @@ async fn start_relay(
     Ok(())
 }
 
-/// The capabilities follow the version's NUL, the connection id (4 bytes), a part of the salt (8) and a filler (1).
+/// Returns whether the server's greeting has the TLS flag. The capability flags follow the version's NUL, the
+/// connection id (4 bytes), a part of the salt (8) and a filler (1).
 fn offers_tls(greeting: &[u8]) -> bool {
     greeting.iter().skip_while(|byte| **byte != 0).nth(15).is_some_and(|flags| flags & TLS_FLAG != 0)
 }
 
-/// Forwards one packet with `shift` added to its number, and returns its payload.
+/// Forwards one packet with `shift` added to its sequence id, and returns its payload.
 async fn forward(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
     shift: i8,
 ) -> io::Result<Vec<u8>> {
-    let (number, payload) = read_packet(from).await?;
-    write_packet(to, number.wrapping_add_signed(shift), &payload).await?;
+    let (sequence_id, payload) = read_packet(from).await?;
+    write_packet(to, sequence_id.wrapping_add_signed(shift), &payload).await?;
     Ok(payload)
 }
 
 async fn read_packet(from: &mut (impl AsyncRead + Unpin)) -> io::Result<(u8, Vec<u8>)> {
-    let [low, middle, high, number] = from.read_u32_le().await?.to_le_bytes();
+    let [low, middle, high, sequence_id] = from.read_u32_le().await?.to_le_bytes();
     let mut payload = vec![0; u32::from_le_bytes([low, middle, high, 0]) as usize];
     from.read_exact(&mut payload).await?;
-    Ok((number, payload))
+    Ok((sequence_id, payload))
 }
 
-async fn write_packet(to: &mut (impl AsyncWrite + Unpin), number: u8, payload: &[u8]) -> io::Result<()> {
-    to.write_all(&[&payload.len().to_le_bytes()[..3], &[number], payload].concat()).await?;
+async fn write_packet(to: &mut (impl AsyncWrite + Unpin), sequence_id: u8, payload: &[u8]) -> io::Result<()> {
+    to.write_all(&[&payload.len().to_le_bytes()[..3], &[sequence_id], payload].concat()).await?;
     to.flush().await
 }

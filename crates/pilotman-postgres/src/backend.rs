@@ -48,7 +48,7 @@ impl PostgresBackend {
     fn key(&self, target: &Target) -> Result<PostgresKey> {
         let rule = self.connector.postgres.names;
         if target.name.is_physical() {
-            return physical(target);
+            return physical_key(target);
         }
         let primitive = match target.primitive {
             Primitive::Read | Primitive::Write if self.connector.postgres.dotnet_rw => Primitive::Mutex,
@@ -81,7 +81,7 @@ impl fmt::Debug for PostgresBackend {
 }
 
 /// Reads the key from a physical name.
-fn physical(target: &Target) -> Result<PostgresKey> {
+fn physical_key(target: &Target) -> Result<PostgresKey> {
     let key = PostgresKey::from_decimal(target.name.as_str()).ok_or_else(|| {
         Error::invalid_name("the physical name is not a key of an advisory lock")
             .with_advice("write the key in decimal, as in pg_advisory_lock: 143310882, or two numbers as in 4711,12")
@@ -114,7 +114,7 @@ impl Backend for PostgresBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;
-        // A waiter for a permit polls this often.
+        // The slowest case is a dead holder's permit, which a waiter finds by polling.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
         capabilities.inspect = true;
         capabilities.list = true;

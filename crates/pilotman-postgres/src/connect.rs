@@ -24,8 +24,8 @@ use crate::wire::{self, CancelKey, KeyRecorder, SessionKey};
 /// Session settings that disable the server's timeouts and let it detect dead clients. Settings that need a newer
 /// server version follow below.
 ///
-/// TCP sends no keepalives while data is unacknowledged, such as a notice sent during a wait. `tcp_user_timeout` covers
-/// that.
+/// TCP sends no keepalives while data is unacknowledged, such as a notice sent during a wait. `tcp_user_timeout`
+/// detects a dead client in that case.
 const SETTINGS: &str = "set lock_timeout=0;set statement_timeout=0;set idle_in_transaction_session_timeout=0;\
                         set synchronous_commit=on;set default_transaction_read_only=off;set client_min_messages=notice;\
                         set tcp_keepalives_idle=10;set tcp_keepalives_interval=5;set tcp_keepalives_count=3;\
@@ -39,7 +39,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of bytes that the server keeps of `application_name`.
 pub(crate) const MAX_APPLICATION_NAME: usize = 63;
 
-const IDENTITY: &str = "select pg_catalog.pg_backend_pid(), pg_catalog.pg_is_in_recovery(), \
+const IDENTITY_QUERY: &str = "select pg_catalog.pg_backend_pid(), pg_catalog.pg_is_in_recovery(), \
                         pg_catalog.current_setting('server_version_num'), \
                         (extract(epoch from pg_catalog.clock_timestamp())*1000000)::int8, \
                         (select backend_start::text from pg_catalog.pg_stat_activity \
@@ -59,9 +59,10 @@ pub(crate) struct Connector {
 pub(crate) struct Sequence {
     pub(crate) tokens: Tokens,
     /// Whether the sequence exists and is valid.
-    pub(crate) is_known: AtomicBool,
-    /// Whether the sequence can't be raised: the role may only use it, or its maximum is too low.
-    pub(crate) is_fixed: AtomicBool,
+    pub(crate) is_validated: AtomicBool,
+    /// Whether the sequence can't be raised to the server's clock: the role lacks `UPDATE` on it, or its maximum is too
+    /// low.
+    pub(crate) is_unraisable: AtomicBool,
 }
 
 /// An open connection.
@@ -72,8 +73,9 @@ pub(crate) struct Connection {
     pub(crate) closed: watch::Receiver<bool>,
     /// Signals a notification on any channel.
     pub(crate) notified: Arc<Notify>,
-    /// How long the current wait may be silent, according to its last notice.
-    pub(crate) silence: watch::Receiver<Duration>,
+    /// The time until the server's next `NOTICE`. During a wait, the server sends notices as a sign of life, and each
+    /// one announces this interval.
+    pub(crate) notice_interval: watch::Receiver<Duration>,
 }
 
 /// The task that drives a connection. Dropping it closes the connection, even with unanswered statements.
@@ -91,7 +93,7 @@ pub(crate) struct Identity {
     /// The process start time, needed because the server reuses process ids.
     pub(crate) started: String,
     /// The start of the session, in microseconds of the server's clock.
-    pub(crate) began: u64,
+    pub(crate) began_micros: u64,
     pub(crate) version: i32,
     /// The key that cancels a statement of the session.
     pub(crate) key: Option<SessionKey>,
@@ -116,7 +118,7 @@ impl Connector {
 
     async fn open(self: Arc<Self>, host: Host, address: Option<SocketAddr>) -> Result<(Host, Connection, Identity)> {
         let (connection, key, address) = self.dial(&host, address).await?;
-        self.begin(&host, connection, key, address).await
+        self.set_up_session(&host, connection, key, address).await
     }
 
     /// Connects and logs in.
@@ -141,8 +143,8 @@ impl Connector {
             logged_in => logged_in,
         }
         .map_err(|(error, _)| error)?;
-        let (closer, closed) = watch::channel(false);
-        let (notices, silence) = watch::channel(Duration::ZERO);
+        let (closed_sender, closed) = watch::channel(false);
+        let (notices, notice_interval) = watch::channel(Duration::ZERO);
         let notified = Arc::new(Notify::new());
         let notify = notified.clone();
         // This task lives as long as the connection, and reports its end.
@@ -151,8 +153,8 @@ impl Connector {
                 match poll_fn(|cx| connection.poll_message(cx)).await {
                     Some(Ok(AsyncMessage::Notification(_))) => notify.notify_one(),
                     Some(Ok(AsyncMessage::Notice(notice))) => {
-                        if let Some(silence) = parse_notice_interval(notice.message()) {
-                            notices.send_replace(silence);
+                        if let Some(notice_interval) = parse_notice_interval(notice.message()) {
+                            notices.send_replace(notice_interval);
                         }
                     }
                     Some(Ok(_)) => {}
@@ -163,9 +165,10 @@ impl Connector {
                     None => break,
                 }
             }
-            let _ = closer.send(true);
+            let _ = closed_sender.send(true);
         }));
-        let connection = Connection { client, task: ConnectionTask(task.abort_handle()), closed, notified, silence };
+        let connection =
+            Connection { client, task: ConnectionTask(task.abort_handle()), closed, notified, notice_interval };
         Ok((connection, cancel_key.key(), address))
     }
 
@@ -185,12 +188,12 @@ impl Connector {
                 (failure::connect_error(&host.to_string(), &user, error), is_refused)
             })
         };
-        let broken = |what| (Error::unavailable(format!("can't open a session on {host}: {what}")), false);
-        let (client, connection) = catch_panic(work, broken).await?;
+        let panic_error = |cause| (Error::unavailable(format!("can't open a session on {host}: {cause}")), false);
+        let (client, connection) = catch_panic(work, panic_error).await?;
         Ok((client, connection, cancel_key))
     }
 
-    /// Returns whether the same process also serves a second connection.
+    /// Opens a second connection, and returns whether the server process `process` serves that one too.
     async fn is_shared(&self, host: &Host, address: Option<SocketAddr>, process: i32) -> Result<bool> {
         let other = async {
             let (other, ..) = self.dial(host, address).await.ok()?;
@@ -220,7 +223,7 @@ impl Connector {
     }
 
     /// Identifies the server process, and applies the session's settings.
-    async fn begin(
+    async fn set_up_session(
         self: &Arc<Self>,
         host: &Host,
         connection: Connection,
@@ -229,10 +232,10 @@ impl Connector {
     ) -> Result<(Host, Connection, Identity)> {
         let client = &connection.client;
         let failed = |error| failure::connect_error(&host.to_string(), "", error);
-        let messages = client.simple_query(IDENTITY).await.map_err(failed)?;
+        let messages = client.simple_query(IDENTITY_QUERY).await.map_err(failed)?;
         let row = first_row(&messages);
-        let column = |at: usize| row.and_then(|row| row.get(at)).unwrap_or_default();
-        let number = |at: usize| column(at).parse::<i32>();
+        let column = |index: usize| row.and_then(|row| row.get(index)).unwrap_or_default();
+        let number = |index: usize| column(index).parse::<i32>();
         let (Ok(process), Ok(version)) = (number(0), number(2)) else {
             return Err(Error::new(ErrorKind::Internal, format!("{host} returned no data about its session")));
         };
@@ -261,8 +264,8 @@ impl Connector {
             self.is_pooler_checked.store(true, Ordering::Release);
         }
         // Behind a pooler in transaction mode, session settings would affect other clients.
-        let is_ours = scope == Scope::Session || key.map(SessionKey::process) == Some(process);
-        if is_ours {
+        let owns_server_session = scope == Scope::Session || key.map(SessionKey::process) == Some(process);
+        if owns_server_session {
             client.batch_execute(SETTINGS).await.map_err(failed)?;
             if version >= VERSION_14
                 && let Err(error) = client.batch_execute(SETTINGS_14).await
@@ -272,13 +275,13 @@ impl Connector {
                 client.batch_execute("set idle_session_timeout=0").await.map_err(failed)?;
             }
         }
-        if is_ours && version >= VERSION_17 {
+        if owns_server_session && version >= VERSION_17 {
             client.batch_execute(SETTINGS_17).await.map_err(failed)?;
         }
         let identity = Identity {
             process,
             started: column(4).to_owned(),
-            began: column(3).parse().unwrap_or(0),
+            began_micros: column(3).parse().unwrap_or(0),
             version,
             key,
             address,

@@ -9,7 +9,7 @@ use crate::session::PostgresSession;
 use crate::tokens::{FITS_CLOCK, IS_INCREASING};
 
 /// Queries the free and total connections, the lock table size, the client check interval, and the number of standbys.
-const SETTINGS: &str = "select least(\
+const SETTINGS_QUERY: &str = "select least(\
                           pg_catalog.current_setting('max_connections')::int8\
                           -pg_catalog.current_setting('superuser_reserved_connections')::int8\
                           -coalesce(pg_catalog.current_setting('reserved_connections',true)::int8,0)\
@@ -26,9 +26,10 @@ const SETTINGS: &str = "select least(\
                         coalesce(pg_catalog.current_setting('client_connection_check_interval',true),''),\
                         (select count(*) from pg_catalog.pg_stat_replication)";
 
-/// Returns whether commits wait for more standbys than are connected. A standby whose state this role can't see is
+/// Queries whether commits wait for more standbys than are connected. A standby whose state this role can't see is
 /// assumed to be synchronous.
-const LACKS_STANDBY: &str = "select wanted<>'' and coalesce(substring(wanted from '^[A-Za-z ]*([0-9]+) *[(]')::int8,1)>\
+const LACKS_STANDBY_QUERY: &str = "select wanted<>'' and \
+                               coalesce(substring(wanted from '^[A-Za-z ]*([0-9]+) *[(]')::int8,1)>\
                                (select count(*) from pg_catalog.pg_stat_replication \
                                where sync_state is null or sync_state in('sync','quorum')) \
                              from pg_catalog.current_setting('synchronous_standby_names') wanted";
@@ -58,15 +59,15 @@ fn privileges_query(postgres: &Postgres) -> String {
 
 /// Returns the findings for the database of this session.
 pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Finding>> {
-    let messages = session.query(SETTINGS).await.map_err(failure::statement_error)?;
+    let messages = session.query(SETTINGS_QUERY).await.map_err(failure::statement_error)?;
     let rights =
         session.value(&privileges_query(&session.connector.postgres)).await.map_err(failure::statement_error)?;
-    let lacks_standby = session.value(LACKS_STANDBY).await.map_err(failure::statement_error)?;
+    let lacks_standby = session.value(LACKS_STANDBY_QUERY).await.map_err(failure::statement_error)?;
     let row = crate::statements::first_row(&messages);
-    let text = |at: usize| row.and_then(|row| row.get(at)).unwrap_or_default().to_owned();
-    let number = |at: usize| text(at).parse::<i64>().unwrap_or(0);
+    let text = |index: usize| row.and_then(|row| row.get(index)).unwrap_or_default().to_owned();
+    let number = |index: usize| text(index).parse::<i64>().unwrap_or(0);
     let postgres = &session.connector.postgres;
-    let mut findings = vec![pooler(postgres.scope, session.identity.is_pooled())];
+    let mut findings = vec![pooler_finding(postgres.scope, session.identity.is_pooled())];
     let (left, max_connections, wanted) = (number(0).max(0), number(1), postgres.sessions.max_sessions as i64);
     findings.push(match left < wanted {
         true => Finding::warning(
@@ -91,7 +92,7 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     let sequence = match lacks_standby.as_deref() {
         Some("t") => Finding::warning("tokens", "a synchronous standby is missing: fencing tokens will hang or fail")
             .advice("start the standby, or change synchronous_standby_names at the server"),
-        _ => tokens(&postgres.quoted_sequence(), rights.as_deref().unwrap_or_default()),
+        _ => sequence_finding(&postgres.quoted_sequence(), rights.as_deref().unwrap_or_default()),
     };
     findings.push(session.connector.sequence.tokens.finding(sequence));
     findings.push(match number(4) {
@@ -115,7 +116,7 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     Ok(findings)
 }
 
-fn pooler(scope: Scope, is_pooled: bool) -> Finding {
+fn pooler_finding(scope: Scope, is_pooled: bool) -> Finding {
     match (scope, is_pooled) {
         (Scope::Session, false) => {
             Finding::fine("pooler", "the server itself serves each session; no pooler gives it to others")
@@ -137,7 +138,7 @@ fn pooler(scope: Scope, is_pooled: bool) -> Finding {
     }
 }
 
-fn tokens(sequence: &str, rights: &str) -> Finding {
+fn sequence_finding(sequence: &str, rights: &str) -> Finding {
     let grant = format!("grant usage, update on sequence {sequence} to this role");
     match rights {
         "raise" => Finding::fine("tokens", "the role may use and raise the sequence of the fencing tokens"),

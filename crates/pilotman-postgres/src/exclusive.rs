@@ -6,19 +6,19 @@ use tokio_postgres::{Client, Error, Statement};
 use crate::key::PostgresKey;
 use crate::statements;
 
-/// The maximum number of calls in one statement.
+/// The maximum number of lock function calls in one statement.
 pub(crate) const MAX_CALLS: usize = 1000;
 
 /// A SQL function that takes a key and returns a boolean.
 pub(crate) struct KeyFunction {
     name: &'static str,
-    big: CachedStatement<Statement>,
-    pair: CachedStatement<Statement>,
+    for_big_key: CachedStatement<Statement>,
+    for_key_pair: CachedStatement<Statement>,
 }
 
 impl KeyFunction {
     pub(crate) fn new(name: &'static str) -> Self {
-        Self { name, big: CachedStatement::default(), pair: CachedStatement::default() }
+        Self { name, for_big_key: CachedStatement::default(), for_key_pair: CachedStatement::default() }
     }
 
     /// Returns the statement that calls the function for each key, with one row for each.
@@ -45,8 +45,8 @@ impl KeyFunction {
     pub(crate) async fn call(&mut self, client: &Client, keys: &[PostgresKey]) -> Result<Option<Vec<bool>>, Error> {
         if let [key] = keys {
             let (cached, parameters) = match key {
-                PostgresKey::Big(_) => (&mut self.big, "$1::int8"),
-                PostgresKey::Pair(..) => (&mut self.pair, "$1::int4,$2::int4"),
+                PostgresKey::Big(_) => (&mut self.for_big_key, "$1::int8"),
+                PostgresKey::Pair(..) => (&mut self.for_key_pair, "$1::int4,$2::int4"),
             };
             if cached.is_due() {
                 cached.set(Box::pin(client.prepare(&format!("select {}({parameters})", self.name))).await);

@@ -5,8 +5,8 @@ use std::error::Error as _;
 use pilotman_core::{Error, ErrorKind};
 use tokio_postgres::error::SqlState;
 
-/// The text that the server quotes in the error of the shared-session check.
-pub(crate) const SHARED: &str = "a pooler gives this session to several clients";
+/// The text that identifies a failure of the check in `pooler.rs`. The server quotes it in its error message.
+pub(crate) const SHARED_SESSION_MESSAGE: &str = "a pooler gives this session to several clients";
 
 /// Returns whether a cancel request ended the statement.
 pub(crate) fn is_cancelled(error: &tokio_postgres::Error) -> bool {
@@ -20,9 +20,9 @@ pub(crate) fn is_duplicate(error: &tokio_postgres::Error) -> bool {
 
 /// Converts the error of a statement.
 pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
-    let Some(db) = error.as_db_error() else { return lost(error) };
+    let Some(db) = error.as_db_error() else { return connection_error(error) };
     let (code, message) = (db.code().clone(), db.message().to_owned());
-    let with_cause = |what: &str| format!("{what}: {message} ({})", code.code());
+    let with_cause = |summary: &str| format!("{summary}: {message} ({})", code.code());
     let error = if is_shared_session(&error) {
         shared_session()
     } else if message.contains("statement pooling mode") {
@@ -58,9 +58,10 @@ pub(crate) fn shared_session() -> Error {
         .with_advice("hold locks in transactions (scope=transaction), or set pool_mode=session at the pooler")
 }
 
-/// Returns whether a statement found a shared session. Its locks may belong to another client, so don't release them.
+/// Returns whether a statement found that a pooler shares the session. The session's locks may belong to another
+/// client, so don't release them.
 pub(crate) fn is_shared_session(error: &tokio_postgres::Error) -> bool {
-    error.as_db_error().is_some_and(|error| error.message().contains(SHARED))
+    error.as_db_error().is_some_and(|error| error.message().contains(SHARED_SESSION_MESSAGE))
 }
 
 /// Returns whether an error is in a transient SQLSTATE class: connection exception, insufficient resources, operator
@@ -70,7 +71,7 @@ fn is_transient(code: &SqlState) -> bool {
 }
 
 /// Returns whether a retry can't help: a feature, schema, function or column is missing, or a sequence is exhausted. A
-/// missing table or sequence is created by the next attempt.
+/// missing table or sequence is not permanent, because the next attempt creates it.
 fn is_permanent(code: &SqlState) -> bool {
     *code != SqlState::UNDEFINED_TABLE && ["0A", "3F", "42", "2200H"].iter().any(|class| code.code().starts_with(class))
 }
@@ -87,7 +88,7 @@ pub(crate) fn silent_wait() -> Error {
 }
 
 /// Returns the error for a failed connection.
-pub(crate) fn lost(error: tokio_postgres::Error) -> Error {
+pub(crate) fn connection_error(error: tokio_postgres::Error) -> Error {
     Error::unavailable("the connection to the server has failed").with_source(error).no_effect(false)
 }
 
@@ -112,7 +113,7 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
         };
     };
     let (code, message) = (db.code().clone(), db.message());
-    let with_cause = |what: String| format!("{what}: {message} ({})", code.code());
+    let with_cause = |summary: String| format!("{summary}: {message} ({})", code.code());
     // PgBouncer uses this code for all its refusals.
     let is_pooler_error = |words: &str| code == SqlState::PROTOCOL_VIOLATION && message.contains(words);
     // PgBouncer's errors mention one of these settings while the server is down.
@@ -126,7 +127,7 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
         Error::misconfigured(with_cause(format!("{host} refuses the role {user:?}")))
             .with_advice("check the role, the password and pg_hba.conf")
     } else if code == SqlState::INVALID_CATALOG_NAME || message.starts_with("no such database") {
-        // PgBouncer sends only the message.
+        // PgBouncer doesn't use this SQLSTATE, so only its message identifies the error.
         Error::misconfigured(with_cause(format!("{host} has no such database"))).with_advice("set an existing database")
     } else if is_pooler_error("unsupported startup parameter") {
         Error::misconfigured(with_cause(format!("the pooler at {host} refuses an option of the session")))

@@ -71,7 +71,8 @@ use crate::{failure, user_connection};
 /// The longest lock name that fits the table's index, in bytes.
 const MAX_LOCK_NAME: usize = 2048;
 
-/// Creates the table `pilotman_fence`, unless it exists. It has a row for each lock and source that has written.
+/// Creates the table `pilotman_fence`, unless it exists. It has a row for each pair of a lock and a token
+/// [`source`](Fence::source) that a write has used.
 pub const CREATE_TABLE: &str = "\
 CREATE TABLE IF NOT EXISTS pilotman_fence (
     lock_name text COLLATE \"C\" NOT NULL,
@@ -97,7 +98,7 @@ pub const SET_ROW: &str = "fence_epoch = $1, fence_token = $2";
 /// The condition that goes with [`SET_ROW`]: no newer holder has written the row. It has the same parameters.
 pub const ROW_IS_NOT_NEWER: &str = "(fence_epoch, fence_token) <= ($1, $2)";
 
-const SEEN: &str = "SELECT epoch, token FROM pilotman_fence WHERE lock_name = $1 AND source = $2";
+const SELECT_STORED_FENCE: &str = "SELECT epoch, token FROM pilotman_fence WHERE lock_name = $1 AND source = $2";
 
 /// Creates the table `pilotman_fence` with [`CREATE_TABLE`], in the first schema of the connection's `search_path`.
 ///
@@ -116,7 +117,7 @@ pub async fn create_table(client: &Client) -> Result<()> {
     match client.batch_execute(CREATE_TABLE).await {
         // Another client has just created it.
         Err(error) if failure::is_duplicate(&error) => Ok(()),
-        made => made.map_err(|error| convert_error(error).with_backend("postgres")),
+        result => result.map_err(|error| convert_error(error).with_backend("postgres")),
     }
 }
 
@@ -152,8 +153,9 @@ async fn admit_in(client: &Client, fence: &Fence) -> Result<()> {
     if client.execute_typed(ADMIT, &values).await.map_err(convert_error)? > 0 {
         return Ok(());
     }
-    let seen = client.query_typed(SEEN, &values[..2]).await.map_err(convert_error)?;
-    let number = |at: usize| seen.first().and_then(|row| row.try_get::<_, i64>(at).ok()).unwrap_or(i64::MAX) as u64;
+    let stored = client.query_typed(SELECT_STORED_FENCE, &values[..2]).await.map_err(convert_error)?;
+    let number =
+        |index: usize| stored.first().and_then(|row| row.try_get::<_, i64>(index).ok()).unwrap_or(i64::MAX) as u64;
     fence.ensure_current(number(0).try_into().unwrap_or(u32::MAX), number(1))
 }
 

@@ -10,7 +10,7 @@ use tokio_postgres::SimpleQueryRow;
 
 use crate::connect::MAX_APPLICATION_NAME;
 use crate::failure;
-use crate::key::{PERMITS, PostgresKey};
+use crate::key::{PERMIT_KEYS, PostgresKey};
 use crate::session::PostgresSession;
 use crate::statements;
 use crate::waiting::WaitQueue;
@@ -25,7 +25,8 @@ const COLUMNS: &str = "l.pid, l.mode, l.granted, a.application_name, \
 const JOINS: &str = "left join pg_catalog.pg_stat_activity a on a.pid=l.pid \
                       left join (select pid, count(*) as in_session from pg_catalog.pg_locks \
                       where locktype='advisory' and granted group by pid) o on o.pid=l.pid";
-/// The `kind` of rows that represent a waiter. Such a row may be a granted helper lock.
+/// The `kind` of rows that represent a waiter. Such a row can be granted, because waiters hold helper locks that keep
+/// them in order.
 const WAITER: &str = "waiter";
 
 /// One of the locks that share a name: its primitive, its range of keys, and the key at which waiters queue.
@@ -33,12 +34,12 @@ pub(crate) struct Lock {
     kind: &'static str,
     first: PostgresKey,
     count: u32,
-    waited: PostgresKey,
+    queue_key: PostgresKey,
 }
 
 impl Lock {
-    fn one(kind: &'static str, key: PostgresKey) -> Self {
-        Self { kind, first: key, count: 1, waited: key }
+    fn with_single_key(kind: &'static str, key: PostgresKey) -> Self {
+        Self { kind, first: key, count: 1, queue_key: key }
     }
 
     /// Returns the condition for the rows of its holders.
@@ -48,35 +49,37 @@ impl Lock {
 
     /// Returns the condition for the rows of its waiters.
     fn waiters(&self) -> String {
-        let mark = WaitQueue::of(self.waited).mark.rows(1);
-        let waited = self.waited.rows(1);
-        // The first waiter for a permit holds the gate.
-        let is_gate = self.waited != self.first;
-        format!("({mark} and granted or {waited} and (not granted or {is_gate} and mode='ExclusiveLock'))")
+        // Sessions in a long wait share a helper lock, the mark.
+        let mark = WaitQueue::of(self.queue_key).mark.rows(1);
+        let queue_rows = self.queue_key.rows(1);
+        // A semaphore's waiters queue at a separate key, the gate, which the first of them holds.
+        let is_gate = self.queue_key != self.first;
+        format!("({mark} and granted or {queue_rows} and (not granted or {is_gate} and mode='ExclusiveLock'))")
     }
 }
 
 /// Returns all locks of a target's name.
 pub(crate) fn locks(target: &Target, key: impl Fn(&Target) -> Result<PostgresKey>) -> Result<Vec<Lock>> {
-    let permits = |gate: PostgresKey| Lock { kind: "permit", first: gate.permit(0), count: PERMITS, waited: gate };
+    let permits =
+        |gate: PostgresKey| Lock { kind: "permit", first: gate.permit(0), count: PERMIT_KEYS, queue_key: gate };
     if target.name.is_physical() {
         let key = key(target)?;
         return Ok(vec![match target.primitive {
-            Primitive::Mutex => Lock::one("mutex", key),
+            Primitive::Mutex => Lock::with_single_key("mutex", key),
             Primitive::Permit(_) => permits(key),
-            _ => Lock::one("rw", key),
+            _ => Lock::with_single_key("rw", key),
         }]);
     }
-    let of = |primitive| key(&Target { name: target.name.clone(), primitive });
-    let mutex = of(Primitive::Mutex)?;
-    let shares_key_with_rw = of(Primitive::Read).is_ok_and(|rw| rw == mutex);
+    let key_of = |primitive| key(&Target { name: target.name.clone(), primitive });
+    let mutex = key_of(Primitive::Mutex)?;
+    let shares_key_with_rw = key_of(Primitive::Read).is_ok_and(|rw| rw == mutex);
     let is_rw = matches!(target.primitive, Primitive::Read | Primitive::Write);
     // If the mutex and the reader-writer lock are one lock, report the requested kind.
-    let mut locks = vec![Lock::one(if shares_key_with_rw && is_rw { "rw" } else { "mutex" }, mutex)];
+    let mut locks = vec![Lock::with_single_key(if shares_key_with_rw && is_rw { "rw" } else { "mutex" }, mutex)];
     // `names=exact` supports only mutexes.
-    if let (Ok(rw), Ok(gate)) = (of(Primitive::Read), of(Primitive::Permit(NonZeroU32::MIN))) {
+    if let (Ok(rw), Ok(gate)) = (key_of(Primitive::Read), key_of(Primitive::Permit(NonZeroU32::MIN))) {
         if !shares_key_with_rw {
-            locks.push(Lock::one("rw", rw));
+            locks.push(Lock::with_single_key("rw", rw));
         }
         locks.push(permits(gate));
     }
@@ -117,12 +120,12 @@ pub(crate) struct LockRow {
     owner: String,
     since: Option<SystemTime>,
     /// The number of advisory locks that its session holds.
-    in_session: u64,
+    locks_in_session: u64,
 }
 
 impl LockRow {
     fn read(kind: &'static str, row: &SimpleQueryRow, application: &str) -> Self {
-        let column = |at: usize| row.try_get(at).ok().flatten();
+        let column = |index: usize| row.try_get(index).ok().flatten();
         // A prepared transaction has no process.
         let process: Option<i32> = column(0).and_then(|text| text.parse().ok());
         let name = column(3).unwrap_or_default();
@@ -143,7 +146,8 @@ impl LockRow {
             // The server knows only the key, which other programs may use for something else.
             owner += ", perhaps for another lock with this number";
         }
-        // The server doesn't show the scope of a lock. This backend leaves a transaction open only for its one hold.
+        // The server doesn't show the scope of a lock. In this backend's sessions, an open transaction belongs to a
+        // single hold, so the transaction's start is the hold's start.
         let since = column(5).filter(|_| matches_application(application, name)).and_then(|text| text.parse().ok());
         Self {
             kind,
@@ -152,7 +156,7 @@ impl LockRow {
             granted: column(2) == Some("t"),
             owner,
             since: since.map(|since| SystemTime::UNIX_EPOCH + Duration::from_secs(since)),
-            in_session: column(6).and_then(|text| text.parse().ok()).unwrap_or(0),
+            locks_in_session: column(6).and_then(|text| text.parse().ok()).unwrap_or(0),
         }
     }
 
@@ -195,7 +199,7 @@ fn waiters<'a>(found: impl Iterator<Item = &'a LockRow>) -> usize {
     found.filter(|found| !found.holds()).map(|found| found.process).collect::<BTreeSet<_>>().len()
 }
 
-/// Summarizes the rows of a name.
+/// Summarizes the `pg_locks` rows of a lock name as holders and waiters.
 pub(crate) fn inspection(target: &Target, physical: String, found: &[LockRow]) -> Inspection {
     let mut inspection = Inspection::default();
     inspection.name = Some(target.name.as_str().to_owned());
@@ -214,7 +218,8 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
     let messages = session.query(&sql).await.map_err(failure::statement_error)?;
     let mut locks: BTreeMap<PostgresKey, Vec<LockRow>> = BTreeMap::new();
     for row in statements::rows(&messages) {
-        let number = |at: usize| row.try_get(at).ok().flatten().and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
+        let number =
+            |index: usize| row.try_get(index).ok().flatten().and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
         let (high, low) = (number(7), number(8));
         let key = match number(9) {
             2 => PostgresKey::Pair((high as u32).cast_signed(), (low as u32).cast_signed()),
@@ -227,13 +232,13 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
     let queues: Vec<_> = locks.keys().map(|key| (*key, WaitQueue::of(*key))).collect();
     for (key, queue) in queues {
         locks.retain(|other, _| !queue.is_helper_key(*other));
-        if let Some(marked) = locks.remove(&queue.mark)
+        if let Some(waiter_rows) = locks.remove(&queue.mark)
             && let Some(found) = locks.get_mut(&key)
         {
-            found.extend(marked.into_iter().map(|found| LockRow { kind: WAITER, ..found }));
+            found.extend(waiter_rows.into_iter().map(|found| LockRow { kind: WAITER, ..found }));
         }
     }
-    let of = |(key, found): (PostgresKey, Vec<LockRow>)| {
+    let to_inspection = |(key, found): (PostgresKey, Vec<LockRow>)| {
         let mut inspection = Inspection::default();
         inspection.name = key.short_name();
         inspection.physical = key.decimal();
@@ -241,11 +246,12 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
         inspection.waiters = Some(waiters(found.iter()));
         inspection
     };
-    Ok(locks.into_iter().map(of).collect())
+    Ok(locks.into_iter().map(to_inspection).collect())
 }
 
 /// Ends the sessions that hold these locks, and reports their other locks. One statement finds and ends each holder, so
-/// later holders keep the lock. With `shown`, ends only those holders, and returns them as they were shown.
+/// later holders keep the lock. If `shown` lists the holders of an earlier inspection, ends only those, and doesn't
+/// report their other locks.
 pub(crate) async fn end_holders(
     session: &mut PostgresSession,
     locks: &[Lock],
@@ -271,8 +277,9 @@ pub(crate) async fn end_holders(
         for row in statements::rows(&messages).filter(|row| row.get(7) == Some("t")) {
             let found = LockRow::read(lock.kind, row, &session.connector.postgres.application_name);
             let mut holder = found.holder();
-            if found.in_session > 1 && shown.is_none() {
-                holder.owner = format!("{}, with {} other locks that ended too", holder.owner, found.in_session - 1);
+            if found.locks_in_session > 1 && shown.is_none() {
+                holder.owner =
+                    format!("{}, with {} other locks that ended too", holder.owner, found.locks_in_session - 1);
             }
             holders.push(holder);
         }

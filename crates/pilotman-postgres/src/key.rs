@@ -24,12 +24,12 @@ pub enum PostgresKey {
 }
 
 /// The longest ASCII name that the .NET library packs into a key.
-const ASCII_CHARS: usize = 9;
+const MAX_PACKED_CHARS: usize = 9;
 /// The number of low key bits that index a semaphore's permits. Semaphores whose permits fit in these bits don't
 /// overlap.
 const PERMIT_BITS: u32 = 12;
 /// The number of keys that are reserved for permits.
-pub(crate) const PERMITS: u32 = (1 << PERMIT_BITS) - 1;
+pub(crate) const PERMIT_KEYS: u32 = (1 << PERMIT_BITS) - 1;
 
 impl PostgresKey {
     /// Returns the key that the .NET library gives a name. See [Names and keys](crate#names-and-keys).
@@ -44,7 +44,7 @@ impl PostgresKey {
 
     /// Packs a short ASCII name: 7 bits for each character, then a 0, then 1s up to 64 bits.
     fn from_ascii(name: &str) -> Option<Self> {
-        if name.len() > ASCII_CHARS || !name.is_ascii() {
+        if name.len() > MAX_PACKED_CHARS || !name.is_ascii() {
             return None;
         }
         let packed = name.bytes().fold(0u64, |packed, byte| packed << 7 | u64::from(byte));
@@ -82,7 +82,8 @@ impl PostgresKey {
         u64::from_be_bytes(first)
     }
 
-    /// Returns the key of a target. For a semaphore, this is the gate; the permits follow it.
+    /// Returns the key of a target. For a semaphore, this is the *gate*, the key at which waiters queue. The keys of
+    /// the permits follow it.
     pub(crate) fn for_target(target: &Target, strict: bool) -> Self {
         let name = target.name.as_str();
         let hashed = |kind| Self::Big(Self::hashed(kind, name).cast_signed());
@@ -96,7 +97,7 @@ impl PostgresKey {
         }
     }
 
-    /// Returns the key that a session locks while it raises this sequence.
+    /// Returns the key that a session locks while it advances this fencing token sequence to the server's clock.
     pub(crate) fn for_sequence(name: &str) -> Self {
         Self::Big(Self::hashed("sequence", name).cast_signed())
     }
@@ -135,7 +136,8 @@ impl PostgresKey {
         let Self::Pair(first, second) = self else { return None };
         let packed = u64::from(first.cast_unsigned()) << 32 | u64::from(second.cast_unsigned());
         let length = 63u32.checked_sub(packed.trailing_ones())? / 7;
-        let name: String = (0..length).map(|at| char::from((packed >> (64 - 7 * (at + 1)) & 0x7F) as u8)).collect();
+        let name: String =
+            (0..length).map(|index| char::from((packed >> (64 - 7 * (index + 1)) & 0x7F) as u8)).collect();
         (!name.is_empty() && Self::of_name(&name) == self).then_some(name)
     }
 
@@ -217,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn dotnet_numbers_are_keys_as_they_are() {
+    fn dotnet_hexadecimal_names_are_parsed_as_keys() {
         assert_eq!(PostgresKey::of_name("00000000000000ff"), PostgresKey::Big(255));
         assert_eq!(PostgresKey::of_name("ffffffffffffffff"), PostgresKey::Big(-1));
         assert_eq!(PostgresKey::of_name("00000001,ffffffff"), PostgresKey::Pair(1, -1));
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn key_of_only_ones_has_no_name() {
+    fn key_with_all_bits_set_has_no_short_name() {
         assert_eq!(PostgresKey::Pair(-1, -1).short_name(), None);
     }
 

@@ -21,7 +21,7 @@ use crate::session::{Cookie, PostgresSession};
 use crate::{permits, statements, waiting};
 
 /// How many times to try to end a session over another connection.
-const END_TRIES: u32 = 5;
+const TERMINATE_TRIES: u32 = 5;
 
 /// Opens sessions for [`Sessions`](pilotman_session::Sessions). Cheap to clone.
 #[derive(Clone)]
@@ -50,6 +50,8 @@ impl Driver for PostgresDriver {
 }
 
 impl PostgresSession {
+    /// Tries to acquire a lock without waiting. `held` has a cookie for each hold that this session already has on the
+    /// lock: the number of a permit, or 0 for other locks.
     async fn attempt(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
         if request.token {
             self.ensure_sequence().await?;
@@ -66,7 +68,8 @@ impl PostgresSession {
         }
     }
 
-    async fn try_exclusive(&self, request: &PostgresRequest, token: bool) -> Result<Attempted<Cookie>> {
+    /// Tries to acquire a mutex, read or write lock. With `token`, the same statement draws a fencing token.
+    async fn try_single_key(&self, request: &PostgresRequest, token: bool) -> Result<Attempted<Cookie>> {
         let PostgresRequest { key, mode, .. } = *request;
         let mut attempt = statements::attempt(key, Scope::Session, mode);
         if mode == Mode::Shared {
@@ -77,7 +80,7 @@ impl PostgresSession {
             true => format!("select case when {attempt} then {} end", self.next_number()),
             false => format!("select case when {attempt} then 0 end"),
         };
-        match self.value(&format!("{}{sql}", self.check_statement(Some(&key.rows(1))))).await {
+        match self.value(&format!("{}{sql}", self.pooler_check(Some(&key.rows(1))))).await {
             Ok(None) => Ok(Attempted::Contended),
             Ok(Some(_)) if !token => Ok(Attempted::Granted(Granted { cookie: 0, token: None })),
             Ok(Some(number)) => match self.validate_token(Some(&number), floor).await {
@@ -94,10 +97,10 @@ impl PostgresSession {
             return permits::attempt(self, key, permits, held).await;
         }
         if !held.is_empty() && mode == Mode::Shared {
-            // This session already shares the lock.
+            // This session already has a read lock, so the server would let it overtake waiting writers.
             let sql = format!(
                 "{}select case when {} and {} then {} end",
-                self.check_statement(None),
+                self.pooler_check(None),
                 waiting::WaitQueue::of(key).no_writer(),
                 statements::nobody_waits(key),
                 statements::attempt(key, Scope::Session, mode)
@@ -108,21 +111,21 @@ impl PostgresSession {
                 }
                 Ok(_) => Ok(Attempted::Contended),
                 Err(error) => {
-                    // The number of holds is unknown now.
+                    // It is now unknown how many times the session holds the lock.
                     self.mark_lost();
                     Err(failure::statement_error(error))
                 }
             };
         }
-        self.try_exclusive(request, request.token).await
+        self.try_single_key(request, request.token).await
     }
 
     async fn try_in_transaction(&self, request: &PostgresRequest) -> Result<Attempted<Cookie>> {
         let PostgresRequest { key, mode, .. } = *request;
         let attempt = match mode {
             Mode::Permit(permits) => {
-                let any = statements::any_permit(key, permits, &[], Scope::Transaction);
-                format!("select {any};{}", statements::held_permits(key, permits, &[]))
+                let any = statements::try_any_permit(key, permits, &[], Scope::Transaction);
+                format!("select {any};{}", statements::count_holders(key, permits, &[]))
             }
             mode => format!("select case when {} then 0 end", statements::attempt(key, Scope::Transaction, mode)),
         };
@@ -158,7 +161,7 @@ impl PostgresSession {
 
     async fn release(&self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
         if self.scope() == Scope::Transaction {
-            // The transaction has only one hold. If it has failed, it has already released the lock, and refuses the
+            // The transaction has only one hold. A failed transaction has already released the lock, and refuses the
             // `select`.
             self.query("select 1;commit").await.map_err(failure::statement_error)?;
             return Ok(vec![true; holds.len()]);
@@ -169,7 +172,7 @@ impl PostgresSession {
         };
         let sql: Vec<_> = holds.iter().map(release).collect();
         let messages = self
-            .query(&format!("{}{}", self.check_statement(None), sql.join(";")))
+            .query(&format!("{}{}", self.pooler_check(None), sql.join(";")))
             .await
             .map_err(failure::statement_error)?;
         Ok(statements::rows(&messages).map(|row| row.get(0) == Some("t")).collect())
@@ -216,7 +219,7 @@ impl Session for PostgresSession {
 
     async fn lock(&mut self, request: &PostgresRequest, mut stop: Stop) -> Result<Option<Granted<Cookie>>> {
         if request.token {
-            self.step_in_wait(Box::pin(self.ensure_sequence())).await?;
+            self.within_heartbeat(Box::pin(self.ensure_sequence())).await?;
         }
         let cookie = match (self.scope(), request.mode) {
             // The wait would occupy one of a pooler's few sessions. See `shares_sessions`.
@@ -228,14 +231,15 @@ impl Session for PostgresSession {
                 if !waiting::wait(self, request.key, mode, &mut stop).await? {
                     return Ok(None);
                 }
-                // The driver pipelines the claim and the token request.
-                let token = self.step_in_wait(Box::pin(self.with_token(request, 0)));
+                // The waiter must confirm the grant with `CLAIM`, or the server ends the session. The driver pipelines
+                // that statement and the token request.
+                let token = self.within_heartbeat(Box::pin(self.with_token(request, 0)));
                 let (claimed, granted) = join(self.query_in_wait(waiting::CLAIM), token).await;
                 return claimed.and(granted).map(Some);
             }
         };
         match cookie {
-            Some(cookie) => self.step_in_wait(Box::pin(self.with_token(request, cookie))).await.map(Some),
+            Some(cookie) => self.within_heartbeat(Box::pin(self.with_token(request, cookie))).await.map(Some),
             None => Ok(None),
         }
     }
@@ -265,7 +269,7 @@ impl Session for PostgresSession {
     }
 
     async fn ping(&mut self) -> Result<()> {
-        self.query(&format!("{}select 1", self.check_statement(None))).await.map(drop).map_err(failure::lost)
+        self.query(&format!("{}select 1", self.pooler_check(None))).await.map(drop).map_err(failure::connection_error)
     }
 
     fn is_usable(&self) -> bool {
@@ -289,7 +293,7 @@ impl Session for PostgresSession {
         }
         Box::pin(async move {
             let mut pause = Duration::from_millis(250);
-            for _ in 0..END_TRIES {
+            for _ in 0..TERMINATE_TRIES {
                 if let Ok(other) = Self::open(&connector).await
                     && other.terminate_session(process, &started).await.is_ok()
                 {

@@ -9,7 +9,7 @@ use pilotman_session::{
 };
 
 /// The default port of PostgreSQL.
-const PORT: u16 = 5432;
+const DEFAULT_PORT: u16 = 5432;
 const OBJECT_NAMES: ObjectNames = ObjectNames {
     max_length: 63,
     allows: |c| !['\0', '"', '\\'].contains(&c),
@@ -26,7 +26,7 @@ pub enum TlsMode {
     /// Encrypts if the server supports it, and accepts any certificate.
     #[default]
     Prefer,
-    /// Requires encryption, and accepts any certificate. If a certificate authority is set, checks it as
+    /// Requires encryption, and accepts any certificate. If a certificate authority is set, checks the certificate as
     /// [`Self::VerifyCa`] does.
     Require,
     /// Requires encryption, and a certificate issued by a trusted authority.
@@ -81,19 +81,19 @@ pub struct Postgres {
 }
 
 fn parse_host(text: &str) -> Result<Host> {
-    let bad = |why: &str| {
+    let invalid = |why: &str| {
         // Don't quote the text, which may be a misplaced password.
         Error::misconfigured(format!("the PostgreSQL host {why}"))
             .with_advice("write it as in db.example, db.example:5432, [::1]:5432, or as the directory of a socket")
     };
     if text.starts_with('/') {
-        let numbered = text.rsplit_once(':').map(|(directory, port)| (directory, port.parse().unwrap_or(0)));
-        return match numbered.unwrap_or((text, PORT)) {
-            (_, 0) => Err(bad("has an invalid port")),
+        let with_port = text.rsplit_once(':').map(|(directory, port)| (directory, port.parse().unwrap_or(0)));
+        return match with_port.unwrap_or((text, DEFAULT_PORT)) {
+            (_, 0) => Err(invalid("has an invalid port")),
             (directory, port) => Ok(Host::Unix(format!("{directory}/.s.PGSQL.{port}"))),
         };
     }
-    let (host, port) = host_and_port(text, PORT).map_err(bad)?;
+    let (host, port) = host_and_port(text, DEFAULT_PORT).map_err(invalid)?;
     Ok(Host::Tcp(host.to_owned(), port))
 }
 
@@ -210,8 +210,8 @@ impl Postgres {
         self
     }
 
-    /// Sets the fencing token sequence, as `name` or `schema.name`. The first token creates it. All users of a lock
-    /// must use the same sequence. Default: `public.pilotman_fencing_token`.
+    /// Sets the fencing token sequence, as `name` or `schema.name`. The backend creates it on first use. All users of a
+    /// lock must use the same sequence. Default: `public.pilotman_fencing_token`.
     ///
     /// # Errors
     ///
@@ -221,8 +221,8 @@ impl Postgres {
         Ok(self)
     }
 
-    /// Sets the table that stores election and scheduled job records, as `name` or `schema.name`. The first record
-    /// creates it. All participants must use the same table. Default: `public.pilotman_record`.
+    /// Sets the table that stores election and scheduled job records, as `name` or `schema.name`. The backend creates
+    /// it on the first write. All participants must use the same table. Default: `public.pilotman_record`.
     ///
     /// # Errors
     ///
@@ -233,7 +233,7 @@ impl Postgres {
     }
 
     /// Returns the check for the server's certificate.
-    pub(crate) fn check(&self) -> CertificateCheck {
+    pub(crate) fn certificate_check(&self) -> CertificateCheck {
         match self.tls {
             TlsMode::Disable | TlsMode::Prefer => CertificateCheck::Nothing,
             TlsMode::Require if self.certificates.authorities.is_none() => CertificateCheck::Nothing,
@@ -285,9 +285,9 @@ mod tests {
         ] {
             assert_eq!(parse_host(text).unwrap(), host, "{text}");
         }
-        for bad in ["", ":1", "h:", "h:x", "h:0", "h:70000", "[::1]x", "u@h", "a b", "h/db"] {
-            let error = parse_host(bad).unwrap_err();
-            assert!(error.to_string().contains("write it as in"), "{bad}: {error}");
+        for invalid in ["", ":1", "h:", "h:x", "h:0", "h:70000", "[::1]x", "u@h", "a b", "h/db"] {
+            let error = parse_host(invalid).unwrap_err();
+            assert!(error.to_string().contains("write it as in"), "{invalid}: {error}");
         }
     }
 
@@ -301,8 +301,8 @@ mod tests {
     fn sequence_names_are_quoted_or_refused() {
         let named = |name: &str| Postgres::host("h").unwrap().token_sequence(name);
         assert_eq!(named("a.B c").unwrap().quoted_sequence(), "\"a\".\"B c\"");
-        for bad in ["", "a.", "a.b.c", "a\"b", "a\0", "a\\b"] {
-            assert!(named(bad).is_err(), "{bad}");
+        for invalid in ["", "a.", "a.b.c", "a\"b", "a\0", "a\\b"] {
+            assert!(named(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Semaphores: one key for each permit, and a gate at which waiters queue.
+//! Semaphores: one key for each permit, and one more advisory lock, the *gate*, at which waiters queue.
 //!
 //! An attempt that doesn't wait takes the gate in shared mode. The first waiter holds the gate exclusively, so nobody
 //! overtakes it. A release notifies that waiter on a channel. The waiter also polls, to pick up a dead process's permit
@@ -14,7 +14,7 @@ use pilotman_session::{Attempted, Granted, Stop};
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::failure;
-use crate::key::{PERMITS, PostgresKey};
+use crate::key::{PERMIT_KEYS, PostgresKey};
 use crate::options::Scope;
 use crate::request::Mode;
 use crate::session::{Cookie, PostgresSession};
@@ -34,14 +34,14 @@ pub(crate) enum PermitOutcome {
     Granted(Cookie),
     /// The session got this permit, but now there are more holders than the caller allows.
     TooMany(Cookie),
-    Nothing,
+    NoneFree,
 }
 
-/// Parses the acquired permit's number and the holder count.
+/// Parses the acquired permit's number (its `Cookie`) and the holder count.
 pub(crate) fn parse_outcome(messages: &[SimpleQueryMessage], mode: Mode) -> PermitOutcome {
     let mut rows = statements::rows(messages).map(|row| row.get(0).and_then(|value| value.parse::<u32>().ok()));
     match (rows.next().flatten(), rows.next().flatten(), mode) {
-        (None, ..) => PermitOutcome::Nothing,
+        (None, ..) => PermitOutcome::NoneFree,
         (Some(number), Some(held), Mode::Permit(permits)) if held > permits => PermitOutcome::TooMany(number),
         (Some(number), ..) => PermitOutcome::Granted(number),
     }
@@ -51,7 +51,7 @@ pub(crate) fn parse_outcome(messages: &[SimpleQueryMessage], mode: Mode) -> Perm
 async fn keep_or_release(session: &PostgresSession, gate: PostgresKey, found: PermitOutcome) -> Result<Option<Cookie>> {
     match found {
         PermitOutcome::Granted(number) => Ok(Some(number)),
-        PermitOutcome::Nothing => Ok(None),
+        PermitOutcome::NoneFree => Ok(None),
         PermitOutcome::TooMany(number) => {
             let unlock = statements::unlock(gate.permit(number), Mode::Exclusive);
             session.query_in_wait(&format!("select {unlock}")).await?;
@@ -67,14 +67,14 @@ pub(crate) async fn attempt(
     permits: u32,
     held: &[Cookie],
 ) -> Result<Attempted<Cookie>> {
-    let any = statements::any_permit(gate, permits, held, Scope::Session);
-    let all = gate.permit(0).rows(PERMITS);
+    let try_permit = statements::try_any_permit(gate, permits, held, Scope::Session);
+    let all_permit_rows = gate.permit(0).rows(PERMIT_KEYS);
     let sql = format!(
-        "{}select case when {} then (select p from (select {any} as p offset 0) s where {} is not null) end;{}",
-        session.check_statement(held.is_empty().then_some(all.as_str())),
+        "{}select case when {} then (select p from (select {try_permit} as p offset 0) s where {} is not null) end;{}",
+        session.pooler_check(held.is_empty().then_some(all_permit_rows.as_str())),
         statements::attempt(gate, Scope::Session, Mode::Shared),
         statements::unlock(gate, Mode::Shared),
-        statements::held_permits(gate, permits, held),
+        statements::count_holders(gate, permits, held),
     );
     let messages = session.query(&sql).await.map_err(|error| fail_session(session, error))?;
     Ok(match keep_or_release(session, gate, parse_outcome(&messages, Mode::Permit(permits))).await? {
@@ -93,7 +93,8 @@ pub(crate) async fn wait(
     if !waiting::wait(session, gate, Mode::Exclusive, stop).await? {
         return Ok(None);
     }
-    // A stopped process must not keep the gate. A transaction can't limit that, because it would delay notifications.
+    // A stopped process must not keep the gate, so the session gets an idle timeout. An idle transaction's timeout
+    // won't do, because a session in a transaction receives no notifications.
     let has_idle_timeout = session.identity.version >= statements::VERSION_14;
     let idle_timeout = |seconds| match has_idle_timeout {
         true => format!("set idle_session_timeout='{seconds}s';"),
@@ -103,8 +104,8 @@ pub(crate) async fn wait(
     // `listen` must commit before the first attempt, or a notification could be missed.
     session.query_in_wait(&format!("{}listen \"{channel}\";{}", idle_timeout(seconds), waiting::CLAIM)).await?;
     let found = wait_at_gate(session, gate, permits, stop).await.inspect_err(|_| session.mark_lost())?;
-    let leave = statements::unlock(gate, Mode::Exclusive);
-    session.query_in_wait(&format!("{}select {leave};unlisten \"{channel}\"", idle_timeout(0))).await?;
+    let unlock_gate = statements::unlock(gate, Mode::Exclusive);
+    session.query_in_wait(&format!("{}select {unlock_gate};unlisten \"{channel}\"", idle_timeout(0))).await?;
     Ok(found)
 }
 
@@ -119,8 +120,8 @@ async fn wait_at_gate(
         if stop.is_requested() {
             return Ok(None);
         }
-        let any = statements::any_permit(gate, permits, &[], Scope::Session);
-        let sql = format!("select {any};{}", statements::held_permits(gate, permits, &[]));
+        let try_permit = statements::try_any_permit(gate, permits, &[], Scope::Session);
+        let sql = format!("select {try_permit};{}", statements::count_holders(gate, permits, &[]));
         let messages = session.query_in_wait(&sql).await?;
         if let Some(cookie) = keep_or_release(session, gate, parse_outcome(&messages, Mode::Permit(permits))).await? {
             return Ok(Some(cookie));

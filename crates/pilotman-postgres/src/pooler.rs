@@ -1,10 +1,10 @@
 //! Verifies `pooler=session`: the pooler must give each connection its own server session.
 //!
 //! A pooler in transaction mode lets several clients use one session, and the server grants a lock to all of them. The
-//! protocol doesn't show the mode, but three symptoms do: one process serves two connections, the process changes, or
-//! it holds a lock that this client didn't acquire.
+//! protocol doesn't show the mode, but three symptoms do: one server process serves two connections, a connection's
+//! process changes, or the process holds a lock that this client didn't acquire.
 
-use crate::failure::SHARED;
+use crate::failure::SHARED_SESSION_MESSAGE;
 use crate::options::Scope;
 use crate::session::PostgresSession;
 
@@ -14,32 +14,38 @@ impl PostgresSession {
         self.scope() == Scope::Session && self.identity.is_pooled()
     }
 
-    /// Returns a statement without rows that fails if the session is shared. With `rows`, it also fails if the session
-    /// holds a matching lock. Without a pooler, the text is empty.
+    /// Returns a statement that fails if the session is shared, and otherwise yields no rows. With `lock_condition`, it
+    /// also fails if the session has a matching row in `pg_locks`. The text is empty unless the session is behind a
+    /// trusted pooler.
     ///
     /// It fails through an invalid cast. A `DO` block could raise an error, but would add an entry to
     /// `pg_stat_statements` for each process and lock.
-    pub(crate) fn check_statement(&self, rows: Option<&str>) -> String {
+    pub(crate) fn pooler_check(&self, lock_condition: Option<&str>) -> String {
         if !self.is_behind_trusted_pooler() {
             return String::new();
         }
-        let held = rows.map_or_else(String::new, |rows| {
+        let held = lock_condition.map_or_else(String::new, |lock_condition| {
             format!(
-                " or exists(select from pg_catalog.pg_locks where pid=pg_catalog.pg_backend_pid() and granted and {rows})"
+                " or exists(select from pg_catalog.pg_locks where pid=pg_catalog.pg_backend_pid() and granted \
+                 and {lock_condition})"
             )
         });
         let process = self.identity.process;
-        format!("select where (case when pg_catalog.pg_backend_pid()<>{process}{held} then '{SHARED}' end)::int4=0;")
+        format!(
+            "select where (case \
+             when pg_catalog.pg_backend_pid()<>{process}{held} then '{SHARED_SESSION_MESSAGE}' end)::int4=0;"
+        )
     }
 
-    /// Returns a `DO` block that runs [`Self::check_statement`]. `block` builds it, on one line, from the PL/pgSQL for
-    /// the check.
+    /// Returns a `DO` block that runs [`Self::pooler_check`]. The closure `block` receives the PL/pgSQL that runs the
+    /// check, and must return the whole block on one line.
     ///
-    /// A block that commits must be the only statement of its request. So the check follows in a comment, which
-    /// `pg_stat_statements` ignores.
-    pub(crate) fn checked_block(&self, rows: &str, block: impl FnOnce(&str) -> String) -> String {
+    /// A block that commits must be the only statement of its request. So the check's SQL goes in a comment on the
+    /// second line, which `pg_stat_statements` ignores. The block reads that comment from `current_query()` and
+    /// executes it.
+    pub(crate) fn block_with_pooler_check(&self, lock_condition: &str, block: impl FnOnce(&str) -> String) -> String {
         const RUN_COMMENT: &str = "execute pg_catalog.substr((pg_catalog.string_to_array(pg_catalog.current_query(),pg_catalog.chr(10)))[2],3);";
-        match self.check_statement(Some(rows)) {
+        match self.pooler_check(Some(lock_condition)) {
             check if check.is_empty() => block(""),
             check => format!("{};\n--{check}", block(RUN_COMMENT)),
         }

@@ -30,7 +30,7 @@ impl PostgresSession {
         };
         let Some(row) = statements::first_row(&messages) else { return Ok(None) };
         let record = || {
-            let number = |at: usize| row.get(at)?.parse::<u64>().ok();
+            let number = |index: usize| row.get(index)?.parse::<u64>().ok();
             Some(Record {
                 version: RecordVersion { token: number(0)?, revision: number(1)?.try_into().ok()? },
                 value: String::from_utf8(from_hex(row.get(3)?)?).ok()?,

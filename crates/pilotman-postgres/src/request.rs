@@ -22,6 +22,7 @@ pub(crate) enum Mode {
 pub(crate) struct PostgresRequest {
     pub(crate) key: PostgresKey,
     pub(crate) mode: Mode,
+    /// Whether the caller wants a fencing token.
     pub(crate) token: bool,
     pub(crate) scope: Scope,
 }
@@ -46,7 +47,8 @@ impl Request for PostgresRequest {
     }
 
     fn can_join(&self, other: &Self) -> bool {
-        // The server grants any request for a key that the session already holds.
+        // The server grants any request for a key that the session already holds. So only holds that don't exclude each
+        // other may share a session.
         match (self.mode, other.mode) {
             (Mode::Shared, Mode::Shared) | (Mode::Permit(_), Mode::Permit(_)) => self.scope == Scope::Session,
             _ => false,

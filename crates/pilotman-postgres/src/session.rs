@@ -30,7 +30,7 @@ pub(crate) struct PostgresSession {
     /// Whether the session's holds or its state are unknown.
     pub(crate) is_lost: AtomicBool,
     /// The lock whose wait statements are currently stored in the session's settings.
-    pub(crate) waits_for: Option<(PostgresKey, Mode)>,
+    pub(crate) stored_wait: Option<(PostgresKey, Mode)>,
     try_lock: KeyFunction,
     unlock: KeyFunction,
 }
@@ -38,7 +38,7 @@ pub(crate) struct PostgresSession {
 /// Why a wait failed.
 pub(crate) enum WaitFailure {
     Refused(tokio_postgres::Error),
-    /// The server stopped sending notices.
+    /// The server stopped sending the periodic notices that show that a wait is alive.
     Silent,
 }
 
@@ -54,7 +54,7 @@ impl PostgresSession {
             connection,
             identity,
             is_lost: AtomicBool::new(false),
-            waits_for: None,
+            stored_wait: None,
             try_lock: KeyFunction::new("pg_catalog.pg_try_advisory_lock"),
             unlock: KeyFunction::new("pg_catalog.pg_advisory_unlock"),
         })
@@ -84,20 +84,20 @@ impl PostgresSession {
         Ok(statements::rows(&messages).last().and_then(|row| row.get(0)).map(str::to_owned))
     }
 
-    /// Runs short statements during a wait, for which the session's task has no time limit. Any failure ends the
-    /// session.
+    /// Runs short statements during a wait. They get a time limit here, because the session's task sets none for a
+    /// wait. Any failure ends the session.
     pub(crate) async fn query_in_wait(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>> {
         let work = async { self.query(sql).await.map_err(failure::statement_error) };
-        self.step_in_wait(work).await.inspect_err(|_| self.mark_lost())
+        self.within_heartbeat(work).await.inspect_err(|_| self.mark_lost())
     }
 
     /// Runs a short step of a wait. Ends the session if the step takes longer than a heartbeat.
-    pub(crate) async fn step_in_wait<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let late = || {
+    pub(crate) async fn within_heartbeat<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let timeout = || {
             self.mark_lost();
             failure::silent_wait()
         };
-        self.connector.environment.within(self.connector.postgres.sessions.heartbeat, work, late).await
+        self.connector.environment.within(self.connector.postgres.sessions.heartbeat, work, timeout).await
     }
 
     /// Runs a wait, and cancels it when `stop` is requested. With `has_notices`, the wait fails if the server's notices
@@ -113,7 +113,7 @@ impl PostgresSession {
                     // The request may still arrive, and cancel a later statement.
                     self.mark_lost();
                 }
-                // The session's task enforces the timeout.
+                // The session's task limits how long a cancelled wait may take to end.
                 work.await
             }
             () = self.notices_stopped(), if has_notices => {
@@ -129,21 +129,21 @@ impl PostgresSession {
     async fn notices_stopped(&self) {
         let Ok(environment) = self.connector.environment.get() else { return std::future::pending().await };
         let heartbeat = self.connector.postgres.sessions.heartbeat;
-        let mut silence = self.connection.silence.clone();
-        silence.mark_unchanged();
+        let mut notice_interval = self.connection.notice_interval.clone();
+        notice_interval.mark_unchanged();
         // A pooler's settings may suppress notices, so the limit starts with the first one.
         let mut limit =
-            if self.is_behind_trusted_pooler() { Duration::MAX } else { statements::FIRST_SILENCE + heartbeat };
+            if self.is_behind_trusted_pooler() { Duration::MAX } else { statements::FIRST_NOTICE_DELAY + heartbeat };
         loop {
-            let late = Sleep::new(environment.clock.clone(), limit);
+            let timeout = Sleep::new(environment.clock.clone(), limit);
             tokio::select! {
                 biased;
-                notice = silence.changed() => match notice {
-                    Ok(()) => limit = *silence.borrow_and_update() + heartbeat,
+                notice = notice_interval.changed() => match notice {
+                    Ok(()) => limit = *notice_interval.borrow_and_update() + heartbeat,
                     // The session's task handles the end of the connection.
                     Err(_) => std::future::pending().await,
                 },
-                () = late => return,
+                () = timeout => return,
             }
         }
     }
@@ -155,9 +155,9 @@ impl PostgresSession {
             return Err(Error::unsupported("the server sent no key for cancel requests"));
         };
         let work = wire::cancel(&self.connector.postgres, &self.host, self.identity.address, key);
-        let late =
+        let timeout =
             || Error::unavailable(format!("the server didn't accept a cancel request within {OPERATION_LIMIT:?}"));
-        self.connector.environment.within(OPERATION_LIMIT, work, late).await
+        self.connector.environment.within(OPERATION_LIMIT, work, timeout).await
     }
 
     /// Converts an error, and runs `release` to undo anything that the server granted before it.
@@ -166,9 +166,13 @@ impl PostgresSession {
             self.mark_lost();
             return failure::statement_error(error);
         }
-        let error = if error.as_db_error().is_some() { failure::statement_error(error) } else { failure::lost(error) };
-        if let Err(again) = self.query(release).await {
-            tracing::debug!(error = %again, "the state of a session is unknown; closing it");
+        let error = if error.as_db_error().is_some() {
+            failure::statement_error(error)
+        } else {
+            failure::connection_error(error)
+        };
+        if let Err(release_error) = self.query(release).await {
+            tracing::debug!(error = %release_error, "the state of a session is unknown; closing it");
             self.mark_lost();
         }
         error

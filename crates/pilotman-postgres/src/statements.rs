@@ -4,21 +4,22 @@ use std::time::Duration;
 
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
-use crate::key::{PERMITS, PostgresKey};
+use crate::key::{PERMIT_KEYS, PostgresKey};
 use crate::options::Scope;
 use crate::request::Mode;
 
 pub(crate) const VERSION_14: i32 = 140_000;
 pub(crate) const VERSION_17: i32 = 170_000;
 
-/// The length of one slice of a wait, and thus the lifetime of its snapshot, in milliseconds. It is below the default
-/// `deadlock_timeout`, after which the server logs waits.
-pub(crate) const SLICE: u32 = 900;
+/// A wait runs in short *slices*, each with a new snapshot. This is the length of one slice, in milliseconds. It is
+/// below the default `deadlock_timeout`, after which the server logs waits.
+pub(crate) const SLICE_MILLIS: u32 = 900;
 
 /// The server sends no notice before the first slice has ended.
-pub(crate) const FIRST_SILENCE: Duration = Duration::from_millis(SLICE as u64);
+pub(crate) const FIRST_NOTICE_DELAY: Duration = Duration::from_millis(SLICE_MILLIS as u64);
 
-/// The prefix of the notices that a waiting session sends. It is followed by the milliseconds until the next notice.
+/// The prefix of the notices that the server sends during a wait, as a sign of life. It is followed by the milliseconds
+/// until the next notice.
 pub(crate) const NOTICE_PREFIX: &str = "pilotman waits ";
 
 /// Reads the time until the next notice.
@@ -26,19 +27,19 @@ pub(crate) fn parse_notice_interval(message: &str) -> Option<Duration> {
     message.strip_prefix(NOTICE_PREFIX)?.parse().ok().map(Duration::from_millis)
 }
 
-/// How far beyond the caller's own permits to check for holders.
-const NEXT_PERMITS: u32 = 31;
+/// How far beyond the caller's permit limit to check for holders.
+const PERMIT_LOOKAHEAD: u32 = 31;
 
 /// Begins the transaction of a hold. Its settings are local, so that a pooler's other clients don't see them.
 pub(crate) fn begin(version: i32) -> String {
-    let newer = if version >= VERSION_17 { ";set local transaction_timeout=0" } else { "" };
+    let settings_17 = if version >= VERSION_17 { ";set local transaction_timeout=0" } else { "" };
     format!(
         "begin isolation level read committed read write;set local lock_timeout=0;set local statement_timeout=0;\
-         set local idle_in_transaction_session_timeout=0{newer}"
+         set local idle_in_transaction_session_timeout=0{settings_17}"
     )
 }
 
-fn function(name: &str, scope: Scope, mode: Mode) -> String {
+fn lock_function(name: &str, scope: Scope, mode: Mode) -> String {
     let scope = match scope {
         Scope::Session => "",
         Scope::Transaction => "_xact",
@@ -49,12 +50,12 @@ fn function(name: &str, scope: Scope, mode: Mode) -> String {
 
 /// Returns the expression for an attempt that doesn't wait.
 pub(crate) fn attempt(key: PostgresKey, scope: Scope, mode: Mode) -> String {
-    format!("{}({})", function("pg_try_advisory", scope, mode), key.arguments())
+    format!("{}({})", lock_function("pg_try_advisory", scope, mode), key.arguments())
 }
 
 /// Returns the expression for a wait.
 pub(crate) fn wait(key: PostgresKey, scope: Scope, mode: Mode) -> String {
-    format!("{}({})", function("pg_advisory", scope, mode), key.arguments())
+    format!("{}({})", lock_function("pg_advisory", scope, mode), key.arguments())
 }
 
 /// Returns the expression for a release.
@@ -70,10 +71,10 @@ pub(crate) fn nobody_waits(key: PostgresKey) -> String {
 }
 
 /// Returns an expression that acquires the lowest free permit that is not in `held`. Its value is the permit's number,
-/// or null.
-pub(crate) fn any_permit(gate: PostgresKey, permits: u32, held: &[u32], scope: Scope) -> String {
+/// or null. `gate` is the semaphore's first key, at which waiters queue; the keys of the permits follow it.
+pub(crate) fn try_any_permit(gate: PostgresKey, permits: u32, held: &[u32], scope: Scope) -> String {
     let PostgresKey::Big(gate) = gate else { return "null".to_owned() };
-    let name = function("pg_try_advisory", scope, Mode::Exclusive);
+    let name = lock_function("pg_try_advisory", scope, Mode::Exclusive);
     // Each call has a side effect. The planner may reorder conditions, but not the branches of a `case`. And it
     // evaluates a series in the select list only as far as needed.
     let attempt = format!("{name}('{gate}'::int8+1+i)");
@@ -93,20 +94,21 @@ pub(crate) fn any_permit(gate: PostgresKey, permits: u32, held: &[u32], scope: S
 /// Returns a statement that counts the holders of a semaphore. Its result is 0 if no permit beyond `permits` is held,
 /// because then there can't be too many.
 ///
-/// Counting scans all locks of the server. Clients take the lowest permits first, so checking the next few shows
-/// whether that is necessary. That check can't see this session's own permits, which are in `held`.
-pub(crate) fn held_permits(gate: PostgresKey, permits: u32, held: &[u32]) -> String {
-    let all = format!("(select count(*) from pg_catalog.pg_locks where granted and {})", gate.permit(0).rows(PERMITS));
-    let PostgresKey::Big(first) = gate else { return format!("select {all}") };
+/// Counting scans all locks of the server. Clients take the lowest permits first, so a check of the first few above the
+/// limit shows whether a count is necessary. That check can't see this session's own permits, which are in `held`.
+pub(crate) fn count_holders(gate: PostgresKey, permits: u32, held: &[u32]) -> String {
+    let count_all =
+        format!("(select count(*) from pg_catalog.pg_locks where granted and {})", gate.permit(0).rows(PERMIT_KEYS));
+    let PostgresKey::Big(first) = gate else { return format!("select {count_all}") };
     if held.iter().any(|number| *number >= permits) {
-        return format!("select {all}");
+        return format!("select {count_all}");
     }
     let permit = format!("'{first}'::int8+1+i");
     format!(
         "select case when exists(select from (select pg_catalog.generate_series({permits}::int8,{}) as i offset 0) s \
          where case when pg_catalog.pg_try_advisory_lock_shared({permit}) \
-         then not pg_catalog.pg_advisory_unlock_shared({permit}) else true end) then {all} else 0 end",
-        permits.saturating_add(NEXT_PERMITS)
+         then not pg_catalog.pg_advisory_unlock_shared({permit}) else true end) then {count_all} else 0 end",
+        permits.saturating_add(PERMIT_LOOKAHEAD)
     )
 }
 
@@ -115,7 +117,7 @@ pub(crate) fn channel(gate: PostgresKey) -> String {
     format!("pilotman_{gate}")
 }
 
-/// Releases a permit, and notifies the waiter that has the gate, if there is one.
+/// Releases a permit, and notifies the first waiter, if there is one. That waiter holds the gate.
 pub(crate) fn unlock_permit(gate: PostgresKey, number: u32) -> String {
     let permit = gate.permit(number);
     format!(

@@ -13,7 +13,7 @@ use crate::session::PostgresSession;
 use crate::statements;
 
 /// The server's time in microseconds since 1970.
-pub(crate) const MICROSECONDS: &str = "(extract(epoch from pg_catalog.clock_timestamp())*1000000)::int8";
+pub(crate) const NOW_MICROS: &str = "(extract(epoch from pg_catalog.clock_timestamp())*1000000)::int8";
 
 /// A `pg_sequence` condition: the values increase across sessions.
 pub(crate) const IS_INCREASING: &str = "seqincrement>0 and seqcache=1 and not seqcycle and seqmin>=0";
@@ -36,14 +36,14 @@ impl PostgresSession {
     }
 
     /// Returns an expression that limits lock waits until the transaction ends. If the sequence is blocked, the token
-    /// then fails before the heartbeat ends the session and its holds.
+    /// request then fails before a missed heartbeat ends the session and its holds.
     fn set_lock_timeout(&self) -> String {
         let millis = (self.connector.postgres.sessions.heartbeat / 2).as_millis().clamp(1, i32::MAX as u128);
         format!("pg_catalog.set_config('lock_timeout','{millis}',true)")
     }
 
-    /// Returns the expression for the next number, which shares [`Self::sequence_lock`] until the transaction ends. A
-    /// missing sequence gives -1, because an error would abort the transaction.
+    /// Returns the expression that draws the next number. It holds [`Self::sequence_lock`] in shared mode until the
+    /// transaction ends. A missing sequence gives -1, because an error would abort the transaction.
     pub(crate) fn next_number(&self) -> String {
         // `case` fixes the order of the calls.
         format!(
@@ -57,13 +57,13 @@ impl PostgresSession {
 
     /// Returns the lower bound of the next token. Call it before sending [`Self::next_number`].
     pub(crate) fn token_floor(&self) -> TokenFloor {
-        let is_fixed = self.sequence().is_fixed.load(Ordering::Acquire);
-        self.sequence().tokens.floor(if is_fixed { 0 } else { self.identity.began })
+        let is_unraisable = self.sequence().is_unraisable.load(Ordering::Acquire);
+        self.sequence().tokens.floor(if is_unraisable { 0 } else { self.identity.began_micros })
     }
 
     /// Checks once that the sequence exists and its numbers increase across sessions. Creates it if it is missing.
     pub(crate) async fn ensure_sequence(&self) -> Result<()> {
-        if self.sequence().is_known.load(Ordering::Acquire) {
+        if self.sequence().is_validated.load(Ordering::Acquire) {
             return Ok(());
         }
         let sql = format!(
@@ -76,7 +76,7 @@ impl PostgresSession {
             self.create_sequence().await?;
             found = self.query(&sql).await.map_err(failure::statement_error)?;
         }
-        let is_true = |at: usize| statements::first_row(&found).and_then(|row| row.get(at)) == Some("t");
+        let is_true = |index: usize| statements::first_row(&found).and_then(|row| row.get(index)) == Some("t");
         if !is_true(0) {
             return Err(Error::misconfigured(format!(
                 "the sequence {} can't be used for fencing tokens",
@@ -84,8 +84,8 @@ impl PostgresSession {
             ))
             .with_advice("use a sequence that increases from 0 or more, without a cycle and with a cache of 1"));
         }
-        self.sequence().is_fixed.store(!is_true(1), Ordering::Release);
-        self.sequence().is_known.store(true, Ordering::Release);
+        self.sequence().is_unraisable.store(!is_true(1), Ordering::Release);
+        self.sequence().is_validated.store(true, Ordering::Release);
         Ok(())
     }
 
@@ -125,11 +125,12 @@ impl PostgresSession {
             self.recreate_sequence().await?;
             return self.raise(floor).await;
         };
-        let (tokens, is_fixed) = (&self.sequence().tokens, self.sequence().is_fixed.load(Ordering::Acquire));
+        let (tokens, is_unraisable) = (&self.sequence().tokens, self.sequence().is_unraisable.load(Ordering::Acquire));
         match tokens.accept(number, floor) {
-            // A pooler may have changed the server behind this session since it began.
-            Some(token) if is_fixed || !self.identity.is_pooled() => Ok(token),
-            None if is_fixed => Err(Error::misconfigured(format!(
+            // A pooler may have changed the server behind this session since it began. So a pooled session raises the
+            // sequence for every token, if it can.
+            Some(token) if is_unraisable || !self.identity.is_pooled() => Ok(token),
+            None if is_unraisable => Err(Error::misconfigured(format!(
                 "the sequence {} has gone back to {number}, and this role may not raise it",
                 self.connector.postgres.quoted_sequence()
             ))
@@ -139,29 +140,30 @@ impl PostgresSession {
     }
 
     async fn recreate_sequence(&self) -> Result<()> {
-        self.sequence().is_known.store(false, Ordering::Release);
+        self.sequence().is_validated.store(false, Ordering::Release);
         match self.scope() {
             Scope::Session => self.ensure_sequence().await,
             // Inside the hold's transaction, others would not see the sequence until the release.
             Scope::Transaction => {
                 let other = Self::open(&self.connector).await?;
-                let made = other.ensure_sequence().await;
+                let created = other.ensure_sequence().await;
                 other.close().await;
-                made
+                created
             }
         }
     }
 
     /// Raises the sequence to the server's time. A sequence that is ahead stays unchanged.
     ///
-    /// No other session draws a number meanwhile: a stalled `setval` would set the sequence back, and repeat it.
+    /// No other session draws a number meanwhile: a stalled `setval` would set the sequence back, and that number would
+    /// be drawn again.
     async fn raise(&self, floor: TokenFloor) -> Result<u64> {
         let sequence = self.sequence_name();
         let lock = self.sequence_lock().arguments();
         let sql = format!(
             "select {};select pg_catalog.pg_advisory_lock({lock});\
              select case when drawn>=wanted then drawn else pg_catalog.setval('{sequence}',wanted) end from \
-             (select pg_catalog.nextval('{sequence}') as drawn,greatest({MICROSECONDS},'{}'::int8) as wanted offset 0) s;\
+             (select pg_catalog.nextval('{sequence}') as drawn,greatest({NOW_MICROS},'{}'::int8) as wanted offset 0) s;\
              select pg_catalog.pg_advisory_unlock({lock})",
             self.set_lock_timeout(),
             floor.least()

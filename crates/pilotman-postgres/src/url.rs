@@ -98,11 +98,11 @@ impl Postgres {
 }
 
 fn read(address: &mut Address) -> Result<Postgres> {
-    let (hosts, in_path) = (address.hosts()?, database_in_path(address)?);
-    let (in_url, password) = (address.username()?, address.password()?);
+    let (hosts, path_database) = (address.hosts()?, database_in_path(address)?);
+    let (url_user, password) = (address.username()?, address.password()?);
     let query = &mut address.query;
-    let user = secret::take_username(query, in_url)?;
-    let database = query.take_or(DATABASE, in_path, "database")?;
+    let user = secret::take_username(query, url_user)?;
+    let database = query.take_or(DATABASE, path_database, "database")?;
     let port = query.take_number(PORT)?;
     // libpq also takes the directory of a socket from the option `host`.
     let mut postgres = match (hosts == [""], query.take(HOST)) {
@@ -161,7 +161,7 @@ fn read(address: &mut Address) -> Result<Postgres> {
     }
     take_libpq_options(query)?;
     postgres = with_tls(postgres, query)?;
-    postgres = scope(postgres, query)?;
+    postgres = with_scope_and_pooler(postgres, query)?;
     Ok(postgres.sessions(take_sessions(query)?))
 }
 
@@ -211,7 +211,8 @@ fn with_tls(mut postgres: Postgres, query: &mut Query) -> Result<Postgres> {
         postgres = postgres.server_name(name);
     }
     if query.take_exact("sslrootcert", "system") {
-        // Anybody can get a certificate from a public authority, so only the name identifies the server.
+        // Anybody can get a certificate from a public authority, so only the host name in the certificate identifies
+        // the server.
         if mode.is_some_and(|mode| mode != TlsMode::VerifyFull) {
             return Err(Error::misconfigured("this sslmode is too weak for sslrootcert=system")
                 .with_advice("set sslmode=verify-full"));
@@ -226,7 +227,7 @@ fn with_tls(mut postgres: Postgres, query: &mut Query) -> Result<Postgres> {
     })
 }
 
-fn scope(postgres: Postgres, query: &mut Query) -> Result<Postgres> {
+fn with_scope_and_pooler(postgres: Postgres, query: &mut Query) -> Result<Postgres> {
     let postgres = match query.take_word(SCOPE).as_deref() {
         None | Some("session") => postgres,
         Some("transaction") => postgres.scope(Scope::Transaction),

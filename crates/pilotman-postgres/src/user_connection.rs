@@ -60,7 +60,7 @@ impl Wait {
 ///
 /// # Cost
 ///
-/// Two round trips without waiting, five with. No durable write.
+/// Two round trips with [`Wait::No`], five with a wait. No durable write.
 pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait) -> Result<bool> {
     let with_context = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
     let (client, limit) = (transaction.client(), wait.millis()?);
@@ -69,7 +69,7 @@ pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait
     }
     match limit {
         None => attempt(client, key, Scope::Transaction).await,
-        Some(millis) => in_savepoint(client, key, Scope::Transaction, millis).await,
+        Some(millis) => wait_in_new_savepoint(client, key, Scope::Transaction, millis).await,
     }
     .map_err(with_context)
 }
@@ -89,7 +89,7 @@ pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait
 ///
 /// # Cost
 ///
-/// Two round trips without waiting, up to six with. No durable write.
+/// Two round trips with [`Wait::No`], up to six with a wait. No durable write.
 pub async fn lock_on(client: &Client, key: PostgresKey, wait: Wait) -> Result<bool> {
     let with_context = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
     let limit = wait.millis()?;
@@ -100,7 +100,7 @@ pub async fn lock_on(client: &Client, key: PostgresKey, wait: Wait) -> Result<bo
         None => attempt(client, key, Scope::Session).await,
         // A savepoint is possible, and needed, only in a transaction.
         Some(millis) => match client.batch_execute(&format!("savepoint {SAVEPOINT}")).await {
-            Ok(()) => wait_with_timeout(client, key, Scope::Session, millis).await,
+            Ok(()) => wait_in_open_savepoint(client, key, Scope::Session, millis).await,
             Err(error) if error.code() == Some(&SqlState::NO_ACTIVE_SQL_TRANSACTION) => {
                 wait_outside_transaction(client, key, millis).await
             }
@@ -140,7 +140,7 @@ pub(crate) fn convert_error(error: tokio_postgres::Error) -> Error {
     }
     match error.is_closed() {
         true => Error::unavailable("the connection is closed").with_source(error).retryable(false).no_effect(true),
-        false => failure::lost(error),
+        false => failure::connection_error(error),
     }
 }
 
@@ -172,30 +172,31 @@ async fn attempt(client: &Client, key: PostgresKey, scope: Scope) -> Result<bool
     is_true(client, &format!("select {}", statements::attempt(key, scope, Mode::Exclusive))).await
 }
 
-async fn in_savepoint(client: &Client, key: PostgresKey, scope: Scope, millis: u32) -> Result<bool> {
+async fn wait_in_new_savepoint(client: &Client, key: PostgresKey, scope: Scope, millis: u32) -> Result<bool> {
     client.batch_execute(&format!("savepoint {SAVEPOINT}")).await.map_err(convert_error)?;
-    wait_with_timeout(client, key, scope, millis).await
+    wait_in_open_savepoint(client, key, scope, millis).await
 }
 
 /// Returns the lock and statement timeouts, in milliseconds.
-async fn settings(client: &Client) -> Result<[String; 2]> {
+async fn read_timeouts(client: &Client) -> Result<[String; 2]> {
     let sql = "select (select setting from pg_catalog.pg_settings where name='lock_timeout'), \
                (select setting from pg_catalog.pg_settings where name='statement_timeout')";
     let messages = client.simple_query(sql).await.map_err(convert_error)?;
     let row = statements::first_row(&messages);
-    Ok([0, 1].map(|at| row.and_then(|row| row.get(at)).unwrap_or("0").to_owned()))
+    Ok([0, 1].map(|index| row.and_then(|row| row.get(index)).unwrap_or("0").to_owned()))
 }
 
 /// Waits inside a savepoint, and restores the settings afterwards.
-async fn wait_with_timeout(client: &Client, key: PostgresKey, scope: Scope, millis: u32) -> Result<bool> {
+async fn wait_in_open_savepoint(client: &Client, key: PostgresKey, scope: Scope, millis: u32) -> Result<bool> {
     let locked = async {
-        let [lock, statement] = settings(client).await?;
+        let [lock_timeout, statement_timeout] = read_timeouts(client).await?;
         let wait = statements::wait(key, scope, Mode::Exclusive);
         let sql = format!("set local lock_timeout={millis};set local statement_timeout=0;select {wait}");
         client.simple_query(&sql).await.map_err(WaitError::Statement)?;
         // A rollback to the savepoint would restore the settings, but also release the lock.
         let sql = format!(
-            "set local lock_timeout={lock};set local statement_timeout={statement};release savepoint {SAVEPOINT}"
+            "set local lock_timeout={lock_timeout};set local statement_timeout={statement_timeout};\
+             release savepoint {SAVEPOINT}"
         );
         client.batch_execute(&sql).await.map_err(WaitError::Statement)
     };
@@ -209,11 +210,13 @@ async fn wait_with_timeout(client: &Client, key: PostgresKey, scope: Scope, mill
 
 /// Waits outside of a transaction.
 async fn wait_outside_transaction(client: &Client, key: PostgresKey, millis: u32) -> Result<bool> {
-    let [lock, statement] = settings(client).await?;
+    let [lock_timeout, statement_timeout] = read_timeouts(client).await?;
     client.batch_execute(&format!("set lock_timeout={millis};set statement_timeout=0")).await.map_err(convert_error)?;
     let wait = statements::wait(key, Scope::Session, Mode::Exclusive);
     let locked = client.simple_query(&format!("select {wait}")).await;
-    let restored = client.batch_execute(&format!("set lock_timeout={lock};set statement_timeout={statement}")).await;
+    let restored = client
+        .batch_execute(&format!("set lock_timeout={lock_timeout};set statement_timeout={statement_timeout}"))
+        .await;
     match (locked, restored) {
         (Ok(_), Ok(())) => Ok(true),
         (Err(error), _) | (_, Err(error)) => {
@@ -225,12 +228,12 @@ async fn wait_outside_transaction(client: &Client, key: PostgresKey, millis: u32
 /// Why a wait failed.
 enum WaitError {
     Statement(tokio_postgres::Error),
-    Before(Error),
+    ReadingSettings(Error),
 }
 
 impl From<Error> for WaitError {
     fn from(error: Error) -> Self {
-        Self::Before(error)
+        Self::ReadingSettings(error)
     }
 }
 
@@ -248,6 +251,6 @@ async fn handle_failed_wait(client: &Client, key: PostgresKey, scope: Scope, fai
             }
             Err(convert_error(error))
         }
-        WaitError::Before(error) => Err(error),
+        WaitError::ReadingSettings(error) => Err(error),
     }
 }

@@ -1,16 +1,18 @@
 //! Waits for locks on the server.
 //!
 //! A waiting statement keeps a snapshot. Meanwhile `VACUUM` can't remove newer dead rows, and
-//! `CREATE INDEX CONCURRENTLY` waits for it: forever, if the holder runs it. So a wait runs in *slices* of under a
-//! second, each with a new snapshot. That alone would lose the waiter's position in the server's queue.
+//! `CREATE INDEX CONCURRENTLY` waits for the snapshot: forever, if the lock's holder creates the index. So a wait runs
+//! in *slices* of under a second, each with a new snapshot. But at the end of each slice, the waiter loses its position
+//! in the server's queue.
 //!
-//! After its first slice, a waiter therefore takes a *place*: a lock whose key contains the start time of the wait.
-//! Only the waiter with the earliest place waits for the lock. Every other waiter waits for the place ahead of its own.
-//! All of them hold a shared lock, the *mark*, which makes newer waiters leave the server's queue and take places too.
+//! After its first slice, a waiter therefore takes a *place*: a helper lock whose key contains the start time of the
+//! wait. Only the waiter with the earliest place waits for the lock. Every other waiter waits for the place ahead of
+//! its own. All of them hold a shared lock, the *mark*, which makes newer waiters leave the server's queue and take
+//! places too.
 //!
 //! Whenever a writer leaves the server's queue, readers could overtake it. So the first waiting writer holds a lock
 //! that makes read attempts fail. A writer also has its place from the start. If a reader gets the lock while a writer
-//! waits, it compares their start times.
+//! waits, the reader compares their start times, and releases the lock if the writer came first.
 //!
 //! The server also grants locks to stopped processes. So each wait is followed by a transaction with an idle timeout.
 //! The waiter *claims* the lock by committing it. Otherwise the server ends the session, which has no other holds.
@@ -28,28 +30,29 @@ use crate::key::{PostgresKey, THIS_DATABASE};
 use crate::options::Scope;
 use crate::request::Mode;
 use crate::session::{PostgresSession, WaitFailure};
-use crate::statements::{self, NOTICE_PREFIX, SLICE};
+use crate::statements::{self, NOTICE_PREFIX, SLICE_MILLIS};
 
 /// Slices grow up to this length while other programs wait without slices. Otherwise this waiter would never reach the
 /// front of the server's queue.
-const LONGEST_SLICE: u32 = 30_000;
+const MAX_SLICE_MILLIS: u32 = 30_000;
 
 /// A wait returns to the client after this many slices. Otherwise its notices would fill a stopped client's socket,
 /// and block the server process while it has its place.
 const MAX_SLICES: u32 = 20;
 
 /// The session setting with the state of a wait that returned without the lock. It is empty at other times.
-const PAUSED: &str = "pilotman.paused";
+const PAUSED_SETTING: &str = "pilotman.paused";
 
 /// Ends the transaction that [`wait`] leaves open.
 pub(crate) const CLAIM: &str = "commit";
 
-/// The session settings that store a wait's first statement and its later statements.
-const FIRST: &str = "pilotman.wait";
-const OTHERS: &str = "pilotman.line";
+/// The session setting that stores the statement for a wait's first slice.
+const FIRST_SLICE_SETTING: &str = "pilotman.wait";
+/// The session setting that stores the wait's other statements, separated by semicolons.
+const STATEMENTS_SETTING: &str = "pilotman.line";
 
-/// The start time of the wait, as the lower half of a place.
-const SINCE: &str = "((extract(epoch from pg_catalog.statement_timestamp())*1000)::int8&4294967295)";
+/// The start time of the wait, as the lower 32 bits of a place's key.
+const WAIT_START: &str = "((extract(epoch from pg_catalog.statement_timestamp())*1000)::int8&4294967295)";
 
 /// The helper locks that keep the waiters of one key in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,8 +68,9 @@ pub(crate) struct WaitQueue {
 impl WaitQueue {
     pub(crate) fn of(key: PostgresKey) -> Self {
         let hash = Sha256::digest(format!("pilotman\0line\0{key}"));
-        let number = |at: usize| u32::from_be_bytes([hash[at], hash[at + 1], hash[at + 2], hash[at + 3]]);
-        let pair = |at: usize| PostgresKey::Pair(number(at).cast_signed(), number(at + 4).cast_signed());
+        let number =
+            |index: usize| u32::from_be_bytes([hash[index], hash[index + 1], hash[index + 2], hash[index + 3]]);
+        let pair = |index: usize| PostgresKey::Pair(number(index).cast_signed(), number(index + 4).cast_signed());
         Self { places: number(0), mark: pair(4), writers: pair(12) }
     }
 
@@ -85,13 +89,13 @@ impl WaitQueue {
 /// Waits for a lock in a session without holds. Returns `false` if `stop` ended the wait. After `true`, the lock is
 /// held only once [`CLAIM`] has succeeded.
 pub(crate) async fn wait(session: &mut PostgresSession, key: PostgresKey, mode: Mode, stop: &mut Stop) -> Result<bool> {
-    if session.waits_for != Some((key, mode)) {
-        session.waits_for = None;
-        session.query_in_wait(&settings(key, mode)).await?;
+    if session.stored_wait != Some((key, mode)) {
+        session.stored_wait = None;
+        session.query_in_wait(&store_statements(key, mode)).await?;
         // A pooler may reset the settings.
-        session.waits_for = (!session.is_behind_trusted_pooler()).then_some((key, mode));
+        session.stored_wait = (!session.is_behind_trusted_pooler()).then_some((key, mode));
     }
-    let block = session.checked_block(&key.rows(1), |check| block(check, mode));
+    let block = session.block_with_pooler_check(&key.rows(1), |check| wait_block(check, mode));
     let mut granted = wait_once(session, &block, stop, true).await;
     if matches!(&granted, Err(WaitFailure::Refused(error)) if is_plpgsql_unavailable(error)) {
         session.query_in_wait("rollback").await?;
@@ -100,7 +104,7 @@ pub(crate) async fn wait(session: &mut PostgresSession, key: PostgresKey, mode: 
     }
     while matches!(granted, Ok(false)) && !stop.is_requested() {
         // The driver pipelines the statements, so the session is never idle without a timeout.
-        let resume = line(mode, true);
+        let resume = long_wait_block(mode, true);
         let (committed, resumed) = join(session.query_in_wait(CLAIM), wait_once(session, &resume, stop, true)).await;
         committed?;
         granted = resumed;
@@ -108,7 +112,8 @@ pub(crate) async fn wait(session: &mut PostgresSession, key: PostgresKey, mode: 
     finish(session, granted, stop).await
 }
 
-/// Runs a wait statement, and opens the transaction that limits the claim. Returns whether the lock was granted.
+/// Runs a wait statement, and opens the transaction whose idle timeout is the deadline for the claim. Returns whether
+/// the lock was granted.
 async fn wait_once(
     session: &PostgresSession,
     sql: &str,
@@ -117,15 +122,15 @@ async fn wait_once(
 ) -> Result<bool, WaitFailure> {
     let begin = format!(
         "begin isolation level read committed;set local idle_in_transaction_session_timeout='{}s';\
-         {}select pg_catalog.current_setting('{PAUSED}',true)",
+         {}select pg_catalog.current_setting('{PAUSED_SETTING}',true)",
         session.connector.postgres.sessions.claim_seconds(),
-        session.check_statement(None),
+        session.pooler_check(None),
     );
     // The driver pipelines both statements, so the second one runs even if this process is stopped by then.
     let paused = match select(pin!(session.query_until(sql, stop, has_notices)), pin!(session.value(&begin))).await {
         Either::Left((ended, paused)) => {
             ended?;
-            session.step_in_wait(async { Ok(paused.await) }).await.map_err(|_| WaitFailure::Silent)?
+            session.within_heartbeat(async { Ok(paused.await) }).await.map_err(|_| WaitFailure::Silent)?
         }
         Either::Right((paused, wait)) => wait.await.map(|()| paused)?,
     };
@@ -134,14 +139,14 @@ async fn wait_once(
 
 /// Returns whether the wait succeeded. If not, releases the lock and all helper locks.
 async fn finish(session: &PostgresSession, granted: Result<bool, WaitFailure>, stop: &Stop) -> Result<bool> {
-    let undo = format!("rollback;set {PAUSED}='';select pg_catalog.pg_advisory_unlock_all()");
+    let undo = format!("rollback;set {PAUSED_SETTING}='';select pg_catalog.pg_advisory_unlock_all()");
     match granted {
         Ok(true) => Ok(true),
         Ok(false) => session.query_in_wait(&undo).await.map(|_| false),
         Err(WaitFailure::Silent) => Err(failure::silent_wait()),
         Err(WaitFailure::Refused(error)) => {
             let stopped = failure::is_cancelled(&error) && stop.is_requested();
-            let error = session.step_in_wait(async { Ok(session.recover(error, &undo).await) }).await?;
+            let error = session.within_heartbeat(async { Ok(session.recover(error, &undo).await) }).await?;
             if stopped { Ok(false) } else { Err(error) }
         }
     }
@@ -152,12 +157,12 @@ fn is_plpgsql_unavailable(error: &tokio_postgres::Error) -> bool {
     matches!(error.code(), Some(code) if *code == SqlState::UNDEFINED_OBJECT || *code == SqlState::INSUFFICIENT_PRIVILEGE)
 }
 
-/// Stores the statements that contain the lock's keys in settings. So the text of the wait is the same for all locks,
-/// and needs only one entry in the server's statistics.
-fn settings(key: PostgresKey, mode: Mode) -> String {
+/// Returns SQL that saves all key-specific statements in session settings. The block that executes them is then the
+/// same for all locks, and needs only one entry in the server's statistics.
+fn store_statements(key: PostgresKey, mode: Mode) -> String {
     let queue = WaitQueue::of(key);
     let WaitQueue { places, mark, writers } = queue;
-    let first = i64::from(places) << 32;
+    let place_base = i64::from(places) << 32;
     let (wait, unlock, rows) =
         (statements::wait(key, Scope::Session, mode), statements::unlock(key, mode), key.rows(1));
     // Concurrent checks block each other for a moment, so check up to three times.
@@ -166,30 +171,35 @@ fn settings(key: PostgresKey, mode: Mode) -> String {
         statements::attempt(mark, Scope::Session, Mode::Exclusive),
         statements::unlock(mark, Mode::Exclusive)
     );
-    let nobody =
+    let mark_is_free =
         format!("({check} or {check} or case when pg_catalog.pg_sleep(0.002) is null then false else {check} end)");
-    let (beside, granted) = match mode {
+    let (rw_ordering, granted) = match mode {
         Mode::Shared => {
-            let earlier = format!(
+            let earlier_places = format!(
                 "select from pg_catalog.pg_locks where granted and {THIS_DATABASE} and objsubid=1 and classid::int8={places} \
-                 and ({SINCE}-objid::int8)&4294967295 between 1 and 2147483647"
+                 and ({WAIT_START}-objid::int8)&4294967295 between 1 and 2147483647"
             );
-            let compare = format!("select case when exists({earlier}) then not {unlock} else true end");
+            let compare = format!("select case when exists({earlier_places}) then not {unlock} else true end");
             (compare, format!("case when {} then true end", queue.no_writer()))
         }
         _ => {
-            let claim = statements::attempt(writers, Scope::Transaction, Mode::Exclusive);
-            (format!("select {claim},pg_catalog.pg_try_advisory_xact_lock('{first}'::int8|{SINCE})"), "true".to_owned())
+            let bar_readers = statements::attempt(writers, Scope::Transaction, Mode::Exclusive);
+            (
+                format!("select {bar_readers},pg_catalog.pg_try_advisory_xact_lock('{place_base}'::int8|{WAIT_START})"),
+                "true".to_owned(),
+            )
         }
     };
     // Use one statement, so that the server plans everything before it waits.
     let first_wait = format!(
-        "select case when pg_catalog.set_config('lock_timeout','{SLICE}',true) is null then false \
-         when not {nobody} then false when {wait} is null then false when {nobody} then {granted} else not {unlock} end"
+        "select case when pg_catalog.set_config('lock_timeout','{SLICE_MILLIS}',true) is null then false \
+         when not {mark_is_free} then false when {wait} is null then false when {mark_is_free} then {granted} \
+         else not {unlock} end"
     );
-    let others = [
-        first.to_string(),
-        beside,
+    // The `DO` blocks refer to these entries by position, counting from 1.
+    let other_statements = [
+        place_base.to_string(),
+        rw_ordering,
         format!("select {}", statements::attempt(mark, Scope::Session, Mode::Shared)),
         format!(
             "select bool_or(granted and pid=pg_catalog.pg_backend_pid()),bool_or(not granted) \
@@ -201,7 +211,7 @@ fn settings(key: PostgresKey, mode: Mode) -> String {
         format!("select {}", statements::unlock(writers, Mode::Exclusive)),
     ];
     let set = |name, text: &str| format!("pg_catalog.set_config('{name}','{}',false)", text.replace('\'', "''"));
-    format!("select {},{}", set(FIRST, &first_wait), set(OTHERS, &others.join(";")))
+    format!("select {},{}", set(FIRST_SLICE_SETTING, &first_wait), set(STATEMENTS_SETTING, &other_statements.join(";")))
 }
 
 /// Returns the block that waits until the lock is granted. The first slice uses the server's queue, unless other
@@ -209,27 +219,28 @@ fn settings(key: PostgresKey, mode: Mode) -> String {
 ///
 /// The block is one statement, because readers could overtake a writer between two. The part for long waits is a nested
 /// block, which the server parses only when needed.
-fn block(check: &str, mode: Mode) -> String {
-    let beside = format!("execute pg_catalog.split_part(pg_catalog.current_setting('{OTHERS}'),';',2)");
+fn wait_block(check: &str, mode: Mode) -> String {
+    let rw_ordering =
+        format!("execute pg_catalog.split_part(pg_catalog.current_setting('{STATEMENTS_SETTING}'),';',2)");
     let (before, after) = match mode {
-        Mode::Write => (format!("{beside};"), String::new()),
-        Mode::Shared => (String::new(), format!("if has is null then {beside} into has;end if;")),
+        Mode::Write => (format!("{rw_ordering};"), String::new()),
+        Mode::Shared => (String::new(), format!("if has is null then {rw_ordering} into has;end if;")),
         Mode::Exclusive | Mode::Permit(_) => (String::new(), String::new()),
     };
     format!(
         "do $pilotman$ declare has bool; begin {check}{before}\
            begin \
-             execute pg_catalog.current_setting('{FIRST}') into has;{after}\
+             execute pg_catalog.current_setting('{FIRST_SLICE_SETTING}') into has;{after}\
              if has then return;end if;\
            exception when lock_not_available then null;end;\
            {};\
          end $pilotman$",
-        line(mode, false)
+        long_wait_block(mode, false)
     )
 }
 
 /// Returns the block that waits with a place, for at most [`MAX_SLICES`]. A resumed wait still has its helper locks.
-fn line(mode: Mode, is_resumed: bool) -> String {
+fn long_wait_block(mode: Mode, is_resumed: bool) -> String {
     let (bar_readers, admit_readers) = match mode {
         Mode::Write => {
             ("if not writes then execute texts[7] into writes;end if;", "if writes then execute texts[8];end if;")
@@ -239,8 +250,8 @@ fn line(mode: Mode, is_resumed: bool) -> String {
     let start = match is_resumed {
         true => format!(
             "select s[1],s[2],s[3] into place,writes,slice \
-               from pg_catalog.string_to_array(pg_catalog.current_setting('{PAUSED}'),';') s;\
-             set {PAUSED}='';"
+               from pg_catalog.string_to_array(pg_catalog.current_setting('{PAUSED_SETTING}'),';') s;\
+             set {PAUSED_SETTING}='';"
         ),
         false => format!(
             "while not pg_catalog.pg_try_advisory_lock(places|place) loop place:=(place+1)&4294967295;end loop;\
@@ -249,19 +260,23 @@ fn line(mode: Mode, is_resumed: bool) -> String {
         ),
     };
     format!(
-        "do $line$ declare texts text[]:=pg_catalog.string_to_array(pg_catalog.current_setting('{OTHERS}'),';');\
-           places int8:=texts[1];place int8:={SINCE};ahead int8;has bool;others bool;late bool:=true;writes bool:=false;\
-           slice int4:={SLICE}/2;slices int4:=0; \
+        "do $line$ declare texts text[]:=\
+         pg_catalog.string_to_array(pg_catalog.current_setting('{STATEMENTS_SETTING}'),';');\
+           places int8:=texts[1];place int8:={WAIT_START};ahead int8;has bool;others bool;late bool:=true;\
+           writes bool:=false;\
+           slice int4:={SLICE_MILLIS}/2;slices int4:=0; \
          begin \
            {start}\
            loop \
              {bar_readers}if late then execute texts[4] into has,others;exit when has;end if;\
              slices:=slices+1;\
              if slices>{MAX_SLICES} then \
-               if ahead is not null then slice:={SLICE}/2;end if;\
-               perform pg_catalog.set_config('{PAUSED}',pg_catalog.concat_ws(';',place,writes,slice),false);return;\
+               if ahead is not null then slice:={SLICE_MILLIS}/2;end if;\
+               perform pg_catalog.set_config('{PAUSED_SETTING}',pg_catalog.concat_ws(';',place,writes,slice),false);\
+               return;\
              end if;\
-             slice:=case when late and others and ahead is null then least(slice*2,{LONGEST_SLICE}) else {SLICE} end;\
+             slice:=case when late and others and ahead is null then least(slice*2,{MAX_SLICE_MILLIS}) \
+             else {SLICE_MILLIS} end;\
              perform pg_catalog.set_config('lock_timeout',slice::text,true);raise notice '{NOTICE_PREFIX}%',slice;\
              begin \
                select objid::int8 into ahead from pg_catalog.pg_locks where granted and {THIS_DATABASE} and objsubid=1 \

@@ -1,4 +1,4 @@
-//! The transport beneath the driver: sockets, TLS, cancel requests, and capturing the session key at login.
+//! The transport beneath the driver: sockets, TLS, cancel requests, and capturing the session's cancel key at login.
 
 use std::io;
 use std::net::SocketAddr;
@@ -38,7 +38,7 @@ pub(crate) struct Connected {
 ///
 /// If TLS is only preferred and fails, connects without it, as libpq does.
 pub(crate) async fn connect(postgres: &Postgres, host: &Host, address: Option<SocketAddr>) -> Result<Connected> {
-    match attempt(postgres, postgres.tls, host, address).await {
+    match open_stream(postgres, postgres.tls, host, address).await {
         Err(ConnectError::Tls(error)) if postgres.tls == TlsMode::Prefer => {
             tracing::debug!(%error, "TLS failed; connecting without it");
             connect_with(postgres, TlsMode::Disable, host, address).await
@@ -75,10 +75,10 @@ pub(crate) async fn connect_with(
     host: &Host,
     address: Option<SocketAddr>,
 ) -> Result<Connected> {
-    Ok(attempt(postgres, tls, host, address).await?)
+    Ok(open_stream(postgres, tls, host, address).await?)
 }
 
-async fn attempt(
+async fn open_stream(
     postgres: &Postgres,
     tls: TlsMode,
     host: &Host,
@@ -123,7 +123,7 @@ async fn attempt(
                 .with_advice("enable it on the server (ssl = on), or set sslmode=prefer")
                 .into());
         }
-        // Don't show the error's text: its sender is not authenticated.
+        // Don't show the text of the server's error: before TLS, its sender is not authenticated.
         b'E' => {
             let error = Error::misconfigured(format!("{host} answers the request for TLS with an error"))
                 .with_advice("check the server's log, or connect without TLS (sslmode=disable)");
@@ -131,7 +131,7 @@ async fn attempt(
         }
         _ => return Err(unexpected_reply(host).into()),
     }
-    let config = postgres.certificates.config(postgres.check(), rustls::ALL_VERSIONS)?;
+    let config = postgres.certificates.config(postgres.certificate_check(), rustls::ALL_VERSIONS)?;
     let server = ServerName::try_from(postgres.server_name.clone().unwrap_or_else(|| name.clone()))
         .map_err(|_| Error::misconfigured(format!("the name of {host} is not valid for a certificate")))?;
     let connected = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(server, stream).await;
@@ -232,7 +232,7 @@ impl KeyRecorder {
     }
 }
 
-/// Scans the server's messages for the session key. Each has a type, a length and a body.
+/// Scans the server's messages for the session key. Each message has a type, a length and a body.
 #[derive(Default)]
 struct KeyScanner {
     head: Vec<u8>,
@@ -242,7 +242,7 @@ struct KeyScanner {
     is_error: bool,
 }
 
-const HEAD: usize = 5;
+const HEADER_LENGTH: usize = 5;
 const KEY_DATA: u8 = b'K';
 const READY: u8 = b'Z';
 const ERROR: u8 = b'E';
@@ -264,7 +264,7 @@ impl KeyScanner {
                 message.iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
             }
             bytes = rest;
-            let wanted = if self.head.first() == Some(&KEY_DATA) { HEAD + 8 } else { HEAD };
+            let wanted = if self.head.first() == Some(&KEY_DATA) { HEADER_LENGTH + 8 } else { HEADER_LENGTH };
             let taken = wanted.saturating_sub(self.head.len()).min(bytes.len());
             let (head, rest) = bytes.split_at_mut(taken);
             self.head.extend_from_slice(head);
@@ -329,9 +329,9 @@ mod tests {
         [&[kind], &length[..], body].concat()
     }
 
-    fn scanned(bytes: &[u8], piece: usize) -> Option<Option<i32>> {
+    fn scanned(bytes: &[u8], chunk_size: usize) -> Option<Option<i32>> {
         let mut scanner = KeyScanner::default();
-        bytes.to_vec().chunks_mut(piece).find_map(|chunk| scanner.scan(chunk)).map(|scanned| match scanned {
+        bytes.to_vec().chunks_mut(chunk_size).find_map(|chunk| scanner.scan(chunk)).map(|scanned| match scanned {
             ScanResult::Key(key) => Some(key.process()),
             ScanResult::NoKey => None,
         })
@@ -341,8 +341,8 @@ mod tests {
     fn key_is_found_in_chunks_of_any_size() {
         let key = [7i32.to_be_bytes(), 99i32.to_be_bytes()].concat();
         let all = [message(b'R', &[0; 4]), message(b'S', b"a\0b\0"), message(KEY_DATA, &key), message(READY, b"I")];
-        for piece in 1..40 {
-            assert_eq!(scanned(&all.concat(), piece), Some(Some(7)), "{piece}");
+        for chunk_size in 1..40 {
+            assert_eq!(scanned(&all.concat(), chunk_size), Some(Some(7)), "{chunk_size}");
         }
         let without = [message(b'R', &[0; 4]), message(READY, b"I"), message(KEY_DATA, &key)].concat();
         assert_eq!(scanned(&without, 3), Some(None), "a key after the login is ignored");
@@ -363,8 +363,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_scanned_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), piece in 1usize..9) {
-            scanned(&bytes, piece);
+        fn any_bytes_are_scanned_without_panic(
+            bytes in proptest::collection::vec(any::<u8>(), 0..200),
+            chunk_size in 1usize..9
+        ) {
+            scanned(&bytes, chunk_size);
         }
     }
 }

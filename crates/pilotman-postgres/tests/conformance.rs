@@ -6,12 +6,12 @@ mod suite;
 use pilotman_postgres::Scope;
 
 fn main() -> std::process::ExitCode {
-    let further = [
+    let full_tier = [
         suite::server("postgres-oldest", "postgres-oldest", Scope::Session),
         suite::server("postgres-newest", "postgres-newest", Scope::Session),
         suite::server("postgres-transaction", "postgres", Scope::Transaction),
         suite::server("pgbouncer", "pgbouncer", Scope::Transaction),
     ];
-    let further = further.into_iter().flatten().map(|under_test| under_test.async_only().in_full_only());
-    pilotman_conformance::main_all(suite::server("postgres", "postgres", Scope::Session).into_iter().chain(further))
+    let full_tier = full_tier.into_iter().flatten().map(|under_test| under_test.async_only().in_full_only());
+    pilotman_conformance::main_all(suite::server("postgres", "postgres", Scope::Session).into_iter().chain(full_tier))
 }

@@ -74,10 +74,10 @@ async fn tls_modes_match_the_server() {
     locks_with(by_socket.tls(TlsMode::Require)).check().await.expect("can't connect by a Unix socket");
 
     let ca = std::fs::read(server.certificates().unwrap().ca).unwrap();
-    let full = options(server.port()).tls(TlsMode::VerifyFull);
-    assert_error(&expect_connect_error(full.clone()).await, ErrorKind::Misconfigured, "is not trusted");
-    locks_with(full.clone().ca(&ca)).check().await.expect("the authority was refused");
-    let other = full.ca(&ca).tls_name("elsewhere.example");
+    let verify_full = options(server.port()).tls(TlsMode::VerifyFull);
+    assert_error(&expect_connect_error(verify_full.clone()).await, ErrorKind::Misconfigured, "is not trusted");
+    locks_with(verify_full.clone().ca(&ca)).check().await.expect("the authority was refused");
+    let other = verify_full.ca(&ca).tls_name("elsewhere.example");
     assert_error(&expect_connect_error(other).await, ErrorKind::Misconfigured, "is not trusted");
     let bad = options(server.port()).tls(TlsMode::VerifyFull).ca("no certificate");
     assert_eq!(expect_connect_error(bad).await.kind(), ErrorKind::Misconfigured);
@@ -124,8 +124,8 @@ async fn silent_host_does_not_block_the_next() {
 async fn changed_password_is_used() {
     let port = mariadb();
     let (is_gone, name) = (Arc::new(AtomicBool::new(false)), unique("changes"));
-    let asked = is_gone.clone();
-    let locks = locks_with(options(port).password_from(move || match asked.load(Ordering::SeqCst) {
+    let is_gone_flag = is_gone.clone();
+    let locks = locks_with(options(port).password_from(move || match is_gone_flag.load(Ordering::SeqCst) {
         true => Err(Error::misconfigured("no password at the moment")),
         false => Ok(PASSWORD.to_owned()),
     }));
@@ -193,17 +193,17 @@ async fn parsec_login_is_a_misconfiguration() {
 
 #[tokio::test]
 async fn temporary_refusals_are_not_misconfigurations() {
-    // Galera is not ready; the session is killed on MariaDB, on MySQL; MySQL Router has no server.
+    // Galera is not ready; MariaDB killed the session; MySQL killed the session; MySQL Router has no server.
     for code in [1047u16, 1927, 3169, 2003] {
         let refusal = packet(0, &[b"\xff".as_slice(), &code.to_le_bytes(), b"not now"].concat());
-        let port = listener(refusal.leak(), true).await;
+        let port = start_fake_server(refusal.leak(), true).await;
         assert_error(&expect_connect_error(options(port)).await, ErrorKind::Unavailable, "not now");
     }
 }
 
 #[tokio::test]
 async fn host_that_is_down_does_not_hide_a_wrong_password() {
-    let hosts = [listener(b"", true).await, mariadb()].map(|port| format!("127.0.0.1:{port}"));
+    let hosts = [start_fake_server(b"", true).await, mariadb()].map(|port| format!("127.0.0.1:{port}"));
     let both = MySql::hosts(hosts).unwrap().user(LOCKER).password("pw-wrong");
     assert_error(&expect_connect_error(both).await, ErrorKind::Misconfigured, "refuses the user");
 }
@@ -219,8 +219,8 @@ fn urls_of_other_clients_are_accepted() {
     }
 }
 
-/// Answers each connection with these bytes, and then closes it or reads on.
-async fn listener(bytes: &'static [u8], closes: bool) -> u16 {
+/// Answers each connection with these bytes, and returns the port. With `closes`, it then closes the connection.
+async fn start_fake_server(bytes: &'static [u8], closes: bool) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -246,7 +246,7 @@ const HANDSHAKE: &[u8] =
 
 #[tokio::test]
 async fn invalid_replies_cause_an_error() {
-    let texts: [&'static [u8]; 7] = [
+    let replies: [&'static [u8]; 7] = [
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
         b"\0\0\0\0",
         b"\x01\0\0\0\x0a",
@@ -255,16 +255,16 @@ async fn invalid_replies_cause_an_error() {
         HANDSHAKE,
         b"",
     ];
-    for text in texts {
+    for reply in replies {
         for closes in [true, false] {
-            let port = listener(text, closes).await;
+            let port = start_fake_server(reply, closes).await;
             let start = Instant::now();
             let mysql = options(port).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1));
             let error = expect_connect_error(mysql).await;
             assert!(
                 matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Misconfigured),
                 "{error} after {:?}",
-                String::from_utf8_lossy(text)
+                String::from_utf8_lossy(reply)
             );
             assert!(start.elapsed() < Duration::from_secs(15));
         }
@@ -274,7 +274,7 @@ async fn invalid_replies_cause_an_error() {
 #[tokio::test]
 async fn incomplete_reply_causes_an_error() {
     for length in [3, 5, 30, HANDSHAKE.len() - 1] {
-        let port = listener(&HANDSHAKE[..length], true).await;
+        let port = start_fake_server(&HANDSHAKE[..length], true).await;
         assert_eq!(
             expect_connect_error(options(port).tls(TlsMode::Disable)).await.kind(),
             ErrorKind::Unavailable,
@@ -350,17 +350,17 @@ async fn proxy_is_refused_unless_trusted() {
         let (locks, other) = (locks_with(options.trust_proxy(true)), locks(port));
         let guard = locks.mutex(unique("proxy")).try_acquire().await.unwrap().expect("the lock is taken");
         // Cancelling a wait must use the server's connection id, not the proxy's.
-        let waits = other.mutex(guard.name()).acquire_timeout(Duration::from_millis(100)).await;
-        assert!(is_timeout(&waits.unwrap_err()));
+        let result = other.mutex(guard.name()).acquire_timeout(Duration::from_millis(100)).await;
+        assert!(is_timeout(&result.unwrap_err()));
         let name = unique("proxy");
         let taken = other.mutex(&name).acquire().await.unwrap();
-        let waits = locks.mutex(&name).acquire_timeout(Duration::from_millis(100)).await;
-        assert!(is_timeout(&waits.unwrap_err()));
+        let result = locks.mutex(&name).acquire_timeout(Duration::from_millis(100)).await;
+        assert!(is_timeout(&result.unwrap_err()));
         drop((guard, taken));
     }
 }
 
-/// The server answers as it does for a wrong password.
+/// The server reports a missing client certificate with the same error as a wrong password.
 #[tokio::test]
 async fn advice_for_a_refused_login_names_the_client_certificate() {
     for port in server_ports() {

@@ -101,7 +101,7 @@ impl SqlSession {
         self.value(&format!("KILL CONNECTION {id}")).await;
     }
 
-    /// Returns how many sessions hold or await a lock of this name.
+    /// Returns how many sessions hold this lock (`status` is `GRANTED`) or wait for it (`PENDING`).
     pub(crate) async fn count_lock_rows(&mut self, physical: &str, status: &str) -> u64 {
         self.number(&format!(
             "SELECT COUNT(*) FROM performance_schema.metadata_locks WHERE OBJECT_TYPE='USER LEVEL LOCK' \
@@ -129,7 +129,8 @@ pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) 
     }
 }
 
-/// Returns whether a wait has timed out. On a busy machine, the server may not have answered by then.
+/// Returns whether a wait has timed out. On a busy machine, the server may not have answered by then, so `Unavailable`
+/// counts too.
 pub(crate) fn is_timeout(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::Unavailable)
 }

@@ -7,9 +7,9 @@ use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 
 use crate::common::{flavours, locks, locks_with, options};
 
-pub(crate) async fn finding(locks: &Locks, about: &str) -> Finding {
+pub(crate) async fn finding(locks: &Locks, code: &str) -> Finding {
     let findings = locks.diagnose().await.unwrap();
-    findings.into_iter().find(|finding| finding.about == about).unwrap_or_else(|| panic!("nothing about {about}"))
+    findings.into_iter().find(|finding| finding.about == code).unwrap_or_else(|| panic!("nothing about {code}"))
 }
 
 #[tokio::test]
@@ -18,10 +18,11 @@ async fn findings_appear_and_disappear_with_their_causes() {
         let server = Server::start(flavour, &[]).unwrap();
         let long_lived = locks(server.port());
         long_lived.check().await.unwrap();
-        let right = if flavour == Flavour::MariaDb { "CONNECTION ADMIN" } else { "CONNECTION_ADMIN" };
-        let (grant, revoke) = (format!("GRANT {right} ON *.* TO locker"), format!("REVOKE {right} ON *.* FROM locker"));
-        // For each statement: the finding that it changes, and its severity and text after it.
-        for (sql, about, severity, expected_text) in [
+        let privilege = if flavour == Flavour::MariaDb { "CONNECTION ADMIN" } else { "CONNECTION_ADMIN" };
+        let (grant, revoke) =
+            (format!("GRANT {privilege} ON *.* TO locker"), format!("REVOKE {privilege} ON *.* FROM locker"));
+        // The SQL to run, then the code, severity and text of the expected finding.
+        for (sql, code, severity, expected_text) in [
             ("SELECT 1", "connections", Severity::Fine, "connections left"),
             ("SET GLOBAL max_connections=40", "connections", Severity::Warning, "max-sessions"),
             ("SET GLOBAL max_connections=200", "connections", Severity::Fine, "connections left"),
@@ -45,7 +46,7 @@ async fn findings_appear_and_disappear_with_their_causes() {
             server.sql(sql).unwrap();
             // A session keeps the permissions that it started with, and a read-only server refuses new sessions.
             let fresh = locks(server.port());
-            let finding = finding(if about == "primary" { &long_lived } else { &fresh }, about).await;
+            let finding = finding(if code == "primary" { &long_lived } else { &fresh }, code).await;
             assert!(
                 finding.severity == severity && finding.to_string().contains(expected_text),
                 "{flavour:?}, {sql}: {finding}"
@@ -53,8 +54,8 @@ async fn findings_appear_and_disappear_with_their_causes() {
         }
         if flavour == Flavour::MySql {
             server.sql("INSTALL PLUGIN group_replication SONAME 'group_replication.so'").unwrap();
-            for (single, severity) in [("ON", Severity::Note), ("OFF", Severity::Warning)] {
-                server.sql(&format!("SET GLOBAL group_replication_single_primary_mode={single}")).unwrap();
+            for (single_primary, severity) in [("ON", Severity::Note), ("OFF", Severity::Warning)] {
+                server.sql(&format!("SET GLOBAL group_replication_single_primary_mode={single_primary}")).unwrap();
                 assert_eq!(finding(&long_lived, "failover").await.severity, severity);
             }
         }
@@ -68,7 +69,7 @@ async fn findings_appear_and_disappear_with_their_causes() {
 #[tokio::test]
 #[ignore = "long: starts its own servers"]
 async fn findings_name_their_real_cause() {
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     for flavour in flavours() {
         let server = Server::start(flavour, &["--server-id=7", "--innodb-flush-log-at-trx-commit=1"]).unwrap();
         let port = server.port();
@@ -97,19 +98,19 @@ async fn findings_name_their_real_cause() {
         if flavour == Flavour::MariaDb {
             steps.push(("SET GLOBAL tcp_keepalive_time=30", "vanished clients", Severity::Fine, "30 s"));
         }
-        for (sql, about, severity, text) in steps {
+        for (sql, code, severity, text) in steps {
             server.sql(sql).unwrap();
-            let found = locks(port).diagnose().await.unwrap().into_iter().find(|found| found.about == about);
+            let found = locks(port).diagnose().await.unwrap().into_iter().find(|found| found.about == code);
             if !found.as_ref().is_some_and(|found| found.severity == severity && found.what.contains(text)) {
-                wrong.push(format!("{flavour:?}, {sql}: {found:?}"));
+                mismatches.push(format!("{flavour:?}, {sql}: {found:?}"));
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(mismatches.is_empty(), "{mismatches:#?}");
 }
 
 /// Each finding, what triggers it, and what clears it. Some are covered by unit tests in `src/doctor.rs`.
-const MADE: [(&str, &str, &str); 10] = [
+const TESTED_FINDINGS: [(&str, &str, &str); 10] = [
     ("connections", "max_connections=40", "200"),
     ("failover", "a status of Galera, or of several primaries; a note in any case", "never"),
     ("idle sessions", "a session whose settings a proxy has changed", "one with ours"),
@@ -124,5 +125,5 @@ const MADE: [(&str, &str, &str); 10] = [
 
 #[test]
 fn each_finding_has_a_test() {
-    assert_all_made(env!("CARGO_MANIFEST_DIR"), &MADE);
+    assert_all_made(env!("CARGO_MANIFEST_DIR"), &TESTED_FINDINGS);
 }

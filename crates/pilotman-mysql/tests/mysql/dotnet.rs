@@ -13,7 +13,7 @@ use crate::common::{SqlSession, locks, locks_with, mariadb, options, server_port
 async fn connection_does_not_leak() {
     for port in server_ports() {
         let (application, name) = (unique("leak"), unique("m"));
-        // With TLS, the driver sends the application name too late.
+        // With TLS, the driver sends the application name too late for the server to record it.
         let locks = locks_with(options(port).application_name(&application).tls(TlsMode::Disable));
         let mut admin = SqlSession::admin(port).await;
         for _ in 0..30 {
@@ -39,7 +39,7 @@ async fn connection_does_not_leak() {
 async fn keepalive_protects_from_idle_session_killer() {
     let server = Server::start(Flavour::MariaDb, &["--wait-timeout=1", "--interactive-timeout=1"]).unwrap();
     let locks = locks_with(options(server.port()));
-    // A session without holds is not checked, so it depends on its own timeout settings.
+    // A session without holds is not pinged, so it depends on its own timeout settings.
     let sql = format!("SELECT GROUP_CONCAT(ID) FROM information_schema.PROCESSLIST WHERE USER='{LOCKER}'");
     locks.check().await.unwrap();
     let session = server.sql(&sql).unwrap();
@@ -65,7 +65,7 @@ async fn idle_session_killer() {
 async fn keepalive_does_not_create_race_condition() {
     let port = mariadb();
     let mut sessions = SessionOptions::default();
-    // The server has another half second to answer.
+    // The server has half a second to answer each ping.
     sessions.heartbeat = Duration::from_millis(500);
     let (locks, name) = (locks_with(options(port).sessions(sessions)), unique("race"));
     for _ in 0..5 {

@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 
 use crate::common::{SqlSession, locks_with, options, server_ports, unique, until, with_timeout};
 
-const NAMES: u64 = 8;
+const NAME_COUNT: u64 = 8;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dropped_acquires_leave_no_lock() {
@@ -16,18 +16,19 @@ async fn dropped_acquires_leave_no_lock() {
         let locks = locks_with(options(port).application_name(&application));
         let other = locks_with(options(port));
         let mut admin = SqlSession::admin(port).await;
-        let mut takers = JoinSet::new();
-        for nth in 0..NAMES {
-            takers.spawn(hold_repeatedly(other.clone(), format!("{base}-{nth}")));
+        let mut contenders = JoinSet::new();
+        for nth in 0..NAME_COUNT {
+            contenders.spawn(hold_repeatedly(other.clone(), format!("{base}-{nth}")));
         }
         let (mut granted, mut dropped_waits) = (0, 0);
         for round in 0..10 {
-            let attempts = (0..100).map(|nth| tokio::spawn(dropped(locks.clone(), base.clone(), round * 100 + nth)));
+            let attempts = (0..100)
+                .map(|nth| tokio::spawn(drop_acquire_after_delay(locks.clone(), base.clone(), round * 100 + nth)));
             for attempt in attempts.collect::<Vec<_>>() {
                 *if attempt.await.unwrap() { &mut granted } else { &mut dropped_waits } += 1;
             }
         }
-        takers.shutdown().await;
+        contenders.shutdown().await;
         println!("{granted} were granted, {dropped_waits} were dropped");
         assert!(dropped_waits > 0, "all {granted} were granted");
         let sql = format!(
@@ -39,7 +40,7 @@ async fn dropped_acquires_leave_no_lock() {
             assert!(start.elapsed() < crate::common::TIMEOUT, "a lock is left");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        for nth in 0..NAMES {
+        for nth in 0..NAME_COUNT {
             let guard = with_timeout("it is free", other.mutex(format!("{base}-{nth}")).acquire()).await.unwrap();
             guard.release().await.unwrap();
         }
@@ -54,15 +55,15 @@ async fn dropped_acquires_leave_no_lock() {
 
 /// Drops an acquire after a varying delay, or drops the guard if the lock is granted first. Returns whether the lock
 /// was granted.
-async fn dropped(locks: Locks, base: String, nth: u64) -> bool {
-    let mutex = locks.mutex(format!("{base}-{}", nth % NAMES));
+async fn drop_acquire_after_delay(locks: Locks, base: String, nth: u64) -> bool {
+    let mutex = locks.mutex(format!("{base}-{}", nth % NAME_COUNT));
     // Multiples of the golden ratio are evenly distributed.
-    let moment = Duration::from_micros(nth * 618_034 % 1_000_000 / 25);
+    let delay = Duration::from_micros(nth * 618_034 % 1_000_000 / 25);
     let attempt = async { mutex.acquire().await.map(drop).unwrap() };
-    tokio::time::timeout(moment, attempt).await.is_ok()
+    tokio::time::timeout(delay, attempt).await.is_ok()
 }
 
-/// Another holder, so that acquires have to wait.
+/// Acquires and releases the lock in a loop, so that the other client's acquires have to wait.
 async fn hold_repeatedly(locks: Locks, name: String) {
     loop {
         let guard = locks.mutex(&name).acquire().await.unwrap();

@@ -41,9 +41,10 @@ async fn frozen_server_does_not_block_callers() {
     assert!(start.elapsed() < Duration::from_secs(15), "reported after {:?}", start.elapsed());
     with_timeout("a close ends", locks.close()).await;
     server.thaw().unwrap();
-    // The hold is released when the server continues, although nothing could end the session before.
-    let again = crate::common::locks(server.port());
-    with_timeout("it is free again", again.mutex("m").acquire()).await.unwrap().release().await.unwrap();
+    // The hold is released when the server continues, although the client couldn't kill the session while the server
+    // was frozen.
+    let new_client = crate::common::locks(server.port());
+    with_timeout("it is free again", new_client.mutex("m").acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
@@ -94,7 +95,7 @@ async fn sessions_that_ended_while_idle_are_replaced() {
     let application = unique("idle");
     let locks = locks_with(options(port).application_name(&application).tls(TlsMode::Disable));
     let (other, name, mut admin) = (crate::common::locks(port), unique("idle"), SqlSession::admin(port).await);
-    for waits in [false, true] {
+    for is_contended in [false, true] {
         // Each wait takes a session, and all stay open for a while.
         let mut taken = Vec::new();
         let mut waiting = Vec::new();
@@ -118,7 +119,7 @@ async fn sessions_that_ended_while_idle_are_replaced() {
             admin.try_value(&format!("KILL CONNECTION {id}")).await;
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        match waits {
+        match is_contended {
             false => {
                 for number in 0..3 {
                     let guard = locks.mutex(format!("{name}-{number}")).try_acquire().await.unwrap();
@@ -163,14 +164,14 @@ async fn wait_ends_without_a_second_connection() {
     let error = other.mutex("m").acquire_timeout(Duration::from_millis(300)).await.unwrap_err();
     assert!(is_timeout(&error), "{error}");
     with_timeout("a close ends", other.close()).await;
-    assert!(start.elapsed() < TIMEOUT / 2, "no statement's time passes: {:?}", start.elapsed());
+    assert!(start.elapsed() < TIMEOUT / 2, "the wait must end before the heartbeat expires: {:?}", start.elapsed());
     let sql = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE='User lock'";
     until("nobody waits", || async { server.sql(sql).unwrap().trim() == "0" }).await;
     guard.release().await.unwrap();
-    let again = locks(server.port());
+    let new_client = locks(server.port());
     // The connections of the dropped wait need a moment to end.
     until("it is free", || async {
-        match again.mutex("m").try_acquire().await {
+        match new_client.mutex("m").try_acquire().await {
             Ok(Some(guard)) => guard.release().await.is_ok(),
             _ => false,
         }

@@ -9,7 +9,7 @@ use pilotman_testkit::servers::mysql::{DATABASE, LOCKER, PASSWORD};
 
 use crate::common::{server_ports, unique};
 
-fn token(lock: &str, token: u64) -> Fence {
+fn fence_with_token(lock: &str, token: u64) -> Fence {
     Fence::new(lock, "redis/mutex", token).unwrap()
 }
 
@@ -19,7 +19,7 @@ async fn connect(port: u16, counts_matches: bool) -> Conn {
     Conn::new(options.client_found_rows(counts_matches)).await.unwrap()
 }
 
-/// MySQL doesn't count a row that stays as it is, unless the connection asks for it.
+/// MySQL doesn't count an unchanged row as affected, unless the connection sets `client_found_rows`.
 #[tokio::test]
 async fn equal_and_greatest_tokens_pass_however_rows_are_counted() {
     for port in server_ports() {
@@ -28,7 +28,7 @@ async fn equal_and_greatest_tokens_pass_however_rows_are_counted() {
             fence::create_table(&mut connection).await.unwrap();
             for (number, passes) in [(7, true), (7, true), (6, false), (u64::MAX, true), (u64::MAX, true)] {
                 let mut transaction = connection.start_transaction(TxOpts::default()).await.unwrap();
-                let admitted = fence::admit(&mut transaction, &token(&lock, number)).await;
+                let admitted = fence::admit(&mut transaction, &fence_with_token(&lock, number)).await;
                 assert_eq!(admitted.err().map(|error| error.kind()), (!passes).then_some(ErrorKind::Stale), "{number}");
                 transaction.commit().await.unwrap();
             }
@@ -42,14 +42,14 @@ async fn stale_fence_is_refused_despite_an_older_snapshot() {
     for port in server_ports() {
         let (mut old, mut new, lock) = (connect(port, false).await, connect(port, false).await, unique("snapshot"));
         fence::create_table(&mut new).await.unwrap();
-        let mut late = old.start_transaction(TxOpts::default()).await.unwrap();
-        let _: Option<u64> = late.query_first("SELECT COUNT(*) FROM pilotman_fence").await.unwrap();
+        let mut stale_transaction = old.start_transaction(TxOpts::default()).await.unwrap();
+        let _: Option<u64> = stale_transaction.query_first("SELECT COUNT(*) FROM pilotman_fence").await.unwrap();
         let mut transaction = new.start_transaction(TxOpts::default()).await.unwrap();
-        fence::admit(&mut transaction, &token(&lock, 8)).await.unwrap();
+        fence::admit(&mut transaction, &fence_with_token(&lock, 8)).await.unwrap();
         transaction.commit().await.unwrap();
-        let error = fence::admit(&mut late, &token(&lock, 7)).await.unwrap_err();
+        let error = fence::admit(&mut stale_transaction, &fence_with_token(&lock, 7)).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Stale, "{error}");
-        late.rollback().await.unwrap();
+        stale_transaction.rollback().await.unwrap();
     }
 }
 
@@ -73,7 +73,7 @@ async fn rows_can_hold_the_token_themselves() {
 async fn overlong_lock_name_is_refused() {
     let mut connection = connect(server_ports()[0], false).await;
     let mut transaction = connection.start_transaction(TxOpts::default()).await.unwrap();
-    let error = fence::admit(&mut transaction, &token(&"x".repeat(513), 1)).await.unwrap_err();
+    let error = fence::admit(&mut transaction, &fence_with_token(&"x".repeat(513), 1)).await.unwrap_err();
     assert!(error.kind() == ErrorKind::InvalidName && error.to_string().contains("512 bytes"), "{error}");
     transaction.rollback().await.unwrap();
 }

@@ -45,18 +45,18 @@ async fn killed_session_is_reported_within_a_second() {
 async fn stopped_server_is_reported_within_a_second() {
     let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
     let locks = locks(server.port());
-    for (how, end) in [("SIGTERM", Server::terminate as fn(&mut Server) -> _), ("SIGKILL", Server::kill)] {
+    for (signal, stop_server) in [("SIGTERM", Server::terminate as fn(&mut Server) -> _), ("SIGKILL", Server::kill)] {
         let mut times = Vec::new();
         for _ in 0..3 {
             let guard = with_timeout("it is up", locks.mutex("m").acquire()).await.unwrap();
             let start = Instant::now();
             let time_to_loss = tokio::spawn(async move { time_to_loss(&guard, start).await });
             // The call returns when the server has stopped, which may take longer.
-            tokio::task::block_in_place(|| end(&mut server)).unwrap();
+            tokio::task::block_in_place(|| stop_server(&mut server)).unwrap();
             times.push(time_to_loss.await.unwrap());
             server.restart().unwrap();
         }
-        mostly_within(how, SECOND, &times);
+        mostly_within(signal, SECOND, &times);
     }
 }
 
@@ -108,8 +108,8 @@ async fn lock_granted_to_a_disconnected_waiter_is_released() {
     proxy.stick();
     held.release().await.unwrap();
     let (next, start) = (wait(&locks(port)), Instant::now());
-    for later in [waiting, next] {
-        assert_eq!(with_timeout("it has its turn", later).await.unwrap(), Release::Released);
+    for waiter in [waiting, next] {
+        assert_eq!(with_timeout("the waiter gets the lock", waiter).await.unwrap(), Release::Released);
     }
     println!("free again after {:?}", start.elapsed());
     assert!(start.elapsed() < HEARTBEAT * 5, "{:?}", start.elapsed());

@@ -29,7 +29,7 @@ async fn lock_of_a_migration_tool_is_a_physical_name() {
                 assert_eq!(locks.inspect(&name, Primitive::Mutex).await.unwrap().holders.len(), 1);
                 let waiting = tokio::spawn(async move { mutex.acquire().await });
                 migration.value(&release).await;
-                let guard = with_timeout("it follows", waiting).await.unwrap().unwrap();
+                let guard = with_timeout("the waiter gets the lock", waiting).await.unwrap().unwrap();
                 assert_eq!(migration.value(&get).await.as_deref(), Some("0"));
                 guard.release().await.unwrap();
             }

@@ -5,8 +5,8 @@ use pilotman_testkit::servers::mysql::MySql as Server;
 
 use crate::common::{SqlSession, flavours, locks};
 
-/// Checks that `holder` excludes new sessions, which send their first statement as text.
-async fn excludes_text_statements(holder: &Locks, port: u16) {
+/// Checks that `holder` excludes new sessions, which haven't prepared their statements yet.
+async fn assert_excludes_unprepared_sessions(holder: &Locks, port: u16) {
     for name in ["a", "b", "c", "é'\\漢", "😀", &"漢".repeat(64)] {
         let guard = holder.mutex(name).try_acquire().await.unwrap().unwrap();
         let other = locks(port);
@@ -27,7 +27,7 @@ async fn prepared_statements_lock_the_same_names_and_are_optional() {
         for (limit, prepared) in [(0, "0"), (100, "2")] {
             admin.value(&format!("SET GLOBAL max_prepared_stmt_count={limit}")).await;
             let holder = locks(server.port());
-            excludes_text_statements(&holder, server.port()).await;
+            assert_excludes_unprepared_sessions(&holder, server.port()).await;
             let status = server.sql("SHOW GLOBAL STATUS LIKE 'Prepared_stmt_count'").unwrap();
             assert_eq!(status.split_whitespace().last(), Some(prepared));
             admin.value("SET GLOBAL read_only=1").await;

@@ -17,7 +17,8 @@ async fn unsupported_primitives_are_explained() {
     assert_eq!(locks.physical_name("r", Primitive::Read).unwrap_err().kind(), ErrorKind::Unsupported);
 }
 
-/// Readers are counted in a table, with `GET_LOCK` around each change. A reader that dies stays counted forever.
+/// In this design, readers are counted in a table, with `GET_LOCK` around each change. A reader that dies stays counted
+/// forever.
 #[tokio::test]
 async fn readers_counted_in_a_table_survive_a_crash() {
     let port = mariadb();
@@ -32,15 +33,16 @@ async fn readers_counted_in_a_table_survive_a_crash() {
     reader.value(&format!("SELECT RELEASE_LOCK('{table}')")).await;
     other.value(&format!("KILL CONNECTION {id}")).await;
     // The session has ended, and with it all its locks.
-    let gone = format!("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID={id}");
-    while other.number(&gone).await > 0 {
+    let session_count = format!("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID={id}");
+    while other.number(&session_count).await > 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(other.number(&format!("SELECT readers FROM {table}")).await, 1, "the count was reset");
     other.value(&format!("DROP TABLE {table}")).await;
 }
 
-/// Each permit has its own name. A session waits for one of them, and sleeps while another one becomes free.
+/// In this design, each permit has its own name. A session waits for one of them, and sleeps while another one becomes
+/// free.
 #[tokio::test]
 async fn waiter_for_a_permit_misses_another_free_one() {
     let port = mariadb();
@@ -60,8 +62,8 @@ async fn waiter_for_a_permit_misses_another_free_one() {
     assert_eq!(admin.value(&format!("SELECT IS_FREE_LOCK('{base}-1')")).await.as_deref(), Some("1"));
 }
 
-/// A writer acquires the names of all readers, one by one. Two writers that start at different ends deadlock, and the
-/// server ends one of them with an error.
+/// In this design, each reader has its own lock name, and a writer acquires all of them, one by one. Two writers that
+/// start at different ends deadlock, and the server ends one of them with an error.
 #[tokio::test]
 async fn writers_that_acquire_many_names_deadlock() {
     let port = mariadb();
@@ -69,23 +71,23 @@ async fn writers_that_acquire_many_names_deadlock() {
     let (mut one, mut two) = (SqlSession::user(port).await, SqlSession::user(port).await);
     one.value(&format!("SELECT GET_LOCK('{base}-0',0)")).await;
     two.value(&format!("SELECT GET_LOCK('{base}-1',0)")).await;
-    let take = |mut sql_session: SqlSession, name: String| {
+    let spawn_wait = |mut sql_session: SqlSession, name: String| {
         tokio::spawn(async move {
             use pilotman_mysql::mysql_async::prelude::Queryable;
-            let got = sql_session.0.query_first::<Option<u8>, _>(format!("SELECT GET_LOCK('{name}',10)")).await;
-            (got, sql_session)
+            let result = sql_session.0.query_first::<Option<u8>, _>(format!("SELECT GET_LOCK('{name}',10)")).await;
+            (result, sql_session)
         })
     };
-    let (one, two) = (take(one, format!("{base}-1")), take(two, format!("{base}-0")));
+    let (one, two) = (spawn_wait(one, format!("{base}-1")), spawn_wait(two, format!("{base}-0")));
     // The deadlock victim keeps its other locks, so only one of the waits returns.
-    let codes: Vec<_> = tokio::select! {
+    let results: Vec<_> = tokio::select! {
         done = one => vec![done.unwrap().0],
         done = two => vec![done.unwrap().0],
     };
     let deadlock = |code| code == 1213 || code == 3058;
     assert!(
-        codes.iter().any(|got| matches!(got,
+        results.iter().any(|result| matches!(result,
         Err(pilotman_mysql::mysql_async::Error::Server(error)) if deadlock(error.code))),
-        "{codes:?}"
+        "{results:?}"
     );
 }

@@ -1,4 +1,4 @@
-//! Tests that see or change the statements on their way to the server.
+//! Tests in which a proxy observes or rewrites statements on their way to the server.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -13,8 +13,11 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::common::{SqlSession, assert_error, locks_with, mariadb, options, unique, with_timeout};
 use crate::doctor::finding;
 
-/// Returns options for a proxy that passes each statement through `rewrite`.
-pub(crate) async fn rewriting<F>(server: u16, rewrite: impl Fn(String) -> F + Clone + Send + Sync + 'static) -> MySql
+/// Starts a proxy that passes each statement through `rewrite`, and returns options that connect to it.
+pub(crate) async fn start_rewriting_proxy<F>(
+    server: u16,
+    rewrite: impl Fn(String) -> F + Clone + Send + Sync + 'static,
+) -> MySql
 where
     F: Future<Output = String> + Send,
 {
@@ -52,7 +55,7 @@ async fn trusted_proxy_that_changes_the_session_is_detected() {
     let rewrite = move |sql: String| {
         std::future::ready(if flag.load(Ordering::SeqCst) { sql.replace("CONNECTION_ID()", "0") } else { sql })
     };
-    let options = rewriting(port, rewrite).await.trust_proxy(true);
+    let options = start_rewriting_proxy(port, rewrite).await.trust_proxy(true);
     let (holder, idle) = (locks_with(options.clone()), locks_with(options));
     let guard = holder.mutex(unique("moved")).acquire().await.unwrap();
     idle.check().await.unwrap();
@@ -62,7 +65,7 @@ async fn trusted_proxy_that_changes_the_session_is_detected() {
     with_timeout("the loss is reported", guard.lost()).await;
 }
 
-/// `init_connect` stands in for another client of the same session.
+/// `init_connect` takes the lock at login, which simulates another client of the same session.
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn wait_is_refused_if_its_session_already_has_the_lock() {
@@ -72,12 +75,12 @@ async fn wait_is_refused_if_its_session_already_has_the_lock() {
     assert_error(&error, ErrorKind::Misconfigured, "proxy");
 }
 
-/// Some releases of MariaDB answer like this when Galera is on.
+/// Some releases of MariaDB refuse `GET_LOCK` with error 1235 when Galera is on.
 #[tokio::test]
 async fn server_that_refuses_get_lock_is_a_misconfiguration() {
     const REFUSAL: &str = "\x03SIGNAL SQLSTATE '42000' SET MYSQL_ERRNO=1235, MESSAGE_TEXT='GET_LOCK in cluster'";
     let rewrite = |sql: String| std::future::ready(if sql.contains("GET_LOCK") { REFUSAL.to_owned() } else { sql });
-    let locks = locks_with(rewriting(mariadb(), rewrite).await);
+    let locks = locks_with(start_rewriting_proxy(mariadb(), rewrite).await);
     assert_error(&locks.mutex("m").try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, "in cluster");
     assert_eq!(finding(&locks, "version").await.severity, Severity::Problem);
 }
@@ -88,7 +91,7 @@ async fn oldest_versions_get_no_setting_that_they_lack() {
         let rewrite = move |sql: String| {
             std::future::ready(sql.replace("VERSION()", version).replace("max_statement_time", "unknown"))
         };
-        locks_with(rewriting(mariadb(), rewrite).await).check().await.unwrap();
+        locks_with(start_rewriting_proxy(mariadb(), rewrite).await).check().await.unwrap();
     }
 }
 
@@ -111,6 +114,6 @@ async fn force_release_spares_a_holder_that_arrives_after_its_check() {
             sql
         }
     };
-    let breaker = locks_with(rewriting(port, rewrite).await);
+    let breaker = locks_with(start_rewriting_proxy(port, rewrite).await);
     assert_eq!(breaker.force_release_of(&name, Primitive::Mutex, &shown).await.unwrap(), []);
 }

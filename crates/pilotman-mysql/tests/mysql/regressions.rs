@@ -78,17 +78,21 @@ async fn refused_name_loses_no_hold() {
 async fn primary_that_became_a_replica_grants_no_locks() {
     let server = Server::start(Flavour::MariaDb, &[]).unwrap();
     let (locks, other) = (locks(server.port()), locks(server.port()));
-    // `other` prepares its statements, and `locks` still sends text.
+    // `other` prepares its statements, and `locks` still sends them unprepared.
     for locks in [&locks, &other, &other, &other] {
         locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     }
     let kept = other.mutex("kept").acquire().await.unwrap();
     server.sql("SET GLOBAL read_only=1").unwrap();
     for locks in [&locks, &other] {
-        let got = locks.mutex("m").try_acquire().await;
-        let error = got.expect_err("a replica granted a lock");
+        let result = locks.mutex("m").try_acquire().await;
+        let error = result.expect_err("a replica granted a lock");
         assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains("read-only"), "{error}");
-        let error = locks.mutex("m").acquire_timeout(Duration::from_secs(10)).await.expect_err("the same");
+        let error = locks
+            .mutex("m")
+            .acquire_timeout(Duration::from_secs(10))
+            .await
+            .expect_err("a replica granted a lock to a waiter");
         assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains("read-only"), "{error}");
     }
     assert!(kept.ensure_held().is_ok());
@@ -127,11 +131,11 @@ async fn concurrent_tokens_cause_no_deadlock() {
     for port in server_ports() {
         let base = unique("at-once");
         let work: Vec<_> = (0..8)
-            .map(|own| {
+            .map(|client| {
                 let (locks, base) = (locks(port), base.clone());
                 tokio::spawn(async move {
                     for nth in 0..40 {
-                        let name = format!("{base}-{}-{}", nth / 2, (own * 7 + nth) % 8);
+                        let name = format!("{base}-{}-{}", nth / 2, (client * 7 + nth) % 8);
                         let guard = locks.mutex(&name).fenced().unwrap().acquire().await.unwrap();
                         guard.release().await.unwrap();
                     }
@@ -144,7 +148,7 @@ async fn concurrent_tokens_cause_no_deadlock() {
     }
 }
 
-/// Another program waits for this session's lock, and holds the one that this session tries.
+/// Another program waits for this session's lock, and holds the one that this session tries to acquire.
 #[tokio::test]
 async fn attempt_does_not_deadlock_with_another_program() {
     for port in server_ports() {
@@ -158,8 +162,8 @@ async fn attempt_does_not_deadlock_with_another_program() {
         while admin.count_lock_rows(&name, "PENDING").await == 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let got = locks.mutex(&theirs).try_acquire().await;
-        assert!(got.unwrap().is_none());
+        let result = locks.mutex(&theirs).try_acquire().await;
+        assert!(result.unwrap().is_none());
         assert!(guard.ensure_held().is_ok());
         guard.release().await.unwrap();
         assert_eq!(waiting.await.unwrap().as_deref(), Some("1"));
@@ -207,10 +211,11 @@ async fn firewall(server: u16) -> (u16, watch::Sender<bool>) {
 #[ignore = "long: many attempts to end a session fail first"]
 async fn disconnected_session_is_ended_when_the_server_is_reachable() {
     let port = mariadb();
-    let (wall, dark) = firewall(port).await;
+    let (firewall_port, dark) = firewall(port).await;
     let mut sessions = SessionOptions::default();
     sessions.heartbeat = Duration::from_secs(1);
-    let short_timeouts = options(wall).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1)).sessions(sessions);
+    let short_timeouts =
+        options(firewall_port).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1)).sessions(sessions);
     let (locks, other, name) = (locks_with(short_timeouts), locks(port), unique("dark"));
     let guard = locks.mutex(&name).acquire().await.unwrap();
     dark.send(true).unwrap();
@@ -225,11 +230,12 @@ async fn disconnected_session_is_ended_when_the_server_is_reachable() {
 #[tokio::test]
 async fn disconnected_wait_continues_in_another_session() {
     let port = mariadb();
-    let (wall, dark) = firewall(port).await;
+    let (firewall_port, dark) = firewall(port).await;
     let mut sessions = SessionOptions::default();
     sessions.heartbeat = Duration::from_millis(300);
-    let options_ = options(wall).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1)).sessions(sessions);
-    let (locks, other, name) = (locks_with(options_), locks(port), unique("dark-wait"));
+    let short_timeouts =
+        options(firewall_port).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1)).sessions(sessions);
+    let (locks, other, name) = (locks_with(short_timeouts), locks(port), unique("dark-wait"));
     let guard = other.mutex(&name).acquire().await.unwrap();
     let mutex = locks.mutex(&name);
     let waiting = tokio::spawn(async move { mutex.acquire().await });

@@ -37,14 +37,14 @@ async fn waiter_with_an_at_sign_in_its_user_name_keeps_its_session() {
 async fn session_with_a_reused_id_is_not_killed() {
     let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
     let socket = server.socket().to_str().unwrap().to_owned();
-    // Withhold the password until another client has the id.
+    // Withhold the password, so that the backend can't send `KILL` until another client has its old connection id.
     let (allow, is_allowed) = watch::channel(true);
-    let (used, mut was_used) = watch::channel(());
+    let (password_read, mut password_was_read) = watch::channel(());
     let locks = locks_with(MySql::host(&socket).unwrap().user(LOCKER).password_from(move || {
         if !*is_allowed.borrow() {
             return Err(pilotman_core::Error::unavailable("not yet"));
         }
-        used.send_replace(());
+        password_read.send_replace(());
         Ok(PASSWORD.to_owned())
     }));
     let guard = locks.mutex("m").try_acquire().await.unwrap().unwrap();
@@ -61,9 +61,9 @@ async fn session_with_a_reused_id_is_not_killed() {
         }
     };
     assert_eq!(other.id(), id);
-    was_used.mark_unchanged();
+    password_was_read.mark_unchanged();
     allow.send_replace(true);
-    with_timeout("the backend looks for its old session", was_used.changed()).await.unwrap();
+    with_timeout("the backend looks for its old session", password_was_read.changed()).await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     other.ping().await.expect("another client's session was killed");
 }
@@ -101,16 +101,16 @@ async fn documented_privileges_suffice() {
         let guard = locks(port).mutex(&name).fenced().unwrap().acquire().await.unwrap();
         admin.value(&format!("CREATE USER '{user}' IDENTIFIED BY 'x'")).await;
         admin.value(&format!("GRANT SELECT, INSERT, UPDATE ON locks.pilotman_fencing_token TO '{user}'")).await;
-        let least = || locks_with(options(port).user(&user).password("x"));
-        let error = least().force_release(&name, Primitive::Mutex).await.unwrap_err();
+        let restricted_locks = || locks_with(options(port).user(&user).password("x"));
+        let error = restricted_locks().force_release(&name, Primitive::Mutex).await.unwrap_err();
         assert_error(&error, ErrorKind::Misconfigured, privilege);
         admin.value(&format!("GRANT {privilege} ON *.* TO '{user}'")).await;
         let id = admin.holder(&name).await.unwrap();
-        let ended = least().force_release(&name, Primitive::Mutex).await.unwrap();
+        let ended = restricted_locks().force_release(&name, Primitive::Mutex).await.unwrap();
         // The server hides the holder's user and host from this user, and knows no start time.
         assert_eq!(ended[0].owner, format!("connection {id}, with any other locks of its session"));
         assert_eq!(ended[0].since, None);
-        assert!(least().mutex(&name).fenced().unwrap().acquire().await.unwrap().token() > guard.token());
+        assert!(restricted_locks().mutex(&name).fenced().unwrap().acquire().await.unwrap().token() > guard.token());
     }
 }
 

@@ -12,12 +12,12 @@ use tokio::task::JoinHandle;
 use crate::common::{
     SqlSession, TIMEOUT, locks, locks_with, mariadb, options, server_ports, unique, until, with_timeout,
 };
-use crate::proxy::rewriting;
+use crate::proxy::start_rewriting_proxy;
 
 const HEARTBEAT: Duration = Duration::from_secs(2);
 
 /// Starts a wait behind its own proxy, and returns when the waiter is in the server's queue.
-async fn queue(port: u16, name: &str) -> (Proxy, Locks, JoinHandle<Guard>) {
+async fn queue_waiter(port: u16, name: &str) -> (Proxy, Locks, JoinHandle<Guard>) {
     let (proxy, mut sessions) = (Proxy::before(port).unwrap(), SessionOptions::default());
     sessions.heartbeat = HEARTBEAT;
     let locks = locks_with(options(proxy.port()).sessions(sessions).connect_timeout(2 * TIMEOUT));
@@ -34,7 +34,7 @@ async fn stopped_waiter_loses_its_turn_and_queues_again() {
     for port in server_ports() {
         let (others, name, mut admin) = (locks(port), unique("stopped"), SqlSession::admin(port).await);
         let guard = others.mutex(&name).acquire().await.unwrap();
-        let (proxy, _, stopped) = queue(port, &name).await;
+        let (proxy, _, stopped) = queue_waiter(port, &name).await;
         proxy.requests(Flow::Hold);
         proxy.replies(Flow::Hold);
         guard.release().await.unwrap();
@@ -52,7 +52,7 @@ async fn stopped_holder_keeps_its_lock_in_a_session_that_has_waited() {
     for (port, is_cancelled) in server_ports().into_iter().flat_map(|port| [(port, false), (port, true)]) {
         let (name, mut admin) = (unique("holder"), SqlSession::admin(port).await);
         let guard = locks(port).mutex(&name).acquire().await.unwrap();
-        let (proxy, waiter, wait) = queue(port, &name).await;
+        let (proxy, waiter, wait) = queue_waiter(port, &name).await;
         if is_cancelled {
             wait.abort();
             until("the wait ends", async || admin.count_lock_rows(&name, "PENDING").await == 0).await;
@@ -84,7 +84,7 @@ async fn wait_continues_if_its_session_hangs_after_a_failure() {
         }
     };
     let guard = locks(mariadb()).mutex(&name).acquire().await.unwrap();
-    let mutex = locks_with(rewriting(mariadb(), rewrite).await).mutex(&name);
+    let mutex = locks_with(start_rewriting_proxy(mariadb(), rewrite).await).mutex(&name);
     let wait = tokio::spawn(async move { mutex.acquire().await.unwrap() });
     until("the session hangs", async || faults.load(Ordering::SeqCst) >= 2).await;
     guard.release().await.unwrap();

@@ -16,7 +16,7 @@ use pilotman_testkit::servers::mysql::{Encryption, Flavour, MySql as Server};
 use crate::common::{assert_error, flavours, is_timeout, locks, locks_with, options, until, with_timeout};
 use crate::doctor::finding;
 
-fn checking(server: &Server, mode: &str, ca: &Path) -> Locks {
+fn locks_with_tls(server: &Server, mode: &str, ca: &Path) -> Locks {
     locks_with(MySql::from_url(&format!("{}?ssl-mode={mode}&ca-file={}", server.url(), ca.display())).unwrap())
 }
 
@@ -26,8 +26,9 @@ fn other_authority(server: &Server) -> Certificates {
     Certificates::make(&directory).unwrap()
 }
 
-/// Gives the server this certificate and key. It also forgets cached passwords, so the next login takes all steps.
-fn install(server: &Server, pem: &[u8]) {
+/// Gives the server this certificate and key. Also clears its password cache, so that the next login runs the full
+/// authentication exchange.
+fn install_certificate(server: &Server, pem: &[u8]) {
     let files = server.certificates().unwrap();
     for file in [files.server, files.server_key] {
         fs::write(file, pem).unwrap();
@@ -52,23 +53,23 @@ async fn server_certificate_can_be_pinned() {
         let (files, other) = (server.certificates().unwrap(), other_authority(&server));
         let issued = [&files.server, &files.server_key].map(|file| fs::read(file).unwrap()).concat();
         for pem in [issued, certificate(&["/CN=self-signed"]), include_bytes!("version-1.pem").to_vec()] {
-            install(&server, &pem);
+            install_certificate(&server, &pem);
             for mode in ["verify-identity", "verify-ca", "required"] {
-                checking(&server, mode, &files.server).check().await.unwrap();
-                let error = checking(&server, mode, &other.server).check().await.unwrap_err();
+                locks_with_tls(&server, mode, &files.server).check().await.unwrap();
+                let error = locks_with_tls(&server, mode, &other.server).check().await.unwrap_err();
                 assert_error(&error, ErrorKind::Misconfigured, "is not trusted");
             }
             for mode in [TlsMode::Prefer, TlsMode::Require] {
                 locks_with(options(server.port()).tls(mode)).check().await.unwrap();
             }
         }
-        let error = checking(&server, "required", &files.ca).check().await.unwrap_err();
+        let error = locks_with_tls(&server, "required", &files.ca).check().await.unwrap_err();
         assert_error(&error, ErrorKind::Misconfigured, "X.509 version 3");
         let error = locks_with(options(server.port()).password("wrong")).check().await.unwrap_err();
         assert_error(&error, ErrorKind::Misconfigured, "refuses the user");
 
         // Waits, cancellations, losses and closing work on such connections too.
-        let [one, two] = [(); 2].map(|()| checking(&server, "verify-identity", &files.server));
+        let [one, two] = [(); 2].map(|()| locks_with_tls(&server, "verify-identity", &files.server));
         let guard = one.mutex("m").acquire().await.unwrap();
         assert!(is_timeout(&two.mutex("m").acquire_timeout(Duration::from_millis(300)).await.unwrap_err()));
         server.sql("KILL CONNECTION IS_USED_LOCK('m')").unwrap();
@@ -80,7 +81,7 @@ async fn server_certificate_can_be_pinned() {
     }
 }
 
-/// The certificates that MySQL generates at its first start are like this one.
+/// The certificates that MySQL generates at its first start have no alternative names either.
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn certificate_without_alternative_names_is_checked() {
@@ -88,17 +89,19 @@ async fn certificate_without_alternative_names_is_checked() {
     let (ca, authority) = (server.directory().join("authority.pem"), certificate(&["/CN=authority"]));
     fs::write(&ca, &authority).unwrap();
     let arguments = ["/CN=db.example", "-addext", "basicConstraints=CA:FALSE", "-CA", ca.to_str().unwrap()];
-    install(&server, &certificate(&arguments));
-    checking(&server, "verify-identity&server-name=db.example", &ca).check().await.unwrap();
-    checking(&server, "VERIFY_CA", &ca).check().await.unwrap();
+    install_certificate(&server, &certificate(&arguments));
+    locks_with_tls(&server, "verify-identity&server-name=db.example", &ca).check().await.unwrap();
+    locks_with_tls(&server, "VERIFY_CA", &ca).check().await.unwrap();
     for (mode, ca) in [("verify-identity", &ca), ("required", &ca), ("verify-ca", &server.certificates().unwrap().ca)] {
-        let error = checking(&server, mode, ca).check().await.unwrap_err();
+        let error = locks_with_tls(&server, mode, ca).check().await.unwrap_err();
         assert_error(&error, ErrorKind::Misconfigured, "is not trusted");
     }
     let any_authority = MySql::from_url(&format!("{}?ssl-mode=verify-ca", server.url())).unwrap();
     assert_error(&locks_with(any_authority).check().await.unwrap_err(), ErrorKind::Misconfigured, "needs");
-    assert_eq!(finding(&checking(&server, "preferred", &ca), "tls").await.severity, Severity::Warning);
-    assert!(checking(&server, "verify-ca", &ca).diagnose().await.unwrap().iter().all(|found| found.about != "tls"));
+    assert_eq!(finding(&locks_with_tls(&server, "preferred", &ca), "tls").await.severity, Severity::Warning);
+    assert!(
+        locks_with_tls(&server, "verify-ca", &ca).diagnose().await.unwrap().iter().all(|found| found.about != "tls")
+    );
 }
 
 #[tokio::test]

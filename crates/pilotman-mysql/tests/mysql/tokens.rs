@@ -45,7 +45,7 @@ async fn tokens_increase_after_crashes_that_lose_some() {
             assert_eq!(server.sql(&sql).unwrap().trim(), "0", "the last token was not lost");
             until("it is back", async || long_lived.check().await.is_ok()).await;
         }
-        // Only a client that got a lost token reports it.
+        // Only a client that received one of the lost tokens reports the loss.
         assert!(token(&long_lived, "m").await > last);
         assert!(has_warning(&long_lived).await && !has_warning(&locks(server.port())).await);
     }

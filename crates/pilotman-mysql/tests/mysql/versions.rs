@@ -14,7 +14,7 @@ fn oldest_release_behaves_alike() {
     let mut tests = Command::new(std::env::current_exe().unwrap());
     tests.args(["fence::", "names::", "prepared::", "settings::", "tokens::", "waits::"]);
     tests.args(["doctor_finds_no_problem", "proxy_is_refused", "default_mode_connects", "--include-ignored"]);
-    // That test grants `CONNECTION_ADMIN`, which came with MySQL 8.
+    // The skipped test grants `CONNECTION_ADMIN`, which came with MySQL 8.
     tests.args(["--skip", "documented_privileges"]).env(RELEASE_VARIABLE, "mysql-oldest");
     assert!(tests.status().unwrap().success());
 }

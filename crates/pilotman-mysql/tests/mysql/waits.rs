@@ -132,19 +132,19 @@ async fn wait_continues_after_a_kill() {
             "SELECT t.PROCESSLIST_ID FROM performance_schema.metadata_locks l JOIN performance_schema.threads t \
              ON t.THREAD_ID=l.OWNER_THREAD_ID WHERE l.OBJECT_NAME='{name}' AND l.LOCK_STATUS='PENDING'"
         );
-        let mut ended = None;
-        for what in ["QUERY", "CONNECTION", "QUERY"] {
+        let mut last_killed = None;
+        for kill_kind in ["QUERY", "CONNECTION", "QUERY"] {
             let start = Instant::now();
             let id = loop {
                 let id = admin.value(&sql).await;
-                if id.is_some() && id != ended {
+                if id.is_some() && id != last_killed {
                     break id;
                 }
                 assert!(!waiting.is_finished() && start.elapsed() < TIMEOUT, "it waits again after a KILL");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             };
-            admin.value(&format!("KILL {what} {}", id.as_deref().unwrap())).await;
-            ended = id;
+            admin.value(&format!("KILL {kill_kind} {}", id.as_deref().unwrap())).await;
+            last_killed = id;
         }
         assert!(guard.ensure_held().is_ok(), "the holder lost its lock");
         guard.release().await.unwrap();
@@ -152,7 +152,7 @@ async fn wait_continues_after_a_kill() {
     }
 }
 
-/// Any other metadata lock would block changes to tables and settings.
+/// A metadata lock other than the user-level lock itself would block changes to tables and settings.
 #[tokio::test]
 async fn holders_and_waiters_block_no_tables() {
     for port in server_ports() {
@@ -166,11 +166,11 @@ async fn holders_and_waiters_block_no_tables() {
             "SELECT t.PROCESSLIST_ID FROM performance_schema.metadata_locks l JOIN performance_schema.threads t \
              ON t.THREAD_ID=l.OWNER_THREAD_ID WHERE l.OBJECT_NAME='{name}'"
         );
-        let kept = format!(
+        let other_locks = format!(
             "SELECT COUNT(*) FROM performance_schema.metadata_locks l JOIN performance_schema.threads t \
              ON t.THREAD_ID=l.OWNER_THREAD_ID WHERE l.OBJECT_TYPE<>'USER LEVEL LOCK' AND t.PROCESSLIST_ID IN ({sessions})"
         );
-        assert_eq!(admin.number(&kept).await, 0, "the sessions have other locks");
+        assert_eq!(admin.number(&other_locks).await, 0, "the sessions have other locks");
         let snapshots =
             format!("SELECT COUNT(*) FROM information_schema.INNODB_TRX WHERE trx_mysql_thread_id IN ({sessions})");
         assert_eq!(admin.number(&snapshots).await, 0, "the sessions have open transactions");

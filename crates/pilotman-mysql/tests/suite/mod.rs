@@ -23,9 +23,9 @@ struct Namespace<'a> {
 }
 
 impl<'a> Namespace<'a> {
-    fn parse(place: &'a str) -> Self {
+    fn parse(namespace: &'a str) -> Self {
         // Before a server runs, the suite only asks for the backend's capabilities.
-        let (port, database) = place.split_once('/').unwrap_or(("", "none"));
+        let (port, database) = namespace.split_once('/').unwrap_or(("", "none"));
         Self { port: port.parse().unwrap_or(1), database }
     }
 
@@ -60,7 +60,7 @@ impl Admin {
 }
 
 /// Returns a database for one case. It is reserved until the returned session ends.
-fn database(port: u16) -> (String, Admin) {
+fn reserve_database(port: u16) -> (String, Admin) {
     let mut admin = Admin::new(port);
     for run in 0..MAX_RUNS {
         if admin.value(&format!("SELECT GET_LOCK('run {run}',0)")).as_deref() == Some("1") {
@@ -78,10 +78,10 @@ pub(crate) fn server(name: &'static str, server: &'static str, rule: NameRule) -
     if is_skipped(server) {
         return None;
     }
-    let under_test = UnderTest::new(name, move |place| Namespace::parse(place).connect(rule))
+    let under_test = UnderTest::new(name, move |namespace| Namespace::parse(namespace).connect(rule))
         .each_case(move || {
             let port = shared(server).expect(server).ports()[0];
-            let (database, admin) = database(port);
+            let (database, admin) = reserve_database(port);
             (format!("{port}/{database}"), Box::new(admin) as Box<dyn Any>)
         })
         .names(2000)
@@ -104,15 +104,15 @@ fn lose(hold: &LoseHold<'_>) -> bool {
 }
 
 /// Checks that no session of the case holds or awaits a lock.
-fn assert_no_locks(place: &str) {
-    let place = Namespace::parse(place);
-    let mut admin = Admin::new(place.port);
+fn assert_no_locks(namespace: &str) {
+    let namespace = Namespace::parse(namespace);
+    let mut admin = Admin::new(namespace.port);
     let start = Instant::now();
     let sql = format!(
         "SELECT GROUP_CONCAT(CONCAT(l.LOCK_STATUS,' ',l.OBJECT_NAME) SEPARATOR '; ') \
          FROM performance_schema.metadata_locks l JOIN performance_schema.threads t ON t.THREAD_ID=l.OWNER_THREAD_ID \
          WHERE l.OBJECT_TYPE='USER LEVEL LOCK' AND t.PROCESSLIST_DB='{}'",
-        place.database
+        namespace.database
     );
     while let Some(left) = admin.value(&sql) {
         assert!(start.elapsed() < Duration::from_secs(20), "locks are left: {left}");

@@ -9,7 +9,8 @@ use pilotman_postgres::{Postgres, PostgresBackend, Scope, TlsMode};
 use pilotman_testkit::servers::postgres::{Encryption, PgBouncer, Pooling, Postgres as Cluster};
 
 use crate::common::{
-    Server, TIMEOUT, assert_error, at, client, count, count_locks, locks, ms, sessions, unique, within,
+    Server, TIMEOUT, assert_error, client, count_locks, count_sessions, locks, ms, options_for_port, session_options,
+    unique, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,23 +33,23 @@ async fn missing_database_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_port_is_unavailable() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let error = locks(at(port)).mutex("m").acquire().await.unwrap_err();
+    let error = locks(options_for_port(port)).mutex("m").acquire().await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, &["can't connect", &port.to_string()]);
     assert!(error.is_retryable() && error.has_no_effect());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_modes_match_the_server() {
-    let off = Server::get();
-    let error = locks(off.options("tls").tls(TlsMode::Require)).check().await.unwrap_err();
+    let without_tls = Server::get();
+    let error = locks(without_tls.options("tls").tls(TlsMode::Require)).check().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["no TLS", "sslmode"]);
-    locks(off.options("tls").tls(TlsMode::Prefer)).check().await.unwrap();
+    locks(without_tls.options("tls").tls(TlsMode::Prefer)).check().await.unwrap();
 
-    let demanded = Cluster::start_with(Encryption::Demanded, &[]).unwrap();
-    let error = locks(at(demanded.port()).tls(TlsMode::Disable)).check().await.unwrap_err();
+    let tls_only = Cluster::start_with(Encryption::Demanded, &[]).unwrap();
+    let error = locks(options_for_port(tls_only.port()).tls(TlsMode::Disable)).check().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["refuses"]);
     for mode in [TlsMode::Prefer, TlsMode::Require] {
-        locks(at(demanded.port()).tls(mode)).check().await.unwrap();
+        locks(options_for_port(tls_only.port()).tls(mode)).check().await.unwrap();
     }
 }
 
@@ -60,19 +61,19 @@ async fn certificate_check_follows_the_tls_mode() {
         let postgres = Postgres::host(format!("localhost:{}", server.port())).unwrap();
         postgres.user("locker").password("pw-locker").database("postgres")
     };
-    let known = std::fs::read(&ca).unwrap();
+    let trusted_ca = std::fs::read(&ca).unwrap();
     let other = Cluster::start_with(Encryption::Demanded, &[]).unwrap();
-    let unknown = std::fs::read(&other.certificates().unwrap().ca).unwrap();
-    locks(by_name().tls(TlsMode::VerifyFull).ca(&known)).check().await.unwrap();
-    locks(by_name().tls(TlsMode::VerifyCa).ca(&known)).check().await.unwrap();
+    let unrelated_ca = std::fs::read(&other.certificates().unwrap().ca).unwrap();
+    locks(by_name().tls(TlsMode::VerifyFull).ca(&trusted_ca)).check().await.unwrap();
+    locks(by_name().tls(TlsMode::VerifyCa).ca(&trusted_ca)).check().await.unwrap();
     for mode in [TlsMode::Require, TlsMode::VerifyCa, TlsMode::VerifyFull] {
-        let error = locks(by_name().tls(mode).ca(&unknown)).check().await.unwrap_err();
+        let error = locks(by_name().tls(mode).ca(&unrelated_ca)).check().await.unwrap_err();
         assert_error(&error, ErrorKind::Misconfigured, &["TLS", "certificate"]);
     }
     let error = locks(by_name().tls(TlsMode::VerifyFull).ca("no PEM")).check().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["PEM"]);
     // Both the lock and the cancel request use TLS.
-    let (one, two) = (locks(by_name().tls(TlsMode::VerifyFull).ca(&known)), locks(by_name().ca(&known)));
+    let (one, two) = (locks(by_name().tls(TlsMode::VerifyFull).ca(&trusted_ca)), locks(by_name().ca(&trusted_ca)));
     let guard = one.mutex("m").acquire().await.unwrap();
     two.check().await.unwrap();
     assert!(two.mutex("m").try_acquire_for(ms(1000)).await.unwrap().is_none());
@@ -84,7 +85,7 @@ async fn certificate_check_follows_the_tls_mode() {
 async fn standby_is_refused_or_skipped() {
     let primary = Cluster::start(&[]).unwrap();
     let standby = primary.standby(&[]).unwrap();
-    let error = locks(at(standby.port())).mutex("m").acquire().await.unwrap_err();
+    let error = locks(options_for_port(standby.port())).mutex("m").acquire().await.unwrap_err();
     // The standby may be promoted soon.
     assert_error(&error, ErrorKind::Unavailable, &["standby", "primary"]);
     assert!(error.is_retryable());
@@ -92,7 +93,7 @@ async fn standby_is_refused_or_skipped() {
     let both = Postgres::hosts(hosts).unwrap().user("locker").password("pw-locker").database("postgres");
     let both = locks(both);
     let guard = both.mutex("m").acquire().await.unwrap();
-    assert!(locks(at(primary.port())).mutex("m").try_acquire().await.unwrap().is_none());
+    assert!(locks(options_for_port(primary.port())).mutex("m").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
 }
 
@@ -100,19 +101,23 @@ async fn standby_is_refused_or_skipped() {
 async fn sessions_behind_a_pooler_are_refused() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
-    let error = locks(at(pool.port())).mutex("m").acquire().await.unwrap_err();
+    let error = locks(options_for_port(pool.port())).mutex("m").acquire().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["pooler", "scope=transaction", "pooler=session"]);
     // Transaction scope is safe behind the pooler, and excludes direct sessions.
-    let pooled = locks(at(pool.port()).scope(Scope::Transaction));
+    let pooled = locks(options_for_port(pool.port()).scope(Scope::Transaction));
     let guard = pooled.mutex("m").acquire().await.unwrap();
-    assert!(locks(at(server.port())).mutex("m").try_acquire().await.unwrap().is_none());
+    assert!(locks(options_for_port(server.port())).mutex("m").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
 
     let pool = PgBouncer::start(Pooling::Session, &server).unwrap();
-    assert_error(&locks(at(pool.port())).check().await.unwrap_err(), ErrorKind::Misconfigured, &["pooler=session"]);
-    let trusted = locks(at(pool.port()).trust_pooler(true));
+    assert_error(
+        &locks(options_for_port(pool.port())).check().await.unwrap_err(),
+        ErrorKind::Misconfigured,
+        &["pooler=session"],
+    );
+    let trusted = locks(options_for_port(pool.port()).trust_pooler(true));
     let guard = trusted.mutex("m").acquire().await.unwrap();
-    assert!(locks(at(server.port())).mutex("m").try_acquire().await.unwrap().is_none());
+    assert!(locks(options_for_port(server.port())).mutex("m").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
 }
 
@@ -139,7 +144,7 @@ async fn invalid_replies_cause_an_error() {
             }
         });
         for mode in [TlsMode::Disable, TlsMode::Prefer] {
-            let locks = locks(at(port).tls(mode).connect_timeout(ms(1000)));
+            let locks = locks(options_for_port(port).tls(mode).connect_timeout(ms(1000)));
             let start = Instant::now();
             let error = within("an answer", TIMEOUT, locks.mutex("m").try_acquire()).await.unwrap_err();
             assert!(start.elapsed() < ms(8000), "{:?}: {error}", start.elapsed());
@@ -151,8 +156,8 @@ async fn invalid_replies_cause_an_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn session_limit_is_reported() {
     let (server, name) = (Server::get(), unique("few"));
-    let few = sessions(|options| (options.max_sessions, options.max_waiting) = (2, 1));
-    let locks = locks(server.options(&name).scope(Scope::Transaction).sessions(few));
+    let limits = session_options(|options| (options.max_sessions, options.max_waiting) = (2, 1));
+    let locks = locks(server.options(&name).scope(Scope::Transaction).sessions(limits));
     let held = [
         locks.mutex(format!("{name}-a")).acquire().await.unwrap(),
         locks.mutex(format!("{name}-b")).acquire().await.unwrap(),
@@ -170,23 +175,23 @@ async fn session_limit_is_reported() {
     }
     within("a session came free", TIMEOUT, waiting).await.unwrap().unwrap().release().await.unwrap();
     let admin = server.admin().await;
-    assert!(count(&admin, &name).await <= 2);
+    assert!(count_sessions(&admin, &name).await <= 2);
     assert_eq!(count_locks(&admin, &name).await, 0);
 }
 
 #[test]
 fn zero_limits_are_refused() {
     for options in [
-        sessions(|options| options.max_sessions = 0),
-        sessions(|options| options.max_waiting = 0),
-        sessions(|options| options.heartbeat = ms(0)),
+        session_options(|options| options.max_sessions = 0),
+        session_options(|options| options.max_waiting = 0),
+        session_options(|options| options.heartbeat = ms(0)),
     ] {
-        let error = PostgresBackend::new(at(1).sessions(options)).unwrap_err();
+        let error = PostgresBackend::new(options_for_port(1).sessions(options)).unwrap_err();
         assert_error(&error, ErrorKind::Misconfigured, &[]);
     }
 }
 
-/// With the .NET rule, a name that looks like a key is that key. All other names are case-sensitive.
+/// With `names=dotnet`, a name that looks like a key is that key. All other names are case-sensitive.
 #[tokio::test(flavor = "multi_thread")]
 async fn names_are_case_sensitive_unless_they_are_keys() {
     let server = Server::get();

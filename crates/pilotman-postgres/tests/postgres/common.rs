@@ -29,7 +29,7 @@ impl Server {
 
     /// Returns options with this application name, which identifies the test in `pg_stat_activity`.
     pub(crate) fn options(&self, application: &str) -> Postgres {
-        at(self.port()).application_name(application)
+        options_for_port(self.port()).application_name(application)
     }
 
     pub(crate) async fn admin(&self) -> Client {
@@ -37,7 +37,7 @@ impl Server {
     }
 }
 
-pub(crate) fn at(port: u16) -> Postgres {
+pub(crate) fn options_for_port(port: u16) -> Postgres {
     Postgres::host(format!("127.0.0.1:{port}")).unwrap().user(LOCKER).password(PASSWORD).database(DATABASE)
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn locks(postgres: Postgres) -> Locks {
     Locks::new(PostgresBackend::new(postgres).unwrap())
 }
 
-pub(crate) fn sessions(set: impl FnOnce(&mut SessionOptions)) -> SessionOptions {
+pub(crate) fn session_options(set: impl FnOnce(&mut SessionOptions)) -> SessionOptions {
     let mut options = SessionOptions::default();
     set(&mut options);
     options
@@ -76,7 +76,7 @@ pub(crate) async fn value(client: &Client, sql: &str) -> Option<String> {
 }
 
 /// Counts the sessions of an application.
-pub(crate) async fn count(admin: &Client, application: &str) -> i64 {
+pub(crate) async fn count_sessions(admin: &Client, application: &str) -> i64 {
     let sql = format!("select count(*) from pg_stat_activity where application_name='{application}'");
     value(admin, &sql).await.unwrap().parse().unwrap()
 }
@@ -91,7 +91,7 @@ pub(crate) async fn count_locks(admin: &Client, application: &str) -> i64 {
 }
 
 /// Ends the sessions of an application, as an administrator would.
-pub(crate) async fn kill(admin: &Client, application: &str) {
+pub(crate) async fn terminate_sessions(admin: &Client, application: &str) {
     let sql = format!("select pg_terminate_backend(pid) from pg_stat_activity where application_name='{application}'");
     value(admin, &sql).await;
 }

@@ -11,9 +11,11 @@ use pilotman_core::ErrorKind;
 use pilotman_postgres::{Postgres, TlsMode};
 use pilotman_testkit::servers::postgres::{DATABASE, Encryption, LOCKER, PASSWORD, Postgres as Cluster};
 
-use crate::common::{Server, TIMEOUT, assert_error, at, client, kill, locks, ms, unique, within};
+use crate::common::{
+    Server, TIMEOUT, assert_error, client, locks, ms, options_for_port, terminate_sessions, unique, within,
+};
 
-fn by_name(port: u16) -> Postgres {
+fn localhost_options(port: u16) -> Postgres {
     let postgres = Postgres::host(format!("localhost:{port}")).unwrap();
     postgres.user(LOCKER).password(PASSWORD).database(DATABASE)
 }
@@ -28,10 +30,10 @@ async fn silent_host_or_address_does_not_block_the_next() {
     let start = Instant::now();
     locks(both).mutex(unique("next")).acquire().await.unwrap().release().await.unwrap();
     assert!(start.elapsed() < ms(4500), "the silent address used the whole timeout: {:?}", start.elapsed());
-    // Silence the first address of the name, if this machine has IPv6.
+    // Put a silent listener on the IPv6 address of `localhost`, if this machine has IPv6.
     let _silent = TcpListener::bind(("::1", server.port()));
     let start = Instant::now();
-    locks(by_name(server.port())).mutex(unique("next")).acquire().await.unwrap().release().await.unwrap();
+    locks(localhost_options(server.port())).mutex(unique("next")).acquire().await.unwrap().release().await.unwrap();
     assert!(start.elapsed() < ms(4500), "the silent address used the whole timeout: {:?}", start.elapsed());
 }
 
@@ -41,13 +43,13 @@ async fn password_is_read_for_each_session() {
     let admin = client(server.port()).await;
     admin.batch_execute("create role plain login password 'one'").await.unwrap();
     let password = Arc::new(Mutex::new("one".to_owned()));
-    let asked = password.clone();
-    let source = move || Ok(asked.lock().unwrap().clone());
-    let locks = locks(at(server.port()).user("plain").password_from(source).application_name("rotated"));
+    let current_password = password.clone();
+    let source = move || Ok(current_password.lock().unwrap().clone());
+    let locks = locks(options_for_port(server.port()).user("plain").password_from(source).application_name("rotated"));
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     admin.batch_execute("alter role plain password 'two'").await.unwrap();
     *password.lock().unwrap() = "two".to_owned();
-    kill(&admin, "rotated").await;
+    terminate_sessions(&admin, "rotated").await;
     within("the lock is acquired", TIMEOUT, locks.mutex("m").acquire()).await.unwrap().release().await.unwrap();
 }
 
@@ -55,8 +57,8 @@ async fn password_is_read_for_each_session() {
 #[tokio::test(flavor = "multi_thread")]
 async fn preferred_tls_falls_back_if_refused() {
     let server = Cluster::start_with(Encryption::Refused, &[]).unwrap();
-    locks(at(server.port())).mutex("m").acquire().await.unwrap().release().await.unwrap();
-    let error = locks(at(server.port()).tls(TlsMode::Require)).check().await.unwrap_err();
+    locks(options_for_port(server.port())).mutex("m").acquire().await.unwrap().release().await.unwrap();
+    let error = locks(options_for_port(server.port()).tls(TlsMode::Require)).check().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["refuses"]);
 }
 
@@ -79,8 +81,8 @@ async fn certificates_that_libpq_accepts_are_accepted() {
     openssl(&directory, "req -x509 -key key -subj /CN=elsewhere -days 2 -out authority");
     openssl(&directory, "x509 -req -in request -CA ca -CAkey cakey -CAcreateserial -extfile leaf -days 2 -out unnamed");
     let read = |name: &str| std::fs::read(directory.join(name)).unwrap();
-    // The server's certificate, the trusted one, and whether all modes accept it.
-    for (certificate, trusted, is_good) in [
+    // The server's certificate, the trusted one, and whether the verifying modes accept the server's.
+    for (certificate, trusted, is_accepted) in [
         ("version1", "version1", true),
         ("authority", "authority", true),
         ("unnamed", "ca", true),
@@ -93,18 +95,18 @@ async fn certificates_that_libpq_accepts_are_accepted() {
             server.restart().unwrap();
         });
         for mode in [TlsMode::Prefer, TlsMode::Require] {
-            let checked = locks(by_name(server.port()).tls(mode)).check().await;
+            let checked = locks(localhost_options(server.port()).tls(mode)).check().await;
             checked.unwrap_or_else(|error| panic!("{certificate}, {mode:?}: {error}"));
         }
         for mode in [TlsMode::VerifyCa, TlsMode::VerifyFull] {
-            let checked = locks(by_name(server.port()).tls(mode).ca(read(trusted))).check().await;
+            let checked = locks(localhost_options(server.port()).tls(mode).ca(read(trusted))).check().await;
             match checked {
-                Err(error) if !is_good => assert_error(&error, ErrorKind::Misconfigured, &["TLS", "certificate"]),
-                checked => assert!(checked.is_ok() && is_good, "{certificate}, {mode:?}: {checked:?}"),
+                Err(error) if !is_accepted => assert_error(&error, ErrorKind::Misconfigured, &["TLS", "certificate"]),
+                checked => assert!(checked.is_ok() && is_accepted, "{certificate}, {mode:?}: {checked:?}"),
             }
         }
     }
-    let other = by_name(server.port()).tls(TlsMode::VerifyFull).ca(read("ca"));
+    let other = localhost_options(server.port()).tls(TlsMode::VerifyFull).ca(read("ca"));
     std::fs::write(&files.server, read("unnamed")).unwrap();
     tokio::task::block_in_place(|| {
         server.terminate().unwrap();
@@ -129,7 +131,7 @@ async fn error_in_another_encoding_is_reported() {
             let _ = stream.write_all(&[&b"E"[..], &length, fields].concat());
         }
     });
-    let error = locks(at(port).tls(TlsMode::Disable)).check().await.unwrap_err();
+    let error = locks(options_for_port(port).tls(TlsMode::Disable)).check().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["Passwort f?r Benutzer"]);
 }
 
@@ -142,7 +144,7 @@ async fn error_reply_to_the_tls_request_is_named_but_not_quoted() {
         stream.read_exact(&mut [0; 8]).unwrap();
         stream.write_all(b"Eunauthenticated text\0").unwrap();
     });
-    let error = locks(at(port).tls(TlsMode::Require)).check().await.unwrap_err();
+    let error = locks(options_for_port(port).tls(TlsMode::Require)).check().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["request for TLS"]);
     assert!(!error.to_string().contains("unauthenticated"), "{error}");
 }
@@ -157,7 +159,7 @@ async fn missing_client_certificate_is_named() {
     let files = server.certificates().unwrap();
     let [certificate, key] = [files.client, files.client_key].map(|file| std::fs::read(file).unwrap());
     for mode in [TlsMode::Require, TlsMode::Prefer] {
-        let options = at(server.port()).tls(mode);
+        let options = options_for_port(server.port()).tls(mode);
         assert_error(
             &locks(options.clone()).check().await.unwrap_err(),
             ErrorKind::Misconfigured,
@@ -176,7 +178,7 @@ async fn server_limits_retransmissions_to_a_vanished_client() {
                $$begin insert into seen values(current_setting('tcp_user_timeout'));end$$;\
                create event trigger note on ddl_command_end execute function note()";
     client(server.port()).await.batch_execute(sql).await.unwrap();
-    let locks = locks(at(server.port()));
+    let locks = locks(options_for_port(server.port()));
     locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
     // A server that was built without the socket option shows 0.
     let reference = client(server.port()).await;
@@ -199,7 +201,7 @@ async fn client_certificate_of_version_1_is_accepted() {
     std::fs::write(server.sql("show ssl_ca_file").unwrap().trim(), read("ca")).unwrap();
     server.terminate().unwrap();
     server.restart().unwrap();
-    let with_key = |key: &str| locks(at(server.port()).client_certificate(read("version1"), read(key)));
+    let with_key = |key: &str| locks(options_for_port(server.port()).client_certificate(read("version1"), read(key)));
     with_key("key").check().await.unwrap();
     assert_error(&with_key("cakey").check().await.unwrap_err(), ErrorKind::Misconfigured, &["certificate and key"]);
 }
@@ -210,8 +212,8 @@ async fn standby_does_not_hide_a_wrong_password() {
     primary.sql("create role plain login password 'old'").unwrap();
     let standby = primary.standby(&["recovery_min_apply_delay=1h"]).unwrap();
     primary.sql("alter role plain password 'new'").unwrap();
-    let alone = locks(at(standby.port()).user("plain").password("old"));
-    assert_error(&alone.check().await.unwrap_err(), ErrorKind::Unavailable, &["is a standby"]);
+    let standby_only = locks(options_for_port(standby.port()).user("plain").password("old"));
+    assert_error(&standby_only.check().await.unwrap_err(), ErrorKind::Unavailable, &["is a standby"]);
     let hosts = [standby.port(), primary.port()].map(|port| format!("127.0.0.1:{port}"));
     let both = locks(Postgres::hosts(hosts).unwrap().user("plain").password("old").database("postgres"));
     assert_error(&both.check().await.unwrap_err(), ErrorKind::Misconfigured, &["refuses the role"]);
@@ -238,7 +240,7 @@ async fn rejected_client_certificate_is_a_misconfiguration() {
     std::fs::create_dir(&directory).unwrap();
     let other = pilotman_testkit::certificates::Certificates::make(&directory).unwrap();
     let [certificate, key] = [other.client, other.client_key].map(|file| std::fs::read(file).unwrap());
-    let options = at(server.port()).client_certificate(certificate, key);
+    let options = options_for_port(server.port()).client_certificate(certificate, key);
     let error = locks(options.clone().tls(TlsMode::Require)).check().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["client certificate"]);
     locks(options).check().await.expect("libpq continues without TLS");

@@ -6,11 +6,11 @@ use pilotman_postgres::Scope;
 use pilotman_testkit::findings::assert_all_made;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
-use crate::common::{Server, at, client, eventually, locks, unique, value};
+use crate::common::{Server, client, eventually, locks, options_for_port, unique, value};
 
-async fn finding(options: pilotman_postgres::Postgres, about: &str) -> Finding {
+async fn finding(options: pilotman_postgres::Postgres, code: &str) -> Finding {
     let findings = locks(options).diagnose().await.unwrap();
-    findings.into_iter().find(|finding| finding.about == about).unwrap_or_else(|| panic!("nothing about {about}"))
+    findings.into_iter().find(|finding| finding.about == code).unwrap_or_else(|| panic!("nothing about {code}"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -19,9 +19,9 @@ async fn findings_appear_and_vanish_with_their_causes() {
     let standby = server.standby(&[]).unwrap();
     let admin = client(server.port()).await;
     admin.batch_execute("create role plain login password 'x'").await.unwrap();
-    let plain = || at(server.port()).user("plain").password("x");
-    // The change, the subject, and the expected finding.
-    for (sql, about, severity, expected_text) in [
+    let unprivileged = || options_for_port(server.port()).user("plain").password("x");
+    // The SQL to run, then the code, severity and text of the expected finding.
+    for (sql, code, severity, expected_text) in [
         ("select 1", "connections", Severity::Fine, "are left"),
         ("alter role plain connection limit 9", "connections", Severity::Warning, "max-sessions"),
         ("alter role plain connection limit -1", "connections", Severity::Fine, "are left"),
@@ -40,12 +40,12 @@ async fn findings_appear_and_vanish_with_their_causes() {
         ("grant usage on schema public to plain", "tokens", Severity::Fine, "raise"),
     ] {
         admin.batch_execute(sql).await.unwrap();
-        let finding = finding(plain(), about).await;
+        let finding = finding(unprivileged(), code).await;
         assert!(finding.severity == severity && finding.to_string().contains(expected_text), "{sql}: {finding}");
     }
     drop(standby);
-    let waits = finding(plain().scope(Scope::Transaction), "vanished clients").await;
-    assert_eq!(waits.severity, Severity::Fine, "{waits}");
+    let in_transaction = finding(unprivileged().scope(Scope::Transaction), "vanished clients").await;
+    assert_eq!(in_transaction.severity, Severity::Fine, "{in_transaction}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,7 +56,7 @@ async fn tokens_work_with_the_rights_that_the_doctor_asks_for() {
                create sequence app.tokens;grant usage on schema app to plain;\
                grant usage, update on sequence app.tokens to plain";
     admin.batch_execute(sql).await.unwrap();
-    let options = || at(server.port()).user("plain").password("x").token_sequence("app.tokens").unwrap();
+    let options = || options_for_port(server.port()).user("plain").password("x").token_sequence("app.tokens").unwrap();
     assert_eq!(finding(options(), "tokens").await.severity, Severity::Fine);
     for scope in [Scope::Session, Scope::Transaction] {
         let locks = locks(options().scope(scope));
@@ -71,13 +71,14 @@ async fn pg_signal_backend_allows_breaking_locks_of_other_roles() {
     let sql = "create role holder login password 'x';create role breaker login password 'x';\
                grant pg_signal_backend to breaker";
     admin.batch_execute(sql).await.unwrap();
-    let [holder, breaker] = ["holder", "breaker"].map(|role| locks(at(server.port()).user(role).password("x")));
+    let [holder, breaker] =
+        ["holder", "breaker"].map(|role| locks(options_for_port(server.port()).user(role).password("x")));
     let guard = holder.mutex("m").acquire().await.unwrap();
-    let seen = breaker.inspect("m", Primitive::Mutex).await.unwrap();
-    let owner = &seen.holders[0].owner;
+    let inspection = breaker.inspect("m", Primitive::Mutex).await.unwrap();
+    let owner = &inspection.holders[0].owner;
     assert!(owner.starts_with("pid ") && !owner.contains("this host"), "the server hides the address: {owner}");
     assert!(owner.contains(" of the database server"), "{owner}");
-    assert_eq!(seen.holders[0].since, None);
+    assert_eq!(inspection.holders[0].since, None);
     assert_eq!(
         holder.inspect("m", Primitive::Mutex).await.unwrap().holders[0].since,
         None,
@@ -92,7 +93,7 @@ async fn server_checks_for_vanished_clients_from_version_14() {
     let server = Server::get();
     let version: u32 = value(&server.admin().await, "show server_version_num").await.unwrap().parse().unwrap();
     for scope in [Scope::Session, Scope::Transaction] {
-        let finding = finding(at(server.port()).scope(scope), "vanished clients").await;
+        let finding = finding(options_for_port(server.port()).scope(scope), "vanished clients").await;
         assert_eq!(finding.severity, if version < 140_000 { Severity::Warning } else { Severity::Fine }, "{finding}");
     }
 }
@@ -113,7 +114,7 @@ async fn missing_user_is_postgres_with_a_warning() {
 }
 
 /// Each finding, what triggers it, and what clears it. Some are tested in `pooler.rs` and `versions.rs`.
-const MADE: [(&str, &str, &str); 7] = [
+const TESTED_FINDINGS: [(&str, &str, &str); 7] = [
     ("connections", "alter role … connection limit 9", "connection limit -1"),
     ("failover", "a standby, or none: it is a note in any case", "never"),
     ("locks", "it is a note in any case", "never"),
@@ -125,7 +126,7 @@ const MADE: [(&str, &str, &str); 7] = [
 
 #[test]
 fn each_finding_has_a_test() {
-    assert_all_made(env!("CARGO_MANIFEST_DIR"), &MADE);
+    assert_all_made(env!("CARGO_MANIFEST_DIR"), &TESTED_FINDINGS);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,14 +140,14 @@ async fn missing_synchronous_standby_is_a_warning() {
         admin.batch_execute(&format!("alter system set synchronous_standby_names='{names}'")).await.unwrap();
         admin.batch_execute("select pg_reload_conf()").await.unwrap();
         let severity = if is_missing { Severity::Warning } else { Severity::Fine };
-        eventually(names, || async { finding(at(port), "tokens").await.severity == severity }).await;
+        eventually(names, || async { finding(options_for_port(port), "tokens").await.severity == severity }).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_transaction_scoped_holds_report_a_start_time() {
     let server = Cluster::start(&[]).unwrap();
-    let (locks, user) = (locks(at(server.port()).scope(Scope::Transaction)), client(server.port()).await);
+    let (locks, user) = (locks(options_for_port(server.port()).scope(Scope::Transaction)), client(server.port()).await);
     user.batch_execute("select pg_advisory_lock(255)").await.unwrap();
     user.batch_execute("begin").await.unwrap();
     assert_eq!(locks.inspect("00000000000000ff", Primitive::Mutex).await.unwrap().holders[0].since, None);
@@ -168,7 +169,7 @@ async fn force_release_ends_only_the_holders_that_were_shown() {
     second.ensure_held().unwrap();
 }
 
-/// The server replaces other bytes than ASCII: with question marks up to version 15, then with escapes.
+/// The server replaces non-ASCII bytes: with question marks up to version 15, then with escapes.
 #[tokio::test(flavor = "multi_thread")]
 async fn holder_with_a_non_ascii_application_name_is_recognized() {
     let server = Server::get();

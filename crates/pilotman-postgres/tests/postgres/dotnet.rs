@@ -8,7 +8,8 @@ use pilotman_postgres::{PostgresKey, Wait, lock_in, lock_on, unlock_on};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
 use crate::common::{
-    Server, TIMEOUT, at, client, count, count_locks, eventually, kill, locks, ms, sessions, unique, value, within,
+    Server, TIMEOUT, client, count_locks, count_sessions, eventually, locks, ms, options_for_port, session_options,
+    terminate_sessions, unique, value, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -17,19 +18,19 @@ async fn test_connection_does_not_leak() {
     let (admin, locks) = (server.admin().await, locks(server.options(&name)));
     for _ in 0..30 {
         let guard = locks.mutex(&name).acquire().await.unwrap();
-        assert_eq!(count(&admin, &name).await, 1);
+        assert_eq!(count_sessions(&admin, &name).await, 1);
         guard.release().await.unwrap();
-        assert_eq!(count(&admin, &name).await, 1);
+        assert_eq!(count_sessions(&admin, &name).await, 1);
     }
     locks.close().await;
-    eventually("none is left", || async { count(&admin, &name).await == 0 }).await;
+    eventually("none is left", || async { count_sessions(&admin, &name).await == 0 }).await;
 }
 
 /// The server's idle timeout doesn't end the backend's sessions.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_keepalive_protects_from_idle_session_killer() {
     let server = Cluster::start(&["idle_session_timeout=500ms", "idle_in_transaction_session_timeout=500ms"]).unwrap();
-    let options = at(server.port());
+    let options = options_for_port(server.port());
     let (in_session, in_transaction) =
         (locks(options.clone()), locks(options.scope(pilotman_postgres::Scope::Transaction)));
     let guards = [in_session.mutex("s").acquire().await.unwrap(), in_transaction.mutex("t").acquire().await.unwrap()];
@@ -45,7 +46,7 @@ async fn test_keepalive_does_not_create_race_condition() {
     let (server, name) = (Server::get(), unique("keepalive"));
     let heartbeat = ms(4000);
     let releases = (0..20u64).map(|nth| {
-        let locks = locks(server.options(&name).sessions(sessions(|options| options.heartbeat = heartbeat)));
+        let locks = locks(server.options(&name).sessions(session_options(|options| options.heartbeat = heartbeat)));
         let name = format!("{name}-{nth}");
         tokio::spawn(async move {
             let guard = locks.mutex(&name).acquire().await.unwrap();
@@ -63,7 +64,7 @@ async fn test_idle_session_killer() {
     let (server, name) = (Server::get(), unique("killer"));
     let (admin, locks) = (server.admin().await, locks(server.options(&name)));
     let guard = locks.mutex(&name).acquire().await.unwrap();
-    kill(&admin, &name).await;
+    terminate_sessions(&admin, &name).await;
     assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(_)));
 }
 
@@ -79,7 +80,7 @@ async fn test_lock_abandonment_with_time_based_cleanup_run() {
 #[tokio::test(flavor = "multi_thread")]
 async fn test_high_concurrency_with_small_pool() {
     let (server, name) = (Server::get(), unique("small"));
-    let locks = locks(server.options(&name).sessions(sessions(|options| options.max_sessions = 1)));
+    let locks = locks(server.options(&name).sessions(session_options(|options| options.max_sessions = 1)));
     let tasks: Vec<_> = (0..20u64)
         .map(|task| {
             let (locks, name) = (locks.clone(), name.clone());
@@ -96,7 +97,7 @@ async fn test_high_concurrency_with_small_pool() {
     for task in tasks {
         within("a thousand operations on one session", TIMEOUT, task).await.unwrap();
     }
-    assert_eq!(count(&server.admin().await, &name).await, 1);
+    assert_eq!(count_sessions(&server.admin().await, &name).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,7 +105,7 @@ async fn test_broken_connection_does_not_corrupt_pool() {
     let (server, name) = (Server::get(), unique("corrupt"));
     let (admin, locks) = (server.admin().await, locks(server.options(&name)));
     let broken = locks.mutex(&name).acquire().await.unwrap();
-    kill(&admin, &name).await;
+    terminate_sessions(&admin, &name).await;
     let other = locks.mutex(format!("{name}-2")).acquire().await.unwrap();
     assert!(matches!(broken.release().await.unwrap(), Release::AlreadyLost(_)));
     locks.mutex(&name).acquire().await.unwrap().release().await.unwrap();
@@ -119,8 +120,8 @@ async fn test_deadlock_detection() {
     for (client, key) in clients.iter().zip(keys) {
         assert!(lock_on(client, key, Wait::No).await.unwrap());
     }
-    let crossing = |at: usize| {
-        let (client, own, other) = (&clients[at], keys[at], keys[1 - at]);
+    let lock_the_other_key = |index: usize| {
+        let (client, own, other) = (&clients[index], keys[index], keys[1 - index]);
         async move {
             let locked = lock_on(client, other, Wait::For(Duration::from_secs(15))).await;
             // The victim releases its lock, so that the other can continue.
@@ -128,7 +129,9 @@ async fn test_deadlock_detection() {
             locked
         }
     };
-    let (a, b) = within("the server finds it", TIMEOUT, async { tokio::join!(crossing(0), crossing(1)) }).await;
+    let (a, b) =
+        within("the server finds it", TIMEOUT, async { tokio::join!(lock_the_other_key(0), lock_the_other_key(1)) })
+            .await;
     let deadlocks = [&a, &b].into_iter().filter(|end| matches!(end, Err(error) if error.kind() == ErrorKind::Deadlock));
     assert!(deadlocks.count() >= 1, "{a:?}, {b:?}");
 }
@@ -147,14 +150,14 @@ async fn test_re_acquire_lock_on_same_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn test_close_lock_on_closed_connection() {
     let server = Server::get();
-    let (mine, name) = (client(server.port()).await, unique("closed"));
+    let (connection, name) = (client(server.port()).await, unique("closed"));
     let key = PostgresKey::of_name(&name);
-    assert!(lock_on(&mine, key, Wait::No).await.unwrap());
-    let pid = value(&mine, "select pg_backend_pid()").await.unwrap();
+    assert!(lock_on(&connection, key, Wait::No).await.unwrap());
+    let pid = value(&connection, "select pg_backend_pid()").await.unwrap();
     value(&server.admin().await, &format!("select pg_terminate_backend({pid})")).await;
-    let error = unlock_on(&mine, key).await.unwrap_err();
+    let error = unlock_on(&connection, key).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert_eq!(lock_on(&mine, key, Wait::No).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(lock_on(&connection, key, Wait::No).await.unwrap_err().kind(), ErrorKind::Unavailable);
     let locks = locks(server.options("next"));
     within("it is free", ms(5000), locks.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
 }
@@ -221,12 +224,12 @@ async fn test_lock_on_disposed_transaction() {
 #[tokio::test(flavor = "multi_thread")]
 async fn test_statement_timeout_after_a_cancellation() {
     let server = Server::get();
-    let (mut mine, name) = (client(server.port()).await, unique("cancelled"));
+    let (mut connection, name) = (client(server.port()).await, unique("cancelled"));
     let (key, locks, admin) = (PostgresKey::of_name(&name), locks(server.options("cancelled")), server.admin().await);
     let guard = locks.mutex(&name).acquire().await.unwrap();
-    let cancel = mine.cancel_token();
-    let pid = value(&mine, "select pg_backend_pid()").await.unwrap();
-    let transaction = mine.transaction().await.unwrap();
+    let cancel = connection.cancel_token();
+    let pid = value(&connection, "select pg_backend_pid()").await.unwrap();
+    let transaction = connection.transaction().await.unwrap();
     transaction.batch_execute("set local lock_timeout='1010ms';set local statement_timeout='30s'").await.unwrap();
     let wait = lock_in(&transaction, key, Wait::For(TIMEOUT));
     let cancelled = async {
@@ -266,7 +269,7 @@ async fn test_self_deadlock_waits_on_specified_time_and_respects_cancellation() 
     eventually("nothing is left", || async { count_locks(&admin, &name).await == 0 }).await;
 }
 
-/// Connections that have all permits don't keep others from waiting for one.
+/// If two clients hold all permits between them, one of them can still wait for another permit.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_multiple_connections_cannot_trigger_self_deadlock() {
     let (server, name) = (Server::get(), unique("several"));
@@ -277,8 +280,8 @@ async fn test_multiple_connections_cannot_trigger_self_deadlock() {
     let waiting = tokio::spawn(async move { lock.acquire().await });
     tokio::time::sleep(ms(200)).await;
     assert!(!waiting.is_finished());
-    let [kept, given] = permits;
-    given.release().await.unwrap();
+    let [kept, to_release] = permits;
+    to_release.release().await.unwrap();
     within("the lock is acquired", TIMEOUT, waiting).await.unwrap().unwrap().release().await.unwrap();
     kept.release().await.unwrap();
 }

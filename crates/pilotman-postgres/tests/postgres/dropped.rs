@@ -6,9 +6,9 @@ use pilotman_core::Locks;
 use pilotman_postgres::Scope;
 use tokio::task::JoinSet;
 
-use crate::common::{Server, TIMEOUT, count, count_locks, eventually, locks, ms, unique, within};
+use crate::common::{Server, TIMEOUT, count_locks, count_sessions, eventually, locks, ms, unique, within};
 
-const NAMES: u64 = 8;
+const NAME_COUNT: u64 = 8;
 
 async fn assert_dropped_acquires_leave_nothing(scope: Scope) {
     let (server, name) = (Server::get(), unique("dropped"));
@@ -16,24 +16,25 @@ async fn assert_dropped_acquires_leave_nothing(scope: Scope) {
     let other_name = format!("{name}-other");
     let (locks, other) =
         (locks(server.options(&name).scope(scope)), crate::common::locks(server.options(&other_name).scope(scope)));
-    let mut takers = JoinSet::new();
-    for nth in 0..NAMES {
-        takers.spawn(take_turns(other.clone(), format!("{name}-{nth}")));
+    let mut contenders = JoinSet::new();
+    for nth in 0..NAME_COUNT {
+        contenders.spawn(contend(other.clone(), format!("{name}-{nth}")));
     }
     let (mut granted, mut given_up) = (0, 0);
     for round in 0..10 {
-        let attempts = (0..100).map(|nth| tokio::spawn(dropped(locks.clone(), name.clone(), round * 100 + nth)));
+        let attempts =
+            (0..100).map(|nth| tokio::spawn(drop_acquire_after_delay(locks.clone(), name.clone(), round * 100 + nth)));
         for attempt in attempts.collect::<Vec<_>>() {
             *if attempt.await.unwrap() { &mut granted } else { &mut given_up } += 1;
         }
     }
-    takers.shutdown().await;
+    contenders.shutdown().await;
     println!("{granted} were granted, {given_up} were given up");
     assert!(given_up > 0, "all {granted} were granted");
     for name in [&name, &other_name] {
         eventually("no lock is left", || async { count_locks(&admin, name).await == 0 }).await;
     }
-    for nth in 0..NAMES {
+    for nth in 0..NAME_COUNT {
         let name = format!("{name}-{nth}");
         let free = [
             within("it is free", TIMEOUT, other.mutex(&name).acquire()).await.unwrap(),
@@ -47,18 +48,18 @@ async fn assert_dropped_acquires_leave_nothing(scope: Scope) {
     }
     for (locks, name) in [(locks, name), (other, other_name)] {
         within("it closes", TIMEOUT, locks.close()).await;
-        eventually("no connection is left", || async { count(&admin, &name).await == 0 }).await;
+        eventually("no connection is left", || async { count_sessions(&admin, &name).await == 0 }).await;
     }
 }
 
 /// Drops an acquire after a varying delay, or drops the guard if the lock is granted first. Returns whether it got a
 /// guard.
-async fn dropped(locks: Locks, name: String, nth: u64) -> bool {
-    let name = format!("{name}-{}", nth % NAMES);
+async fn drop_acquire_after_delay(locks: Locks, name: String, nth: u64) -> bool {
+    let name = format!("{name}-{}", nth % NAME_COUNT);
     // Multiples of the golden ratio are evenly distributed.
-    let moment = Duration::from_micros(nth * 618_034 % 1_000_000 / 25);
+    let delay = Duration::from_micros(nth * 618_034 % 1_000_000 / 25);
     let attempt = async {
-        match nth / NAMES % 4 {
+        match nth / NAME_COUNT % 4 {
             0 => locks.rw_lock(&name).read().await,
             1 => locks.rw_lock(&name).write().await,
             2 => locks.semaphore(&name, 2).acquire().await,
@@ -67,11 +68,11 @@ async fn dropped(locks: Locks, name: String, nth: u64) -> bool {
         .map(drop)
         .unwrap();
     };
-    tokio::time::timeout(moment, attempt).await.is_ok()
+    tokio::time::timeout(delay, attempt).await.is_ok()
 }
 
-/// Another client contends, so that waits begin and end.
-async fn take_turns(locks: Locks, name: String) {
+/// Acquires and releases the locks in a loop, so that the other client's waits begin and end.
+async fn contend(locks: Locks, name: String) {
     loop {
         let guards = (
             locks.mutex(&name).acquire().await.unwrap(),

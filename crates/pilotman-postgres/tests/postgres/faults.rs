@@ -8,13 +8,14 @@ use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
 use crate::common::{
-    Server, TIMEOUT, at, client, count, count_locks, eventually, kill, locks, ms, sessions, unique, value, within,
+    Server, TIMEOUT, client, count_locks, count_sessions, eventually, locks, ms, options_for_port, session_options,
+    terminate_sessions, unique, value, within,
 };
 
 const HEARTBEAT: Duration = Duration::from_millis(1000);
 
 fn with_short_heartbeat(postgres: pilotman_postgres::Postgres) -> pilotman_postgres::Postgres {
-    postgres.sessions(sessions(|options| options.heartbeat = HEARTBEAT))
+    postgres.sessions(session_options(|options| options.heartbeat = HEARTBEAT))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -25,8 +26,8 @@ async fn all_holds_of_a_killed_session_are_reported_at_once() {
     for nth in 0..20 {
         guards.push(locks.mutex(format!("{name}-{nth}")).acquire().await.unwrap());
     }
-    assert_eq!(count(&admin, &name).await, 1, "they live in one session");
-    kill(&admin, &name).await;
+    assert_eq!(count_sessions(&admin, &name).await, 1, "they live in one session");
+    terminate_sessions(&admin, &name).await;
     for guard in &guards {
         // The heartbeat is 5 s, so only the socket can report the loss this early.
         assert_eq!(within("the loss is reported", ms(3000), guard.lost()).await, LossReason::SessionEnded);
@@ -39,7 +40,7 @@ async fn all_holds_of_a_killed_session_are_reported_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_server_is_reported_within_twice_the_heartbeat() {
     let mut server = Cluster::start(&[]).unwrap();
-    let locks = locks(with_short_heartbeat(at(server.port())));
+    let locks = locks(with_short_heartbeat(options_for_port(server.port())));
     let guard = locks.mutex("m").acquire().await.unwrap();
     server.freeze().unwrap();
     let start = Instant::now();
@@ -60,7 +61,7 @@ async fn frozen_server_is_reported_within_twice_the_heartbeat() {
 async fn many_attempts_over_a_slow_link_lose_no_hold() {
     let (server, name) = (Server::get(), unique("far"));
     let proxy = Proxy::before(server.port()).unwrap();
-    let locks = locks(with_short_heartbeat(at(proxy.port())));
+    let locks = locks(with_short_heartbeat(options_for_port(proxy.port())));
     let held = locks.mutex(&name).acquire().await.unwrap();
     proxy.delay(ms(50), ms(50));
     let attempts: Vec<_> = (0..30)
@@ -78,7 +79,8 @@ async fn many_attempts_over_a_slow_link_lose_no_hold() {
 #[tokio::test(flavor = "multi_thread")]
 async fn short_stall_loses_nothing() {
     let mut server = Cluster::start(&[]).unwrap();
-    let locks = locks(at(server.port()).sessions(sessions(|options| options.heartbeat = ms(4000))));
+    let locks =
+        locks(options_for_port(server.port()).sessions(session_options(|options| options.heartbeat = ms(4000))));
     let guard = locks.mutex("m").acquire().await.unwrap();
     tokio::time::sleep(ms(1500)).await;
     server.freeze().unwrap();
@@ -95,10 +97,10 @@ fn pause_of_the_process_loses_nothing() {
     let server = Server::get();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let heartbeat = ms(2000);
-    let options = server.options("paused").sessions(sessions(|options| options.heartbeat = heartbeat));
+    let options = server.options("paused").sessions(session_options(|options| options.heartbeat = heartbeat));
     let locks = Locks::builder(PostgresBackend::new(options).unwrap()).runtime(runtime.handle().clone()).build();
     let guard = runtime.block_on(locks.mutex(unique("paused")).acquire()).unwrap();
-    // Block the only thread during the session's check, for longer than the server's time limit.
+    // Block the only thread during the session's ping, for longer than the server has to answer it.
     std::thread::sleep(heartbeat / 2 - ms(20));
     for _ in 0..40 {
         runtime.spawn(async { std::thread::sleep(ms(1)) });
@@ -112,7 +114,8 @@ fn pause_of_the_process_loses_nothing() {
 async fn cut_network_is_reported_and_its_session_ended() {
     let server = Cluster::start(&[]).unwrap();
     let proxy = Proxy::before(server.port()).unwrap();
-    let (cut, other) = (locks(with_short_heartbeat(at(proxy.port()))), locks(at(server.port())));
+    let (cut, other) =
+        (locks(with_short_heartbeat(options_for_port(proxy.port()))), locks(options_for_port(server.port())));
     let guard = cut.mutex("m").acquire().await.unwrap();
     proxy.cut(Cut::Reset);
     assert_eq!(within("the loss is reported", ms(3000), guard.lost()).await, LossReason::SessionEnded);
@@ -123,7 +126,7 @@ async fn cut_network_is_reported_and_its_session_ended() {
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_server_is_used_again() {
     let mut server = Cluster::start(&[]).unwrap();
-    let locks = locks(at(server.port()));
+    let locks = locks(options_for_port(server.port()));
     let guard = locks.mutex("m").fenced().unwrap().acquire().await.unwrap();
     let (before, other) = (guard.token(), locks.mutex("other").acquire().await.unwrap());
     server.kill().unwrap();
@@ -155,7 +158,7 @@ async fn waits_dropped_around_the_grant_leave_nothing() {
         next.release().await.unwrap();
     }
     eventually("nothing is locked", || async { count_locks(&admin, &name).await == 0 }).await;
-    assert!(count(&admin, &name).await <= 3, "sessions are used again");
+    assert!(count_sessions(&admin, &name).await <= 3, "sessions are used again");
 }
 
 /// A wait for a permit has more steps at which it can be dropped.
@@ -192,11 +195,11 @@ async fn permit_of_a_killed_session_is_found() {
     let lock = waiter.semaphore(&name, 1);
     let wait = tokio::spawn(async move { lock.acquire().await });
     tokio::time::sleep(ms(300)).await;
-    kill(&admin, &name).await;
+    terminate_sessions(&admin, &name).await;
     within("it is found", ms(5000), wait).await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// Clients with different numbers of permits count each other's holds.
+/// Clients with different numbers of permits count each other's holds. Each compares the total with its own limit.
 #[tokio::test(flavor = "multi_thread")]
 async fn caller_gets_no_permit_while_its_own_number_is_held() {
     let (server, name) = (Server::get(), unique("numbers"));
@@ -206,7 +209,7 @@ async fn caller_gets_no_permit_while_its_own_number_is_held() {
         five.push(locks.semaphore(&name, 5).try_acquire().await.unwrap().expect("five are free"));
     }
     assert!(locks.semaphore(&name, 5).try_acquire().await.unwrap().is_none());
-    assert!(locks.semaphore(&name, 2).try_acquire().await.unwrap().is_none(), "its two are among the five");
+    assert!(locks.semaphore(&name, 2).try_acquire().await.unwrap().is_none(), "five holders exceed a limit of two");
     for held in [4, 3, 2] {
         five.remove(0).release().await.unwrap();
         let more = locks.semaphore(&name, 2).try_acquire().await.unwrap();
@@ -270,14 +273,16 @@ async fn breaking_a_lock_lists_what_else_ends() {
 async fn wait_for_a_permit_replaces_its_silent_connection() {
     let (server, name) = (Server::get(), unique("gate"));
     let (admin, proxy) = (server.admin().await, Proxy::before(server.port()).unwrap());
-    let (holder, waiter) =
-        (locks(server.options("holder")), locks(with_short_heartbeat(at(proxy.port()).application_name(&name))));
+    let (holder, waiter) = (
+        locks(server.options("holder")),
+        locks(with_short_heartbeat(options_for_port(proxy.port()).application_name(&name))),
+    );
     let guard = holder.semaphore(&name, 1).acquire().await.unwrap();
     let lock = waiter.semaphore(&name, 1);
     let wait = tokio::spawn(async move { lock.acquire().await });
     let polls =
         format!("select 1 from pg_stat_activity where application_name='{name}' and query like 'select (select i %'");
-    eventually("the waiter has the gate", || async { value(&admin, &polls).await.is_some() }).await;
+    eventually("the waiter polls for a permit", || async { value(&admin, &polls).await.is_some() }).await;
     proxy.stick();
     guard.release().await.unwrap();
     within("the permit is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
@@ -287,7 +292,8 @@ async fn wait_for_a_permit_replaces_its_silent_connection() {
 async fn wait_ends_its_session_if_the_token_hangs() {
     let server = Cluster::start(&[]).unwrap();
     let (admin, blocker) = (client(server.port()).await, client(server.port()).await);
-    let (holder, waiter) = (locks(at(server.port())), locks(with_short_heartbeat(at(server.port()))));
+    let (holder, waiter) =
+        (locks(options_for_port(server.port())), locks(with_short_heartbeat(options_for_port(server.port()))));
     let guard = holder.mutex("m").fenced().unwrap().acquire().await.unwrap();
     let lock = waiter.mutex("m").fenced().unwrap();
     let wait = tokio::spawn(async move { lock.acquire().await });

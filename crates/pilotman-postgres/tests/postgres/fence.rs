@@ -8,11 +8,11 @@ use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
 use crate::common::{Server, TIMEOUT, assert_error, client, eventually, ms, unique, value, within};
 
-fn token(lock: &str, token: u64) -> Fence {
+fn fence_with_token(lock: &str, token: u64) -> Fence {
     Fence::new(lock, "redis/mutex", token).unwrap()
 }
 
-/// This is why reads must follow `admit`.
+/// The earlier holder can still commit while `admit` waits, so a transaction must read only after `admit`.
 #[tokio::test(flavor = "multi_thread")]
 async fn admit_waits_for_the_open_transaction_of_an_earlier_holder() {
     let server = Server::get();
@@ -24,7 +24,7 @@ async fn admit_waits_for_the_open_transaction_of_an_earlier_holder() {
 
     for level in [IsolationLevel::ReadCommitted, IsolationLevel::RepeatableRead] {
         let earlier = old.transaction().await.unwrap();
-        fence::admit(&earlier, &token(&lock, 7)).await.unwrap();
+        fence::admit(&earlier, &fence_with_token(&lock, 7)).await.unwrap();
         earlier.batch_execute(&format!("update {table} set total = total + 1")).await.unwrap();
 
         let before = value(&admin, &total).await;
@@ -35,7 +35,7 @@ async fn admit_waits_for_the_open_transaction_of_an_earlier_holder() {
             eventually("it waits", || async { value(&admin, &waits).await.as_deref() == Some("1") }).await;
             earlier.commit().await.unwrap();
         };
-        let newer = token(&lock, 8);
+        let newer = fence_with_token(&lock, 8);
         let both = async { tokio::join!(fence::admit(&later, &newer), commits) };
         let (admitted, ()) = within("both end", TIMEOUT, both).await;
         if matches!(level, IsolationLevel::ReadCommitted) {
@@ -69,13 +69,13 @@ async fn rows_can_hold_the_token_themselves() {
 async fn invalid_fences_are_refused() {
     let (mut client, schema) = (Server::get().admin().await, format!("empty_{}", std::process::id()));
     let transaction = client.transaction().await.unwrap();
-    let error = fence::admit(&transaction, &token("a", 1 << 63)).await.unwrap_err();
+    let error = fence::admit(&transaction, &fence_with_token("a", 1 << 63)).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["too large"]);
-    let error = fence::admit(&transaction, &token(&"x".repeat(3000), 1)).await.unwrap_err();
+    let error = fence::admit(&transaction, &fence_with_token(&"x".repeat(3000), 1)).await.unwrap_err();
     assert_error(&error, ErrorKind::InvalidName, &["2048 bytes"]);
     // Nothing was sent, so the transaction is still usable.
     transaction.batch_execute(&format!("create schema {schema}; set local search_path = {schema}")).await.unwrap();
-    let error = fence::admit(&transaction, &token("a", 1)).await.unwrap_err();
+    let error = fence::admit(&transaction, &fence_with_token("a", 1)).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["pilotman_fence is missing", "create_table"]);
     transaction.rollback().await.unwrap();
     tokio::time::timeout(ms(30_000), fence::create_table(&client)).await.unwrap().unwrap();

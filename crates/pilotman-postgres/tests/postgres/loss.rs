@@ -8,7 +8,7 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{Server, TIMEOUT, at, kill, locks, sessions, unique, within};
+use crate::common::{Server, TIMEOUT, locks, options_for_port, session_options, terminate_sessions, unique, within};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HEARTBEAT: Duration = Duration::from_secs(2);
@@ -20,7 +20,7 @@ async fn time_to_loss(guard: &Guard, start: Instant) -> Duration {
 }
 
 fn with_short_heartbeat(postgres: pilotman_postgres::Postgres) -> pilotman_postgres::Postgres {
-    postgres.sessions(sessions(|options| options.heartbeat = HEARTBEAT))
+    postgres.sessions(session_options(|options| options.heartbeat = HEARTBEAT))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -31,7 +31,7 @@ async fn terminated_session_is_reported_within_a_second() {
     for _ in 0..5 {
         let guard = locks.mutex(&name).acquire().await.unwrap();
         let start = Instant::now();
-        kill(&admin, &name).await;
+        terminate_sessions(&admin, &name).await;
         times.push(time_to_loss(&guard, start).await);
     }
     mostly_within("pg_terminate_backend", SECOND, &times);
@@ -40,8 +40,8 @@ async fn terminated_session_is_reported_within_a_second() {
 #[tokio::test(flavor = "multi_thread")]
 async fn server_that_ends_is_reported_within_a_second() {
     let mut server = Cluster::start(&[]).unwrap();
-    let locks = locks(at(server.port()));
-    for (how, end) in
+    let locks = locks(options_for_port(server.port()));
+    for (signal, stop_server) in
         [("SIGINT, a fast shutdown", Cluster::terminate as fn(&mut Cluster) -> _), ("SIGKILL", Cluster::kill)]
     {
         let mut times = Vec::new();
@@ -50,11 +50,11 @@ async fn server_that_ends_is_reported_within_a_second() {
             let start = Instant::now();
             let time_to_loss = tokio::spawn(async move { time_to_loss(&guard, start).await });
             // The call returns only after the server has exited, which may take longer.
-            tokio::task::block_in_place(|| end(&mut server)).unwrap();
+            tokio::task::block_in_place(|| stop_server(&mut server)).unwrap();
             times.push(time_to_loss.await.unwrap());
             server.restart().unwrap();
         }
-        mostly_within(how, SECOND, &times);
+        mostly_within(signal, SECOND, &times);
     }
 }
 
@@ -62,7 +62,7 @@ async fn server_that_ends_is_reported_within_a_second() {
 #[tokio::test(flavor = "multi_thread")]
 async fn server_that_is_frozen_is_reported_within_two_heartbeats() {
     let mut server = Cluster::start(&[]).unwrap();
-    let locks = locks(with_short_heartbeat(at(server.port())));
+    let locks = locks(with_short_heartbeat(options_for_port(server.port())));
     let mut times = Vec::new();
     for _ in 0..3 {
         let guard = within("it is free", TIMEOUT, locks.mutex("m").acquire()).await.unwrap();
@@ -81,7 +81,7 @@ async fn network_without_answers_is_reported_within_two_heartbeats() {
     let mut times = Vec::new();
     for (requests, replies) in [(Flow::Drop, Flow::Drop), (Flow::Pass, Flow::Drop), (Flow::Hold, Flow::Pass)] {
         let proxy = Proxy::before(server.port()).unwrap();
-        let locks = locks(with_short_heartbeat(at(proxy.port())));
+        let locks = locks(with_short_heartbeat(options_for_port(proxy.port())));
         let guard = locks.mutex(unique("cut")).acquire().await.unwrap();
         let start = Instant::now();
         proxy.requests(requests);
@@ -96,7 +96,8 @@ async fn network_without_answers_is_reported_within_two_heartbeats() {
 async fn lock_granted_to_a_disconnected_waiter_is_released() {
     let (server, name) = (Cluster::start(&[]).unwrap(), "silent");
     let proxy = Proxy::before(server.port()).unwrap();
-    let (silent, others) = (locks(with_short_heartbeat(at(proxy.port()))), locks(at(server.port())));
+    let (silent, others) =
+        (locks(with_short_heartbeat(options_for_port(proxy.port()))), locks(options_for_port(server.port())));
     let held = others.mutex(name).acquire().await.unwrap();
     let wait = |locks: &pilotman_core::Locks| {
         let mutex = locks.mutex(name);
@@ -106,9 +107,9 @@ async fn lock_granted_to_a_disconnected_waiter_is_released() {
     tokio::time::sleep(SECOND).await;
     proxy.stick();
     held.release().await.unwrap();
-    let (next, start) = (wait(&locks(at(server.port()))), Instant::now());
-    for later in [waiting, next] {
-        assert_eq!(within("it has its turn", TIMEOUT, later).await.unwrap(), Release::Released);
+    let (next, start) = (wait(&locks(options_for_port(server.port()))), Instant::now());
+    for waiter in [waiting, next] {
+        assert_eq!(within("the waiter gets the lock", TIMEOUT, waiter).await.unwrap(), Release::Released);
     }
     println!("free again after {:?}", start.elapsed());
     assert!(start.elapsed() < HEARTBEAT * 5, "{:?}", start.elapsed());

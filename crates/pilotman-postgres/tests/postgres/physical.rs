@@ -2,13 +2,13 @@
 
 use pilotman_core::{ErrorKind, Primitive, Release};
 
-use crate::common::{Server, TIMEOUT, assert_error, at, eventually, locks, unique, value, within};
+use crate::common::{Server, TIMEOUT, assert_error, eventually, locks, options_for_port, unique, value, within};
 
 /// The .NET library's keys for 511 names, as `[name, physical name]`. The physical name is omitted if it equals the
 /// name.
 #[test]
 fn names_are_those_of_the_dotnet_library() {
-    let locks = locks(at(1));
+    let locks = locks(options_for_port(1));
     for line in include_str!("../dotnet-names.jsonl").lines() {
         let row: Vec<String> = serde_json::from_str(line).unwrap();
         assert_eq!(locks.physical_name(&row[0], Primitive::Mutex).unwrap(), *row.last().unwrap(), "{:?}", row[0]);
@@ -16,7 +16,7 @@ fn names_are_those_of_the_dotnet_library() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lock_of_a_migration_is_named_by_its_key() {
+async fn physical_name_selects_the_lock_of_another_program() {
     let server = Server::get();
     let (migration, ours) = (server.admin().await, locks(server.options(&unique("physical"))));
     let physical = ours.with_physical_names();
@@ -24,7 +24,7 @@ async fn lock_of_a_migration_is_named_by_its_key() {
     for key in [(143_310_882_000 + i64::from(process)).to_string(), format!("-4711,{process}")] {
         value(&migration, &format!("select pg_advisory_lock({key})")).await;
         assert!(ours.list().await.unwrap().iter().any(|lock| lock.physical == key), "{key} is not listed");
-        assert!(ours.mutex(&key).try_acquire().await.unwrap().is_some(), "the name is another lock");
+        assert!(ours.mutex(&key).try_acquire().await.unwrap().is_some(), "as an ordinary name, it is another lock");
         let mutex = physical.mutex(&key);
         assert!(mutex.try_acquire().await.unwrap().is_none());
         let found = physical.inspect(&key, Primitive::Mutex).await.unwrap();
@@ -33,11 +33,11 @@ async fn lock_of_a_migration_is_named_by_its_key() {
         eventually("it waits", || async { physical.inspect(&key, Primitive::Mutex).await.unwrap().waiters == Some(1) })
             .await;
         value(&migration, &format!("select pg_advisory_unlock({key})")).await;
-        let guard = within("it follows", TIMEOUT, waiting).await.unwrap().unwrap();
+        let guard = within("the waiter gets the lock", TIMEOUT, waiting).await.unwrap().unwrap();
         let theirs = format!("select pg_try_advisory_lock({key})");
         assert_eq!(value(&migration, &theirs).await.as_deref(), Some("f"));
         assert_eq!(guard.release().await.unwrap(), Release::Released);
-        // Readers share the key with direct users of the server.
+        // Readers share the key with programs that call `pg_advisory_lock_shared` themselves.
         value(&migration, &format!("select pg_advisory_lock_shared({key})")).await;
         assert!(physical.rw_lock(&key).try_write().await.unwrap().is_none());
         physical.rw_lock(&key).try_read().await.unwrap().expect("readers share it").release().await.unwrap();

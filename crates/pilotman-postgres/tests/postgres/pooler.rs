@@ -6,21 +6,21 @@ use pilotman_postgres::Scope;
 use pilotman_postgres::tokio_postgres::{Config, NoTls};
 use pilotman_testkit::servers::postgres::{LOCKER, PASSWORD, PgBouncer, Pooling, Postgres as Cluster};
 
-use crate::common::{TIMEOUT, assert_error, at, client, eventually, locks, ms, value, within};
+use crate::common::{TIMEOUT, assert_error, client, eventually, locks, ms, options_for_port, value, within};
 
 /// The server would grant the same lock to all clients of one session.
 #[tokio::test(flavor = "multi_thread")]
 async fn transaction_pooler_is_detected_despite_the_options() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
-    let claimed = || locks(at(pool.port()).trust_pooler(true));
-    let error = within("an answer", TIMEOUT, claimed().mutex("m").acquire()).await.unwrap_err();
+    let trusting_locks = || locks(options_for_port(pool.port()).trust_pooler(true));
+    let error = within("an answer", TIMEOUT, trusting_locks().mutex("m").acquire()).await.unwrap_err();
     assert_error(
         &error,
         ErrorKind::Misconfigured,
         &["one session to several clients", "scope=transaction", "pool_mode"],
     );
-    assert_error(&claimed().check().await.unwrap_err(), ErrorKind::Misconfigured, &["several clients"]);
+    assert_error(&trusting_locks().check().await.unwrap_err(), ErrorKind::Misconfigured, &["several clients"]);
 }
 
 /// Changes the mode of a running pooler.
@@ -37,21 +37,21 @@ async fn statement_pooler_is_refused() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     set_mode(&pool, "statement").await;
-    let error = locks(at(pool.port()).scope(Scope::Transaction)).mutex("m").acquire().await.unwrap_err();
+    let error = locks(options_for_port(pool.port()).scope(Scope::Transaction)).mutex("m").acquire().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["statement mode", "pool_mode=transaction"]);
 }
 
-/// Each acquire repeats the check, which detects a pooler that changes its mode.
+/// Each acquire checks for a shared session, and so detects a pooler that changes its mode.
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_session_grants_no_lock_twice() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Session, &server).unwrap();
-    let clients = [(); 4].map(|()| locks(at(pool.port()).trust_pooler(true)));
+    let clients = [(); 4].map(|()| locks(options_for_port(pool.port()).trust_pooler(true)));
     for locks in &clients {
         locks.check().await.unwrap();
     }
     set_mode(&pool, "transaction").await;
-    let (mut found, mut guards) = (0, Vec::new());
+    let (mut refusals, mut guards) = (0, Vec::new());
     // At first, each client still has its old session.
     for locks in clients.iter().chain(&clients) {
         let attempts = [
@@ -65,7 +65,7 @@ async fn shared_session_grants_no_lock_twice() {
                 Ok(None) => {}
                 Err(error) => {
                     assert_error(&error, ErrorKind::Misconfigured, &["several clients"]);
-                    found += 1;
+                    refusals += 1;
                 }
             }
         }
@@ -74,7 +74,7 @@ async fn shared_session_grants_no_lock_twice() {
         let holders = guards.iter().filter(|(nth, guard)| *nth == lock && guard.state() == HoldState::Held).count();
         assert!(holders <= 1, "lock {lock} has {holders} holders");
     }
-    assert!(found > 0, "the pooler gave each client a session of its own after all");
+    assert!(refusals > 0, "the pooler gave each client a session of its own after all");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -82,9 +82,9 @@ async fn waits_behind_a_pooler_leave_its_sessions_to_others() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     let admin = client(server.port()).await;
-    let holder = locks(at(pool.port()).scope(Scope::Transaction));
+    let holder = locks(options_for_port(pool.port()).scope(Scope::Transaction));
     let guard = holder.mutex("m").acquire().await.unwrap();
-    let waiters: Vec<_> = (0..30).map(|_| locks(at(pool.port()).scope(Scope::Transaction))).collect();
+    let waiters: Vec<_> = (0..30).map(|_| locks(options_for_port(pool.port()).scope(Scope::Transaction))).collect();
     let waits: Vec<_> = waiters
         .iter()
         .map(|locks| locks.mutex("m"))
@@ -94,13 +94,13 @@ async fn waits_behind_a_pooler_leave_its_sessions_to_others() {
     let application = client(pool.port()).await;
     within("an application's query", ms(5000), application.simple_query("select 1")).await.unwrap();
     // Sample several times: on a busy machine, many attempts may run at once.
-    let mut least = u32::MAX;
+    let mut fewest_open = u32::MAX;
     for _ in 0..20 {
         let open = "select count(*) from pg_stat_activity where state='idle in transaction'";
-        least = least.min(value(&admin, open).await.unwrap().parse().unwrap());
+        fewest_open = fewest_open.min(value(&admin, open).await.unwrap().parse().unwrap());
         tokio::time::sleep(ms(30)).await;
     }
-    assert!(least < 10, "{least} transactions are open at any time, of which one holds");
+    assert!(fewest_open < 10, "{fewest_open} transactions are open at any time, but only one holds a lock");
     guard.release().await.unwrap();
     for wait in waits {
         within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap();
@@ -115,10 +115,10 @@ async fn doctor_reports_the_pooler() {
         PgBouncer::start(Pooling::Transaction, &server).unwrap(),
     );
     for (options, severity, expected_text) in [
-        (at(server.port()), Severity::Fine, "no pooler"),
-        (at(in_sessions.port()).trust_pooler(true), Severity::Note, "options claim"),
-        (at(in_transactions.port()).scope(Scope::Transaction), Severity::Warning, "each hold"),
-        (at(server.port()).scope(Scope::Transaction), Severity::Note, "own transaction"),
+        (options_for_port(server.port()), Severity::Fine, "no pooler"),
+        (options_for_port(in_sessions.port()).trust_pooler(true), Severity::Note, "options claim"),
+        (options_for_port(in_transactions.port()).scope(Scope::Transaction), Severity::Warning, "each hold"),
+        (options_for_port(server.port()).scope(Scope::Transaction), Severity::Note, "own transaction"),
     ] {
         let findings = locks(options).diagnose().await.unwrap();
         let finding = findings.iter().find(|finding| finding.about == "pooler").unwrap();
@@ -130,7 +130,7 @@ async fn doctor_reports_the_pooler() {
 async fn pooler_reports_wrong_password_as_permanent_and_outage_as_temporary() {
     let mut server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
-    let options = || at(pool.port()).scope(Scope::Transaction);
+    let options = || options_for_port(pool.port()).scope(Scope::Transaction);
     locks(options()).check().await.unwrap();
     assert_error(
         &locks(options().password("wrong")).check().await.unwrap_err(),
@@ -150,7 +150,7 @@ async fn sequence_ahead_of_the_clock_is_not_set() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     server.sql("create sequence pilotman_fencing_token start 8000000000000000").unwrap();
-    let locks = locks(at(pool.port()).scope(Scope::Transaction));
+    let locks = locks(options_for_port(pool.port()).scope(Scope::Transaction));
     locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
     // `setval` resets this count.
     assert_ne!(server.sql("select log_cnt from pilotman_fencing_token").unwrap().trim(), "0");
@@ -162,7 +162,7 @@ async fn session_checks_share_their_entries_in_the_statistics() {
     let server = Cluster::start(&["shared_preload_libraries=pg_stat_statements"]).unwrap();
     server.sql("create extension pg_stat_statements").unwrap();
     let pool = PgBouncer::start(Pooling::Session, &server).unwrap();
-    let clients = [(); 10].map(|()| locks(at(pool.port()).trust_pooler(true)));
+    let clients = [(); 10].map(|()| locks(options_for_port(pool.port()).trust_pooler(true)));
     for (nth, locks) in clients.iter().enumerate() {
         let mutex = locks.mutex(format!("m{nth}"));
         let guard = mutex.try_acquire().await.unwrap().unwrap();
@@ -180,7 +180,8 @@ async fn session_checks_share_their_entries_in_the_statistics() {
     assert!((1..clients.len()).contains(&entries), "{entries}");
 }
 
-/// The server would grant the lock again at once. A function that keeps a lock stands in for the session's other client.
+/// The server would grant the lock again at once. To simulate another client of the same session, the test replaces
+/// `set_config` with a function that also takes the lock.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: starts its own server"]
 async fn wait_is_refused_if_its_session_already_has_the_lock() {
@@ -192,7 +193,7 @@ async fn wait_is_refused_if_its_session_already_has_the_lock() {
     server.sql(sql).unwrap();
     let admin = client(server.port()).await;
     value(&admin, "select pg_advisory_lock(255)").await;
-    let mutex = locks(at(pool.port()).trust_pooler(true)).mutex("00000000000000ff");
+    let mutex = locks(options_for_port(pool.port()).trust_pooler(true)).mutex("00000000000000ff");
     let wait = tokio::spawn(async move { mutex.acquire().await });
     eventually("it waits", || async { value(&admin, "select 1 from pg_locks where not granted").await.is_some() })
         .await;

@@ -9,9 +9,13 @@ use pilotman_testkit::servers::postgres::{PgBouncer, Pooling, Postgres as Cluste
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::{Server, TIMEOUT, at, client, count_locks, eventually, locks, ms, sessions, unique, value, within};
+use crate::common::{
+    Server, TIMEOUT, client, count_locks, eventually, locks, ms, options_for_port, session_options, unique, value,
+    within,
+};
 
-/// Unanswered attempts count as holds, because the server grants a lock again to the same session.
+/// When the pool chooses a session, it must treat unanswered attempts as holds, because the server grants a lock again
+/// to the same session.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_attempts_exclude_each_other() {
     let server = Server::get();
@@ -23,14 +27,14 @@ async fn concurrent_attempts_exclude_each_other() {
         let (read, write) = tokio::join!(rw.try_read(), rw.try_write());
         assert!(!(read.unwrap().is_some() && write.unwrap().is_some()), "a reader beside a writer");
         // Different options use different local queues.
-        let (plain, fenced) = (locks.mutex(&name), locks.mutex(&name).fenced().unwrap());
-        let (one, two) = tokio::join!(plain.try_acquire(), fenced.try_acquire());
+        let (unfenced, fenced) = (locks.mutex(&name), locks.mutex(&name).fenced().unwrap());
+        let (one, two) = tokio::join!(unfenced.try_acquire(), fenced.try_acquire());
         assert!(!(one.unwrap().is_some() && two.unwrap().is_some()), "two holders");
     }
     let (name, locks) = (unique("waits"), locks(server.options("moment")));
     locks.check().await.unwrap();
-    let (plain, fenced) = (locks.mutex(&name), locks.mutex(&name).fenced().unwrap());
-    let both = tokio::time::timeout(ms(1000), async { tokio::join!(plain.acquire(), fenced.acquire()) }).await;
+    let (unfenced, fenced) = (locks.mutex(&name), locks.mutex(&name).fenced().unwrap());
+    let both = tokio::time::timeout(ms(1000), async { tokio::join!(unfenced.acquire(), fenced.acquire()) }).await;
     assert!(both.is_err(), "both waits were granted");
 }
 
@@ -40,7 +44,7 @@ async fn failed_inspection_loses_no_hold() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     admin.batch_execute("create role plain login password 'x'").await.unwrap();
-    let options = || at(server.port()).user("plain").password("x").scope(Scope::Transaction);
+    let options = || options_for_port(server.port()).user("plain").password("x").scope(Scope::Transaction);
     let (one, two) = (locks(options()), locks(options()));
     let guard = one.mutex("mine").acquire().await.unwrap();
     let PostgresKey::Pair(first, second) = PostgresKey::of_name("other") else { panic!("a short name") };
@@ -72,8 +76,8 @@ fn runtime_that_is_shut_down_is_a_loss() {
     });
 }
 
-/// A proxy that delivers the grant and the end of the connection together.
-async fn grants_and_closes(server: u16) -> u16 {
+/// Starts a proxy that closes the connection right after it forwards a grant. Returns the proxy's port.
+async fn start_closing_proxy(server: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -116,16 +120,16 @@ async fn pass_until_granted(mut client: TcpStream, mut server: TcpStream) -> std
 #[tokio::test(flavor = "multi_thread")]
 async fn loss_right_after_the_grant_is_reported() {
     let (server, name) = (Server::get(), unique("right-after"));
-    let port = grants_and_closes(server.port()).await;
-    let mut seen = 0;
+    let port = start_closing_proxy(server.port()).await;
+    let mut grants = 0;
     for round in 0..20 {
-        let locks = locks(at(port).application_name(&name));
+        let locks = locks(options_for_port(port).application_name(&name));
         // If the connection closes before the grant is read, the attempt fails.
         let Ok(Some(guard)) = locks.mutex(format!("{name}{round}")).try_acquire().await else { continue };
-        seen += 1;
+        grants += 1;
         within("the loss is reported", ms(3000), guard.lost()).await;
     }
-    assert!(seen > 0, "the end always came first");
+    assert!(grants > 0, "the connection always closed before the grant was read");
 }
 
 /// Stops a server process until this value is dropped.
@@ -144,26 +148,29 @@ impl Drop for StoppedProcess {
     }
 }
 
-/// Behind a pooler, a session's first process may later serve another client.
+/// Behind a pooler, the server process that a session started on may later serve another client.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_session_behind_a_pooler_ends_no_other_session() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
-    let (admin, innocent) = (client(server.port()).await, client(pool.port()).await);
-    let options = at(pool.port()).scope(Scope::Transaction).sessions(sessions(|options| options.heartbeat = ms(1000)));
+    let (admin, other_application) = (client(server.port()).await, client(pool.port()).await);
+    let options = options_for_port(pool.port())
+        .scope(Scope::Transaction)
+        .sessions(session_options(|options| options.heartbeat = ms(1000)));
     let locks = locks(options);
     locks.check().await.unwrap();
-    innocent.batch_execute("begin").await.unwrap();
+    other_application.batch_execute("begin").await.unwrap();
     let guard = locks.mutex("m").acquire().await.unwrap();
     let holder = value(&admin, "select pid from pg_locks where locktype='advisory'").await.unwrap();
     let stopped = StoppedProcess::new(holder);
     within("the loss is reported", TIMEOUT, guard.lost()).await;
     tokio::time::sleep(ms(3000)).await;
-    let alive = innocent.simple_query("select 1").await;
+    let alive = other_application.simple_query("select 1").await;
     drop(stopped);
     assert!(alive.is_ok(), "another application's transaction was ended");
-    let none = || async { value(&admin, "select 1 from pg_locks where locktype='advisory'").await.is_none() };
-    eventually("the pooler has ended ours", none).await;
+    let no_lock_is_left =
+        || async { value(&admin, "select 1 from pg_locks where locktype='advisory'").await.is_none() };
+    eventually("the pooler has ended the holder's session", no_lock_is_left).await;
 }
 
 /// A logout would queue behind the unanswered statement forever.
@@ -171,7 +178,9 @@ async fn lost_session_behind_a_pooler_ends_no_other_session() {
 async fn lost_session_closes_its_connection() {
     let server = Cluster::start(&[]).unwrap();
     let (admin, name) = (client(server.port()).await, unique("given-up"));
-    let options = at(server.port()).application_name(&name).sessions(sessions(|options| options.heartbeat = ms(500)));
+    let options = options_for_port(server.port())
+        .application_name(&name)
+        .sessions(session_options(|options| options.heartbeat = ms(500)));
     let locks = locks(options);
     let guard = locks.mutex("m").acquire().await.unwrap();
     let holder = value(&admin, "select pid from pg_locks where locktype='advisory'").await.unwrap();
@@ -196,16 +205,16 @@ async fn lost_session_closes_its_connection() {
 async fn unsuitable_sequence_is_refused_and_leaves_no_lock() {
     let (server, name) = (Server::get(), unique("sequence"));
     let admin = server.admin().await;
-    for (nth, how) in
+    for (nth, definition) in
         ["minvalue -10 start -10", "increment -1 minvalue 0 maxvalue 9 start 9", "cache 20", "maxvalue 9 cycle"]
             .iter()
             .enumerate()
     {
         let sequence = format!("public.s{}_{nth}", std::process::id());
-        admin.batch_execute(&format!("create sequence {sequence} {how}")).await.unwrap();
+        admin.batch_execute(&format!("create sequence {sequence} {definition}")).await.unwrap();
         let locks = locks(server.options(&name).token_sequence(&sequence).unwrap());
         let error = locks.mutex(&name).fenced().unwrap().try_acquire().await.unwrap_err();
-        assert!(error.to_string().contains("cache of 1"), "{how}: {error}");
+        assert!(error.to_string().contains("cache of 1"), "{definition}: {error}");
         eventually("nothing is left", || async { count_locks(&admin, &name).await == 0 }).await;
         admin.batch_execute(&format!("drop sequence {sequence}")).await.unwrap();
     }
@@ -216,7 +225,9 @@ async fn unsuitable_sequence_is_refused_and_leaves_no_lock() {
 async fn holds_never_share_a_transaction_on_a_runtime_with_threads() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
-    let options = at(server.port()).scope(Scope::Transaction).sessions(sessions(|options| options.warm = 64));
+    let options = options_for_port(server.port())
+        .scope(Scope::Transaction)
+        .sessions(session_options(|options| options.warm = 64));
     let backend = PostgresBackend::new(options).unwrap();
     let locks = Locks::builder(backend).runtime(tokio::runtime::Handle::current()).build();
     for round in 0..150 {
@@ -239,15 +250,16 @@ async fn holds_never_share_a_transaction_on_a_runtime_with_threads() {
 async fn zero_idle_timeout_does_not_spin() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
-    let locks = locks(at(server.port()).sessions(sessions(|options| options.idle = Duration::ZERO)));
+    let locks =
+        locks(options_for_port(server.port()).sessions(session_options(|options| options.idle = Duration::ZERO)));
     locks.check().await.unwrap();
-    let count = || async {
+    let count_commits = || async {
         value(&admin, "select pg_stat_clear_snapshot()").await;
         let sql = "select xact_commit from pg_stat_database where datname=current_database()";
         value(&admin, sql).await.unwrap().parse::<i64>().unwrap()
     };
-    let before = count().await;
+    let before = count_commits().await;
     tokio::time::sleep(ms(3000)).await;
-    let passed = count().await - before;
-    assert!(passed < 100, "{passed} transactions in 3 s of doing nothing");
+    let transactions = count_commits().await - before;
+    assert!(transactions < 100, "{transactions} transactions in 3 s of doing nothing");
 }

@@ -1,6 +1,8 @@
 //! Tests how holds and waits share the session pool.
 
-use crate::common::{Server, TIMEOUT, count, count_locks, eventually, locks, ms, sessions, unique, value, within};
+use crate::common::{
+    Server, TIMEOUT, count_locks, count_sessions, eventually, locks, ms, session_options, unique, value, within,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousand_holds_need_at_most_two_sessions() {
@@ -10,12 +12,12 @@ async fn thousand_holds_need_at_most_two_sessions() {
     for nth in 0..1000 {
         guards.push(locks.mutex(format!("{name}-{nth}")).acquire().await.unwrap());
     }
-    assert!(count(&admin, &name).await <= 2);
+    assert!(count_sessions(&admin, &name).await <= 2);
     assert_eq!(count_locks(&admin, &name).await, 1000);
     drop(guards);
     locks.close().await;
     eventually("all are released", || async { count_locks(&admin, &name).await == 0 }).await;
-    eventually("all sessions are closed", || async { count(&admin, &name).await == 0 }).await;
+    eventually("all sessions are closed", || async { count_sessions(&admin, &name).await == 0 }).await;
 }
 
 /// Readers of one process share a session, until a writer waits.
@@ -28,7 +30,7 @@ async fn readers_share_a_session_and_let_a_waiting_writer_go_first() {
     for _ in 0..20 {
         guards.push(readers.rw_lock(&name).read().await.unwrap());
     }
-    assert_eq!(count(&admin, &name).await, 1);
+    assert_eq!(count_sessions(&admin, &name).await, 1);
     let lock = writer.rw_lock(&name);
     let wait = tokio::spawn(async move { lock.write().await });
     eventually("the writer waits", || async { count_locks(&admin, "writer").await >= 1 }).await;
@@ -44,17 +46,17 @@ async fn waits_beyond_the_limit_queue_locally() {
     let (server, name) = (Server::get(), unique("bound"));
     let admin = server.admin().await;
     let holder = locks(server.options("holder"));
-    let few = locks(server.options(&name).sessions(sessions(|options| options.max_waiting = 3)));
+    let limited = locks(server.options(&name).sessions(session_options(|options| options.max_waiting = 3)));
     let names: Vec<_> = (0..10).map(|nth| format!("{name}-{nth}")).collect();
     let mut held = Vec::new();
     let mut waits = Vec::new();
     for name in &names {
         held.push(holder.mutex(name).acquire().await.unwrap());
-        let lock = few.mutex(name);
+        let lock = limited.mutex(name);
         waits.push(tokio::spawn(async move { lock.acquire().await }));
     }
     tokio::time::sleep(ms(500)).await;
-    assert!(count(&admin, &name).await <= 4, "three wait, and one tries");
+    assert!(count_sessions(&admin, &name).await <= 4, "three wait, and one tries");
     // Release the last lock first: the waits on the server must not block the queued ones.
     while let (Some(guard), Some(wait)) = (held.pop(), waits.pop()) {
         guard.release().await.unwrap();
@@ -62,12 +64,12 @@ async fn waits_beyond_the_limit_queue_locally() {
     }
 }
 
-/// Sessions without holds are closed after a while, except the warm ones.
+/// Sessions without holds are closed after a while, except for the minimum number that the pool keeps open (`warm`).
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_sessions_are_closed_except_the_warm_ones() {
     let (server, name) = (Server::get(), unique("idle"));
     let (admin, holder) = (server.admin().await, locks(server.options("holder")));
-    let locks = locks(server.options(&name).sessions(sessions(|options| options.idle = ms(300))));
+    let locks = locks(server.options(&name).sessions(session_options(|options| options.idle = ms(300))));
     let guards = [
         holder.mutex(format!("{name}-a")).acquire().await.unwrap(),
         holder.mutex(format!("{name}-b")).acquire().await.unwrap(),
@@ -79,16 +81,16 @@ async fn idle_sessions_are_closed_except_the_warm_ones() {
         .map(|suffix| locks.mutex(format!("{name}-{suffix}")))
         .map(|lock| tokio::spawn(async move { lock.acquire().await }))
         .into();
-    eventually("two wait", || async { count(&admin, &name).await >= 2 }).await;
+    eventually("two wait", || async { count_sessions(&admin, &name).await >= 2 }).await;
     for guard in guards {
         guard.release().await.unwrap();
     }
     for wait in waits {
         within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
     }
-    eventually("one is left", || async { count(&admin, &name).await == 1 }).await;
+    eventually("one is left", || async { count_sessions(&admin, &name).await == 1 }).await;
     tokio::time::sleep(ms(700)).await;
-    assert_eq!(count(&admin, &name).await, 1, "it stays warm");
+    assert_eq!(count_sessions(&admin, &name).await, 1, "it stays warm");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,7 +98,7 @@ async fn prepared_and_batched_attempts_each_get_their_own_result() {
     let (server, name) = (Server::get(), unique("batch"));
     let (admin, ours) = (server.admin().await, locks(server.options(&name)));
     let holder = locks(server.options("holder"));
-    // Both kinds of keys.
+    // Alternate between 64-bit keys and pairs of 32-bit keys.
     let name_of = |nth: u32| match nth % 2 {
         0 => format!("{name}-{nth}"),
         _ => format!("{:08x},{:08x}", std::process::id(), !nth),
@@ -124,15 +126,16 @@ async fn prepared_and_batched_attempts_each_get_their_own_result() {
 #[test]
 fn caller_that_blocks_after_sending_delays_nobody() {
     let (server, name) = (Server::get(), unique("blocked"));
-    let locks = locks(server.options(&name).sessions(sessions(|options| options.max_sessions = 1)));
+    let locks = locks(server.options(&name).sessions(session_options(|options| options.max_sessions = 1)));
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (blocked, mutex) = (runtime(), locks.mutex(format!("{name}-sent")));
     let held = blocked.block_on(locks.mutex(&name).acquire()).unwrap();
     let mut attempt = Box::pin(mutex.acquire());
     drop(blocked.block_on(async { futures_util::FutureExt::now_or_never(&mut attempt) }));
-    let pair = async || locks.mutex(format!("{name}-other")).acquire().await.unwrap().release().await.unwrap();
-    runtime().block_on(within("a runtime is blocked", TIMEOUT, pair()));
+    let acquire_and_release =
+        async || locks.mutex(format!("{name}-other")).acquire().await.unwrap().release().await.unwrap();
+    runtime().block_on(within("a runtime is blocked", TIMEOUT, acquire_and_release()));
     drop(blocked);
-    runtime().block_on(within("a runtime is gone", TIMEOUT, pair()));
+    runtime().block_on(within("a runtime is gone", TIMEOUT, acquire_and_release()));
     assert_eq!(runtime().block_on(held.release()).unwrap(), pilotman_core::Release::Released);
 }

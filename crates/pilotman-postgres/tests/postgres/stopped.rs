@@ -4,9 +4,11 @@ use pilotman_core::{Guard, Locks};
 use pilotman_testkit::proxy::{Flow, Proxy};
 use tokio::task::JoinHandle;
 
-use crate::common::{Server, TIMEOUT, at, count_locks, eventually, locks, ms, sessions, unique, value, within};
+use crate::common::{
+    Server, TIMEOUT, count_locks, eventually, locks, ms, options_for_port, session_options, unique, value, within,
+};
 
-fn start(locks: &Locks, kind: &'static str, name: &str) -> JoinHandle<Guard> {
+fn spawn_acquire(locks: &Locks, kind: &'static str, name: &str) -> JoinHandle<Guard> {
     let (locks, name) = (locks.clone(), name.to_owned());
     tokio::spawn(async move {
         let acquired = match kind {
@@ -20,12 +22,21 @@ fn start(locks: &Locks, kind: &'static str, name: &str) -> JoinHandle<Guard> {
 }
 
 /// Starts a wait behind its own proxy, and returns when the waiter is in the queue.
-async fn queue(server: &Server, kind: &'static str, name: &str, heartbeat: u64) -> (Proxy, String, JoinHandle<Guard>) {
+async fn queue_waiter(
+    server: &Server,
+    kind: &'static str,
+    name: &str,
+    heartbeat_ms: u64,
+) -> (Proxy, String, JoinHandle<Guard>) {
     let (proxy, application) = (Proxy::before(server.port()).unwrap(), unique("stopped"));
-    let options = at(proxy.port()).application_name(&application).connect_timeout(2 * TIMEOUT);
-    let wait = start(&locks(options.sessions(sessions(|options| options.heartbeat = ms(heartbeat)))), kind, name);
+    let options = options_for_port(proxy.port()).application_name(&application).connect_timeout(2 * TIMEOUT);
+    let wait = spawn_acquire(
+        &locks(options.sessions(session_options(|options| options.heartbeat = ms(heartbeat_ms)))),
+        kind,
+        name,
+    );
     let admin = server.admin().await;
-    // The first waiter for a permit polls while it holds the gate.
+    // The first waiter for a permit isn't blocked: it holds the lock at which the others queue, and polls.
     let sql = format!(
         "select 1 from pg_locks join pg_stat_activity using(pid) where locktype='advisory' \
          and application_name='{application}' and (not granted or state='idle')"
@@ -40,17 +51,20 @@ async fn stopped_waiter_loses_its_turn_and_queues_again() {
     let server = Server::get();
     let has_idle_timeout = "select current_setting('idle_session_timeout',true)";
     let permits = value(&server.admin().await, has_idle_timeout).await.map(|_| ("permit", "permit"));
-    for (holds, waits) in [("mutex", "mutex"), ("read", "write"), ("write", "read")].into_iter().chain(permits) {
-        let (others, name) = (locks(server.options("others")), unique(waits));
-        let guard = start(&others, holds, &name).await.unwrap();
-        let (proxy, _, stopped) = queue(&server, waits, &name, 2000).await;
+    for (holder_kind, waiter_kind) in
+        [("mutex", "mutex"), ("read", "write"), ("write", "read")].into_iter().chain(permits)
+    {
+        let (others, name) = (locks(server.options("others")), unique(waiter_kind));
+        let guard = spawn_acquire(&others, holder_kind, &name).await.unwrap();
+        let (proxy, _, stopped) = queue_waiter(&server, waiter_kind, &name, 2000).await;
         proxy.requests(Flow::Hold);
         proxy.replies(Flow::Hold);
         guard.release().await.unwrap();
-        let guard = within("another client gets the lock", TIMEOUT, start(&others, holds, &name)).await.unwrap();
+        let guard =
+            within("another client gets the lock", TIMEOUT, spawn_acquire(&others, holder_kind, &name)).await.unwrap();
         proxy.pass().unwrap();
         tokio::time::sleep(ms(300)).await;
-        assert!(!stopped.is_finished(), "{waits}: the expired grant must not end the wait");
+        assert!(!stopped.is_finished(), "{waiter_kind}: the expired grant must not end the wait");
         guard.release().await.unwrap();
         within("the waiter gets the lock", TIMEOUT, stopped).await.unwrap().finish().await.unwrap();
     }
@@ -62,8 +76,8 @@ async fn stopped_holder_keeps_the_lock_that_it_waited_for() {
     let server = Server::get();
     for kind in ["mutex", "permit"] {
         let (others, name) = (locks(server.options("others")), unique(kind));
-        let guard = start(&others, kind, &name).await.unwrap();
-        let (proxy, application, wait) = queue(&server, kind, &name, 2000).await;
+        let guard = spawn_acquire(&others, kind, &name).await.unwrap();
+        let (proxy, application, wait) = queue_waiter(&server, kind, &name, 2000).await;
         guard.release().await.unwrap();
         let _guard = within("the waiter gets the lock", TIMEOUT, wait).await.unwrap();
         proxy.requests(Flow::Hold);
@@ -72,18 +86,19 @@ async fn stopped_holder_keeps_the_lock_that_it_waited_for() {
     }
 }
 
-/// Unread notices would eventually fill the socket, and block the server process while it has its place.
+/// The server sends periodic notices during a wait. Unread, they would eventually fill the socket, and block the server
+/// process while it keeps its queue position.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: waits for twenty slices"]
 async fn stopped_waiter_leaves_the_queue_and_the_others_keep_their_order() {
     let (server, name) = (Server::get(), unique("long"));
     let admin = server.admin().await;
-    let guard = start(&locks(server.options("others")), "read", &name).await.unwrap();
-    let (_first_proxy, first_application, first) = queue(&server, "write", &name, 10_000).await;
-    let (proxy, application, _stopped) = queue(&server, "write", &name, 2000).await;
+    let guard = spawn_acquire(&locks(server.options("others")), "read", &name).await.unwrap();
+    let (_first_proxy, first_application, first) = queue_waiter(&server, "write", &name, 10_000).await;
+    let (proxy, application, _stopped) = queue_waiter(&server, "write", &name, 2000).await;
     proxy.requests(Flow::Hold);
     tokio::time::sleep(ms(8000)).await;
-    let (_last_proxy, _, last) = queue(&server, "write", &name, 10_000).await;
+    let (_last_proxy, _, last) = queue_waiter(&server, "write", &name, 10_000).await;
     eventually("the stopped waiter leaves", || async { count_locks(&admin, &application).await == 0 }).await;
     assert!(!first.is_finished() && !last.is_finished(), "the lock is still held");
     guard.release().await.unwrap();

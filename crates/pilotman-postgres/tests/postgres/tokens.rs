@@ -4,7 +4,9 @@ use pilotman_core::{ErrorKind, Locks};
 use pilotman_postgres::Scope;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
-use crate::common::{Server, TIMEOUT, assert_error, at, client, eventually, locks, ms, sessions, value, within};
+use crate::common::{
+    Server, TIMEOUT, assert_error, client, eventually, locks, ms, options_for_port, session_options, value, within,
+};
 
 async fn token(locks: &Locks, name: &str) -> u64 {
     let guard = within("a token", TIMEOUT, locks.mutex(name).fenced().unwrap().acquire()).await.unwrap();
@@ -18,9 +20,9 @@ async fn token(locks: &Locks, name: &str) -> u64 {
 async fn tokens_increase_across_server_crashes() {
     let mut server = Cluster::start(&[]).unwrap();
     for scope in [Scope::Session, Scope::Transaction] {
-        let mut last = token(&locks(at(server.port()).scope(scope)), "m").await;
+        let mut last = token(&locks(options_for_port(server.port()).scope(scope)), "m").await;
         for _ in 0..2 {
-            let holder = locks(at(server.port()).scope(scope));
+            let holder = locks(options_for_port(server.port()).scope(scope));
             let mut held = Vec::new();
             for nth in 0..3 {
                 held.push(holder.mutex(format!("m{nth}")).fenced().unwrap().acquire().await.unwrap());
@@ -30,7 +32,7 @@ async fn tokens_increase_across_server_crashes() {
             server.kill().unwrap();
             server.restart().unwrap();
             // A new client has seen none of these tokens.
-            let next = token(&locks(at(server.port()).scope(scope)), "m").await;
+            let next = token(&locks(options_for_port(server.port()).scope(scope)), "m").await;
             assert!(next > tokens[2], "{next} after {tokens:?}, {scope:?}");
             last = next;
         }
@@ -42,7 +44,7 @@ async fn dropped_or_reset_sequence_is_repaired() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     for scope in [Scope::Session, Scope::Transaction] {
-        let locks = locks(at(server.port()).scope(scope));
+        let locks = locks(options_for_port(server.port()).scope(scope));
         let mut last = token(&locks, "m").await;
         for change in [
             "drop sequence pilotman_fencing_token",
@@ -72,7 +74,7 @@ async fn role_that_may_only_use_the_sequence_gets_tokens_until_it_goes_back() {
     let sql = "create role plain login password 'x';create sequence pilotman_fencing_token;\
                grant usage on sequence pilotman_fencing_token to plain";
     admin.batch_execute(sql).await.unwrap();
-    let locks = locks(at(server.port()).user("plain").password("x"));
+    let locks = locks(options_for_port(server.port()).user("plain").password("x"));
     let tokens = [token(&locks, "m").await, token(&locks, "m").await];
     assert_eq!(tokens, [1, 2]);
     admin.batch_execute("alter sequence pilotman_fencing_token restart").await.unwrap();
@@ -88,13 +90,13 @@ async fn tokens_increase_across_mixed_client_versions() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     admin.batch_execute("create sequence pilotman_fencing_token start 1000").await.unwrap();
-    let older =
+    let old_client_token =
         || async { value(&admin, "select nextval('pilotman_fencing_token')").await.unwrap().parse::<u64>().unwrap() };
-    let mut last = older().await;
+    let mut last = old_client_token().await;
     for _ in 0..5 {
-        let ours = token(&locks(at(server.port())), "m").await;
+        let ours = token(&locks(options_for_port(server.port())), "m").await;
         assert!(ours > last, "{ours} after {last}");
-        last = older().await;
+        last = old_client_token().await;
         assert!(last > ours, "{last} after {ours}");
     }
 }
@@ -113,7 +115,9 @@ async fn stalled_setval_repeats_no_token() {
     admin.batch_execute(STALLING_SETVAL).await.unwrap();
     let blocked = async || value(&admin, "select count(*) from pg_locks where not granted").await.unwrap();
     for scope in [Scope::Session, Scope::Transaction] {
-        let options = at(server.port()).scope(scope).sessions(sessions(|options| options.heartbeat = TIMEOUT));
+        let options = options_for_port(server.port())
+            .scope(scope)
+            .sessions(session_options(|options| options.heartbeat = TIMEOUT));
         let (running, new) = (locks(options.clone()), locks(options));
         token(&running, "m").await;
         value(&admin, "select pg_advisory_lock(1)").await;
@@ -133,7 +137,7 @@ async fn stalled_setval_repeats_no_token() {
 #[ignore = "long: waits for half a heartbeat"]
 async fn locked_sequence_loses_no_hold() {
     let server = Cluster::start(&[]).unwrap();
-    let (admin, locks) = (client(server.port()).await, locks(at(server.port())));
+    let (admin, locks) = (client(server.port()).await, locks(options_for_port(server.port())));
     let guard = locks.mutex("kept").fenced().unwrap().acquire().await.unwrap();
     admin.batch_execute("begin;alter sequence pilotman_fencing_token cache 1").await.unwrap();
     let error = locks.mutex("m").fenced().unwrap().try_acquire().await.unwrap_err();

@@ -17,63 +17,65 @@ async fn setting(client: &Client, name: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn timeout_settings_are_restored() {
     let server = Server::get();
-    let (mut mine, holder) = (client(server.port()).await, locks(server.options("restored")));
+    let (mut connection, holder) = (client(server.port()).await, locks(server.options("restored")));
     for (lock, statement) in [("1010ms", "510ms"), ("30s", "1min"), ("0", "0"), ("2h", "3s")] {
         let name = unique("restored");
         let key = PostgresKey::of_name(&name);
-        let transaction = mine.transaction().await.unwrap();
+        let transaction = connection.transaction().await.unwrap();
         let set = format!("set local lock_timeout='{lock}';set local statement_timeout='{statement}'");
         transaction.batch_execute(&set).await.unwrap();
         assert!(lock_in(&transaction, key, Wait::For(ms(300))).await.unwrap());
-        let both = [
+        let timeouts = [
             setting(transaction.client(), "lock_timeout").await,
             setting(transaction.client(), "statement_timeout").await,
         ];
-        assert_eq!(both, [lock, statement]);
+        assert_eq!(timeouts, [lock, statement]);
         transaction.commit().await.unwrap();
         // They are also restored after a timeout.
         let guard = holder.mutex(&name).acquire().await.unwrap();
-        let transaction = mine.transaction().await.unwrap();
+        let transaction = connection.transaction().await.unwrap();
         transaction.batch_execute(&set).await.unwrap();
         assert!(!lock_in(&transaction, key, Wait::For(ms(50))).await.unwrap());
-        let both = [
+        let timeouts = [
             setting(transaction.client(), "lock_timeout").await,
             setting(transaction.client(), "statement_timeout").await,
         ];
-        assert_eq!(both, [lock, statement]);
+        assert_eq!(timeouts, [lock, statement]);
         assert_eq!(value(transaction.client(), "select 1").await.as_deref(), Some("1"), "it continues");
         transaction.commit().await.unwrap();
         guard.release().await.unwrap();
     }
     // Outside of a transaction.
-    mine.batch_execute("set lock_timeout='7s'").await.unwrap();
+    connection.batch_execute("set lock_timeout='7s'").await.unwrap();
     let key = PostgresKey::of_name(&unique("outside"));
-    assert!(lock_on(&mine, key, Wait::For(ms(300))).await.unwrap());
-    assert_eq!(setting(&mine, "lock_timeout").await, "7s");
-    assert!(unlock_on(&mine, key).await.unwrap());
+    assert!(lock_on(&connection, key, Wait::For(ms(300))).await.unwrap());
+    assert_eq!(setting(&connection, "lock_timeout").await, "7s");
+    assert!(unlock_on(&connection, key).await.unwrap());
 }
 
+/// A wait's time limit has millisecond precision, and a maximum.
 #[tokio::test(flavor = "multi_thread")]
 async fn milliseconds_count() {
     let server = Server::get();
-    let (mut mine, holder, name) = (client(server.port()).await, locks(server.options("millis")), unique("millis"));
+    let (mut connection, holder, name) =
+        (client(server.port()).await, locks(server.options("millis")), unique("millis"));
     let guard = holder.mutex(&name).acquire().await.unwrap();
-    let transaction = mine.transaction().await.unwrap();
+    let transaction = connection.transaction().await.unwrap();
     let start = Instant::now();
     assert!(!lock_in(&transaction, PostgresKey::of_name(&name), Wait::For(ms(300))).await.unwrap());
     assert!(start.elapsed() >= ms(300) && start.elapsed() < ms(3000), "{:?}", start.elapsed());
     transaction.rollback().await.unwrap();
     guard.release().await.unwrap();
-    let error = lock_on(&mine, PostgresKey::Big(1), Wait::For(Duration::from_secs(1 << 40))).await.unwrap_err();
+    let error = lock_on(&connection, PostgresKey::Big(1), Wait::For(Duration::from_secs(1 << 40))).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["longer than PostgreSQL can wait"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn multiple_locks_per_transaction() {
     let server = Server::get();
-    let (mut mine, locks) = (client(server.port()).await, locks(server.options("multiple")));
+    let (mut connection, locks) = (client(server.port()).await, locks(server.options("multiple")));
     let names = [unique("one"), unique("two")];
-    let transaction = mine.transaction().await.unwrap();
+    let transaction = connection.transaction().await.unwrap();
     for name in &names {
         assert!(lock_in(&transaction, PostgresKey::of_name(name), Wait::For(ms(1000))).await.unwrap());
     }
@@ -89,8 +91,8 @@ async fn multiple_locks_per_transaction() {
 #[tokio::test(flavor = "multi_thread")]
 async fn aborted_transaction_is_reported() {
     let server = Server::get();
-    let mut mine = client(server.port()).await;
-    let transaction = mine.transaction().await.unwrap();
+    let mut connection = client(server.port()).await;
+    let transaction = connection.transaction().await.unwrap();
     transaction.batch_execute("select 1/0").await.unwrap_err();
     for wait in [Wait::No, Wait::Forever] {
         let error = lock_in(&transaction, PostgresKey::Big(7), wait).await.unwrap_err();
@@ -104,8 +106,8 @@ async fn aborted_transaction_is_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn end_of_a_transaction_wakes_a_waiter() {
     let server = Server::get();
-    let (mut mine, locks, name) = (client(server.port()).await, locks(server.options("woken")), unique("woken"));
-    let transaction = mine.transaction().await.unwrap();
+    let (mut connection, locks, name) = (client(server.port()).await, locks(server.options("woken")), unique("woken"));
+    let transaction = connection.transaction().await.unwrap();
     assert!(lock_in(&transaction, PostgresKey::of_name(&name), Wait::No).await.unwrap());
     let lock = locks.mutex(&name);
     let wait = tokio::spawn(async move { lock.acquire().await });

@@ -20,7 +20,7 @@ fn oldest_and_newest_release_behave_alike() {
             "waiting::",
             "--include-ignored",
         ]);
-        // That test needs a standby, which only Debian's programs can create.
+        // The skipped test needs a standby, which only Debian's programs can create.
         tests.args(["--skip", "findings_appear_and_vanish"]).env(RELEASE_VARIABLE, release);
         assert!(tests.status().unwrap().success(), "{release}");
     }

@@ -7,12 +7,14 @@ use pilotman_postgres::Scope;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 use tokio::task::JoinHandle;
 
-use crate::common::{Server, TIMEOUT, at, client, count_locks, eventually, locks, ms, unique, value, within};
+use crate::common::{
+    Server, TIMEOUT, client, count_locks, eventually, locks, ms, options_for_port, unique, value, within,
+};
 
 /// Starts a wait for a lock that is held.
-type Start = fn(&Locks) -> JoinHandle<pilotman_core::Result<Guard>>;
+type SpawnWait = fn(&Locks) -> JoinHandle<pilotman_core::Result<Guard>>;
 
-const WAITS: [(&str, Start); 3] = [
+const WAITS: [(&str, SpawnWait); 3] = [
     ("mutex", |locks| {
         let lock = locks.mutex("m");
         tokio::spawn(async move { lock.acquire().await })
@@ -27,14 +29,15 @@ const WAITS: [(&str, Start); 3] = [
     }),
 ];
 
-/// The index waits for all older snapshots. If the holder creates it, a waiter's snapshot would block it forever.
+/// `CREATE INDEX CONCURRENTLY` waits for all older snapshots. If the holder runs it, a waiter's snapshot would block it
+/// forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn index_is_created_concurrently_while_others_wait() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     admin.batch_execute("create table t(a int)").await.unwrap();
     for scope in [Scope::Session, Scope::Transaction] {
-        let connect = || locks(at(server.port()).scope(scope));
+        let connect = || locks(options_for_port(server.port()).scope(scope));
         let (holder, waiters) = (connect(), [connect(), connect()]);
         let held = (
             holder.mutex("m").acquire().await.unwrap(),
@@ -75,7 +78,8 @@ async fn start(server: &Server, name: &str, count: usize, pause: Duration) -> Ve
     waits
 }
 
-/// When the lock is released, only some of the waiters are past their first slice.
+/// After 900 ms, a waiter keeps its position with helper locks instead of the server's queue. When the lock is
+/// released, only some of the waiters have reached that point.
 #[tokio::test(flavor = "multi_thread")]
 async fn long_waits_are_served_in_order() {
     let (server, name) = (Server::get(), unique("order"));
@@ -108,13 +112,14 @@ async fn long_waits_are_served_in_order() {
     panic!("{orders:?}");
 }
 
-/// The server lets readers in as soon as the writer leaves its queue, which it does within a second.
+/// The server lets readers in as soon as the writer leaves the server's queue. A waiting writer does so within a
+/// second, to drop its snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn reader_does_not_pass_writer_that_waits_for_seconds() {
     let server = Server::get();
-    // Other tests count the locks of other application names.
+    // Use a separate application name, because other tests count locks by that name.
     let [holder, writer, reader, other] = [(); 4].map(|()| locks(server.options("passes")));
-    // The outcome depends on a race.
+    // The outcome depends on a race, so run several trials.
     let mut trials = Vec::new();
     for _ in 0..6 {
         let name = unique("passes");
@@ -159,7 +164,8 @@ async fn reader_does_not_pass_writer_that_waits_for_seconds() {
 async fn wait_continues_when_the_server_ends_it() {
     let mut server = Cluster::start(&[]).unwrap();
     let mut admin = client(server.port()).await;
-    let (holder, waiter) = (locks(at(server.port())), locks(at(server.port()).application_name("waiter")));
+    let (holder, waiter) =
+        (locks(options_for_port(server.port())), locks(options_for_port(server.port()).application_name("waiter")));
     let guard = holder.mutex("m").acquire().await.unwrap();
     let lock = waiter.mutex("m");
     let wait = tokio::spawn(async move { lock.acquire().await });
@@ -189,9 +195,9 @@ async fn wait_continues_when_the_server_ends_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn long_waits_are_listed_as_waiters() {
     let server = Cluster::start(&[]).unwrap();
-    let holder = locks(at(server.port()));
+    let holder = locks(options_for_port(server.port()));
     let _held = (holder.mutex("m").acquire().await.unwrap(), holder.semaphore("m", 1).acquire().await.unwrap());
-    let waiters = [locks(at(server.port())), locks(at(server.port()))];
+    let waiters = [locks(options_for_port(server.port())), locks(options_for_port(server.port()))];
     let _waits: Vec<_> = [WAITS[0], WAITS[2]].iter().flat_map(|(_, start)| waiters.iter().map(start)).collect();
     for pause in [300, 2500] {
         tokio::time::sleep(ms(pause)).await;
@@ -200,7 +206,7 @@ async fn long_waits_are_listed_as_waiters() {
         let listed = holder.list().await.unwrap();
         let mutex = listed.iter().find(|lock| lock.name.as_deref() == Some("m")).unwrap();
         assert_eq!((mutex.holders.len(), mutex.waiters), (1, Some(2)), "{mutex:?}");
-        // This includes the permit, and the gate that the first waiter holds.
+        // The three are the mutex, the permit, and the lock at which the semaphore's waiters queue.
         assert_eq!(listed.len(), 3, "{listed:?}");
     }
 }
@@ -209,13 +215,13 @@ async fn long_waits_are_listed_as_waiters() {
 async fn batches_share_their_entries_in_the_statistics() {
     let server = Cluster::start(&["shared_preload_libraries=pg_stat_statements"]).unwrap();
     server.sql("create extension pg_stat_statements").unwrap();
-    let locks = locks(at(server.port()));
+    let locks = locks(options_for_port(server.port()));
     // Short and long names have different kinds of keys.
-    let pair = async |length: usize| {
+    let acquire_and_release = async |length: usize| {
         locks.mutex("m".repeat(length)).acquire().await.unwrap().release().await.unwrap();
     };
     for count in 2..40 {
-        futures_util::future::join_all((1..count).map(&pair)).await;
+        futures_util::future::join_all((1..count).map(&acquire_and_release)).await;
     }
     let sql = "select count(*) from pg_stat_statements where query like '%advisory%'";
     let entries: u32 = server.sql(sql).unwrap().trim().parse().unwrap();

@@ -12,7 +12,7 @@ use pilotman_testkit::servers::{Shared, is_skipped, shared};
 use tokio::runtime::Runtime;
 
 /// The maximum number of concurrent runs. Each has its own database.
-const RUNS: i64 = 64;
+const MAX_RUNS: i64 = 64;
 
 /// Where a run keeps its locks: `<server or pooler port>/<database>/<server port>`.
 struct Namespace<'a> {
@@ -22,9 +22,9 @@ struct Namespace<'a> {
 }
 
 impl<'a> Namespace<'a> {
-    fn parse(place: &'a str) -> Self {
+    fn parse(namespace: &'a str) -> Self {
         // Before a server runs, the suite only asks for the backend's capabilities.
-        match *place.split('/').collect::<Vec<_>>() {
+        match *namespace.split('/').collect::<Vec<_>>() {
             [port, database, server] => Self { port, database, server: server.parse().unwrap_or(1) },
             _ => Self { port: "1", database: DATABASE, server: 1 },
         }
@@ -68,10 +68,10 @@ impl Admin {
     }
 }
 
-/// A database that no other case uses for as long as the returned session lives.
-fn database(port: u16) -> (String, Admin) {
+/// Returns a database that no other case uses for as long as the returned session lives.
+fn reserve_database(port: u16) -> (String, Admin) {
     let admin = Admin::new(port, DATABASE);
-    for run in 0..RUNS {
+    for run in 0..MAX_RUNS {
         if admin.value(&format!("select pg_try_advisory_lock({run})")).as_deref() == Some("t") {
             let name = format!("run_{run}");
             if admin.value(&format!("select 1 from pg_database where datname='{name}'")).is_none() {
@@ -80,7 +80,7 @@ fn database(port: u16) -> (String, Admin) {
             return (name, admin);
         }
     }
-    panic!("{RUNS} runs at the same time");
+    panic!("{MAX_RUNS} runs at the same time");
 }
 
 /// Returns the fixture for a server or pooler of the test kit, or `None` if its tests are skipped.
@@ -88,10 +88,10 @@ pub(crate) fn server(name: &'static str, server: &'static str, scope: Scope) -> 
     if is_skipped(server) {
         return None;
     }
-    let under_test = UnderTest::new(name, move |place| Namespace::parse(place).connect(scope))
+    let under_test = UnderTest::new(name, move |namespace| Namespace::parse(namespace).connect(scope))
         .each_case(move || {
             let (first, last) = client_and_server_ports(&shared(server).expect(server));
-            let (database, admin) = database(last);
+            let (database, admin) = reserve_database(last);
             (format!("{first}/{database}/{last}"), Box::new(admin) as Box<dyn Any>)
         })
         .names(if scope == Scope::Transaction { 200 } else { 2000 })
@@ -110,11 +110,11 @@ fn client_and_server_ports(shared: &Shared) -> (u16, u16) {
 
 /// Ends the holder's session, as an administrator would.
 fn lose(hold: &LoseHold<'_>) -> bool {
-    let place = Namespace::parse(hold.place);
+    let namespace = Namespace::parse(hold.place);
     let Some((high, low)) = key_halves(hold.physical).filter(|_| hold.primitive == Primitive::Mutex) else {
         return false;
     };
-    let admin = Admin::new(place.server, place.database);
+    let admin = Admin::new(namespace.server, namespace.database);
     let sql = format!(
         "select pg_terminate_backend(pid) from pg_locks where locktype='advisory' and granted \
          and classid::int8={high} and objid::int8={low}"
@@ -132,9 +132,9 @@ fn key_halves(physical: &str) -> Option<(u32, u32)> {
 }
 
 /// Checks that the case's database has no locks left.
-fn assert_no_locks(place: &str) {
-    let place = Namespace::parse(place);
-    let admin = Admin::new(place.server, place.database);
+fn assert_no_locks(namespace: &str) {
+    let namespace = Namespace::parse(namespace);
+    let admin = Admin::new(namespace.server, namespace.database);
     let start = std::time::Instant::now();
     let sql = "select string_agg(l::text, '; ') from pg_locks l join pg_database d on d.oid=l.database \
                where locktype='advisory' and datname=current_database()";
