@@ -45,12 +45,13 @@ pub(crate) fn require_service<T, F>(answer: Answer<Response<T, F>>) -> Answer<Re
 pub(crate) fn require_lease<T, F>(id: &str, answer: Answer<Response<T, F>>) -> Answer<Response<T, F>> {
     let answer = require_service(answer)?;
     match answer.headers().get_optional_str(&LEASE_ID) {
-        Some(named) if named.eq_ignore_ascii_case(id) => Ok(answer),
+        Some(returned_id) if returned_id.eq_ignore_ascii_case(id) => Ok(answer),
         _ => Err(not_from_service(answer.status())),
     }
 }
 
-/// Returns the ETag of an upload. The SDK hides the other headers that would identify the service.
+/// Returns the ETag of an upload. A response without an ETag counts as not from the service, because the SDK hides the
+/// other headers that would identify the service.
 pub(crate) fn require_upload(etag: Answer<Option<Etag>>) -> Answer<String> {
     etag.map_err(check_error)?.map(String::from).ok_or_else(|| not_from_service(StatusCode::Created))
 }
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn only_response_of_service_is_a_success() {
+    fn success_must_come_from_the_service() {
         assert!(require_service(success(&[("x-ms-request-id", "1")])).is_ok());
         for given in [&[][..], &[("content-type", "text/html")], &[("x-ms-request-id", "")]] {
             let error = require_service(success(given)).unwrap_err();
@@ -106,13 +107,15 @@ mod tests {
     }
 
     #[test]
-    fn only_response_with_lease_id_is_a_lease() {
-        let signed = |id| [("x-ms-request-id", "1"), ("x-ms-lease-id", id)];
-        assert!(require_lease(ID, success(&signed(ID))).is_ok());
-        assert!(require_lease(ID, success(&signed("0000000A-0000-0000-0000-00000000000B"))).is_ok());
-        for given in
-            [&[("x-ms-request-id", "1")][..], &signed("0000000a-0000-0000-0000-00000000000c"), &signed(ID)[1..]]
-        {
+    fn lease_response_must_echo_the_lease_id() {
+        let service_headers = |id| [("x-ms-request-id", "1"), ("x-ms-lease-id", id)];
+        assert!(require_lease(ID, success(&service_headers(ID))).is_ok());
+        assert!(require_lease(ID, success(&service_headers("0000000A-0000-0000-0000-00000000000B"))).is_ok());
+        for given in [
+            &[("x-ms-request-id", "1")][..],
+            &service_headers("0000000a-0000-0000-0000-00000000000c"),
+            &service_headers(ID)[1..],
+        ] {
             assert!(require_lease(ID, success(given)).is_err(), "{given:?}");
         }
     }

@@ -101,7 +101,7 @@ fn lock_of(attempt: &Attempt) -> &Lock {
     attempt.spec.prepared()
 }
 
-/// Returns the state that the grant stored.
+/// Returns the lease state that `try_acquire` attached to the hold.
 fn lease_of(hold: &Holding) -> Result<&BlobLease> {
     hold.state().ok_or_else(|| Error::new(pilotman_core::ErrorKind::Internal, "the hold has no lease state"))
 }
@@ -121,9 +121,9 @@ async fn run_batch<T>(
     let limit = operation_limit(lease) * 3 / 4;
     let unanswered = || Err(Error::unavailable(format!("the request did not finish within {limit:?}")));
     let mut results: Vec<_> = requests.iter().map(|_| unanswered()).collect();
-    let numbered = requests.into_iter().enumerate().map(|(at, request)| async move { (at, request.await) });
-    let all = stream::iter(numbered).buffer_unordered(MAX_CONCURRENT).for_each(|(at, done)| {
-        results[at] = done;
+    let numbered = requests.into_iter().enumerate().map(|(index, request)| async move { (index, request.await) });
+    let all = stream::iter(numbered).buffer_unordered(MAX_CONCURRENT).for_each(|(index, done)| {
+        results[index] = done;
         ready(())
     });
     // Keep the responses that arrived before the limit.
@@ -147,7 +147,7 @@ impl Backend for AzureBackend {
         capabilities.lease = Some(LeaseBounds::new(Self::SHORTEST_LEASE, Self::LONGEST_LEASE, default));
         capabilities.loss = true;
         capabilities.cross_process = true;
-        // Waiters poll at this interval.
+        // After the lease has ended, a waiter polls within this time.
         capabilities.frees_dead_holder_within = Duration::from_secs(1);
         capabilities.inspect = true;
         capabilities.list = self.store.container().is_some();
@@ -190,12 +190,12 @@ impl Backend for AzureBackend {
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(async move {
-            let taken = self.in_flight.attempt(&self.store, attempt).await?;
-            Ok(match taken {
+            let acquired = self.in_flight.attempt(&self.store, attempt).await?;
+            Ok(match acquired {
                 // The lease starts when the engine makes the call, before the request is sent.
-                Some(taken) => Outcome::Granted(Grant {
-                    token: taken.token,
-                    state: Some(Box::new(taken.lease)),
+                Some(acquired) => Outcome::Granted(Grant {
+                    token: acquired.token,
+                    state: Some(Box::new(acquired.lease)),
                     ..Grant::default()
                 }),
                 None => Outcome::Contended { retry_after: None },

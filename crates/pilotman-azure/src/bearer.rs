@@ -24,7 +24,7 @@ const REFRESH_BEFORE: Duration = Duration::from_secs(5 * 60);
 const MIN_VALIDITY: Duration = Duration::from_secs(5);
 /// The time limit for a refresh while the last token is valid.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time limit if there is no valid token. Developer tools such as the Azure CLI take several seconds.
+/// The time limit for a refresh if there is no valid token. Developer tools such as the Azure CLI take several seconds.
 const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause between refreshes while the last token is valid.
 const REFRESH_PAUSE: Duration = Duration::from_secs(10);
@@ -51,7 +51,7 @@ struct State {
     request: Option<SharedRequest>,
     /// When the credential last responded, and its error if it failed.
     answered_at: Option<OffsetDateTime>,
-    failed: Option<Arc<SdkError>>,
+    last_error: Option<Arc<SdkError>>,
 }
 
 impl State {
@@ -107,18 +107,18 @@ impl Bearer {
         let valid_token = state.valid_token(now);
         if state.needs_refresh(now)
             && state.request.is_none()
-            && !(state.is_paused(now) && (valid_token.is_some() || state.failed.is_some()))
+            && !(state.is_paused(now) && (valid_token.is_some() || state.last_error.is_some()))
         {
             let limit = if valid_token.is_some() { REFRESH_TIMEOUT } else { FIRST_TOKEN_TIMEOUT };
             let (request, new_task) = self.new_request(state.scopes.clone(), limit);
             state.request = Some(request);
             task = Some(new_task);
         }
-        let next = match (valid_token, &state.request, &state.failed) {
+        let next = match (valid_token, &state.request, &state.last_error) {
             (Some(token), _, _) => Next::Ready(token),
             (None, Some(request), _) => Next::Wait(request.clone()),
             (None, None, Some(error)) => Next::Failed(error.clone()),
-            (None, None, None) => Next::Failed(Arc::new(failed("the credential returned an expired token"))),
+            (None, None, None) => Next::Failed(Arc::new(credential_error("the credential returned an expired token"))),
         };
         drop(state);
         if let Some(task) = task {
@@ -148,7 +148,7 @@ impl Bearer {
             let _ = sender.send(answer);
         };
         let ended = receiver.map(|answer| {
-            answer.unwrap_or_else(|_| Err(Arc::new(failed("the task that requests the token has ended"))))
+            answer.unwrap_or_else(|_| Err(Arc::new(credential_error("the task that requests the token has ended"))))
         });
         (ended.boxed().shared(), task)
     }
@@ -170,12 +170,12 @@ impl RequestGuard {
         match answer {
             Ok(token) => {
                 state.token = Some(token.clone());
-                (state.is_rejected, state.failed) = (false, None);
+                (state.is_rejected, state.last_error) = (false, None);
             }
             Err(error) => {
                 let error_text = failure::printable(&error.to_string());
                 tracing::warn!(error = %error_text, lock.backend = "azure", "can't refresh the Entra ID token yet");
-                state.failed = Some(error.clone());
+                state.last_error = Some(error.clone());
             }
         }
     }
@@ -195,7 +195,7 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn failed(why: &'static str) -> SdkError {
+fn credential_error(why: &'static str) -> SdkError {
     SdkError::with_message(SdkKind::Credential, why)
 }
 
@@ -208,7 +208,7 @@ fn timed_out(limit: Duration) -> SdkError {
 /// Copies a credential error for another caller. The copy always has the kind `Credential`, so it can't be mistaken for
 /// a storage service response.
 fn copy_error(error: &SdkError) -> SdkError {
-    let kind = if failure::is_temporary(error) { SdkKind::Io } else { SdkKind::Credential };
+    let kind = if failure::has_transient_cause(error) { SdkKind::Io } else { SdkKind::Credential };
     let text = error.to_string();
     SdkError::with_error(SdkKind::Credential, SdkError::with_message(kind, text.clone()), text)
 }
@@ -253,9 +253,9 @@ mod tests {
     }
 
     #[derive(Debug)]
-    struct Script(Mutex<(usize, VecDeque<Reply>)>);
+    struct ScriptedCredential(Mutex<(usize, VecDeque<Reply>)>);
 
-    impl Script {
+    impl ScriptedCredential {
         fn with_replies(replies: &[Reply]) -> (Arc<Self>, Arc<Bearer>) {
             let script = Arc::new(Self(Mutex::new((0, replies.iter().copied().collect()))));
             (script.clone(), Bearer::new(script))
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[async_trait::async_trait]
-    impl TokenCredential for Script {
+    impl TokenCredential for ScriptedCredential {
         async fn get_token(
             &self,
             scopes: &[&str],
@@ -304,7 +304,7 @@ mod tests {
         answer.map(|token| token.token.secret().to_owned())
     }
 
-    async fn wait_for_calls(script: &Script, times: usize) {
+    async fn wait_for_calls(script: &ScriptedCredential, times: usize) {
         tokio::time::timeout(TIMEOUT, async {
             while script.calls() < times {
                 tokio::task::yield_now().await;
@@ -322,7 +322,7 @@ mod tests {
 
     #[tokio::test]
     async fn token_is_requested_once_and_cached() {
-        let (script, bearer) = Script::with_replies(&[Reply::ValidFor(3600)]);
+        let (script, bearer) = ScriptedCredential::with_replies(&[Reply::ValidFor(3600)]);
         assert!(!bearer.has_token());
         let (one, other) = tokio::join!(token(&bearer), token(&bearer));
         assert_eq!((one.unwrap(), other.unwrap()), ("token-1".to_owned(), "token-1".to_owned()));
@@ -332,7 +332,7 @@ mod tests {
 
     #[tokio::test]
     async fn old_token_is_used_during_refresh() {
-        let (script, bearer) = Script::with_replies(&[Reply::ValidFor(60), Reply::Hang]);
+        let (script, bearer) = ScriptedCredential::with_replies(&[Reply::ValidFor(60), Reply::Hang]);
         assert_eq!(token(&bearer).await.unwrap(), "token-1");
         shift_last_response(&bearer, REFRESH_PAUSE);
         for _ in 0..3 {
@@ -345,7 +345,8 @@ mod tests {
 
     #[tokio::test]
     async fn new_token_replaces_old_one() {
-        let (script, bearer) = Script::with_replies(&[Reply::ValidFor(60), Reply::Refuse, Reply::ValidFor(3600)]);
+        let (script, bearer) =
+            ScriptedCredential::with_replies(&[Reply::ValidFor(60), Reply::Refuse, Reply::ValidFor(3600)]);
         assert_eq!(token(&bearer).await.unwrap(), "token-1");
         for times in [2, 3] {
             shift_last_response(&bearer, REFRESH_PAUSE);
@@ -358,7 +359,7 @@ mod tests {
 
     #[tokio::test]
     async fn token_of_abandoned_request_is_cached() {
-        let (script, bearer) = Script::with_replies(&[Reply::ValidFor(3600)]);
+        let (script, bearer) = ScriptedCredential::with_replies(&[Reply::ValidFor(3600)]);
         let mut first = Box::pin(bearer.get_token(&SCOPES, None));
         assert!(futures_util::poll!(first.as_mut()).is_pending());
         drop(first);
@@ -368,7 +369,7 @@ mod tests {
 
     #[tokio::test]
     async fn error_without_token_tells_whether_it_is_temporary() {
-        let (script, bearer) = Script::with_replies(&[Reply::Refuse, Reply::Unreachable]);
+        let (script, bearer) = ScriptedCredential::with_replies(&[Reply::Refuse, Reply::Unreachable]);
         for (times, is_temporary) in [(1, false), (1, false), (2, true)] {
             if times == 2 {
                 shift_last_response(&bearer, FIRST_TOKEN_PAUSE);
@@ -376,14 +377,14 @@ mod tests {
             let error = token(&bearer).await.unwrap_err();
             assert!(matches!(error.kind(), SdkKind::Credential), "{error}");
             assert!(failure::service_error(&error).is_none(), "not an error of the storage service");
-            assert_eq!(failure::is_temporary(&error), is_temporary, "{error}");
+            assert_eq!(failure::has_transient_cause(&error), is_temporary, "{error}");
             assert_eq!(script.calls(), times, "the credential is not called in quick succession");
         }
     }
 
     #[tokio::test]
     async fn rejected_token_is_not_sent_again() {
-        let (script, bearer) = Script::with_replies(&[Reply::ValidFor(3600), Reply::ValidFor(3600)]);
+        let (script, bearer) = ScriptedCredential::with_replies(&[Reply::ValidFor(3600), Reply::ValidFor(3600)]);
         assert_eq!(token(&bearer).await.unwrap(), "token-1");
         bearer.reject_token();
         assert_eq!(token(&bearer).await.unwrap(), "token-1", "a new token is not replaced");

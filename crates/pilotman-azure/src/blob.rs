@@ -19,13 +19,13 @@ pub(crate) use crate::answer::Answer;
 use crate::answer::{self, require_lease, require_service};
 
 /// The metadata key that marks a blob as created for a lock, as in the .NET library. Keys are case-insensitive.
-pub(crate) const MARK: &str = "__DistributedLock";
-/// The process that last wrote the blob, as shown to users.
-pub(crate) const OWNER: &str = "pilotman_owner";
-/// The last fencing token.
-pub(crate) const TOKEN: &str = "pilotman_token";
+pub(crate) const MARKER_KEY: &str = "__DistributedLock";
+/// The metadata key for the process that last wrote the blob, as shown to users.
+pub(crate) const OWNER_KEY: &str = "pilotman_owner";
+/// The metadata key for the last fencing token.
+pub(crate) const TOKEN_KEY: &str = "pilotman_token";
 /// The prefix of this crate's metadata keys.
-const PREFIX: &str = "pilotman_";
+const KEY_PREFIX: &str = "pilotman_";
 
 pub(crate) type Metadata = HashMap<String, String>;
 
@@ -47,20 +47,20 @@ pub(crate) struct Properties {
 impl Properties {
     /// Looks up a metadata value by its case-insensitive key.
     pub(crate) fn value(&self, name: &str) -> Option<&str> {
-        self.metadata.iter().find(|(given, _)| given.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+        self.metadata.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
 
     /// Returns whether the blob was created for a lock and contains nothing else. Requires an ETag, because without one
     /// the deletion could hit a newer blob.
     pub(crate) fn is_disposable(&self) -> bool {
-        self.value(MARK).is_some() && self.value(TOKEN).is_none() && self.size == 0 && !self.etag.is_empty()
+        self.value(MARKER_KEY).is_some() && self.value(TOKEN_KEY).is_none() && self.size == 0 && !self.etag.is_empty()
     }
 
     /// Returns whether the metadata identifies the blob as a lock.
     pub(crate) fn is_lock(&self) -> bool {
         self.metadata
             .keys()
-            .any(|name| name.eq_ignore_ascii_case(MARK) || name.to_ascii_lowercase().starts_with(PREFIX))
+            .any(|name| name.eq_ignore_ascii_case(MARKER_KEY) || name.to_ascii_lowercase().starts_with(KEY_PREFIX))
     }
 
     /// Returns whether holders write their names to the blob. They don't change the blobs of other programs.
@@ -70,7 +70,7 @@ impl Properties {
 
     /// Sets or removes a metadata entry.
     pub(crate) fn set(&mut self, name: &str, value: Option<String>) {
-        self.metadata.retain(|given, _| !given.eq_ignore_ascii_case(name));
+        self.metadata.retain(|key, _| !key.eq_ignore_ascii_case(name));
         self.metadata.extend(value.map(|value| (name.to_owned(), value)));
     }
 
@@ -104,7 +104,8 @@ impl Blob {
         Self { client, name }
     }
 
-    /// Acquires the lease, or restarts it if this id has it. Returns the blob's ETag and the service's time in seconds.
+    /// Acquires the lease, or restarts it if `id` is already the current lease id. Returns the blob's ETag and the
+    /// service's time in seconds.
     pub(crate) async fn acquire(&self, id: &str, lease: Option<Duration>) -> Answer<(String, u64)> {
         let options = BlobClientAcquireLeaseOptions { proposed_lease_id: Some(id.to_owned()), ..Default::default() };
         let answer = require_lease(id, self.client.acquire_lease(seconds(lease), Some(options)).await)?;
@@ -148,7 +149,7 @@ impl Blob {
 
     /// Deletes the blob and its lease if `etag` still matches. Without a lease id, fails if the blob is leased.
     pub(crate) async fn delete(&self, id: Option<&str>, etag: &str) -> Answer<()> {
-        // No blob has an empty ETag, so that never matches.
+        // No blob has an empty ETag, so an empty `etag` deletes nothing.
         let options = BlobClientDeleteOptions {
             lease_id: id.map(str::to_owned),
             if_match: Some(Etag::from(etag.to_owned())),
@@ -203,11 +204,13 @@ mod tests {
             etag: "\"0x1\"".to_owned(),
             ..Properties::default()
         };
-        assert!(properties(&["__distributedlock", OWNER], 0).is_disposable());
-        let untagged = Properties { etag: String::new(), ..properties(&[MARK], 0) };
+        assert!(properties(&["__distributedlock", OWNER_KEY], 0).is_disposable());
+        let untagged = Properties { etag: String::new(), ..properties(&[MARKER_KEY], 0) };
         assert!(!untagged.is_disposable(), "without an ETag, the deletion could hit a newer blob");
-        assert!(!properties(&[MARK], 1).is_disposable() && !properties(&[MARK, TOKEN], 0).is_disposable());
-        assert!(!properties(&[OWNER], 0).is_disposable() && properties(&["Pilotman_Token"], 0).is_lock());
+        assert!(
+            !properties(&[MARKER_KEY], 1).is_disposable() && !properties(&[MARKER_KEY, TOKEN_KEY], 0).is_disposable()
+        );
+        assert!(!properties(&[OWNER_KEY], 0).is_disposable() && properties(&["Pilotman_Token"], 0).is_lock());
         assert!(!properties(&["x"], 0).is_lock() && properties(&["__DISTRIBUTEDLOCK"], 0).is_lock());
     }
 }

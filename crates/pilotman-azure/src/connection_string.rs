@@ -23,23 +23,23 @@ impl ConnectionString {
     /// Parses `Name=value;Name=value`. Errors contain no part of the text, except for known names.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let mut parsed = Self::default();
-        let mut seen = Vec::new();
+        let mut seen_names = Vec::new();
         for part in unquote(text).split(';').map(str::trim).filter(|part| !part.is_empty()) {
             let Some((name, value)) = part.split_once('=') else {
                 return Err(invalid("has a part that is not Name=value"));
             };
             let (name, value) = (name.trim().to_ascii_lowercase(), value.trim());
-            if seen.contains(&name) {
+            if seen_names.contains(&name) {
                 return Err(invalid("has the same name twice"));
             }
-            let given = || Some(value.to_owned()).filter(|value| !value.is_empty());
+            let non_empty_value = || Some(value.to_owned()).filter(|value| !value.is_empty());
             match name.as_str() {
-                "accountname" => parsed.account = given(),
-                "accountkey" => parsed.key = given(),
-                "sharedaccesssignature" => parsed.sas = given(),
-                "blobendpoint" => parsed.blob_endpoint = given(),
-                "defaultendpointsprotocol" => parsed.protocol = given(),
-                "endpointsuffix" => parsed.suffix = given(),
+                "accountname" => parsed.account = non_empty_value(),
+                "accountkey" => parsed.key = non_empty_value(),
+                "sharedaccesssignature" => parsed.sas = non_empty_value(),
+                "blobendpoint" => parsed.blob_endpoint = non_empty_value(),
+                "defaultendpointsprotocol" => parsed.protocol = non_empty_value(),
+                "endpointsuffix" => parsed.suffix = non_empty_value(),
                 "usedevelopmentstorage" => parsed.emulator = value.eq_ignore_ascii_case("true"),
                 "developmentstorageproxyuri" if !value.is_empty() => {
                     return Err(invalid("has a proxy for the emulator, which is not supported")
@@ -48,7 +48,7 @@ impl ConnectionString {
                 // Ignore other services of the account and secondary endpoints.
                 _ => {}
             }
-            seen.push(name);
+            seen_names.push(name);
         }
         let has_location = parsed.account.is_some() || parsed.blob_endpoint.is_some();
         match parsed.emulator || has_location {
@@ -73,8 +73,8 @@ impl ConnectionString {
     }
 }
 
-fn invalid(what: &str) -> Error {
-    Error::misconfigured(format!("the connection string {what}"))
+fn invalid(problem: &str) -> Error {
+    Error::misconfigured(format!("the connection string {problem}"))
 }
 
 #[cfg(test)]
@@ -92,7 +92,7 @@ mod tests {
             Access::Sas(_) => "sas",
             Access::Identity(_) => "identity",
         };
-        match azure.place {
+        match azure.location {
             BlobLocation::Endpoint { endpoint, account, .. } => (endpoint.to_string(), account, access),
             _ => unreachable!("a connection string has an endpoint"),
         }
@@ -105,8 +105,8 @@ mod tests {
         assert_eq!(parse_parts(usual), ("https://contoso.blob.core.windows.net/".into(), "contoso".into(), "key"));
         let sas = "BlobEndpoint=https://contoso.blob.core.windows.net/;QueueEndpoint=https://q/;SharedAccessSignature=sv=1&sp=rwd&sig=x";
         assert_eq!(parse_parts(sas), ("https://contoso.blob.core.windows.net/".into(), "contoso".into(), "sas"));
-        let own = "accountname=contoso;accountkey=c2VjcmV0;blobendpoint=https://blobs.example";
-        assert_eq!(parse_parts(own), ("https://blobs.example/".into(), "contoso".into(), "key"));
+        let custom_endpoint = "accountname=contoso;accountkey=c2VjcmV0;blobendpoint=https://blobs.example";
+        assert_eq!(parse_parts(custom_endpoint), ("https://blobs.example/".into(), "contoso".into(), "key"));
         let emulator = ("http://127.0.0.1:10000/devstoreaccount1".into(), "devstoreaccount1".into(), "key");
         assert_eq!(parse_parts("UseDevelopmentStorage=true"), emulator);
         assert_eq!(

@@ -21,13 +21,13 @@ use crate::sas::Sas;
 use crate::store::{Store, with_limit};
 
 /// An ETag that no blob has.
-const NO_ETAG: &str = "\"0x0\"";
+const IMPOSSIBLE_ETAG: &str = "\"0x0\"";
 const HAS_POLICY: HeaderName = HeaderName::from_static("x-ms-has-immutability-policy");
 const HAS_LEGAL_HOLD: HeaderName = HeaderName::from_static("x-ms-has-legal-hold");
 const HAS_VERSION_POLICIES: HeaderName = HeaderName::from_static("x-ms-immutable-storage-with-versioning-enabled");
 /// When the service responded, by its own clock.
 const DATE: HeaderName = HeaderName::from_static("date");
-/// The limit for the first request. If that fails, no others are sent.
+/// The time limit for the first request. If that fails, no others are sent.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Azure rejects signatures that are older than this, in seconds.
 const MAX_SIGNATURE_AGE: i64 = 15 * 60;
@@ -40,10 +40,10 @@ const SAS_EXPIRY_WARNING: i64 = 7 * 24 * 60 * 60;
 pub(crate) async fn diagnose(store: &Store) -> Result<Vec<Finding>> {
     with_limit(store, FIRST_REQUEST_TIMEOUT, inspect::check(store)).await?;
     let mut findings = vec![Finding::fine("use", "the container is reachable and usable")];
-    findings.push(transport(store));
+    findings.push(check_transport(store));
     findings.extend(check_credential(store));
-    container(store, &mut findings).await;
-    findings.push(soft_delete(store).await);
+    check_container(store, &mut findings).await;
+    findings.push(check_soft_delete(store).await);
     findings.push(check_permissions(store).await?);
     findings.extend(check_listing(store).await);
     findings.push(check_lease_expiry(store));
@@ -59,8 +59,8 @@ pub(crate) async fn diagnose(store: &Store) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-fn transport(store: &Store) -> Finding {
-    let BlobLocation::Endpoint { endpoint, .. } = &store.options.place else {
+fn check_transport(store: &Store) -> Finding {
+    let BlobLocation::Endpoint { endpoint, .. } = &store.options.location else {
         return Finding::note("client", "the retries and timeouts of a client that the program supplies are unknown")
             .advice("let it give up within a few seconds, since a lease lasts 15 s to 60 s");
     };
@@ -112,7 +112,7 @@ fn check_sas(sas: &Sas, now: OffsetDateTime) -> Vec<Finding> {
 }
 
 /// Checks the container's immutability policies, and uses the same response to check for clock skew.
-async fn container(store: &Store, findings: &mut Vec<Finding>) {
+async fn check_container(store: &Store, findings: &mut Vec<Finding>) {
     let Some(container) = store.container() else {
         return findings.push(Finding::note(
             "container",
@@ -127,12 +127,12 @@ async fn container(store: &Store, findings: &mut Vec<Finding>) {
                 .push(Finding::note("immutability", format!("can't check for immutability policies: {why}")));
         }
     };
-    findings.push(immutability(found.headers()));
-    findings.push(clock(found.headers(), matches!(store.options.access, Access::Key(_))));
+    findings.push(check_immutability(found.headers()));
+    findings.push(check_clock(found.headers(), matches!(store.options.access, Access::Key(_))));
 }
 
 /// Checks for container-level immutability policies. The response doesn't cover individual blobs or versions.
-fn immutability(headers: &Headers) -> Finding {
+fn check_immutability(headers: &Headers) -> Finding {
     let is_enabled = |name| headers.get_optional_str(&name).is_some_and(|value| value.eq_ignore_ascii_case("true"));
     let what = match (is_enabled(HAS_POLICY), is_enabled(HAS_LEGAL_HOLD)) {
         (true, _) => "an immutability policy",
@@ -158,7 +158,7 @@ fn immutability(headers: &Headers) -> Finding {
     .advice("use a container without policies and legal holds")
 }
 
-fn clock(headers: &Headers, is_signed: bool) -> Finding {
+fn check_clock(headers: &Headers, uses_shared_key: bool) -> Finding {
     let service_time = headers.get_optional_str(&DATE).and_then(|date| parse_rfc7231(date).ok());
     let Some(service_time) = service_time else { return Finding::note("clock", "the service doesn't report its time") };
     let ahead = (service_time - OffsetDateTime::from(SystemTime::now())).whole_seconds();
@@ -168,7 +168,7 @@ fn clock(headers: &Headers, is_signed: bool) -> Finding {
     let what = format!("the clock of this machine is {} s {side} that of the service", ahead.abs());
     match skew {
         ..=2 => Finding::fine("clock", "the clock of this machine agrees with that of the service"),
-        _ if skew >= MAX_SIGNATURE_AGE && is_signed => {
+        _ if skew >= MAX_SIGNATURE_AGE && uses_shared_key => {
             Finding::problem("clock", what + ", which rejects its signatures").advice("correct the clock")
         }
         _ if skew >= MAX_CLOCK_DIFFERENCE => Finding::warning("clock", what).advice(
@@ -179,7 +179,7 @@ fn clock(headers: &Headers, is_signed: bool) -> Finding {
 }
 
 /// Checks whether deleted blobs are kept for a while.
-async fn soft_delete(store: &Store) -> Finding {
+async fn check_soft_delete(store: &Store) -> Finding {
     const ADVICE: &str = "keep the blobs (keep-blobs=true), or disable soft delete for this account";
     if store.keeps_blobs() {
         return Finding::fine("soft delete", "the blobs of locks are never deleted");
@@ -217,7 +217,7 @@ async fn check_permissions(store: &Store) -> Result<Finding> {
         ("read blobs", blob.properties().await.map(drop)),
         ("lease blobs", blob.release(&id).await),
         ("write blobs", probe_write(&blob, &id).await),
-        ("delete blobs", blob.delete(Some(&id), NO_ETAG).await),
+        ("delete blobs", blob.delete(Some(&id), IMPOSSIBLE_ETAG).await),
     ];
     let mut denied = Vec::new();
     for (right, answer) in answers {
@@ -243,7 +243,7 @@ async fn check_permissions(store: &Store) -> Result<Finding> {
 
 /// Sends a write that can't succeed, because no blob has this ETag.
 async fn probe_write(blob: &Blob, id: &str) -> azure_core::Result<()> {
-    blob.write(Some(id), NO_ETAG, &Metadata::new()).await.map(drop)
+    blob.write(Some(id), IMPOSSIBLE_ETAG, &Metadata::new()).await.map(drop)
 }
 
 /// Checks the permission to list locks.
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn clock_difference_sets_severity() {
-        for (off, is_signed, severity) in [
+        for (offset, uses_shared_key, severity) in [
             (0, true, Severity::Fine),
             (30, true, Severity::Note),
             (-120, true, Severity::Warning),
@@ -283,12 +283,13 @@ mod tests {
             (-3600, false, Severity::Warning),
         ] {
             let mut headers = Headers::new();
-            headers.insert(DATE, to_rfc7231(&(OffsetDateTime::now_utc() + azure_core::time::Duration::seconds(off))));
-            let finding = clock(&headers, is_signed);
-            assert_eq!(finding.severity, severity, "{off}: {finding}");
-            assert!(off <= 1 || finding.what.contains("behind"), "{finding}");
+            headers
+                .insert(DATE, to_rfc7231(&(OffsetDateTime::now_utc() + azure_core::time::Duration::seconds(offset))));
+            let finding = check_clock(&headers, uses_shared_key);
+            assert_eq!(finding.severity, severity, "{offset}: {finding}");
+            assert!(offset <= 1 || finding.what.contains("behind"), "{finding}");
         }
-        assert_eq!(clock(&Headers::new(), true).severity, Severity::Note);
+        assert_eq!(check_clock(&Headers::new(), true).severity, Severity::Note);
     }
 
     #[test]
@@ -301,11 +302,11 @@ mod tests {
             for (value, severity) in [("true", severity), ("false", Severity::Fine)] {
                 let mut headers = Headers::new();
                 headers.insert(name, value);
-                let finding = immutability(&headers);
+                let finding = check_immutability(&headers);
                 assert_eq!(finding.severity, severity, "{name}: {finding}");
             }
         }
-        assert_eq!(immutability(&Headers::new()).severity, Severity::Fine);
+        assert_eq!(check_immutability(&Headers::new()).severity, Severity::Fine);
     }
 
     #[test]

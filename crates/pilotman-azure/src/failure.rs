@@ -10,7 +10,7 @@ use pilotman_core::Error;
 use crate::answer::NotFromService;
 
 /// The maximum number of characters of external text to quote in an error.
-const MAX_CHARS: usize = 300;
+const MAX_QUOTED_CHARS: usize = 300;
 
 /// The status and the error code of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,18 +86,18 @@ pub(crate) fn is_transient(error: &SdkError) -> bool {
 }
 
 /// Returns whether a credential that failed may succeed a moment later, because only its connection failed.
-pub(crate) fn is_temporary(error: &SdkError) -> bool {
+pub(crate) fn has_transient_cause(error: &SdkError) -> bool {
     let inner = || error.get_ref().and_then(|inner| inner.downcast_ref::<SdkError>());
-    is_transient(error) || inner().is_some_and(is_temporary)
+    is_transient(error) || inner().is_some_and(has_transient_cause)
 }
 
-fn is_foreign(error: &SdkError) -> bool {
+fn is_not_from_service(error: &SdkError) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<NotFromService>())
 }
 
 /// Returns whether the credential may be the cause. An administrator can correct that by granting a permission or
 /// renewing a secret.
-pub(crate) fn is_refusal(error: &SdkError) -> bool {
+pub(crate) fn is_auth_failure(error: &SdkError) -> bool {
     matches!(error.kind(), SdkKind::Credential)
         || service_error(error).is_some_and(|response| matches!(response.status, 401 | 403))
 }
@@ -108,39 +108,39 @@ pub(crate) fn not_signed(error: Error) -> SdkError {
     SdkError::with_error(SdkKind::Credential, error, text)
 }
 
-/// Returns the error for the caller. `what` is the failed action, such as "can't acquire the lease".
-pub(crate) fn error(what: &str, error: &SdkError) -> Error {
+/// Returns the error for the caller. `action` is the failed action, such as "can't acquire the lease".
+pub(crate) fn error(action: &str, error: &SdkError) -> Error {
     if let Some(source_error) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         return source_error.clone().no_effect(true);
     }
     match error.kind() {
         SdkKind::HttpResponse { status, .. } => {
-            response_error(what, *status, service_error(error).map_or("", |response| response.code))
+            response_error(action, *status, service_error(error).map_or("", |response| response.code))
         }
         SdkKind::Connection => match tls_problem(error) {
-            Some((why, advice)) => Error::misconfigured(format!("{what}: {why}")).with_advice(advice),
-            None => Error::unavailable(format!("{what}: the service is unreachable{}", cause(error))).no_effect(true),
+            Some((why, advice)) => Error::misconfigured(format!("{action}: {why}")).with_advice(advice),
+            None => Error::unavailable(format!("{action}: the service is unreachable{}", cause(error))).no_effect(true),
         },
-        SdkKind::Io if is_foreign(error) => Error::unavailable(format!("{what}{}", cause(error)))
+        SdkKind::Io if is_not_from_service(error) => Error::unavailable(format!("{action}{}", cause(error)))
             .with_advice("check whether a proxy, gateway or login page intercepts the requests"),
-        SdkKind::Io => Error::unavailable(format!("{what}: the connection failed{}", cause(error))),
-        SdkKind::Credential if is_temporary(error) => {
+        SdkKind::Io => Error::unavailable(format!("{action}: the connection failed{}", cause(error))),
+        SdkKind::Credential if has_transient_cause(error) => {
             let why = printable(&error.to_string());
             // The token is requested before anything is sent.
-            Error::unavailable(format!("{what}: can't get an Entra ID token at the moment: {why}")).no_effect(true)
+            Error::unavailable(format!("{action}: can't get an Entra ID token at the moment: {why}")).no_effect(true)
         }
         SdkKind::Credential => {
-            Error::misconfigured(format!("{what}: can't get an Entra ID token: {}", printable(&error.to_string())))
+            Error::misconfigured(format!("{action}: can't get an Entra ID token: {}", printable(&error.to_string())))
                 .with_advice("check that this machine or its user has an identity with access to the container")
         }
-        _ => Error::unavailable(format!("{what}: the response is invalid{}", cause(error))).retryable(false),
+        _ => Error::unavailable(format!("{action}: the response is invalid{}", cause(error))).retryable(false),
     }
 }
 
-fn response_error(what: &str, status: StatusCode, code: &str) -> Error {
+fn response_error(action: &str, status: StatusCode, code: &str) -> Error {
     let status = u16::from(status);
     let name = if code.is_empty() { "no code" } else { code };
-    let text = |why: &str| format!("{what}: {why} ({status} {})", printable(name));
+    let text = |why: &str| format!("{action}: {why} ({status} {})", printable(name));
     let error = match (status, code) {
         (404, "ContainerNotFound") => Error::misconfigured(text("the container doesn't exist"))
             .with_advice("create it, or set create-container=true"),
@@ -219,7 +219,7 @@ fn find_tls_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a rustls:
 
 /// Truncates external text and escapes its control characters.
 pub(crate) fn printable(text: &str) -> String {
-    text.chars().take(MAX_CHARS).flat_map(char::escape_debug).collect()
+    text.chars().take(MAX_QUOTED_CHARS).flat_map(char::escape_debug).collect()
 }
 
 #[cfg(test)]

@@ -14,8 +14,8 @@
 //! The blob's `fenced_by` metadata entry holds the newest fence of each lock. The upload succeeds only if the blob has
 //! not changed since that entry was read (`If-Match`).
 //!
-//! **If the write depends on what you read**, pass its `ETag` as `if_match` in the options. Otherwise an earlier holder
-//! could have written in between. If the blob has changed, the error is retryable: read it again.
+//! **If the write depends on what you read**, pass the `ETag` from that read as `if_match` in the options. Otherwise an
+//! earlier holder could have written in between. If the blob has changed, the error is retryable: read it again.
 
 use azure_core::Bytes;
 use azure_core::http::Etag;
@@ -42,12 +42,12 @@ const MAX_TRIES: u32 = 10;
 /// # Errors
 ///
 /// Returns [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written the blob, which remains unchanged.
-/// Returns `Unavailable` if the service is unreachable, or the blob doesn't match the options. Returns `Misconfigured`
-/// if the client has no permission to read and write the blob.
+/// Returns `Unavailable` if the service is unreachable, or the blob doesn't meet the conditions in `options`. Returns
+/// `Misconfigured` if the client has no permission to read and write the blob.
 ///
 /// # Cancel safety
 ///
-/// The service may carry out a request that was sent. Repeating it is as safe as without the fence.
+/// A cancelled upload may still take effect. Repeating it is as safe as repeating an unfenced upload.
 ///
 /// # Cost
 ///
@@ -108,7 +108,8 @@ async fn try_upload(
     Err(Error::unavailable("can't write the blob: others keep changing it").no_effect(true))
 }
 
-/// Returns the new metadata with this fence. Fails if the fence is older than the one that last wrote the blob.
+/// Returns the list `fences` with `fence` as the entry for its lock. Fails if the fence is older than the one that last
+/// wrote the blob.
 fn add_fence(fences: &str, fence: &Fence) -> Result<String> {
     let invalid = |_| {
         Error::misconfigured(format!("the blob's metadata entry {FENCED_BY} is not a list of fences"))

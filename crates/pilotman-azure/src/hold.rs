@@ -7,7 +7,7 @@ use azure_core::time::{OffsetDateTime, to_rfc3339};
 use pilotman_core::Result;
 use pilotman_core::backend::AttemptId;
 
-use crate::blob::{Answer, Blob, MARK, Metadata, OWNER, Properties, TOKEN};
+use crate::blob::{Answer, Blob, MARKER_KEY, Metadata, OWNER_KEY, Properties, TOKEN_KEY};
 use crate::failure;
 use crate::retry::{RetryResult, retry};
 use crate::store::Store;
@@ -41,15 +41,15 @@ impl BlobLease {
     pub(crate) async fn write(&self, store: &Store, blob: &Blob, id: &str, mut properties: Properties) -> Answer<()> {
         // After a failure, the ETag is unknown.
         *self.properties() = None;
-        properties.set(OWNER, Some(store.owner()));
+        properties.set(OWNER_KEY, Some(store.owner()));
         let etag =
             retry(store.environment(), || blob.write(Some(id), &properties.etag, &properties.metadata)).await.answer?;
         self.remember(store, blob, Properties { etag, is_own: true, ..properties });
         Ok(())
     }
 
-    /// Writes this process's name to a blob that another client wrote last. A lease leaves no trace, so without the new
-    /// ETag a force release couldn't tell this holder from the previous one.
+    /// Writes this process's name to a blob that another client wrote last. Acquiring a lease doesn't change the blob,
+    /// so without the new ETag a force release couldn't tell this holder from the previous one.
     async fn record_owner(&self, store: &Store, blob: &Blob, id: &str) -> Answer<()> {
         let known = self.properties().clone();
         let properties = match known {
@@ -108,9 +108,9 @@ pub(crate) async fn take(store: &Store, blob: &Blob, id: &str, request: LeaseReq
                     match lease.record_owner(store, blob, id).await {
                         Ok(()) => {}
                         Err(error) if failure::is_lease_lost(&error) => return Ok(None),
-                        // The lease is valid without the name, and a policy may forbid writes.
+                        // The lease is valid without the holder's name in the blob, and a policy may forbid writes.
                         Err(error) => {
-                            let error = store.failed("can't write the holder's name to the blob", &error);
+                            let error = store.request_error("can't write the holder's name to the blob", &error);
                             tracing::warn!(%error, lock.backend = "azure", "the lock may show its previous holder");
                         }
                     }
@@ -120,8 +120,8 @@ pub(crate) async fn take(store: &Store, blob: &Blob, id: &str, request: LeaseReq
                     Ok(token) => Ok(Some(Acquired { token: Some(token), lease })),
                     // The lease was broken at once, so another holder may have it.
                     Err(error) if error.loss().is_some() => Ok(None),
-                    // The attempt fails without a token. If the release fails too, the engine retries it through
-                    // `abandon`.
+                    // No token was issued, so release the lease and fail the attempt. If the release fails too, the
+                    // engine retries it through `abandon`.
                     Err(error) => {
                         let is_released = undo(store, blob, id).await.is_ok();
                         Err(error.no_effect(is_released))
@@ -136,7 +136,7 @@ pub(crate) async fn take(store: &Store, blob: &Blob, id: &str, request: LeaseReq
                 creates += 1;
             }
             Err(error) => {
-                let failed = store.failed("can't acquire the lease", &error);
+                let failed = store.request_error("can't acquire the lease", &error);
                 // The caller must release what an earlier try may have acquired, and delete the created blob.
                 return Err(if is_uncertain || created.is_some() { failed.no_effect(false) } else { failed });
             }
@@ -144,14 +144,14 @@ pub(crate) async fn take(store: &Store, blob: &Blob, id: &str, request: LeaseReq
     }
 }
 
-/// Creates the blob. Returns `None` if another process was faster.
+/// Creates the blob. Returns `None` if it already exists.
 async fn create(store: &Store, blob: &Blob, token: bool) -> Result<Option<Properties>> {
-    let mut metadata = Metadata::from([(OWNER.to_owned(), store.owner())]);
+    let mut metadata = Metadata::from([(OWNER_KEY.to_owned(), store.owner())]);
     match token {
-        // Omit `MARK`, or a later holder would delete the blob and its token counter.
-        true => drop(metadata.insert(TOKEN.to_owned(), "0".to_owned())),
+        // Omit `MARKER_KEY`, or a later holder would delete the blob and its token counter.
+        true => drop(metadata.insert(TOKEN_KEY.to_owned(), "0".to_owned())),
         false if store.keeps_blobs() => {}
-        false => drop(metadata.insert(MARK.to_owned(), to_rfc3339(&OffsetDateTime::now_utc()))),
+        false => drop(metadata.insert(MARKER_KEY.to_owned(), to_rfc3339(&OffsetDateTime::now_utc()))),
     }
     let RetryResult { answer, is_uncertain } = retry(store.environment(), || blob.create(metadata.clone())).await;
     match answer {
@@ -163,7 +163,7 @@ async fn create(store: &Store, blob: &Blob, token: bool) -> Result<Option<Proper
             Ok(None)
         }
         Err(error) => {
-            let failed = store.failed("can't create the blob of the lock", &error);
+            let failed = store.request_error("can't create the blob of the lock", &error);
             Err(if is_uncertain { failed.no_effect(false) } else { failed })
         }
     }
@@ -197,7 +197,7 @@ pub(crate) async fn undo(store: &Store, blob: &Blob, id: &str) -> Result<()> {
     // If another process has just leased or changed the blob, the deletion fails and the blob stays.
     match retry(store.environment(), || blob.delete(None, &properties.etag)).await.answer {
         Err(error) if failure::is_transient(&error) => {
-            Err(store.release_failed("can't delete the blob of the lock", &error))
+            Err(store.release_error("can't delete the blob of the lock", &error))
         }
         _ => Ok(()),
     }
@@ -210,13 +210,13 @@ async fn properties(store: &Store, blob: &Blob) -> Result<Option<Properties>> {
             Ok(Some(properties))
         }
         Err(error) if failure::is_missing_blob(&error) => Ok(None),
-        Err(error) => Err(store.release_failed("can't release the lock", &error)),
+        Err(error) => Err(store.release_error("can't release the lock", &error)),
     }
 }
 
 async fn release_lease(store: &Store, blob: &Blob, id: &str, properties: Option<Properties>) -> Result<bool> {
     // If a retry finds the lease gone, the first try may have removed it.
-    let (mut was_repeated, mut denied) = (false, None);
+    let (mut may_have_deleted, mut denied) = (false, None);
     if let Some(properties) = properties.filter(Properties::is_disposable).filter(|_| store.removes_blobs()) {
         let RetryResult { answer, is_uncertain } =
             retry(store.environment(), || blob.delete(Some(id), &properties.etag)).await;
@@ -224,13 +224,13 @@ async fn release_lease(store: &Store, blob: &Blob, id: &str, properties: Option<
             Ok(()) => return Ok(true),
             Err(error) if failure::is_lease_lost(&error) => return Ok(is_uncertain),
             Err(error) if failure::is_transient(&error) => {
-                return Err(store.release_failed("can't delete the blob of the lock", &error));
+                return Err(store.release_error("can't delete the blob of the lock", &error));
             }
-            Err(error) if failure::is_refusal(&error) => denied = Some(error),
+            Err(error) if failure::is_auth_failure(&error) => denied = Some(error),
             // The blob has new content, a snapshot or a policy that protects it, so it remains.
             Err(error) => tracing::trace!(%error, "the blob of the lock remains"),
         }
-        was_repeated = is_uncertain;
+        may_have_deleted = is_uncertain;
     }
     let RetryResult { answer, is_uncertain } = retry(store.environment(), || blob.release(id)).await;
     match answer {
@@ -240,8 +240,8 @@ async fn release_lease(store: &Store, blob: &Blob, id: &str, properties: Option<
             }
             Ok(true)
         }
-        Err(error) if failure::is_lease_lost(&error) => Ok(is_uncertain || was_repeated),
-        Err(error) => Err(store.release_failed("can't release the lease", &error)),
+        Err(error) if failure::is_lease_lost(&error) => Ok(is_uncertain || may_have_deleted),
+        Err(error) => Err(store.release_error("can't release the lease", &error)),
     }
 }
 
@@ -250,7 +250,7 @@ pub(crate) async fn renew(store: &Store, blob: &Blob, id: &str) -> Result<bool> 
     match blob.renew(id).await {
         Ok(()) => Ok(true),
         Err(error) if failure::is_lease_lost(&error) => Ok(false),
-        Err(error) => Err(store.failed("can't renew the lease", &error)),
+        Err(error) => Err(store.request_error("can't renew the lease", &error)),
     }
 }
 

@@ -39,8 +39,8 @@ pub(crate) fn client(
     Ok(Arc::new(client))
 }
 
-/// Resolves the endpoint's host, and puts an address that accepts connections first. The HTTP client alone waits for a
-/// silent address longer than a renewal may take.
+/// Resolves the endpoint's host, and puts an address that accepts connections first. Without this, the HTTP client
+/// waits for an unresponsive address for longer than a renewal may take.
 struct ReachableFirst(Url);
 
 impl Resolve for ReachableFirst {
@@ -50,8 +50,8 @@ impl Resolve for ReachableFirst {
         Box::pin(async move {
             let mut addresses: Vec<_> = lookup_host((name.as_str(), port.unwrap_or(0))).await?.collect();
             // The client itself races IPv4 against IPv6.
-            let ipv4 = addresses.iter().filter(|address| address.is_ipv4()).count();
-            if port.is_some() && ipv4.max(addresses.len() - ipv4) > 1 {
+            let ipv4_count = addresses.iter().filter(|address| address.is_ipv4()).count();
+            if port.is_some() && ipv4_count.max(addresses.len() - ipv4_count) > 1 {
                 let attempts = addresses.clone().into_iter().zip(0..).map(|(address, earlier)| {
                     Box::pin(async move {
                         tokio::time::sleep(HEAD_START * earlier).await;

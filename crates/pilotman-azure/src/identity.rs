@@ -17,14 +17,16 @@ const MANAGED_IDENTITY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Returns the credential that the environment configures; see [`AzureBlob::entra`](crate::AzureBlob::entra).
 pub(crate) fn from_environment() -> Result<Arc<dyn TokenCredential>> {
     let read_var = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
-    let made =
+    let credential =
         match (read_var("AZURE_FEDERATED_TOKEN_FILE"), read_var("AZURE_CLIENT_SECRET"), read_var("AZURE_CLIENT_ID")) {
-            (Some(_), _, _) => WorkloadIdentityCredential::new(None).map(|made| made as Arc<dyn TokenCredential>),
+            (Some(_), _, _) => {
+                WorkloadIdentityCredential::new(None).map(|credential| credential as Arc<dyn TokenCredential>)
+            }
             (None, Some(secret), Some(client)) => {
                 let tenant = read_var("AZURE_TENANT_ID")
                     .ok_or_else(|| Error::misconfigured("AZURE_CLIENT_SECRET is set, but AZURE_TENANT_ID is not"))?;
                 ClientSecretCredential::new(&tenant, client, Secret::new(secret), None)
-                    .map(|made| made as Arc<dyn TokenCredential>)
+                    .map(|credential| credential as Arc<dyn TokenCredential>)
             }
             (None, Some(_), None) => {
                 return Err(Error::misconfigured("AZURE_CLIENT_SECRET is set, but AZURE_CLIENT_ID is not"));
@@ -32,7 +34,7 @@ pub(crate) fn from_environment() -> Result<Arc<dyn TokenCredential>> {
             (None, None, client) => managed_or_developer(client),
         };
     // Discard the original error, which may quote environment variables.
-    made.map_err(|_| Error::misconfigured("the AZURE_… variables contain no valid credential"))
+    credential.map_err(|_| Error::misconfigured("the AZURE_… variables contain no valid credential"))
 }
 
 fn managed_or_developer(client: Option<String>) -> azure_core::Result<Arc<dyn TokenCredential>> {
@@ -40,8 +42,9 @@ fn managed_or_developer(client: Option<String>) -> azure_core::Result<Arc<dyn To
         user_assigned_id: client.map(UserAssignedId::ClientId),
         ..Default::default()
     };
-    let managed = ManagedIdentityCredential::new(Some(options)).map(|made| made as Arc<dyn TokenCredential>);
-    let developer = DeveloperToolsCredential::new(None).map(|made| made as Arc<dyn TokenCredential>);
+    let managed =
+        ManagedIdentityCredential::new(Some(options)).map(|credential| credential as Arc<dyn TokenCredential>);
+    let developer = DeveloperToolsCredential::new(None).map(|credential| credential as Arc<dyn TokenCredential>);
     match (managed, developer) {
         (Ok(managed), Ok(developer)) => Ok(Arc::new(FirstWorking {
             managed,
@@ -99,7 +102,7 @@ mod tests {
 
     const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
 
-    /// Returns tokens, but hangs for the calls in this range.
+    /// A credential that hangs on some calls. Its fields are its token, the indices of those calls, and a call counter.
     #[derive(Debug)]
     struct Slow(&'static str, std::ops::Range<usize>, AtomicUsize);
 
@@ -129,7 +132,7 @@ mod tests {
             (fetch_token(&outside_azure).await, fetch_token(&outside_azure).await),
             ("person".into(), "person".into())
         );
-        // The first token arrives at once, even on a busy machine.
+        // Use a long timeout, so that the managed identity supplies the first token even on a busy machine.
         let in_azure = FirstWorking { timeout: SHORT_TIMEOUT * 200, ..managed_or_developer(1..2) };
         assert_eq!(fetch_token(&in_azure).await, "machine");
         let in_azure = FirstWorking { timeout: SHORT_TIMEOUT, ..in_azure };

@@ -50,7 +50,7 @@ impl InFlight {
     pub(crate) async fn attempt(&self, store: &Arc<Store>, attempt: &Attempt) -> Result<Option<Acquired>> {
         let (lock, id): (&Lock, _) = (attempt.spec.prepared(), attempt.id);
         let (end, ended) = watch::channel(false);
-        // After a failed attempt, the blob is known to exist.
+        // If this waiter's previous try was refused, expect the blob to exist.
         let before = self.attempts().insert(id, AttemptState::Pending(ended));
         let request = lock.request(attempt.spec.lease, !matches!(before, Some(AttemptState::Refused)));
         let (reply, answer) = oneshot::channel();
@@ -60,11 +60,11 @@ impl InFlight {
             Err(Error::new(ErrorKind::Closed, "the runtime of the backend has ended").no_effect(false))
         });
         let acquired_nothing = match &answer {
-            Ok(taken) => taken.is_none(),
+            Ok(acquired) => acquired.is_none(),
             Err(error) => error.has_no_effect(),
         };
         match acquired_nothing && attempt.waits {
-            // A waiter tries again, and the engine reports when it gives up.
+            // A waiter tries again, so keep its entry. The engine calls `abandon` when the waiter gives up.
             true => drop(self.attempts().insert(id, AttemptState::Refused)),
             // The attempt has ended, so a release need not wait for it.
             false => drop(self.attempts().remove(&id)),
@@ -79,7 +79,7 @@ impl InFlight {
         }
     }
 
-    /// Returns whether an attempt is known to have acquired nothing, and forgets it.
+    /// Returns whether an attempt is known to have acquired nothing. If so, removes its entry.
     pub(crate) fn take_refused(&self, attempt: &Attempt) -> bool {
         let mut attempts = self.attempts();
         let is_refused = matches!(attempts.get(&attempt.id), Some(AttemptState::Refused));
@@ -124,11 +124,11 @@ async fn run_attempt(
     // A concurrent release by `undo` is harmless.
     let unwanted = reply.send(answer).err();
     if unwanted.is_some() {
-        // A later `undo` queries the service.
+        // A later `undo` doesn't need the entry, because it queries the service.
         lock(&attempts).remove(&attempt);
     }
     let may_hold_lease = match unwanted {
-        Some(Ok(taken)) => taken.is_some(),
+        Some(Ok(acquired)) => acquired.is_some(),
         Some(Err(error)) => !error.has_no_effect(),
         None => false,
     };
@@ -179,10 +179,10 @@ mod tests {
     }
 
     async fn serve(mut client: TcpStream, sender: mpsc::UnboundedSender<Received>) {
-        let (mut seen, mut part) = (String::new(), [0; 4096]);
+        let (mut buffer, mut part) = (String::new(), [0; 4096]);
         while let Ok(count @ 1..) = client.read(&mut part).await {
-            seen += &String::from_utf8_lossy(&part[..count]);
-            let Some((head, _)) = seen.split_once("\r\n\r\n") else { continue };
+            buffer += &String::from_utf8_lossy(&part[..count]);
+            let Some((head, _)) = buffer.split_once("\r\n\r\n") else { continue };
             let value = |name: &str| {
                 let parse_line =
                     |line: &str| line.split_once(": ").filter(|(n, _)| *n == name).map(|(_, v)| v.to_owned());
@@ -195,7 +195,7 @@ mod tests {
                 "release" => sender.send(Received::Release(value("x-ms-lease-id"))).unwrap_or_default(),
                 _ => {}
             }
-            seen.clear();
+            buffer.clear();
             if client.write_all(LEASED_BLOB.as_bytes()).await.is_err() {
                 return;
             }
@@ -234,7 +234,7 @@ mod tests {
             match next(&mut received).await {
                 // The HTTP client may retry after a connection that closed without a response.
                 Received::Acquire(again) => assert_eq!(again, id),
-                given => break assert_eq!(given, Received::Release(id), "the lease is released"),
+                other => break assert_eq!(other, Received::Release(id), "the lease is released"),
             }
         }
         assert!(in_flight.attempts().is_empty());

@@ -8,7 +8,7 @@ use pilotman_core::backend::{Holder, Inspection};
 use pilotman_core::{Error, Result, Target};
 
 use crate::answer::{check_error, require_service};
-use crate::blob::{Blob, OWNER, Properties};
+use crate::blob::{Blob, OWNER_KEY, Properties};
 use crate::failure;
 use crate::retry::retry;
 use crate::store::{CHECK_BLOB, Store};
@@ -28,15 +28,15 @@ pub(crate) async fn check(store: &Store) -> Result<()> {
     match answer {
         Ok(_) => Ok(()),
         Err(error) if failure::is_missing_blob(&error) => check_container(store, &error).await,
-        Err(error) => Err(store.failed("can't use the container", &error)),
+        Err(error) => Err(store.request_error("can't use the container", &error)),
     }
 }
 
 /// Checks that the container exists. A `HEAD` response has no body, so a 404 without an error code header could refer
 /// to either the blob or the container.
 async fn check_container(store: &Store, missing: &azure_core::Error) -> Result<()> {
-    let is_known = failure::service_error(missing).is_some_and(|response| response.code == "BlobNotFound");
-    let Some(container) = store.container().filter(|_| !is_known) else { return Ok(()) };
+    let container_exists = failure::service_error(missing).is_some_and(|response| response.code == "BlobNotFound");
+    let Some(container) = store.container().filter(|_| !container_exists) else { return Ok(()) };
     match require_service(container.get_properties(None).await) {
         Err(error) if failure::service_error(&error).is_some_and(|response| response.status == 404) => {
             Err(Error::misconfigured("the container doesn't exist")
@@ -61,7 +61,7 @@ async fn properties(store: &Store, blob: &Blob) -> Result<Option<Properties>> {
     match retry(store.environment(), || blob.properties()).await.answer {
         Ok(properties) => Ok(Some(properties)),
         Err(error) if failure::is_missing_blob(&error) => Ok(None),
-        Err(error) => Err(store.failed("can't read the state of the lock", &error)),
+        Err(error) => Err(store.request_error("can't read the state of the lock", &error)),
     }
 }
 
@@ -77,7 +77,7 @@ fn inspection(store: &Store, blob: &str, properties: &Properties) -> Inspection 
 fn holder(properties: &Properties) -> Holder {
     let mut holder = Holder::default();
     let lease = if properties.is_infinite { "a lease without an end" } else { "a lease" };
-    holder.owner = match properties.value(OWNER) {
+    holder.owner = match properties.value(OWNER_KEY) {
         // Other libraries and earlier releases lease a blob without writing their name.
         Some(owner) => format!("{lease}; the blob was last written by {}", failure::printable(owner)),
         None if properties.size > 0 && !properties.is_lock() => {
@@ -85,7 +85,8 @@ fn holder(properties: &Properties) -> Holder {
         }
         None => format!("{lease}; Azure doesn't report the holder"),
     };
-    // The ETag tells holders apart. On any other blob, it changes with the content and not with the holder.
+    // If holders write their names to the blob, its ETag tells them apart. On any other blob, it changes with the
+    // content and not with the holder.
     holder.owner += &match (properties.records_owner(), tokens::last(properties)) {
         (true, _) => format!("; ETag {}", failure::printable(properties.etag.trim_matches('"'))),
         (false, Some(token)) => format!("; last token {token}; a later holder without a token would look the same"),
@@ -106,7 +107,7 @@ pub(crate) async fn list(store: &Store) -> Result<Vec<Inspection>> {
         prefix: Some(prefix.to_owned()).filter(|prefix| !prefix.is_empty()),
         ..Default::default()
     };
-    let failed = |error| store.failed("can't list the locks", &error);
+    let failed = |error| store.request_error("can't list the locks", &error);
     let mut pages = container.list_blobs(Some(options)).map_err(failed)?.into_pages();
     let mut found = Vec::new();
     while let Some(page) = pages.try_next().await.map_err(|error| failed(check_error(error)))? {
@@ -116,7 +117,7 @@ pub(crate) async fn list(store: &Store) -> Result<Vec<Inspection>> {
     Ok(found)
 }
 
-/// Returns the state of a blob if it is a lock: marked or leased.
+/// Returns the state of a blob if it has the metadata of a lock, or is leased.
 fn inspect_item(store: &Store, item: BlobItem) -> Option<Inspection> {
     let name = item.name?;
     let properties = item.properties.unwrap_or_default();
@@ -131,12 +132,12 @@ fn inspect_item(store: &Store, item: BlobItem) -> Option<Inspection> {
     (properties.is_lock() || properties.is_leased()).then(|| inspection(store, &name, &properties))
 }
 
-/// Breaks a lock's lease and returns its holder. Does nothing if the blob is recreated meanwhile, or if `shown` is
+/// Breaks a lock's lease and returns its holder. Does nothing if the blob is recreated meanwhile, or if `selected` is
 /// given and doesn't include the current holder.
-pub(crate) async fn force_release(store: &Store, blob: &Blob, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
+pub(crate) async fn force_release(store: &Store, blob: &Blob, selected: Option<&[Holder]>) -> Result<Vec<Holder>> {
     let Some(before) = properties(store, blob).await?.filter(Properties::is_leased) else { return Ok(Vec::new()) };
     let target = holder(&before);
-    if shown.is_some_and(|shown| !target.is_among(shown)) {
+    if selected.is_some_and(|selected| !target.is_among(selected)) {
         return Ok(Vec::new());
     }
     // Never repeat this request: it names no lease, so it could break the next holder's.
@@ -147,6 +148,6 @@ pub(crate) async fn force_release(store: &Store, blob: &Blob, shown: Option<&[Ho
     let has_ended = |now: Option<Properties>| now.is_none_or(|now| !now.is_leased() || holder(&now) != target);
     match failure::is_transient(&error) && properties(store, blob).await.is_ok_and(has_ended) {
         true => Ok(vec![target]),
-        false => Err(store.failed("can't break the lease", &error)),
+        false => Err(store.request_error("can't break the lease", &error)),
     }
 }

@@ -9,11 +9,11 @@ const MAX_UNITS: usize = 1024;
 /// The maximum length in the emulator, as in the .NET library.
 const MAX_UNITS_IN_EMULATOR: usize = 256;
 /// URLs with this prefix belong to the emulator, as in the .NET library.
-const EMULATOR: &str = "http://127.0.0.1:10000/devstoreaccount1";
+const EMULATOR_ENDPOINT: &str = "http://127.0.0.1:10000/devstoreaccount1";
 /// The maximum number of slashes in a blob name.
 const MAX_SLASHES: usize = 253;
 /// The length of the readable prefix of a hashed strict name.
-const SHOWN_CHARS: usize = 100;
+const READABLE_PREFIX_CHARS: usize = 100;
 /// The maximum length of a strict name without a hash.
 const MAX_PLAIN_LENGTH: usize = 200;
 
@@ -28,7 +28,7 @@ pub(crate) struct Naming {
 impl Naming {
     /// Creates the mapping. `container_url` determines whether the emulator's length limit applies.
     pub(crate) fn new(rule: NameRule, prefix: &str, container_url: &str) -> Self {
-        let max_units = if container_url.starts_with(EMULATOR) { MAX_UNITS_IN_EMULATOR } else { MAX_UNITS };
+        let max_units = if container_url.starts_with(EMULATOR_ENDPOINT) { MAX_UNITS_IN_EMULATOR } else { MAX_UNITS };
         Self { rule, prefix: prefix.to_owned(), max_units }
     }
 
@@ -71,7 +71,7 @@ fn dotnet(name: &str, max_units: usize) -> String {
     // Azure treats backslashes as slashes, and the SDK omits leading slashes.
     let mapped = mapped.replace('\\', "/");
     let mapped = mapped.trim_start_matches('/');
-    // In .NET, requests with such names fail, so no compatibility is needed.
+    // Hash a name with characters that Azure rejects. The .NET library can't lock it, so no compatibility is needed.
     match mapped.chars().any(is_refused) {
         true => {
             let plain: String = mapped.chars().map(|c| if is_refused(c) { '_' } else { c }).collect();
@@ -110,13 +110,15 @@ fn hashed(valid: &str, name: &str, max_units: usize) -> String {
     String::from_utf16_lossy(&start) + &hash
 }
 
-/// Keeps plain names unchanged. Other names get a `~` and a hash; no plain name contains a `~`.
+/// Keeps *plain* names unchanged: short ones of letters, digits and `-_.`, with no dot at either end. Other names get a
+/// `~` and a hash, so they can't collide with a plain name.
 fn strict(name: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if name.len() <= MAX_PLAIN_LENGTH && name.chars().all(plain) && !name.ends_with('.') && !name.starts_with('.') {
         return name.to_owned();
     }
-    let readable: String = name.chars().take(SHOWN_CHARS).map(|c| if plain(c) && c != '.' { c } else { '_' }).collect();
+    let readable: String =
+        name.chars().take(READABLE_PREFIX_CHARS).map(|c| if plain(c) && c != '.' { c } else { '_' }).collect();
     let digest = Sha256::digest(name.as_bytes());
     let hash: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{readable}~{hash}")

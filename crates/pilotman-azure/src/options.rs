@@ -19,7 +19,7 @@ const EMULATOR_ACCOUNT: &str = "devstoreaccount1";
 /// The emulator's well-known account key.
 const EMULATOR_KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 /// The default endpoint of the emulator.
-const EMULATOR: &str = "http://127.0.0.1:10000/devstoreaccount1";
+const EMULATOR_ENDPOINT: &str = "http://127.0.0.1:10000/devstoreaccount1";
 /// The maximum length of a prefix. A blob name has at most 1024 characters.
 const MAX_PREFIX_LENGTH: usize = 200;
 
@@ -37,7 +37,7 @@ const MAX_PREFIX_LENGTH: usize = 200;
 #[derive(Clone)]
 #[must_use]
 pub struct AzureBlob {
-    pub(crate) place: BlobLocation,
+    pub(crate) location: BlobLocation,
     pub(crate) access: Access,
     pub(crate) names: NameRule,
     pub(crate) prefix: String,
@@ -84,7 +84,7 @@ impl AzureBlob {
     /// Returns `Misconfigured` if the name of the account or container is invalid.
     pub fn account(account: &str, container: &str) -> Result<Self> {
         if !is_account(account) {
-            return Err(bad("the name of the storage account is invalid")
+            return Err(misconfigured("the name of the storage account is invalid")
                 .with_advice("use 3 to 24 lower-case letters and digits"));
         }
         Self::endpoint(&format!("https://{account}.blob.core.windows.net"), container)
@@ -100,7 +100,8 @@ impl AzureBlob {
     pub fn endpoint(endpoint: &str, container: &str) -> Result<Self> {
         let invalid = |why: &str| {
             // Don't show the endpoint, which may contain a SAS.
-            bad(format!("the endpoint {why}")).with_advice("write it like https://contoso.blob.core.windows.net")
+            misconfigured(format!("the endpoint {why}"))
+                .with_advice("write it like https://contoso.blob.core.windows.net")
         };
         let mut url = Url::parse(endpoint).map_err(|_| invalid("is not a URL"))?;
         if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none_or(str::is_empty) {
@@ -114,21 +115,24 @@ impl AzureBlob {
         let path = url.path().trim_matches('/').to_owned();
         url.set_path(&path);
         let host = url.host_str().unwrap_or_default();
-        let is_numeric = host == "localhost" || host.starts_with('[') || host.parse::<std::net::Ipv4Addr>().is_ok();
-        let account = match (is_numeric, path.is_empty()) {
+        let is_ip_or_localhost =
+            host == "localhost" || host.starts_with('[') || host.parse::<std::net::Ipv4Addr>().is_ok();
+        let account = match (is_ip_or_localhost, path.is_empty()) {
             (true, true) => {
-                return Err(invalid("has an address but no account").with_advice(format!("write it like {EMULATOR}")));
+                return Err(
+                    invalid("has an address but no account").with_advice(format!("write it like {EMULATOR_ENDPOINT}"))
+                );
             }
             (true, false) if !path.contains('/') => path,
-            // An emulator with a host name, such as in a container network.
+            // An emulator with a host name, such as in a Docker network.
             (false, false) if url.port().is_some() && !path.contains('/') => path,
             // A suffix selects the route (-secondary, -ipv6, -internetrouting). Account names contain no dash.
             (false, true) => host.split(['.', '-']).next().unwrap_or_default().to_owned(),
             _ => return Err(invalid("has too long a path")),
         };
         check_container(container)?;
-        let place = BlobLocation::Endpoint { endpoint: url, account, container: container.to_owned() };
-        Ok(Self { access: sas.map_or(Access::None, |sas| Access::Sas(constant(sas))), ..Self::with_location(place) })
+        let location = BlobLocation::Endpoint { endpoint: url, account, container: container.to_owned() };
+        Ok(Self { access: sas.map_or(Access::None, |sas| Access::Sas(constant(sas))), ..Self::with_location(location) })
     }
 
     /// Uses a container with a connection string from the portal:
@@ -139,15 +143,15 @@ impl AzureBlob {
     ///
     /// Returns `Misconfigured` if the connection string is invalid or incomplete.
     pub fn connection_string(text: &str, container: &str) -> Result<Self> {
-        let read = ConnectionString::parse(text)?;
-        if read.emulator {
+        let parsed = ConnectionString::parse(text)?;
+        if parsed.emulator {
             return Self::emulator(container);
         }
-        let mut azure = Self::endpoint(&read.endpoint()?, container)?;
-        if let Some(account) = &read.account {
+        let mut azure = Self::endpoint(&parsed.endpoint()?, container)?;
+        if let Some(account) = &parsed.account {
             azure = azure.account_name(account);
         }
-        match (read.key, read.sas) {
+        match (parsed.key, parsed.sas) {
             (Some(key), _) => azure.account_key(key),
             (None, Some(sas)) => azure.sas(sas),
             (None, None) => Ok(azure),
@@ -163,7 +167,7 @@ impl AzureBlob {
     pub fn from_env(container: &str) -> Result<Self> {
         match std::env::var(crate::connection_string::VARIABLE) {
             Ok(text) if !text.trim().is_empty() => Self::connection_string(&text, container),
-            _ => Err(bad("no storage account is configured").with_advice(format!(
+            _ => Err(misconfigured("no storage account is configured").with_advice(format!(
                 "set the account, the endpoint, a connection string or {}",
                 crate::connection_string::VARIABLE
             ))),
@@ -176,7 +180,7 @@ impl AzureBlob {
     ///
     /// Returns `Misconfigured` if the name of the container is invalid.
     pub fn emulator(container: &str) -> Result<Self> {
-        Self::endpoint(EMULATOR, container)?.account_name(EMULATOR_ACCOUNT).account_key(EMULATOR_KEY)
+        Self::endpoint(EMULATOR_ENDPOINT, container)?.account_name(EMULATOR_ACCOUNT).account_key(EMULATOR_KEY)
     }
 
     /// Uses an existing client, with its own credential, transport and retries. By default, the SDK retries for up to a
@@ -195,9 +199,9 @@ impl AzureBlob {
         Self { names: NameRule::Exact, ..Self::with_location(BlobLocation::Blob(Arc::new(client))) }
     }
 
-    fn with_location(place: BlobLocation) -> Self {
+    fn with_location(location: BlobLocation) -> Self {
         Self {
-            place,
+            location,
             access: Access::None,
             names: NameRule::default(),
             prefix: String::new(),
@@ -212,7 +216,7 @@ impl AzureBlob {
     /// Sets the name of the account if the endpoint doesn't contain it, such as with a custom domain. Only shared keys
     /// need it.
     pub fn account_name(mut self, name: &str) -> Self {
-        if let BlobLocation::Endpoint { account, .. } = &mut self.place {
+        if let BlobLocation::Endpoint { account, .. } = &mut self.location {
             name.clone_into(account);
         }
         self
@@ -284,15 +288,15 @@ impl AzureBlob {
     /// a slash.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Result<Self> {
         let prefix = prefix.into();
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
         let ends_with_dot = |part: &str| part.ends_with('.');
         if prefix.len() > MAX_PREFIX_LENGTH
             || prefix.starts_with('/')
-            || !prefix.chars().all(is_plain)
+            || !prefix.chars().all(is_allowed)
             || prefix.split('/').any(ends_with_dot)
             || prefix.contains("//")
         {
-            return Err(bad("the prefix of blob names is invalid")
+            return Err(misconfigured("the prefix of blob names is invalid")
                 .with_advice("use letters, digits, dashes and slashes, such as locks/"));
         }
         self.prefix = prefix;
@@ -308,7 +312,7 @@ impl AzureBlob {
     pub fn lease(mut self, lease: Duration) -> Result<Self> {
         let (min, max) = (crate::AzureBackend::SHORTEST_LEASE, crate::AzureBackend::LONGEST_LEASE);
         if lease < min || lease > max {
-            return Err(bad(format!("a lease of {lease:?} is outside {min:?} … {max:?}")));
+            return Err(misconfigured(format!("a lease of {lease:?} is outside {min:?} … {max:?}")));
         }
         self.lease = Some(lease);
         Ok(self)
@@ -360,21 +364,22 @@ impl AzureBlob {
 fn read_key(key: &str) -> Result<Secret> {
     match base64::decode(unquote(key)) {
         Ok(bytes) if !bytes.is_empty() => Ok(Secret::new(unquote(key).to_owned())),
-        _ => Err(bad("the account key is not in base 64").with_advice("copy it from the access keys of the account")),
+        _ => Err(misconfigured("the account key is not in base 64")
+            .with_advice("copy it from the access keys of the account")),
     }
 }
 
 /// Checks the name of a container before anything is sent.
 fn check_container(name: &str) -> Result<()> {
-    let plain = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
+    let is_allowed = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
     let is_valid = (3..=63).contains(&name.len())
-        && name.bytes().all(plain)
+        && name.bytes().all(is_allowed)
         && !name.starts_with('-')
         && !name.ends_with('-')
         && !name.contains("--");
     match is_valid || name == "$root" {
         true => Ok(()),
-        false => Err(bad("the name of the container is invalid")
+        false => Err(misconfigured("the name of the container is invalid")
             .with_advice("use 3 to 63 lower-case letters, digits and single dashes, as in azblob://locks")),
     }
 }
@@ -383,14 +388,14 @@ fn is_account(name: &str) -> bool {
     (3..=24).contains(&name.len()) && name.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
 }
 
-fn bad(message: impl Into<String>) -> Error {
+fn misconfigured(message: impl Into<String>) -> Error {
     Error::misconfigured(message.into())
 }
 
 impl fmt::Debug for AzureBlob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AzureBlob")
-            .field("place", &self.place)
+            .field("place", &self.location)
             .field("access", &self.access)
             .field("names", &self.names)
             .field("prefix", &self.prefix)
@@ -430,8 +435,8 @@ impl fmt::Debug for Access {
 mod tests {
     use super::*;
 
-    fn place(azure: &AzureBlob) -> (String, String, String) {
-        match &azure.place {
+    fn location(azure: &AzureBlob) -> (String, String, String) {
+        match &azure.location {
             BlobLocation::Endpoint { endpoint, account, container } => {
                 (endpoint.to_string(), account.clone(), container.clone())
             }
@@ -450,9 +455,9 @@ mod tests {
             ("http://localhost:1/acc/", "acc"),
             ("http://[::1]:1/acc", "acc"),
         ] {
-            assert_eq!(place(&AzureBlob::endpoint(endpoint, "locks").unwrap()).1, account, "{endpoint}");
+            assert_eq!(location(&AzureBlob::endpoint(endpoint, "locks").unwrap()).1, account, "{endpoint}");
         }
-        for bad in [
+        for invalid_value in [
             "",
             "contoso",
             "ftp://h",
@@ -462,8 +467,8 @@ mod tests {
             "https://u:p@h",
             "https://h/p",
         ] {
-            let error = AzureBlob::endpoint(bad, "locks").unwrap_err();
-            assert!(error.to_string().contains("endpoint"), "{bad}: {error}");
+            let error = AzureBlob::endpoint(invalid_value, "locks").unwrap_err();
+            assert!(error.to_string().contains("endpoint"), "{invalid_value}: {error}");
         }
     }
 
@@ -472,12 +477,12 @@ mod tests {
         for good in ["abc", "a-b-c", "$root", &"a".repeat(63)] {
             assert!(AzureBlob::account("contoso", good).is_ok(), "{good}");
         }
-        for bad in ["", "ab", "Abc", "a_b", "a--b", "-ab", "ab-", "a b", &"a".repeat(64)] {
-            let error = AzureBlob::account("contoso", bad).unwrap_err();
-            assert!(error.to_string().contains("container"), "{bad}: {error}");
+        for invalid_value in ["", "ab", "Abc", "a_b", "a--b", "-ab", "ab-", "a b", &"a".repeat(64)] {
+            let error = AzureBlob::account("contoso", invalid_value).unwrap_err();
+            assert!(error.to_string().contains("container"), "{invalid_value}: {error}");
         }
-        for bad in ["", "ab", "Contoso", "con-toso", "contoso.blob", "a/b"] {
-            assert!(AzureBlob::account(bad, "locks").is_err(), "{bad}");
+        for invalid_value in ["", "ab", "Contoso", "con-toso", "contoso.blob", "a/b"] {
+            assert!(AzureBlob::account(invalid_value, "locks").is_err(), "{invalid_value}");
         }
     }
 
@@ -499,8 +504,8 @@ mod tests {
         for good in ["", "locks/", "a.b/c-d_", "x"] {
             assert!(azure().prefix(good).is_ok(), "{good}");
         }
-        for bad in ["/a", "a\\b", "a b", "ü", "../", "a/./b", "a//b", "dot.", &"x".repeat(201)] {
-            assert!(azure().prefix(bad).is_err(), "{bad}");
+        for invalid_value in ["/a", "a\\b", "a b", "ü", "../", "a/./b", "a//b", "dot.", &"x".repeat(201)] {
+            assert!(azure().prefix(invalid_value).is_err(), "{invalid_value}");
         }
     }
 

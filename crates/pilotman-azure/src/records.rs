@@ -11,12 +11,13 @@ use crate::failure;
 use crate::retry::retry;
 
 /// The metadata key of a record. It must differ from the keys that identify a lock.
-const RECORD: &str = "record";
+const RECORD_KEY: &str = "record";
 /// The maximum number of tries when other writers change the record.
 const MAX_TRIES: usize = 20;
 
-/// A record, stored as three numbers and the hex-encoded value (headers must be ASCII). A holder's first record stores
-/// `since` as 0, which stands for the blob's modification time.
+/// A record, stored as `<token> <revision> <since> <value>`. The value is hex-encoded, because headers must be ASCII.
+/// `since` is the service's time of the holder's first write. That write itself stores 0, which stands for the blob's
+/// modification time.
 struct Content {
     version: RecordVersion,
     since: u64,
@@ -25,7 +26,7 @@ struct Content {
 
 impl Content {
     fn parse(properties: &Properties) -> Option<Self> {
-        let mut parts = properties.value(RECORD)?.split(' ');
+        let mut parts = properties.value(RECORD_KEY)?.split(' ');
         let mut number = || parts.next()?.parse::<u64>().ok();
         let (token, revision, since) = (number()?, number()?, number()?);
         let version = RecordVersion { token, revision: revision.try_into().ok()? };
@@ -39,12 +40,12 @@ impl Content {
     fn metadata(record: &NewRecord, since: u64) -> Metadata {
         let RecordVersion { token, revision } = record.version;
         let digits: String = record.value.bytes().map(|byte| format!("{byte:02x}")).collect();
-        Metadata::from([(RECORD.to_owned(), format!("{token} {revision} {since} {digits}"))])
+        Metadata::from([(RECORD_KEY.to_owned(), format!("{token} {revision} {since} {digits}"))])
     }
 }
 
 impl AzureBackend {
-    fn record(&self, key: &RecordKey) -> Result<Blob> {
+    fn record_blob(&self, key: &RecordKey) -> Result<Blob> {
         let lock = self.store.blob(key.name.as_str())?;
         let unsupported = || {
             Error::unsupported("a client for one blob can't store records")
@@ -57,21 +58,21 @@ impl AzureBackend {
         match retry(self.store.environment(), || blob.properties()).await.answer {
             Ok(properties) => Ok(Some(properties)),
             Err(error) if failure::is_missing_blob(&error) => Ok(None),
-            Err(error) => Err(self.store.failed("can't read the record", &error)),
+            Err(error) => Err(self.store.request_error("can't read the record", &error)),
         }
     }
 
     async fn write_record(&self, key: &RecordKey, record: &NewRecord) -> Result<bool> {
-        let (blob, environment) = (self.record(key)?, self.store.environment());
+        let (blob, environment) = (self.record_blob(key)?, self.store.environment());
         for _ in 0..MAX_TRIES {
             let written = match self.read_properties(&blob).await? {
                 None => retry(environment, || blob.create(Content::metadata(record, 0))).await.answer.map(drop),
                 Some(properties) => {
-                    let before = Content::parse(&properties).ok_or_else(|| not_a_record(&blob))?;
-                    if before.version > record.version {
+                    let stored = Content::parse(&properties).ok_or_else(|| not_a_record(&blob))?;
+                    if stored.version > record.version {
                         return Ok(false);
                     }
-                    let since = if before.version.token == record.version.token { before.since } else { 0 };
+                    let since = if stored.version.token == record.version.token { stored.since } else { 0 };
                     let metadata = Content::metadata(record, since);
                     retry(environment, || blob.write(None, &properties.etag, &metadata)).await.answer.map(drop)
                 }
@@ -80,7 +81,7 @@ impl AzureBackend {
                 Ok(()) => return Ok(true),
                 // Another write was faster, perhaps an earlier try of this one whose response was lost.
                 Err(error) if is_race(&error) => {}
-                Err(error) => return Err(self.store.failed("can't write the record", &error)),
+                Err(error) => return Err(self.store.request_error("can't write the record", &error)),
             }
         }
         Err(Error::unavailable(format!("can't write the record {}: others keep changing it", blob.name)))
@@ -99,7 +100,7 @@ fn not_a_record(blob: &Blob) -> Error {
 impl RecordStore for AzureBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
         Box::pin(async {
-            let blob = self.record(key)?;
+            let blob = self.record_blob(key)?;
             let Some(properties) = self.read_properties(&blob).await? else { return Ok(None) };
             let Content { version, since, value } = Content::parse(&properties).ok_or_else(|| not_a_record(&blob))?;
             // The service reports whole seconds. Subtract one, so that the age is never too high.

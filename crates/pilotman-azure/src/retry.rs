@@ -1,5 +1,5 @@
-//! Retries requests when the service is busy or the connection fails. The SDK's retries are disabled: they ignore the
-//! lease duration, and the possibility that a failed try took effect.
+//! Retries requests when the service is busy or the connection fails. The SDK's retries are disabled: they consider
+//! neither the lease duration nor the possibility that a failed try took effect.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const MAX_TRIES: u32 = 3;
 /// The minimum pause after the first try. It triples with each try, and the jitter can triple it again.
 const FIRST_PAUSE: Duration = Duration::from_millis(60);
 
-/// The last response.
+/// The result of the last try.
 pub(crate) struct RetryResult<T> {
     pub(crate) answer: azure_core::Result<T>,
     /// Whether the service may have carried out an earlier try.

@@ -41,7 +41,7 @@ impl Sas {
 
     fn value(&self, name: &str) -> Option<String> {
         let mut url = Url::parse("https://sas.invalid/").ok()?;
-        // A time can have an offset with a plus.
+        // Keep the `+` of a time zone offset from being decoded as a space.
         url.set_query(Some(&self.query.replace('+', "%2B")));
         url.query_pairs().find(|(given, _)| given == name).map(|(_, value)| value.into_owned())
     }
@@ -62,7 +62,7 @@ impl Sas {
         Some(needed.chars().filter(|right| !rights.contains(*right)).collect())
     }
 
-    /// Returns whether it is for one blob, not for a container or an account.
+    /// Returns whether the signature is for one blob, not for a container or an account.
     pub(crate) fn is_for_one_blob(&self) -> bool {
         self.value("sr").is_some_and(|resource| resource.starts_with('b'))
     }
@@ -77,7 +77,7 @@ impl std::fmt::Debug for Signer {
     }
 }
 
-// The signature must elide the same lifetimes as the trait.
+// `send` must elide the same lifetimes as its declaration in the trait.
 #[allow(elided_lifetimes_in_paths)]
 #[async_trait]
 impl Policy for Signer {

@@ -31,7 +31,7 @@ impl std::fmt::Debug for SharedKey {
     }
 }
 
-// The signature must elide the same lifetimes as the trait.
+// `send` must elide the same lifetimes as its declaration in the trait.
 #[allow(elided_lifetimes_in_paths)]
 #[async_trait]
 impl Policy for SharedKey {
@@ -69,22 +69,22 @@ fn sort_key(name: &str) -> (String, String) {
 
 /// Returns the text to sign for a request.
 fn string_to_sign(account: &str, method: Method, url: &Url, headers: &Headers, length: u64) -> String {
-    let mut given: Vec<(String, &str)> =
+    let mut sorted_headers: Vec<(String, &str)> =
         headers.iter().map(|(name, value)| (name.as_str().to_ascii_lowercase(), value.as_str())).collect();
-    given.sort_by_cached_key(|(name, _)| sort_key(name));
+    sorted_headers.sort_by_cached_key(|(name, _)| sort_key(name));
     let mut text = method.as_ref().to_owned();
     for name in SIGNED_HEADERS {
         text.push('\n');
         match name {
             "content-length" if length == 0 => {}
             "content-length" => text += &length.to_string(),
-            // The header x-ms-date replaces it.
+            // Left empty, because `x-ms-date` is signed instead.
             "date" => {}
-            name => text += given.iter().find(|(given, _)| given == name).map_or("", |(_, value)| value),
+            name => text += sorted_headers.iter().find(|(header, _)| header == name).map_or("", |(_, value)| value),
         }
     }
     text.push('\n');
-    for (name, value) in given.iter().filter(|(name, _)| name.starts_with("x-ms-")) {
+    for (name, value) in sorted_headers.iter().filter(|(name, _)| name.starts_with("x-ms-")) {
         text += &format!("{name}:{}\n", value.trim());
     }
     text += &format!("/{account}{}", url.path());

@@ -71,17 +71,17 @@ impl Store {
             Access::Identity(credential) => Some(Bearer::new(credential.clone())),
             _ => None,
         };
-        let (container, url) = match &options.place {
+        let (container, url) = match &options.location {
             BlobLocation::Endpoint { endpoint, account, container } => {
                 create_clients(&options, bearer.clone(), endpoint, account, container)?
             }
-            place => {
+            location => {
                 if !matches!(options.access, Access::None) || options.ca.is_some() {
                     return Err(Error::misconfigured(
                         "credentials and CA certificates can't be combined with a caller-supplied client",
                     ));
                 }
-                use_clients(place, &options)?
+                use_clients(location, &options)?
             }
         };
         Ok(Self {
@@ -193,8 +193,9 @@ impl Store {
         }
     }
 
-    /// Converts a request failure to an error, and invalidates a rejected token or a deleted container.
-    pub(crate) fn failed(&self, what: &str, error: &SdkError) -> Error {
+    /// Converts a request failure to an error, and updates the state: a rejected Entra ID token will be replaced, and
+    /// with `create-container`, a deleted container will be recreated.
+    pub(crate) fn request_error(&self, action: &str, error: &SdkError) -> Error {
         if let (Some(bearer), Some(401)) = (&self.bearer, failure::service_error(error).map(|response| response.status))
         {
             bearer.reject_token();
@@ -202,22 +203,22 @@ impl Store {
         if failure::has_code(error, &["ContainerNotFound"]) && self.options.create_container {
             // The container was deleted. The next attempt creates it again.
             self.is_ready.store(false, Ordering::Release);
-            return Error::unavailable(format!("{what}: the container was deleted")).no_effect(true);
+            return Error::unavailable(format!("{action}: the container was deleted")).no_effect(true);
         }
-        failure::error(what, error)
+        failure::error(action, error)
     }
 
     /// Converts a release failure to an error. Even a denied release is retryable: the lock stays blocked until the
     /// lease expires, and an administrator may renew the secret or grant the permission before then.
-    pub(crate) fn release_failed(&self, what: &str, error: &SdkError) -> Error {
-        let failed = self.failed(what, error);
-        match failure::is_refusal(error) {
+    pub(crate) fn release_error(&self, action: &str, error: &SdkError) -> Error {
+        let failed = self.request_error(action, error);
+        match failure::is_auth_failure(error) {
             true => failed.retryable(true),
             false => failed,
         }
     }
 
-    /// Returns the cached properties of a permanent blob.
+    /// Returns the cached properties of a *permanent* blob, one that is not deleted on release.
     pub(crate) fn cached_properties(&self, name: &str) -> Option<Properties> {
         self.cached().get(name).cloned()
     }
@@ -245,7 +246,7 @@ impl Store {
         self.is_ready.load(Ordering::Acquire) && self.bearer.as_ref().is_none_or(|bearer| bearer.has_token())
     }
 
-    /// Creates the container if the options say so, and gets the first token if necessary.
+    /// Creates the container if the options say so, and gets the first Entra ID token if necessary.
     pub(crate) async fn prepare(&self) -> Result<()> {
         let limit = self.options.connect_timeout;
         let prepared = within(self.environment(), limit, self.prepare_now()).await;
@@ -259,7 +260,7 @@ impl Store {
     async fn prepare_now(&self) -> Result<()> {
         let Some(container) = self.container() else { return Ok(()) };
         if !self.options.create_container || self.is_ready.load(Ordering::Acquire) {
-            // Any response of the service shows that it accepts the token.
+            // This request fetches the Entra ID token. Any response from the service will do, even an error.
             return match require_service(container.get_properties(None).await) {
                 Err(error) if failure::service_error(&error).is_none() => {
                     Err(failure::error("can't reach the container", &error))
@@ -292,7 +293,7 @@ impl fmt::Debug for Store {
 
 impl AzureBlob {
     fn needs_preparation(&self) -> bool {
-        !matches!(self.place, BlobLocation::Blob(_)) && self.create_container
+        !matches!(self.location, BlobLocation::Blob(_)) && self.create_container
     }
 }
 
@@ -330,7 +331,7 @@ fn create_clients(
     let mut url = endpoint.clone();
     let unusable = || Error::misconfigured("the endpoint is invalid");
     url.path_segments_mut().map_err(|()| unusable())?.pop_if_empty().push(container);
-    let plain = url.to_string();
+    let container_url = url.to_string();
     match &options.access {
         Access::Key(key) => {
             client_options.per_try_policies.push(Arc::new(SharedKey::new(account.to_owned(), key.clone())));
@@ -354,12 +355,12 @@ fn create_clients(
         BlobContainerClient::new(url, credential.clone(), Some(container_options)).map_err(|_| unusable())?;
     let service =
         BlobServiceClient::new(endpoint.clone(), credential, Some(service_options)).map_err(|_| unusable())?;
-    Ok((Clients::Container { container: Arc::new(container), service: Some(service) }, plain))
+    Ok((Clients::Container { container: Arc::new(container), service: Some(service) }, container_url))
 }
 
 /// Wraps a caller-supplied client, and returns it with its URL.
-fn use_clients(place: &BlobLocation, options: &AzureBlob) -> Result<(Clients, String)> {
-    match place {
+fn use_clients(location: &BlobLocation, options: &AzureBlob) -> Result<(Clients, String)> {
+    match location {
         BlobLocation::Container(client) => {
             let url = client.url().to_string();
             Ok((Clients::Container { container: client.clone(), service: None }, url))
@@ -412,9 +413,9 @@ mod tests {
         let azure = || AzureBlob::account("contoso", "locks").unwrap();
         let error = Store::new(azure()).unwrap_err().to_string();
         assert!(error.contains("account key") && error.contains("auth=entra"), "{error}");
-        let plain = AzureBlob::endpoint("http://contoso.example", "locks").unwrap();
-        let error =
-            Store::new(plain.credential(azure_identity::DeveloperToolsCredential::new(None).unwrap())).unwrap_err();
+        let without_tls = AzureBlob::endpoint("http://contoso.example", "locks").unwrap();
+        let error = Store::new(without_tls.credential(azure_identity::DeveloperToolsCredential::new(None).unwrap()))
+            .unwrap_err();
         assert!(error.to_string().contains("https"), "{error}");
         let url = Url::parse("https://contoso.blob.core.windows.net/locks/a").unwrap();
         let client = || BlobClient::new(url.clone(), None, None).unwrap();

@@ -69,7 +69,8 @@ impl Authorities {
 
 struct Verifier {
     source: Source<Vec<u8>>,
-    /// The last valid result of `source`. A file that is being replaced must not fail a renewal.
+    /// The last valid result of `source`. It stays in use if a reload fails, so that replacing the CA file can't make a
+    /// lease renewal fail.
     last: Mutex<Authorities>,
     algorithms: WebPkiSupportedAlgorithms,
 }

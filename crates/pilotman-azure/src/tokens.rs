@@ -1,14 +1,14 @@
 //! Issues fencing tokens from a counter in the blob's metadata, which is written under the lease.
 //!
-//! A deletion, an upload or a failover can remove the counter or roll it back. So it follows the service's clock, in
-//! microseconds since 1970.
+//! A deletion, an upload or a failover can remove the counter or roll it back. So the counter is raised to the
+//! service's time, in microseconds since 1970.
 
 use std::sync::atomic::Ordering;
 
 use azure_core::time::OffsetDateTime;
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
 
-use crate::blob::{Blob, MARK, Properties, TOKEN};
+use crate::blob::{Blob, MARKER_KEY, Properties, TOKEN_KEY};
 use crate::failure;
 use crate::hold::BlobLease;
 use crate::retry::retry;
@@ -34,8 +34,8 @@ pub(crate) async fn next(store: &Store, blob: &Blob, id: &str, lease: &BlobLease
         }
         let local = u64::try_from(OffsetDateTime::now_utc().unix_timestamp_nanos() / 1000).unwrap_or(0);
         let token = raise_to_clock(token, lease.granted, local);
-        properties.set(MARK, None);
-        properties.set(TOKEN, Some(token.to_string()));
+        properties.set(MARKER_KEY, None);
+        properties.set(TOKEN_KEY, Some(token.to_string()));
         match lease.write(store, blob, id, properties).await {
             Ok(()) => return Ok(token),
             Err(error) if failure::is_lease_lost(&error) => return Err(Error::lost(LossReason::Gone)),
@@ -43,7 +43,7 @@ pub(crate) async fn next(store: &Store, blob: &Blob, id: &str, lease: &BlobLease
             Err(error) if failure::is_changed(&error) => {
                 tracing::trace!("the blob was changed under the lease")
             }
-            Err(error) => return Err(store.failed("can't write the fencing token", &error)),
+            Err(error) => return Err(store.request_error("can't write the fencing token", &error)),
         }
     }
     Err(Error::unavailable("can't write the fencing token: the blob keeps changing under the lease"))
@@ -53,7 +53,7 @@ async fn properties(store: &Store, blob: &Blob) -> Result<Properties> {
     match retry(store.environment(), || blob.properties()).await.answer {
         Ok(properties) => Ok(properties),
         Err(error) if failure::is_missing_blob(&error) => Err(Error::lost(LossReason::Gone)),
-        Err(error) => Err(store.failed("can't read the fencing token", &error)),
+        Err(error) => Err(store.request_error("can't read the fencing token", &error)),
     }
 }
 
@@ -66,17 +66,17 @@ fn raise_to_clock(token: u64, service_seconds: u64, local_micros: u64) -> u64 {
 
 /// Returns the counter plus one.
 fn next_value(properties: &Properties) -> Result<u64> {
-    let Some(text) = properties.value(TOKEN) else { return Ok(1) };
+    let Some(text) = properties.value(TOKEN_KEY) else { return Ok(1) };
     let last: Option<u64> = text.parse().ok();
     last.and_then(|last| last.checked_add(1)).ok_or_else(|| {
-        Error::new(ErrorKind::Misconfigured, format!("the blob's metadata entry {TOKEN} is not a valid counter"))
+        Error::new(ErrorKind::Misconfigured, format!("the blob's metadata entry {TOKEN_KEY} is not a valid counter"))
             .with_advice("set it to a number above all issued tokens, and find out what changed it")
     })
 }
 
 /// Returns the last token of a lock, if it has one.
 pub(crate) fn last(properties: &Properties) -> Option<u64> {
-    properties.value(TOKEN)?.parse().ok().filter(|token| *token > 0)
+    properties.value(TOKEN_KEY)?.parse().ok().filter(|token| *token > 0)
 }
 
 #[cfg(test)]

@@ -160,7 +160,7 @@ fn with_credential(azure: AzureBlob, query: &mut Query) -> Result<AzureBlob> {
     let (key, sas, auth) =
         (secret::find(query, ACCOUNT_KEY, None)?, secret::find(query, SAS, None)?, query.take_word(AUTH));
     match (key, sas, auth.as_deref()) {
-        // The file may change before the next request.
+        // Validate the secret now, then read it again for each request, because its file may change.
         (Some(key), None, None) => Ok(azure.account_key(key.read()?)?.account_key_from(move || key.read())),
         (None, Some(sas), None) => Ok(azure.sas(sas.read()?)?.sas_from(move || sas.read())),
         (None, None, Some("entra")) => azure.entra(),

@@ -27,7 +27,7 @@ pub struct AccessControl {
     permissions: Vec<char>,
 }
 
-const LETTERS: [(char, Permission); 5] = [
+const PERMISSION_LETTERS: [(char, Permission); 5] = [
     ('c', Permission::CREATE),
     ('d', Permission::DELETE),
     ('r', Permission::READ),
@@ -39,17 +39,17 @@ impl AccessControl {
     /// Grants all permissions to everybody: `world:anyone:cdrwa`. This is the default, also in the .NET library.
     #[must_use]
     pub fn everybody() -> Self {
-        Self::all("world", "anyone")
+        Self::with_all_permissions("world", "anyone")
     }
 
     /// Grants all permissions to the creator of a node: `auth::cdrwa`. The client must authenticate.
     #[must_use]
     pub fn creator() -> Self {
-        Self::all("auth", "")
+        Self::with_all_permissions("auth", "")
     }
 
-    fn all(scheme: &str, id: &str) -> Self {
-        let permissions = LETTERS.iter().map(|(letter, _)| *letter).collect();
+    fn with_all_permissions(scheme: &str, id: &str) -> Self {
+        let permissions = PERMISSION_LETTERS.iter().map(|(letter, _)| *letter).collect();
         Self { scheme: scheme.to_owned(), id: id.to_owned(), permissions }
     }
 
@@ -66,20 +66,21 @@ impl AccessControl {
         };
         let (rest, letters) = text.rsplit_once(':').ok_or_else(|| bad("has no permissions"))?;
         let (scheme, id) = rest.split_once(':').ok_or_else(|| bad("has no id"))?;
-        let is_word = !scheme.is_empty() && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-        if !is_word {
+        let is_valid_scheme =
+            !scheme.is_empty() && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+        if !is_valid_scheme {
             return Err(bad("has no scheme"));
         }
         // A certificate subject may contain spaces and commas.
         if id.chars().any(char::is_control) || id != id.trim() || scheme == "world" && id != "anyone" {
             return Err(bad("has an invalid id"));
         }
-        let known = |letter: &char| LETTERS.iter().any(|(known, _)| known == letter);
+        let known = |letter: &char| PERMISSION_LETTERS.iter().any(|(known, _)| known == letter);
         if letters.is_empty() || !letters.chars().all(|letter| known(&letter)) {
             return Err(bad("has unknown permissions"));
         }
         let permissions =
-            LETTERS.iter().map(|(letter, _)| *letter).filter(|letter| letters.contains(*letter)).collect();
+            PERMISSION_LETTERS.iter().map(|(letter, _)| *letter).filter(|letter| letters.contains(*letter)).collect();
         Ok(Self { scheme: scheme.to_owned(), id: id.to_owned(), permissions })
     }
 
@@ -110,7 +111,7 @@ impl AccessControl {
 
     /// Converts the entry to the driver's type.
     pub(crate) fn to_acl(&self) -> Acl {
-        let granted = LETTERS.iter().filter(|(letter, _)| self.permissions.contains(letter));
+        let granted = PERMISSION_LETTERS.iter().filter(|(letter, _)| self.permissions.contains(letter));
         let permission = granted.fold(Permission::NONE, |sum, (_, permission)| sum | *permission);
         Acl::new(permission, AuthId::new(&self.scheme, &self.id))
     }
@@ -143,14 +144,14 @@ mod tests {
 
     #[test]
     fn certificate_subjects_keep_commas_and_spaces() {
-        let (all, who) = (AccessControl::everybody, "CN=web 1,OU=a\\, b,O=Contoso Ltd");
-        let certificate = AccessControl::all("x509", who);
+        let (all, subject) = (AccessControl::everybody, "CN=web 1,OU=a\\, b,O=Contoso Ltd");
+        let certificate = AccessControl::with_all_permissions("x509", subject);
         for (text, expected) in [
             ("world:anyone:cdrwa".to_owned(), vec![all()]),
             ("world:anyone:cdrwa,auth::cdrwa".into(), vec![all(), AccessControl::creator()]),
-            (format!("x509:{who}:cdrwa"), vec![certificate.clone()]),
+            (format!("x509:{subject}:cdrwa"), vec![certificate.clone()]),
             (
-                format!("auth::cdrwa, x509:{who}:cdrwa,world:anyone:cdrwa"),
+                format!("auth::cdrwa, x509:{subject}:cdrwa,world:anyone:cdrwa"),
                 vec![AccessControl::creator(), certificate, all()],
             ),
         ] {

@@ -13,8 +13,9 @@ use crate::session::Session;
 use crate::zk_lock::ZkLock;
 use crate::{failure, layout, parents, path, reads};
 
-/// A node that was seen this recently is deleted without another check, which would leave a similar gap.
-const RECENT: Duration = Duration::from_millis(20);
+/// A node that was seen this recently is deleted without checking its owner again. The result of a new check would be
+/// about as old by the time of the deletion.
+const RECHECK_AFTER: Duration = Duration::from_millis(20);
 
 /// The children of a lock's node.
 #[derive(Debug)]
@@ -54,7 +55,8 @@ impl AttemptNode {
         Ok(session.register(&state)?.then(|| Arc::new(Self { state, session: session.clone() })))
     }
 
-    /// Deletes the node after [`NodeState::begin_sweep`]. If that fails, the next sweep tries again.
+    /// Deletes an expired or abandoned node for the session's periodic cleanup (the *sweep*). Call
+    /// [`NodeState::begin_sweep`] first. If that fails, the next sweep tries again.
     pub(crate) async fn sweep(&self) {
         if let Err(error) = self.remove().await {
             tracing::debug!(%error, "can't delete an abandoned node yet");
@@ -115,7 +117,7 @@ impl AttemptNode {
                 DriverError::NoNode if node_options.assume_path_exists => {
                     return Err(Error::misconfigured(format!(
                         "the node {} does not exist",
-                        failure::shown(&lock.queue_path)
+                        failure::printable_path(&lock.queue_path)
                     ))
                     .with_advice("create it, or turn off assume-path-exists"));
                 }
@@ -126,7 +128,7 @@ impl AttemptNode {
                 DriverError::NodeExists => return Ok(None),
                 error if failure::ends_session(&error) => return Err(failure::lost_session()),
                 error if failure::is_uncertain(&error) => {
-                    if let Some(created) = self.find().await? {
+                    if let Some(created) = self.find_after_lost_reply().await? {
                         return Ok(Some(created));
                     }
                 }
@@ -139,10 +141,10 @@ impl AttemptNode {
     }
 
     /// Searches for the node after a creation with an unknown outcome.
-    async fn find(&self) -> Result<Option<NewNode>> {
+    async fn find_after_lost_reply(&self) -> Result<Option<NewNode>> {
         let client = &self.session.client;
         loop {
-            match self.search().await {
+            match self.search_once().await {
                 Ok(found) => return Ok(found),
                 Err(error) if failure::ends_session(&error) => return Err(failure::lost_session()),
                 Err(DriverError::NoNode) => return Ok(None),
@@ -158,17 +160,17 @@ impl AttemptNode {
         }
     }
 
-    async fn search(&self) -> std::result::Result<Option<NewNode>, DriverError> {
+    async fn search_once(&self) -> std::result::Result<Option<NewNode>, DriverError> {
         let client = &self.session.client;
         let lock = &*self.state.lock;
         // The session may have moved to a member that lags behind.
         let (synced, children) = join(client.sync(&lock.queue_path), client.list_children(&lock.queue_path)).await;
         synced?;
         let mut candidates: Vec<String> = children?;
-        let own_name = layout::protection(self.state.id);
+        let own_prefix = layout::attempt_prefix(self.state.id);
         let has_attempt_id_in_name = lock.node_options.layout.has_attempt_id_in_name();
         candidates.retain(|name| match has_attempt_id_in_name {
-            true => name.starts_with(&own_name),
+            true => name.starts_with(&own_prefix),
             false => lock.node_options.layout.parse(name).is_some_and(|(kind, _)| kind == lock.kind),
         });
         let tag = tag(self.state.id);
@@ -219,7 +221,10 @@ impl AttemptNode {
             // The session may have moved to a member that hasn't applied the first deletion yet.
             client.sync(path).await?;
         }
-        if is_retry || self.state.loss().is_some() || !self.state.was_seen_since(self.session.now().before(RECENT)) {
+        if is_retry
+            || self.state.loss().is_some()
+            || !self.state.was_seen_since(self.session.now().before(RECHECK_AFTER))
+        {
             match client.check_stat(path).await {
                 Ok(Some(stat)) if self.state.is_same_node(&stat) => {}
                 Ok(_) => return Err(DriverError::NoNode),

@@ -135,11 +135,11 @@ impl Backend for ZooKeeperBackend {
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
         Box::pin(join_all(attempts.iter().map(|attempt| async move {
-            // Start all deletions together, so that every node is marked for the sweep even if one fails.
+            // Start all deletions together, so that every node is marked for background cleanup even if one fails.
             let nodes = self.sessions.nodes_of(attempt.id);
             for (node, removed) in nodes.iter().zip(join_all(nodes.iter().map(AttemptNode::remove)).await) {
                 removed?;
-                self.sessions.note_parent(&node.state.lock);
+                self.sessions.schedule_parent_cleanup(&node.state.lock);
             }
             Ok(())
         })))
@@ -152,13 +152,13 @@ impl Backend for ZooKeeperBackend {
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
         Box::pin(join_all(holds.iter().map(|hold| async move {
             let node = node_of(hold)?;
-            let ended = node.loss();
+            let known_loss = node.loss();
             Ok(match node.remove().await? {
                 Deletion::Done => {
-                    self.sessions.note_parent(&node.state.lock);
+                    self.sessions.schedule_parent_cleanup(&node.state.lock);
                     Released::Free { others_wait: false }
                 }
-                Deletion::Missing => Released::Gone(ended.or_else(|| node.loss()).unwrap_or(LossReason::Gone)),
+                Deletion::Missing => Released::Gone(known_loss.or_else(|| node.loss()).unwrap_or(LossReason::Gone)),
             })
         })))
     }

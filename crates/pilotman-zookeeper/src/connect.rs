@@ -28,7 +28,7 @@ const MAX_ATTEMPTS: u32 = 20;
 /// Opens a session within the connect timeout.
 pub(crate) async fn open(zookeeper: &ZooKeeper, environment: &Environment) -> Result<Arc<Session>> {
     let limit = zookeeper.connect_timeout;
-    let opened = within(&environment.clock, limit, open_unbounded(zookeeper, environment)).await;
+    let opened = within(&environment.clock, limit, open_without_timeout(zookeeper, environment)).await;
     opened.unwrap_or_else(|| Err(timed_out(zookeeper, limit)))
 }
 
@@ -42,13 +42,13 @@ fn members(zookeeper: &ZooKeeper) -> String {
     zookeeper.hosts.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-async fn open_unbounded(zookeeper: &ZooKeeper, environment: &Environment) -> Result<Arc<Session>> {
+async fn open_without_timeout(zookeeper: &ZooKeeper, environment: &Environment) -> Result<Arc<Session>> {
     let clock = &environment.clock;
-    // A name whose lookup hangs must leave time for the other members.
+    // A DNS lookup that hangs must leave time for the other members.
     let fallback = |host| tcp::fallback_address(clock, tcp::addresses(host), zookeeper.connect_timeout / 2);
     let fallback_addresses = join_all(zookeeper.hosts.iter().map(fallback)).await;
     // The driver verifies certificates against the host it connects to, so TLS with another server name or a specific
-    // IP address needs the tunnel.
+    // IP address needs the tunnel, a TLS proxy on a loopback port.
     let mut rules = match &zookeeper.tls {
         Some(tls) if tls.server_name.is_some() || fallback_addresses.iter().any(Option::is_some) => Rules::Tunnel,
         _ => Rules::Driver,
@@ -65,8 +65,8 @@ async fn open_unbounded(zookeeper: &ZooKeeper, environment: &Environment) -> Res
                 addresses = tunnel.addresses.iter().copied().map(Some).collect();
             }
         }
-        let (cluster, opened) = (cluster(zookeeper, &addresses), clock.now());
-        match tasks::on_this_runtime(connect(zookeeper, &connector, &cluster, clock)).await {
+        let (connection_string, opened) = (connection_string(zookeeper, &addresses), clock.now());
+        match tasks::on_this_runtime(connect(zookeeper, &connector, &connection_string, clock)).await {
             Ok(client) => return init_session(zookeeper, environment, client, tunnel, opened).await,
             Err(DriverError::AuthFailed) => {
                 let advice = match zookeeper.sasl {
@@ -104,7 +104,7 @@ async fn open_unbounded(zookeeper: &ZooKeeper, environment: &Environment) -> Res
 async fn connect(
     zookeeper: &ZooKeeper,
     connector: &Connector,
-    cluster: &str,
+    connection_string: &str,
     clock: &Arc<dyn Clock>,
 ) -> Result<Client, DriverError> {
     let count = if zookeeper.hosts.len() > 1 { MAX_ATTEMPTS } else { 1 };
@@ -112,8 +112,8 @@ async fn connect(
         Box::pin(async move {
             Sleep::new(clock.clone(), HEAD_START * earlier).await;
             match zookeeper.tls.is_some() {
-                true => connector.clone().secure_connect(cluster).await,
-                false => connector.clone().connect(cluster).await,
+                true => connector.clone().secure_connect(connection_string).await,
+                false => connector.clone().connect(connection_string).await,
             }
         })
     });
@@ -121,7 +121,7 @@ async fn connect(
 }
 
 /// Returns the driver's connection string. An address replaces the host at the same index.
-fn cluster(zookeeper: &ZooKeeper, addresses: &[Option<SocketAddr>]) -> String {
+fn connection_string(zookeeper: &ZooKeeper, addresses: &[Option<SocketAddr>]) -> String {
     let members = zookeeper.hosts.iter().zip(addresses);
     let members: Vec<_> = members
         .map(|(host, address)| address.map_or_else(|| host.to_string(), |address| address.to_string()))
@@ -131,11 +131,11 @@ fn cluster(zookeeper: &ZooKeeper, addresses: &[Option<SocketAddr>]) -> String {
 
 fn connector(zookeeper: &ZooKeeper) -> Result<Connector> {
     let timeout = zookeeper.session_timeout;
-    // The driver may try a silent member a second time before it moves on. Both waits must fit into the half of the
-    // timeout that a hold has left.
-    let silence = timeout / if zookeeper.hosts.len() > 1 { 5 } else { 3 };
+    // The driver may try a silent member a second time before it moves on. Both waits must fit into half of the session
+    // timeout, because a hold may have only that much time left.
+    let silence_limit = timeout / if zookeeper.hosts.len() > 1 { 5 } else { 3 };
     let mut connector =
-        Client::connector().with_session_timeout(timeout).with_connection_timeout(silence).with_fail_eagerly();
+        Client::connector().with_session_timeout(timeout).with_connection_timeout(silence_limit).with_fail_eagerly();
     for (scheme, secret) in &zookeeper.auth {
         connector = connector.with_auth(scheme, &secret.read()?);
     }
@@ -149,17 +149,17 @@ fn connector(zookeeper: &ZooKeeper) -> Result<Connector> {
 async fn probe(zookeeper: &ZooKeeper, rules: Rules, clock: &Arc<dyn Clock>) -> Result<()> {
     let mut probes: FuturesUnordered<_> =
         zookeeper.hosts.iter().map(|host| probe_member(zookeeper, rules, host, clock)).collect();
-    let (mut refusal, mut why) = (None, Vec::new());
+    let (mut config_error, mut why) = (None, Vec::new());
     while let Some(answer) = probes.next().await {
         match answer {
             // One usable member is enough, and another one may never answer.
             Ok(None) => return Ok(()),
-            Ok(error) => refusal = error,
+            Ok(error) => config_error = error,
             Err(reason) => why.push(reason),
         }
     }
-    if let Some(refusal) = refusal {
-        return Err(refusal);
+    if let Some(config_error) = config_error {
+        return Err(config_error);
     }
     Err(Error::unavailable(format!("no member of the ZooKeeper ensemble can be reached ({})", why.join("; ")))
         .with_advice("check the hosts and ports, and that the servers are running")
@@ -174,7 +174,8 @@ async fn probe_member(
     clock: &Arc<dyn Clock>,
 ) -> Result<Option<Error>, String> {
     let stream = tcp::connect(clock, host).await.map_err(|error| format!("{host}: {error}"))?;
-    // One port can serve both protocols. The newline completes the five bytes by which the server tells them apart.
+    // One port can serve both TLS and plain text. The newline completes the five bytes by which the server tells them
+    // apart.
     let plain_reply = async || four_letter::query(clock, host, "srvr\n").await.unwrap_or_default().to_lowercase();
     let error = match &zookeeper.tls {
         Some(options) => match tls::probe(options, rules, host, stream, clock).await {

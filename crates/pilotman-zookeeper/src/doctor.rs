@@ -58,7 +58,7 @@ async fn check_members(hosts: &[Host], clock: &Arc<dyn Clock>, findings: &mut Ve
                 Some(mode) => {
                     modes.push(mode.to_owned());
                     let version = version.and_then(|version| version.split(['-', ',']).next()).unwrap_or("unknown");
-                    Finding::fine("members", format!("the mode is {mode}, version {}", shown(version)))
+                    Finding::fine("members", format!("the mode is {mode}, version {}", printable(version)))
                 }
                 None => Finding::warning("members", "the member serves no clients, or doesn't answer the command srvr")
                     .advice("check that it is running, belongs to the ensemble, and allows srvr"),
@@ -126,7 +126,7 @@ fn check_member_limits(requested: Duration, limits: Option<SessionLimits>) -> Ve
         false => Finding::fine("bounds", format!("sessions last from {min:?} to {max:?}")),
     }];
     if let Some(tick) = tick {
-        let gap = SessionDeadline::gap(requested);
+        let gap = SessionDeadline::confirmation_gap(requested);
         findings.push(match tick / 2 > gap {
             true => Finding::problem(
                 "tick",
@@ -147,19 +147,19 @@ async fn check_permissions(zookeeper: &ZooKeeper, client: &Client, findings: &mu
         return;
     }
     let lock = path::child(&zookeeper.directory, TRIAL_LOCK);
-    let (mut missing, mut at) = (vec![lock.as_str()], zookeeper.directory.as_str());
-    while let Some(above) = path::parent(at) {
-        match client.check_stat(at).await {
+    let (mut missing, mut ancestor) = (vec![lock.as_str()], zookeeper.directory.as_str());
+    while let Some(parent) = path::parent(ancestor) {
+        match client.check_stat(ancestor).await {
             Ok(Some(_)) | Err(DriverError::NoAuth) => break,
-            Ok(None) => missing.push(std::mem::replace(&mut at, above)),
+            Ok(None) => missing.push(std::mem::replace(&mut ancestor, parent)),
             Err(error) => {
                 findings.push(Finding::note("rights", format!("can't check the permissions: {error}")));
                 return;
             }
         }
     }
-    let tried = try_lock(zookeeper, client, &missing).await;
-    let shown = failure::shown(at);
+    let tried = dry_run_lock(zookeeper, client, &missing).await;
+    let shown = failure::printable_path(ancestor);
     findings.push(match tried {
         Ok(()) => Finding::fine("rights", format!("this client may create and delete locks at {shown}")),
         Err(("write", DriverError::NoAuth)) => {
@@ -170,8 +170,8 @@ async fn check_permissions(zookeeper: &ZooKeeper, client: &Client, findings: &mu
             Finding::warning("rights", format!("this client may not delete the empty node of a lock from {shown}"))
                 .advice("grant the permission d on that node")
         }
-        Err((what, DriverError::NoAuth)) => {
-            Finding::problem("rights", format!("at {shown} this client may not {what} nodes"))
+        Err((operation, DriverError::NoAuth)) => {
+            Finding::problem("rights", format!("at {shown} this client may not {operation} nodes"))
                 .advice("check the access control list of that node and the option acl, or use another user")
         }
         Err((_, DriverError::SessionExpired)) if client.check_stat("/").await.is_ok() => {
@@ -181,12 +181,13 @@ async fn check_permissions(zookeeper: &ZooKeeper, client: &Client, findings: &mu
         Err((_, error)) if failure::is_uncertain(&error) => {
             Finding::note("rights", format!("can't check the permissions: {error}"))
         }
-        Err((_, error)) => Finding::problem("rights", failure::map_request_error(error, at).to_string()),
+        Err((_, error)) => Finding::problem("rights", failure::map_request_error(error, ancestor).to_string()),
     });
 }
 
-/// Creates and deletes a lock and its missing parents. An error names the operation that failed.
-async fn try_lock(
+/// Creates and deletes a lock in a transaction that never commits. `missing` lists the lock's path, then its missing
+/// ancestors. An error names the operation that failed.
+async fn dry_run_lock(
     zookeeper: &ZooKeeper,
     client: &Client,
     missing: &[&str],
@@ -230,6 +231,6 @@ fn check_access(zookeeper: &ZooKeeper) -> Finding {
     }
 }
 
-fn shown(text: &str) -> String {
+fn printable(text: &str) -> String {
     text.chars().take(40).flat_map(char::escape_debug).collect()
 }

@@ -3,7 +3,7 @@
 use pilotman_core::{Error, ErrorKind, LossReason};
 use zookeeper_client::Error as DriverError;
 
-/// The error code for an ephemeral node in a local session.
+/// The error code for creating an ephemeral node in a *local session*, which only one member knows.
 const LOCAL_SESSION: i32 = -120;
 
 /// Returns whether the error means that the session has ended.
@@ -44,13 +44,13 @@ pub(crate) fn lost_session() -> Error {
 }
 
 /// Converts [`lost_session`] to `Unavailable`, for a caller that doesn't retry.
-pub(crate) fn final_error(error: Error) -> Error {
+pub(crate) fn to_caller_error(error: Error) -> Error {
     if is_session_end(&error) { session_ended() } else { error }
 }
 
 /// Converts the error from a failed request on `path`.
 pub(crate) fn map_request_error(error: DriverError, path: &str) -> Error {
-    let path = shown(path);
+    let path = printable_path(path);
     match error {
         DriverError::NoAuth => {
             Error::misconfigured(format!("ZooKeeper does not allow this operation on the node {path}"))
@@ -98,13 +98,13 @@ pub(crate) fn local_session() -> Error {
 
 /// Returns the error for a persistent node in the queue of a lock.
 pub(crate) fn not_a_lock(path: &str) -> Error {
-    Error::misconfigured(format!("the node {} is persistent, so it is data and not a lock", shown(path)))
+    Error::misconfigured(format!("the node {} is persistent, so it is data and not a lock", printable_path(path)))
         .with_advice("use another name or directory, or delete that node if nobody needs it")
         .no_effect(true)
 }
 
 /// Shortens and escapes a path for a message.
-pub(crate) fn shown(path: &str) -> String {
+pub(crate) fn printable_path(path: &str) -> String {
     let mut shown: String = path.chars().take(120).flat_map(char::escape_debug).collect();
     if path.chars().nth(120).is_some() {
         shown.push('…');

@@ -12,10 +12,10 @@ use crate::tcp;
 const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 
 /// Sends a command. Returns `None` if the server doesn't respond or doesn't allow the command.
-pub(crate) async fn query(clock: &Arc<dyn Clock>, host: &Host, word: &str) -> Option<String> {
+pub(crate) async fn query(clock: &Arc<dyn Clock>, host: &Host, command: &str) -> Option<String> {
     let response = async {
         let mut stream = tcp::connect(clock, host).await?;
-        stream.write_all(word.as_bytes()).await?;
+        stream.write_all(command.as_bytes()).await?;
         let mut answer = Vec::new();
         stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut answer).await?;
         Ok::<_, std::io::Error>(answer)

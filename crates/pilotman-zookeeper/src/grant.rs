@@ -12,7 +12,8 @@ use crate::layout::{Kind, Layout};
 /// The data of a held permit in the .NET layout. The next waiter watches for it.
 pub(crate) const ACQUIRED: &[u8] = b"ACQUIRED";
 
-/// The listing that showed that the lock is acquired. `changed` is the last transaction that changed the children.
+/// Which listing of the lock's children showed that the node holds the lock. `changed` is the last transaction that
+/// changed the children.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum GrantSource {
     /// The listing was pipelined with the create request, whose transaction id is `created`.

@@ -34,6 +34,7 @@ async fn queue(session: &Session, layout: Layout, path: &str, kind: Kind, names:
     if !layout.has_gate(kind) {
         return read_queue(session, layout, path, kind, names).await;
     }
+    // Curator's semaphore keeps its permits in `LEASES`. Its waiters queue on a separate mutex, the *gate*.
     let read = |child: &'static str, kind| async move {
         let path = path::child(path, child);
         let exists = names.iter().any(|name| name == child);
@@ -45,10 +46,10 @@ async fn queue(session: &Session, layout: Layout, path: &str, kind: Kind, names:
     // The first waiter also has a node among the permits: the newest of its session, created after it entered the gate.
     if let Some((_, Some((_, gate)))) = waiters.first() {
         let is_waiting = |stat: &Stat| stat.ephemeral_owner == gate.ephemeral_owner && stat.czxid > gate.czxid;
-        if let Some(at) =
+        if let Some(index) =
             nodes.iter().rposition(|(_, content)| content.as_ref().is_some_and(|(_, stat)| is_waiting(stat)))
         {
-            nodes.remove(at);
+            nodes.remove(index);
         }
     }
     let holders = nodes.len();
@@ -56,7 +57,8 @@ async fn queue(session: &Session, layout: Layout, path: &str, kind: Kind, names:
     Ok(Queue { nodes, holders })
 }
 
-/// Reads one queue. The number of permits is not stored, so in the .NET layout a permit counts as held if it is marked.
+/// Reads one queue. The number of permits is not stored, so in the .NET layout a permit counts as held if its data is
+/// [`ACQUIRED`].
 async fn read_queue(
     session: &Session,
     layout: Layout,
@@ -72,7 +74,7 @@ async fn read_queue(
     let read = reads::read(session, &paths).await.map_err(|error| request_error(error, directory))?;
     let mut nodes: Vec<(Sibling, Content)> = Vec::with_capacity(siblings.len());
     for ((sibling, node), path) in siblings.into_iter().zip(read).zip(&paths) {
-        // Before 3.8.4 and 3.9.2, the metadata of a node needs no permission.
+        // Before 3.8.4 and 3.9.2, reading the metadata of a node needs no permission.
         let node = match node {
             Err(DriverError::NoAuth) => session
                 .client
@@ -192,15 +194,19 @@ pub(crate) async fn list(
     Ok(found)
 }
 
-/// Deletes the nodes of the holders in `shown`, or of all holders.
-pub(crate) async fn force_release(session: &Session, lock: &ZkLock, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
+/// Deletes the nodes of the holders in `selected`, or of all holders.
+pub(crate) async fn force_release(
+    session: &Session,
+    lock: &ZkLock,
+    selected: Option<&[Holder]>,
+) -> Result<Vec<Holder>> {
     sync(session, &lock.path).await?;
     let names = children(session, &lock.path).await?;
     let queue = queue(session, lock.node_options.layout, &lock.path, lock.kind, &names).await?;
     let mut broken = Vec::new();
     for (sibling, content) in queue.nodes.iter().take(queue.holders) {
         let holder = holder(sibling, content);
-        if shown.is_some_and(|shown| !shown.contains(&holder)) {
+        if selected.is_some_and(|selected| !selected.contains(&holder)) {
             continue;
         }
         let path = path::child(&lock.queue_path, &sibling.name);

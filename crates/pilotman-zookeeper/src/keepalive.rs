@@ -18,13 +18,13 @@ use crate::tls;
 pub(crate) async fn run(zookeeper: ZooKeeper, parents: Arc<Parents>, session: Arc<Session>) {
     check_limits(&zookeeper, &session);
     let mut states = session.client.state_watcher();
-    let mut next = session.now();
+    let mut next_heartbeat = session.now();
     loop {
         tokio::select! {
             state = states.changed() => match state {
                 SessionState::SyncConnected => {
                     session.send_heartbeat();
-                    // This may be another member, or one with a new configuration.
+                    // The session may have reconnected to another member, or to one with a new configuration.
                     check_limits(&zookeeper, &session);
                 }
                 SessionState::Disconnected | SessionState::ConnectedReadOnly => {
@@ -38,8 +38,8 @@ pub(crate) async fn run(zookeeper: ZooKeeper, parents: Arc<Parents>, session: Ar
                     break;
                 }
             },
-            () = Sleep::until(session.clock().clone(), next) => {
-                next = session.now().after(SessionDeadline::heartbeat_interval(session.timeout()));
+            () = Sleep::until(session.clock().clone(), next_heartbeat) => {
+                next_heartbeat = session.now().after(SessionDeadline::heartbeat_interval(session.timeout()));
                 session.send_heartbeat();
                 if !tick(&zookeeper, &parents, &session) {
                     break;

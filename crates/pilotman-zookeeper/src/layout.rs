@@ -55,7 +55,8 @@ impl Kind {
     }
 }
 
-/// The child of Curator's semaphore in which waiters queue, as for a mutex.
+/// The child node of Curator's semaphore that acts as a mutex (the *gate*). Waiters queue on it before they request a
+/// permit.
 pub(crate) const GATE: &str = "locks";
 /// The child of Curator's semaphore with a node for each holder, and one for the first waiter.
 pub(crate) const LEASES: &str = "leases";
@@ -82,7 +83,7 @@ impl Layout {
     }
 
     /// Returns the text before the sequence number.
-    fn mark(self, kind: Kind) -> &'static str {
+    fn marker(self, kind: Kind) -> &'static str {
         match (self, kind) {
             (Self::DotNet, Kind::Mutex) => "lock-",
             (Self::DotNet, Kind::Read) => "read-",
@@ -97,20 +98,20 @@ impl Layout {
 
     /// Returns the name of a new node. The server appends the sequence number.
     pub(crate) fn new_name(self, kind: Kind, id: AttemptId) -> String {
-        let mark = self.mark(kind);
+        let marker = self.marker(kind);
         match self {
-            Self::DotNet => mark.to_owned(),
-            Self::Curator => format!("{}{mark}", protection(id)),
+            Self::DotNet => marker.to_owned(),
+            Self::Curator => format!("{}{marker}", attempt_prefix(id)),
         }
     }
 
     /// Returns the kind and sequence number of a node, or `None` if it doesn't belong to a lock.
     pub(crate) fn parse(self, name: &str) -> Option<(Kind, i32)> {
         KINDS.into_iter().find_map(|kind| {
-            let mark = self.mark(kind);
+            let marker = self.marker(kind);
             let digits = match self {
-                Self::DotNet => name.strip_prefix(mark)?,
-                Self::Curator => name.rsplit_once(mark)?.1,
+                Self::DotNet => name.strip_prefix(marker)?,
+                Self::Curator => name.rsplit_once(marker)?.1,
             };
             Some((kind, sequence::number(digits)?))
         })
@@ -123,16 +124,16 @@ pub(crate) fn is_ephemeral(stat: &Stat) -> bool {
     !matches!(stat.ephemeral_owner, 0 | i64::MIN)
 }
 
-/// Returns the prefix by which a client finds its node after a lost reply. Curator calls it protection.
-pub(crate) fn protection(id: AttemptId) -> String {
+/// Returns the prefix by which a client finds its node after a lost reply. Curator calls this "protection".
+pub(crate) fn attempt_prefix(id: AttemptId) -> String {
     let hex = format!("{:032x}", id.0);
     format!("_c_{}-{}-{}-{}-{}-", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
 }
 
-/// Returns whether a node in [`GATE`] and one in [`LEASES`] have the same [`protection`] prefix. Nodes created by
+/// Returns whether a node in [`GATE`] and one in [`LEASES`] have the same [`attempt_prefix`]. Nodes created by
 /// Curator itself never do.
 pub(crate) fn is_same_attempt(waiter: &str, lease: &str) -> bool {
-    let prefix = waiter.rsplit_once(Layout::Curator.mark(Kind::Mutex));
+    let prefix = waiter.rsplit_once(Layout::Curator.marker(Kind::Mutex));
     prefix.is_some_and(|(prefix, _)| !prefix.is_empty() && lease.starts_with(prefix))
 }
 

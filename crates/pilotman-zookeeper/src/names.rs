@@ -7,9 +7,9 @@ use sha2::{Digest, Sha512};
 use crate::path;
 
 /// The longest name that the strict rule doesn't hash.
-const LONGEST_STRICT: usize = 200;
+const MAX_UNHASHED_LEN: usize = 200;
 /// The prefix of names that the strict rule has hashed.
-const HASHED: &str = "h~";
+const HASH_PREFIX: &str = "h~";
 
 /// Returns the name of the lock's node in this directory.
 pub(crate) fn node_name(name: &str, directory: &str, rule: NameRule) -> Result<String> {
@@ -57,15 +57,16 @@ fn sanitize(name: &str, is_root: bool) -> String {
     }
 }
 
-/// Maps a name without collisions. Plain names are unchanged unless they look like a hash; others are hashed.
+/// Maps a name without collisions. Short names of safe characters are unchanged unless they are reserved or look like a
+/// hash; others are hashed.
 fn strict(name: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:@+=".contains(c);
-    let is_reserved = matches!(name, "" | "." | ".." | "zookeeper") || name.starts_with(HASHED);
-    if name.len() <= LONGEST_STRICT && !is_reserved && name.chars().all(is_plain) {
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_.:@+=".contains(c);
+    let is_reserved = matches!(name, "" | "." | ".." | "zookeeper") || name.starts_with(HASH_PREFIX);
+    if name.len() <= MAX_UNHASHED_LEN && !is_reserved && name.chars().all(is_safe) {
         return name.to_owned();
     }
     let hash: String = Sha512::digest(name.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("{HASHED}{hash}")
+    format!("{HASH_PREFIX}{hash}")
 }
 
 /// Returns the lock name for a node, if the mapping leaves that name unchanged.
@@ -120,16 +121,16 @@ mod tests {
     #[test]
     fn strict_names_are_plain_or_hashed() {
         assert_eq!(strict("invoice:42"), "invoice:42");
-        for odd in ["", ".", "..", "zookeeper", "a/b", "ä", "h~0", &"x".repeat(201)] {
-            let node = strict(odd);
-            assert!(node.starts_with(HASHED) && node.len() == HASHED.len() + 128, "{odd}: {node}");
+        for name in ["", ".", "..", "zookeeper", "a/b", "ä", "h~0", &"x".repeat(201)] {
+            let node = strict(name);
+            assert!(node.starts_with(HASH_PREFIX) && node.len() == HASH_PREFIX.len() + 128, "{name}: {node}");
         }
         assert_eq!(logical("invoice:42", "/", NameRule::Strict).as_deref(), Some("invoice:42"));
         assert_eq!(logical(&strict("a/b"), "/", NameRule::Strict), None);
     }
 
     #[test]
-    fn exact_names_are_nodes_or_refused() {
+    fn exact_names_are_unchanged_or_refused() {
         assert_eq!(node_name("a b", "/", NameRule::Exact).unwrap(), "a b");
         assert_eq!(node_name("zookeeper", "/x", NameRule::Exact).unwrap(), "zookeeper");
         for bad in ["", ".", "..", "a/b", "a\0", "zookeeper"] {

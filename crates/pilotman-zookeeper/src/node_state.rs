@@ -39,7 +39,7 @@ struct State {
     is_gone: bool,
     /// A deletion was sent, and its outcome is unknown.
     is_deleting: bool,
-    /// A watch reports the deletion of the node.
+    /// A watch is set, which will report the deletion of the node.
     is_watched: bool,
     /// A background task is deleting the node.
     is_sweeping: bool,
@@ -141,8 +141,8 @@ impl NodeState {
         lock(&self.state).held.map(|(lease, _)| lease)
     }
 
-    /// Ends the hold if its lease has expired, and returns whether the caller must delete the node. This also covers
-    /// deletions that were cancelled.
+    /// Starts the periodic cleanup (the *sweep*) of this node. Ends the hold if its lease has expired. Returns whether
+    /// the caller must delete the node, which is also the case after a cancelled deletion.
     pub(crate) fn begin_sweep(&self, now: Time) -> bool {
         let mut state = lock(&self.state);
         if state.held.is_some_and(|(_, until)| until <= now) {
@@ -150,9 +150,9 @@ impl NodeState {
             state.has_expired = true;
             state.is_abandoned = true;
         }
-        let begins = state.is_abandoned && !state.is_creating && !state.is_sweeping;
-        state.is_sweeping |= begins;
-        begins
+        let must_delete = state.is_abandoned && !state.is_creating && !state.is_sweeping;
+        state.is_sweeping |= must_delete;
+        must_delete
     }
 
     pub(crate) fn end_sweep(&self) {

@@ -52,7 +52,7 @@ pub(crate) struct Tls {
     /// The name to verify each member's certificate against, instead of its host name.
     pub(crate) server_name: Option<String>,
     /// The driver's copy of the certificates, reloaded after each disconnection.
-    pub(crate) current: Arc<OnceLock<TlsDynamicCerts>>,
+    pub(crate) driver_certificates: Arc<OnceLock<TlsDynamicCerts>>,
 }
 
 impl Tls {
@@ -256,7 +256,7 @@ impl ZooKeeper {
 
     /// Enables TLS, and checks the certificates of all members for this name instead of their host names.
     ///
-    /// The driver doesn't support that, so it connects through a tunnel on a loopback port of this process.
+    /// The driver can only verify host names, so it connects through a tunnel on a loopback port of this process.
     pub fn server_name(mut self, name: impl Into<String>) -> Self {
         self.tls.get_or_insert_default().server_name = Some(name.into());
         self

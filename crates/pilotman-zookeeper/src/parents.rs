@@ -16,7 +16,7 @@ use crate::{failure, path};
 /// How long a lock's node stays after its last use, so that the next acquire needn't recreate it.
 const LINGER: Duration = Duration::from_secs(1);
 /// The number of concurrent deletions.
-const BATCH: usize = 512;
+const BATCH_SIZE: usize = 512;
 
 /// Creates a node and its missing ancestors, and adds their paths to `created`.
 pub(crate) async fn create(
@@ -42,7 +42,7 @@ pub(crate) async fn create(
                 }
             },
             Err(error) if failure::ends_session(&error) => return Err(failure::lost_session()),
-            // The next round shows whether the node exists.
+            // The retry shows whether the node exists.
             Err(error) if failure::is_uncertain(&error) => {}
             Err(error) => {
                 undo(client, created).await;
@@ -53,7 +53,7 @@ pub(crate) async fn create(
     Ok(())
 }
 
-/// Deletes the nodes of a failed attempt, deepest first.
+/// Deletes the parent nodes that a failed attempt created, deepest first.
 pub(crate) async fn undo(client: &Client, created: &[String]) {
     for path in created.iter().rev() {
         if let Err(error) = client.delete(path, None).await {
@@ -95,11 +95,11 @@ impl Parents {
 
     /// Removes and returns the paths that are due for deletion, or all paths if `now` is `None`.
     fn take(&self, now: Option<Time>) -> Vec<String> {
-        let mut noted = lock(&self.0);
+        let mut last_used = lock(&self.0);
         let is_due = |at: Time| now.is_none_or(|now| now.since(at) >= LINGER);
-        let due: Vec<String> = noted.iter().filter(|(_, at)| is_due(**at)).map(|(path, _)| path.clone()).collect();
+        let due: Vec<String> = last_used.iter().filter(|(_, at)| is_due(**at)).map(|(path, _)| path.clone()).collect();
         for path in &due {
-            noted.remove(path);
+            last_used.remove(path);
         }
         due
     }
@@ -107,7 +107,7 @@ impl Parents {
     /// Deletes the empty nodes that are due, or all empty ones if `now` is `None`.
     pub(crate) async fn remove(&self, client: &Client, now: Option<Time>, is_used: impl Fn(&str) -> bool) {
         let due: Vec<String> = self.take(now).into_iter().filter(|path| !is_used(path)).collect();
-        for batch in due.chunks(BATCH) {
+        for batch in due.chunks(BATCH_SIZE) {
             for (path, deleted) in
                 batch.iter().zip(join_all(batch.iter().map(|path| delete_if_empty(client, path))).await)
             {

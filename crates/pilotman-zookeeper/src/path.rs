@@ -24,12 +24,12 @@ pub(crate) fn check(path: &str) -> std::result::Result<(), &'static str> {
     Ok(())
 }
 
-/// Validates the path of the option `what`.
-pub(crate) fn checked(path: String, what: &str) -> Result<String> {
+/// Validates a configured path. The error names `option`.
+pub(crate) fn checked(path: String, option: &str) -> Result<String> {
     match check(&path) {
         Ok(()) => Ok(path),
         Err(why) => {
-            Err(Error::misconfigured(format!("the ZooKeeper {what} {why}"))
+            Err(Error::misconfigured(format!("the ZooKeeper {option} {why}"))
                 .with_advice("use a form such as /app/locks"))
         }
     }

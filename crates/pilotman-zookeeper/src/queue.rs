@@ -41,7 +41,7 @@ pub(crate) enum QueuePosition {
 
 impl QueuePosition {
     /// Returns a node that blocks this one.
-    pub(crate) fn behind(&self) -> Option<&str> {
+    pub(crate) fn blocker(&self) -> Option<&str> {
         match self {
             Self::Behind { name } | Self::BehindWaiter { name } => Some(name),
             Self::First { oldest } => oldest.as_deref(),
@@ -52,9 +52,9 @@ impl QueuePosition {
 
 /// Returns the position of the node `own`. `permits` applies to semaphores.
 pub(crate) fn position(queue: &[Sibling], own: &str, permits: usize) -> QueuePosition {
-    let Some(at) = queue.iter().position(|sibling| sibling.name == own) else { return QueuePosition::Missing };
-    let before = &queue[..at];
-    match queue[at].kind {
+    let Some(index) = queue.iter().position(|sibling| sibling.name == own) else { return QueuePosition::Missing };
+    let before = &queue[..index];
+    match queue[index].kind {
         Kind::Mutex | Kind::Write => match before {
             [] => QueuePosition::Holder,
             [.., last] => QueuePosition::Behind { name: last.name.clone() },
@@ -64,8 +64,8 @@ pub(crate) fn position(queue: &[Sibling], own: &str, permits: usize) -> QueuePos
             Some(writer) => QueuePosition::Behind { name: writer.name.clone() },
         },
         Kind::Permit => match before {
-            _ if at < permits => QueuePosition::Holder,
-            [.., last] if at > permits => QueuePosition::BehindWaiter { name: last.name.clone() },
+            _ if index < permits => QueuePosition::Holder,
+            [.., last] if index > permits => QueuePosition::BehindWaiter { name: last.name.clone() },
             _ => QueuePosition::First { oldest: before.first().map(|first| first.name.clone()) },
         },
     }
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn writer_waits_for_later_reader_with_lower_number() {
-        // Curator downgrades a write lock this way.
+        // To downgrade a write lock, Curator inserts a reader ahead of the waiting writers.
         let names = ["__WRIT__0000000004", "__READ__0000000003"].map(|name| format!("_c_x-{name}"));
         let queue = sorted(Layout::Curator, Kind::Write, &names).unwrap();
         assert_eq!(position(&queue, &names[0], 1), behind(&names[1]));

@@ -15,9 +15,10 @@ pub(crate) struct QueueEntry<'a> {
     name: String,
     /// The transaction that created the node.
     zxid: i64,
-    /// The listing that was sent together with the creation.
+    /// The listing of the queue that was requested together with the node's creation.
     first_listing: Option<Listing>,
-    /// The waiters in the gate, which a single attempt must not overtake.
+    /// The clients queued on the mutex in front of a Curator semaphore (the *gate*). A non-waiting attempt must not
+    /// overtake them.
     gate_waiters: Vec<String>,
 }
 
@@ -33,7 +34,7 @@ impl<'a> QueueEntry<'a> {
     }
 
     /// Reserves a permit for each of these gate waiters.
-    pub(crate) fn behind(self, gate_waiters: Vec<String>) -> Self {
+    pub(crate) fn with_gate_waiters(self, gate_waiters: Vec<String>) -> Self {
         Self { gate_waiters, ..self }
     }
 
@@ -53,7 +54,7 @@ impl<'a> QueueEntry<'a> {
                     return Err(node_deleted());
                 }
                 QueuePosition::Behind { name } => self.wait_until_deleted(&name).await?,
-                // Curator doesn't mark its permits.
+                // Only semaphores without a gate mark a node as acquired. Curator's have a gate, and use the next arm.
                 QueuePosition::BehindWaiter { name } if state.lock.gate.is_none() => {
                     self.wait_until_marked(&name).await?
                 }
@@ -63,13 +64,13 @@ impl<'a> QueueEntry<'a> {
         }
     }
 
-    /// Waits for any change, unless the sibling `name` is persistent. The check adds no round trip.
+    /// Waits for the queue to change. Fails if the sibling `name` is persistent; that check adds no round trip.
     async fn wait_behind(&self, name: Option<&str>) -> Result<()> {
         let waited = try_join(self.reject_if_persistent(name), self.wait_for_change()).await;
         waited.map(drop).map_err(|error| error.no_effect(false))
     }
 
-    fn sibling(&self, name: &str) -> String {
+    fn sibling_path(&self, name: &str) -> String {
         path::child(&self.node.state.lock.queue_path, name)
     }
 
@@ -98,7 +99,7 @@ impl<'a> QueueEntry<'a> {
             Ok(queue) => queue,
             Err(queue) => self.sort_by_age(queue).await?,
         };
-        // The first waiter in the gate may have a node here, too. Count it once.
+        // The first waiter in the gate may also have a node in this queue. Count it once.
         let earlier = || queue.iter().take_while(|sibling| sibling.name != self.name);
         let is_counted = |waiter: &str| earlier().any(|sibling| layout::is_same_attempt(waiter, &sibling.name));
         let reserved = self.gate_waiters.iter().filter(|waiter| !is_counted(waiter)).count();
@@ -126,7 +127,7 @@ impl<'a> QueueEntry<'a> {
     /// Sorts nodes by the transactions that created them.
     async fn sort_by_age(&self, queue: Vec<Sibling>) -> Result<Vec<Sibling>> {
         let client = &self.node.session.client;
-        let paths: Vec<String> = queue.iter().map(|sibling| self.sibling(&sibling.name)).collect();
+        let paths: Vec<String> = queue.iter().map(|sibling| self.sibling_path(&sibling.name)).collect();
         let ages: Vec<_> = loop {
             let stats = join_all(paths.iter().map(|path| client.check_stat(path))).await;
             match stats.into_iter().collect::<std::result::Result<_, _>>() {
@@ -142,7 +143,7 @@ impl<'a> QueueEntry<'a> {
 
     /// Fails if the sibling `name` is persistent, because it would never be released.
     pub(crate) async fn reject_if_persistent(&self, name: Option<&str>) -> Result<()> {
-        let Some(path) = name.map(|name| self.sibling(name)) else { return Ok(()) };
+        let Some(path) = name.map(|name| self.sibling_path(name)) else { return Ok(()) };
         match self.node.session.client.check_stat(&path).await {
             Ok(Some(stat)) if !layout::is_ephemeral(&stat) => Err(failure::not_a_lock(&path)),
             _ => Ok(()),
@@ -151,7 +152,7 @@ impl<'a> QueueEntry<'a> {
 
     /// Waits until the sibling `name` is deleted.
     async fn wait_until_deleted(&self, name: &str) -> Result<()> {
-        let path = self.sibling(name);
+        let path = self.sibling_path(name);
         loop {
             // Some servers accept an `exists` watch on an unreadable node, and never send its event.
             match self.node.session.client.get_and_watch_data(&path).await {
@@ -173,7 +174,7 @@ impl<'a> QueueEntry<'a> {
 
     /// Waits until the sibling `name` is deleted or marked as a held permit.
     async fn wait_until_marked(&self, name: &str) -> Result<()> {
-        let path = self.sibling(name);
+        let path = self.sibling_path(name);
         loop {
             match self.node.session.client.get_and_watch_data(&path).await {
                 Ok((data, ..)) if data == ACQUIRED => return Ok(()),

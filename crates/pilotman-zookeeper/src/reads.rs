@@ -7,8 +7,9 @@ use crate::failure;
 use crate::session::Session;
 
 /// The maximum number of nodes in one request.
-const BATCH: usize = 128;
-/// The limit for the paths in one request. By default, a server closes the connection on a request of 1 MiB.
+const BATCH_NODES: usize = 128;
+/// The maximum total size of the paths in one request. By default, a server closes the connection on a request of 1
+/// MiB.
 const BATCH_BYTES: usize = 128 * 1024;
 
 /// The result of reading one node.
@@ -20,7 +21,7 @@ pub(crate) async fn read(session: &Session, paths: &[String]) -> Result<Vec<Node
         return read_each(&session.client, paths).await;
     }
     let longest = session.client.path().len() + paths.iter().map(String::len).max().unwrap_or(0);
-    let batch_size = (BATCH_BYTES / longest.max(1)).clamp(1, BATCH);
+    let batch_size = (BATCH_BYTES / longest.max(1)).clamp(1, BATCH_NODES);
     let batches = paths.chunks(batch_size).map(|batch| multi_read(&session.client, batch));
     Ok(try_join_all(batches).await?.into_iter().flatten().collect())
 }

@@ -12,12 +12,12 @@ use crate::{failure, parents, path};
 /// The parent of all records.
 const DIRECTORY: &str = "/pilotman-records";
 /// A node that is written only to read the server's clock.
-const CLOCK: &str = "/pilotman-records/clock";
+const CLOCK_NODE: &str = "/pilotman-records/clock";
 /// The number of attempts if other clients change a node concurrently.
 const MAX_ATTEMPTS: usize = 100;
 
-/// The data of a record's node: three numbers and the value, separated by spaces. A holder's first record stores 0 as
-/// `since`, which means the time of the node's last change.
+/// The data of a record's node: `<token> <revision> <since> <value>`. `since` is the server's time of the holder's
+/// first write. That write itself stores 0, which stands for the node's modification time.
 struct Content {
     version: RecordVersion,
     since: u64,
@@ -36,7 +36,7 @@ impl Content {
 }
 
 impl ZooKeeperBackend {
-    fn record(&self, key: &RecordKey) -> Result<String> {
+    fn record_path(&self, key: &RecordKey) -> Result<String> {
         let lock = self.lock(&Target { name: key.name.clone(), primitive: Primitive::Mutex })?;
         // Escape the lock's full path into a single node name.
         let name = lock.path.replace('%', "%25").replace('/', "%2F");
@@ -46,7 +46,7 @@ impl ZooKeeperBackend {
     /// Creates an empty node. It is persistent in every layout, because servers can be set to delete unused containers.
     async fn create_record(&self, client: &Client, node: &str) -> Result<()> {
         let options = CreateMode::Persistent.with_acls(self.node_options.acls());
-        parents::create(client, node, &options, &mut Vec::new()).await.map_err(failure::final_error)
+        parents::create(client, node, &options, &mut Vec::new()).await.map_err(failure::to_caller_error)
     }
 
     /// Overwrites a node, and returns the server's timestamp for the write.
@@ -62,7 +62,7 @@ impl ZooKeeperBackend {
     }
 
     async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
-        let node = self.record(key)?;
+        let node = self.record_path(key)?;
         let session = self.sessions.session().await?;
         let client = &session.client;
         let (data, stat) = match client.get_data(&node).await {
@@ -77,14 +77,14 @@ impl ZooKeeperBackend {
         let Content { version, since, value } = Content::parse(&data, stat.mtime).ok_or_else(|| not_a_record(&node))?;
         // Only jobs need the age, which costs a write.
         let age = match key.kind {
-            RecordKind::Job => u64::try_from(self.touch(client, CLOCK).await?).unwrap_or(0).saturating_sub(since),
+            RecordKind::Job => u64::try_from(self.touch(client, CLOCK_NODE).await?).unwrap_or(0).saturating_sub(since),
             _ => 0,
         };
         Ok(Some(Record { version, value, age: Duration::from_millis(age) }))
     }
 
     async fn write_record(&self, key: &RecordKey, record: &NewRecord) -> Result<bool> {
-        let node = self.record(key)?;
+        let node = self.record_path(key)?;
         let session = self.sessions.session().await?;
         let client = &session.client;
         for _ in 0..MAX_ATTEMPTS {
@@ -98,12 +98,12 @@ impl ZooKeeperBackend {
             };
             let mut since = 0;
             if !data.is_empty() {
-                let before = Content::parse(&data, stat.mtime).ok_or_else(|| not_a_record(&node))?;
-                if before.version > record.version {
+                let stored = Content::parse(&data, stat.mtime).ok_or_else(|| not_a_record(&node))?;
+                if stored.version > record.version {
                     return Ok(false);
                 }
-                if before.version.token == record.version.token {
-                    since = before.since;
+                if stored.version.token == record.version.token {
+                    since = stored.since;
                 }
             }
             let RecordVersion { token, revision } = record.version;
@@ -138,7 +138,7 @@ impl RecordStore for ZooKeeperBackend {
 
     fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let (node, session) = (self.record(key)?, self.sessions.session().await?);
+            let (node, session) = (self.record_path(key)?, self.sessions.session().await?);
             loop {
                 let watch = session.client.check_and_watch_stat(&node).await;
                 let (_, watcher) = watch.map_err(|error| failure::map_request_error(error, &node))?;

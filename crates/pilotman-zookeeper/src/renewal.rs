@@ -16,7 +16,8 @@ pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
     let nodes: Vec<Option<Arc<AttemptNode>>> =
         holds.iter().map(|hold| hold.state::<Arc<AttemptNode>>().cloned()).collect();
     let start = nodes.iter().flatten().next().map(|node| node.session.now());
-    // Watched nodes report their own deletion. Read at least one node, to detect a silent server.
+    // Skip watched nodes, because the watch reports their deletion. But read at least one node, to detect a silent
+    // server.
     let mut to_read: Vec<&Arc<AttemptNode>> = nodes.iter().flatten().filter(|node| node.loss().is_none()).collect();
     let watched = to_read.iter().filter(|node| node.state.is_watched()).count();
     if watched < to_read.len() {
@@ -74,8 +75,8 @@ pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
 /// busy loop. The wait ends well before the engine gives up on a renewal that began at `start`.
 async fn wait_for_progress(nodes: &[Option<Arc<AttemptNode>>], start: Time) {
     let is_stalled = |node: &Arc<AttemptNode>| {
-        let is_current = |(lease, until)| node.session.valid_from(lease).after(lease) <= until;
-        node.loss().is_none() && node.state.held().is_some_and(is_current)
+        let is_fully_extended = |(lease, until)| node.session.valid_from(lease).after(lease) <= until;
+        node.loss().is_none() && node.state.held().is_some_and(is_fully_extended)
     };
     if let Some(node) = nodes.iter().flatten().next()
         && nodes.iter().flatten().all(is_stalled)

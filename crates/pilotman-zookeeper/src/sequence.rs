@@ -1,7 +1,7 @@
 //! Orders sequential nodes. Their numbers are signed 32-bit integers that wrap around.
 
-/// A gap this large can only be the wraparound from the newest sequence number to the oldest.
-const GAP: u32 = 4_000_000_000;
+/// The numbers form a circle. A gap this large on it can only lie between the newest node and the oldest.
+const WRAPAROUND_GAP: u32 = 4_000_000_000;
 
 /// Parses a sequence number in the server's format, `%010d`.
 pub(crate) fn number(digits: &str) -> Option<i32> {
@@ -24,12 +24,12 @@ pub(crate) fn sort<T>(nodes: &mut [T], number: impl Fn(&T) -> i32) -> bool {
         return false;
     }
     let unsigned = |at: usize| number(&nodes[at % nodes.len()]) as u32;
-    let first = (0..nodes.len()).find(|&at| unsigned(at + 1).wrapping_sub(unsigned(at)) >= GAP);
-    if let Some(before) = first {
-        let oldest = (before + 1) % nodes.len();
+    let newest = (0..nodes.len()).find(|&at| unsigned(at + 1).wrapping_sub(unsigned(at)) >= WRAPAROUND_GAP);
+    if let Some(newest) = newest {
+        let oldest = (newest + 1) % nodes.len();
         nodes.rotate_left(oldest);
     }
-    first.is_some()
+    newest.is_some()
 }
 
 #[cfg(test)]

@@ -22,8 +22,9 @@ use crate::tunnel::Tunnel;
 
 /// The delay before retrying a request after a lost connection.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// The limit for the paths of a session's nodes. The transaction that ends a session lists them all. Servers log it at
-/// any size, but by default can't read more than 2 MiB back, and then fail to restart (ZOOKEEPER-4306).
+/// The maximum total size of the paths of a session's nodes. The transaction that ends a session lists them all.
+/// Servers log it at any size, but by default can't read more than 2 MiB back, and then fail to restart
+/// (ZOOKEEPER-4306).
 const MAX_PATH_BYTES: usize = 2_000_000;
 
 /// A ZooKeeper session, shared by all holds and waits of one backend.
@@ -35,7 +36,7 @@ pub(crate) struct Session {
     pub(crate) lacks_multi_read: bool,
     /// The requested session timeout.
     requested: Duration,
-    /// The member with the lowest limit, if that is below the requested timeout.
+    /// The member with the lowest `maxSessionTimeout`, if that is below the requested timeout.
     limiting_member: Mutex<Option<Host>>,
     environment: Environment,
     deadline: Mutex<SessionDeadline>,
@@ -244,7 +245,7 @@ impl Session {
         lock(&self.nodes).by_id.values().any(|node| node.lock.path == path)
     }
 
-    /// Stops accepting nodes if the session has had none for this long, and returns whether it did.
+    /// Stops accepting nodes if the session has had none for the duration `idle`. Returns `true` in that case.
     pub(crate) fn retire_if_idle(&self, idle: Duration) -> bool {
         let mut nodes = lock(&self.nodes);
         let is_idle = nodes.by_id.is_empty() && self.now().since(nodes.empty_since) >= idle;
@@ -328,7 +329,7 @@ impl Session {
         match writer.commit().await {
             Ok(_) => Ok(()),
             Err(MultiWriteError::OperationFailed { source: source @ DriverError::SessionExpired, .. }) => Err(source),
-            // The leader checks the session first, so any other error shows that it is alive.
+            // The leader checks the session first, so any other error shows that the session is alive.
             Err(MultiWriteError::OperationFailed { .. }) => Ok(()),
             // A member may reject the request without consulting the leader.
             Err(MultiWriteError::RequestFailed { source }) => Err(source),

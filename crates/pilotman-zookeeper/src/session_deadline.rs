@@ -1,9 +1,9 @@
 //! Computes the earliest time at which the ensemble could expire a session. No I/O.
 //!
-//! A follower reports heartbeats to the leader only when the leader polls it, twice a tick. A partitioned follower
-//! still answers reads for a while, so heartbeats are writes, which need a leader with a quorum. Heartbeat A is
-//! confirmed by the reply to a heartbeat B that was sent at least [`SessionDeadline::gap`] after A's reply. The leader
-//! must have polled between the two, so it learned of A before it handled B.
+//! A follower reports heartbeats to the leader only when the leader polls it, twice per server tick (`tickTime`). A
+//! partitioned follower still answers reads for a while, so heartbeats are writes, which need a leader with a quorum.
+//! Heartbeat A is confirmed by the reply to a heartbeat B that was sent at least [`SessionDeadline::confirmation_gap`]
+//! after A's reply. The leader must have polled between the two, so it learned of A before it handled B.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,14 +18,14 @@ pub(crate) struct SessionDeadline {
     /// The send time of the latest confirmed heartbeat.
     last_confirmed: Time,
     /// The send and reply times of unconfirmed heartbeats, oldest first.
-    answered: VecDeque<(Time, Time)>,
+    unconfirmed: VecDeque<(Time, Time)>,
 }
 
 impl SessionDeadline {
     /// Starts from `opened`, when the session was requested. That time needs no confirmation, because the leader itself
     /// creates sessions.
     pub(crate) fn new(timeout: Duration, opened: Time) -> Self {
-        Self { timeout, gap: Self::gap(timeout), last_confirmed: opened, answered: VecDeque::new() }
+        Self { timeout, gap: Self::confirmation_gap(timeout), last_confirmed: opened, unconfirmed: VecDeque::new() }
     }
 
     /// Returns the session timeout.
@@ -33,11 +33,12 @@ impl SessionDeadline {
         self.timeout
     }
 
-    /// Lowers the timeout. The leader polls no more often than before, so the gap shrinks only if the tick allows it.
+    /// Lowers the timeout. The leader polls no more often than before, so the gap shrinks only if `tick` is known, and
+    /// not below half of it.
     pub(crate) fn shorten(&mut self, timeout: Duration, tick: Option<Duration>) {
         self.timeout = self.timeout.min(timeout);
         if let Some(tick) = tick {
-            self.gap = self.gap.min(Self::gap(self.timeout).max(tick / 2));
+            self.gap = self.gap.min(Self::confirmation_gap(self.timeout).max(tick / 2));
         }
     }
 
@@ -48,21 +49,21 @@ impl SessionDeadline {
 
     /// Returns an upper bound on the interval at which the leader polls its followers. It polls twice a tick, and by
     /// default a timeout is at least two ticks.
-    pub(crate) fn gap(timeout: Duration) -> Duration {
+    pub(crate) fn confirmation_gap(timeout: Duration) -> Duration {
         timeout / 4
     }
 
     /// Records the reply to a heartbeat.
     pub(crate) fn record_reply(&mut self, sent: Time, now: Time) {
-        while let Some(&(earlier, replied)) = self.answered.front() {
+        while let Some(&(earlier, replied)) = self.unconfirmed.front() {
             if sent.since(replied) < self.gap {
                 break;
             }
             self.last_confirmed = self.last_confirmed.max(earlier);
-            self.answered.pop_front();
+            self.unconfirmed.pop_front();
         }
-        if self.answered.back().is_none_or(|&(last, _)| last < sent) {
-            self.answered.push_back((sent, now));
+        if self.unconfirmed.back().is_none_or(|&(last, _)| last < sent) {
+            self.unconfirmed.push_back((sent, now));
         }
     }
 
@@ -97,16 +98,16 @@ mod tests {
     }
 
     #[test]
-    fn a_heartbeat_counts_when_a_later_one_is_answered() {
+    fn heartbeat_is_confirmed_by_reply_to_later_one() {
         let mut deadline = SessionDeadline::new(TIMEOUT, at(100));
         deadline.record_reply(at(101), at(101));
-        assert_eq!(deadline.earliest_expiry(), at(108), "not yet");
+        assert_eq!(deadline.earliest_expiry(), at(108), "the heartbeat is not confirmed yet");
         deadline.record_reply(at(102), at(102));
         assert_eq!(deadline.earliest_expiry(), at(108), "the leader may not have polled in between");
         deadline.record_reply(at(103), at(103));
         assert_eq!(deadline.earliest_expiry(), at(109));
         deadline.record_reply(at(110), at(110));
-        assert_eq!(deadline.earliest_expiry(), at(111), "that of 103 counts, that of 110 not yet");
+        assert_eq!(deadline.earliest_expiry(), at(111), "the heartbeat at 103 is confirmed, the one at 110 isn't");
     }
 
     #[test]
@@ -124,7 +125,7 @@ mod tests {
         let mut deadline = SessionDeadline::new(TIMEOUT, at(100));
         let tick = Some(Duration::from_secs(2));
         deadline.shorten(Duration::from_secs(20), tick);
-        assert_eq!(deadline.earliest_expiry(), at(108), "never for more");
+        assert_eq!(deadline.earliest_expiry(), at(108), "a higher limit doesn't extend the session");
         deadline.shorten(Duration::from_secs(4), tick);
         assert_eq!((deadline.earliest_expiry(), deadline.timeout()), (at(104), Duration::from_secs(4)));
         deadline.record_reply(at(101), at(101));

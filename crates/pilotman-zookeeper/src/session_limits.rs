@@ -42,9 +42,9 @@ pub(crate) async fn apply(zookeeper: &ZooKeeper, session: &Weak<Session>, clock:
     let found = query(&zookeeper.hosts, clock).await;
     let Some(session) = session.upgrade() else { return };
     // Zero is not a real limit.
-    let limits = zookeeper.hosts.iter().zip(found).filter_map(|(host, bounds)| Some((host, bounds?)));
-    let limits = limits.filter(|(_, bounds)| !bounds.max.is_zero());
-    if let Some((host, SessionLimits { max, tick, .. })) = limits.min_by_key(|(_, bounds)| bounds.max)
+    let limits = zookeeper.hosts.iter().zip(found).filter_map(|(host, member)| Some((host, member?)));
+    let limits = limits.filter(|(_, member)| !member.max.is_zero());
+    if let Some((host, SessionLimits { max, tick, .. })) = limits.min_by_key(|(_, member)| member.max)
         && session.shorten(host, max, tick)
     {
         tracing::warn!(
@@ -63,8 +63,8 @@ mod tests {
     fn a_configuration_is_read() {
         let text = "clientPort=2181\ntickTime=2000\nminSessionTimeout=4000\nmaxSessionTimeout=40000\nserverId=0\n";
         let seconds = Duration::from_secs;
-        let bounds = SessionLimits { min: seconds(4), max: seconds(40), tick: Some(seconds(2)) };
-        assert_eq!(SessionLimits::read(text), Some(bounds));
+        let limits = SessionLimits { min: seconds(4), max: seconds(40), tick: Some(seconds(2)) };
+        assert_eq!(SessionLimits::read(text), Some(limits));
         for bad in ["", "maxSessionTimeout=40000", "minSessionTimeout=x\nmaxSessionTimeout=-1"] {
             assert_eq!(SessionLimits::read(bad), None, "{bad}");
         }

@@ -120,7 +120,7 @@ impl SessionManager {
     }
 
     /// Records that the node of this lock may now be empty.
-    pub(crate) fn note_parent(&self, zk_lock: &ZkLock) {
+    pub(crate) fn schedule_parent_cleanup(&self, zk_lock: &ZkLock) {
         let node_options = &zk_lock.node_options;
         if !node_options.assume_path_exists
             && node_options.layout == crate::Layout::DotNet

@@ -11,7 +11,7 @@ struct CurrentRuntime;
 
 impl Spawn for CurrentRuntime {
     fn spawn(&self, task: Task) {
-        // The task reports errors through its client.
+        // Detach the task: its errors surface in the requests of the driver's `Client`.
         drop(tokio::spawn(Box::into_pin(task.future)));
     }
 }

@@ -14,7 +14,7 @@ use crate::host::Host;
 
 /// The delay between connection attempts to successive addresses.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// If no address answers within this time, the driver gets the host name.
+/// If no address answers within this time, there is no fallback address, and the driver resolves the host itself.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Races the host's addresses, and returns the first connection to succeed.
@@ -43,8 +43,8 @@ async fn connect_to_any(clock: &Arc<dyn Clock>, addresses: &[SocketAddr]) -> io:
     if addresses.is_empty() {
         return Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
     }
-    let attempts = addresses.iter().zip(0..).map(|(address, before)| {
-        let pause = Sleep::new(clock.clone(), HEAD_START * before);
+    let attempts = addresses.iter().zip(0..).map(|(address, index)| {
+        let pause = Sleep::new(clock.clone(), HEAD_START * index);
         Box::pin(async move {
             pause.await;
             TcpStream::connect(address).await

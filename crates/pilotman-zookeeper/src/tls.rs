@@ -30,7 +30,8 @@ const ALERT_TIMEOUT: Duration = Duration::from_millis(300);
 pub(crate) enum Rules {
     /// The driver's rules, which require a CA, X.509 version 3, and a subject alternative name.
     Driver,
-    /// The rules of the SQL backends, which also accept a pinned certificate or a common name.
+    /// The rules of the loopback proxy in `tunnel.rs`. Like the SQL backends, it also accepts a pinned certificate, or
+    /// a host name that appears only as the common name.
     Tunnel,
 }
 
@@ -38,28 +39,28 @@ pub(crate) enum Rules {
 pub(crate) fn options(tls: &Tls) -> Result<TlsOptions> {
     install_crypto_provider();
     let certificates = certificates(tls)?;
-    let current = tls.current.get_or_init(|| TlsDynamicCerts::new(certificates.clone()));
-    current.update(certificates);
-    Ok(TlsOptions::new().with_certs(current.clone()))
+    let driver_certificates = tls.driver_certificates.get_or_init(|| TlsDynamicCerts::new(certificates.clone()));
+    driver_certificates.update(certificates);
+    Ok(TlsOptions::new().with_certs(driver_certificates.clone()))
 }
 
 /// Reads the certificates again for the driver's next connections.
 pub(crate) fn refresh(tls: &Tls) {
-    match (tls.current.get(), certificates(tls)) {
-        (Some(current), Ok(certificates)) => current.update(certificates),
+    match (tls.driver_certificates.get(), certificates(tls)) {
+        (Some(driver_certificates), Ok(certificates)) => driver_certificates.update(certificates),
         (_, Err(error)) => tracing::warn!(%error, "can't reload the certificates; keeping the old ones"),
         (None, _) => {}
     }
 }
 
 fn certificates(tls: &Tls) -> Result<TlsCerts> {
-    let bad = |what: &str| Error::misconfigured(what.to_owned());
+    let bad = |message: &str| Error::misconfigured(message.to_owned());
     let ca = TlsCa::from_pem(&authorities(tls)?)
         .map_err(|_| bad("no usable certificate authority is known").with_advice("set ca-file"))?;
     let mut certs = TlsCerts::builder().with_ca(ca);
     if let Some(identity) = &tls.certificates.client {
         let (certificate, key) = identity.read()?;
-        let text = |pem: &[u8], what: &str| std::str::from_utf8(pem).map(str::to_owned).map_err(|_| bad(what));
+        let text = |pem: &[u8], message: &str| std::str::from_utf8(pem).map(str::to_owned).map_err(|_| bad(message));
         let certificate = text(&certificate, "the client's certificate is not in PEM format")?;
         let key = text(&key, "the client's key is not in PEM format")?;
         // The driver's error could quote the key.
@@ -112,7 +113,7 @@ pub(crate) async fn handshake(tls: &Tls, rules: Rules, host: &Host, stream: TcpS
     connector.connect(tls.name_of(host)?, stream).await.map_err(|error| explain(error, host))
 }
 
-/// Fails if either side rejects the other's certificate. The driver only logs that.
+/// Fails if either side rejects the other's certificate. The driver only logs such a rejection.
 pub(crate) async fn probe(
     tls: &Tls,
     rules: Rules,

@@ -4,8 +4,8 @@
 //! an unresponsive address, or trust a pinned certificate. In these cases it connects to a loopback port for each
 //! member, and the tunnel forwards the traffic.
 //!
-//! Other local users can reach these ports, and must not borrow the client's certificate. So the driver and the tunnel
-//! authenticate each other with a key that exists only in memory.
+//! Other local users can reach these ports, and must not get a connection that uses this client's certificate. So the
+//! driver and the tunnel authenticate each other with a key that exists only in memory.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -44,8 +44,8 @@ impl Tunnel {
         let (acceptor, driver_options) = credentials()?;
         let mut tunnel = Self { addresses: Vec::new(), driver_options, listeners: JoinSet::new() };
         for host in &zookeeper.hosts {
-            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(failed)?;
-            tunnel.addresses.push(listener.local_addr().map_err(failed)?);
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(tunnel_error)?;
+            tunnel.addresses.push(listener.local_addr().map_err(tunnel_error)?);
             let route = Route {
                 acceptor: acceptor.clone(),
                 host: host.clone(),
@@ -63,15 +63,15 @@ impl Tunnel {
 fn credentials() -> Result<(TlsAcceptor, TlsOptions)> {
     pilotman_session::install_crypto_provider();
     let rcgen::CertifiedKey { cert, signing_key } =
-        rcgen::generate_simple_self_signed([Ipv4Addr::LOCALHOST.to_string()]).map_err(failed)?;
+        rcgen::generate_simple_self_signed([Ipv4Addr::LOCALHOST.to_string()]).map_err(tunnel_error)?;
     let mut roots = RootCertStore::empty();
-    roots.add(cert.der().clone()).map_err(failed)?;
+    roots.add(cert.der().clone()).map_err(tunnel_error)?;
     let server = ServerConfig::builder()
-        .with_client_cert_verifier(WebPkiClientVerifier::builder(roots.into()).build().map_err(failed)?)
+        .with_client_cert_verifier(WebPkiClientVerifier::builder(roots.into()).build().map_err(tunnel_error)?)
         .with_single_cert(vec![cert.der().clone()], PrivateKeyDer::Pkcs8(signing_key.serialize_der().into()))
-        .map_err(failed)?;
-    let driver = TlsOptions::new().with_pem_ca(&cert.pem()).map_err(failed)?;
-    let driver = driver.with_pem_identity(&cert.pem(), &signing_key.serialize_pem()).map_err(failed)?;
+        .map_err(tunnel_error)?;
+    let driver = TlsOptions::new().with_pem_ca(&cert.pem()).map_err(tunnel_error)?;
+    let driver = driver.with_pem_identity(&cert.pem(), &signing_key.serialize_pem()).map_err(tunnel_error)?;
     Ok((Arc::new(server).into(), driver))
 }
 
@@ -107,10 +107,10 @@ impl Route {
 
     async fn forward(&self, driver: TcpStream) -> Result<()> {
         let connect = async {
-            driver.set_nodelay(true).map_err(failed)?;
-            let driver = self.acceptor.accept(driver).await.map_err(failed)?;
-            let member = tcp::connect(&self.clock, &self.host).await.map_err(failed)?;
-            member.set_nodelay(true).map_err(failed)?;
+            driver.set_nodelay(true).map_err(tunnel_error)?;
+            let driver = self.acceptor.accept(driver).await.map_err(tunnel_error)?;
+            let member = tcp::connect(&self.clock, &self.host).await.map_err(tunnel_error)?;
+            member.set_nodelay(true).map_err(tunnel_error)?;
             Ok::<_, Error>((driver, tls::handshake(&self.tls, Rules::Tunnel, &self.host, member).await?))
         };
         let (driver, member) = within(&self.clock, self.timeout, connect)
@@ -123,11 +123,11 @@ impl Route {
             copied = tokio::io::copy(&mut from_driver, &mut to_member) => copied,
             copied = tokio::io::copy(&mut from_member, &mut to_driver) => copied,
         };
-        copied.map(drop).map_err(failed)
+        copied.map(drop).map_err(tunnel_error)
     }
 }
 
-fn failed(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+fn tunnel_error(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::unavailable("the TLS tunnel failed").with_source(error).no_effect(true)
 }
 

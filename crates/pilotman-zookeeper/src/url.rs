@@ -91,7 +91,7 @@ fn read(address: &mut Address) -> Result<ZooKeeper> {
     };
     match (user, secret::find(query, PASSWORD, password)?) {
         (Some(user), Some(password)) => {
-            // Report a bad source now, not at the first connection.
+            // Report an unreadable password file or variable now, not at the first connection.
             password.read()?;
             let password = move || password.read();
             zookeeper = match is_sasl {

@@ -2,8 +2,8 @@
 //!
 //! Curator's semaphore has two queues. A waiter first acquires a mutex, the *gate*. It then creates a permit node,
 //! waits until the nodes ahead of it leave a permit free, and releases the gate. The gate only orders waiters; safety
-//! comes from each holder counting all older permit nodes. So a single attempt skips the gate, where another client's
-//! brief hold would make it fail. To stay fair, it leaves one permit for each waiter.
+//! comes from each holder counting all older permit nodes. So a non-waiting attempt skips the gate, where another
+//! client's brief hold would make it fail. To stay fair, it leaves one permit for each waiter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use pilotman_core::{LossReason, Result};
 use zookeeper_client::Error as DriverError;
 
 use crate::attempt_node::AttemptNode;
-use crate::failure::{self, final_error};
+use crate::failure::{self, to_caller_error};
 use crate::grant::{GrantSource, grant, node_deleted, record_grant_time};
 use crate::queue::QueuePosition;
 use crate::queue_entry::QueueEntry;
@@ -35,21 +35,21 @@ fn lock_of(attempt: &Attempt) -> &Arc<ZkLock> {
 pub(crate) async fn try_once(sessions: &Arc<SessionManager>, attempt: &Attempt) -> Result<Outcome> {
     let node = sessions.register(attempt.id, lock_of(attempt), attempt.spec.lease).await?;
     let (waiters, created) = join(gate_waiters(&node), node.create()).await;
-    let Some(created) = created.map_err(final_error)? else {
+    let Some(created) = created.map_err(to_caller_error)? else {
         return Ok(Outcome::Contended { retry_after: None });
     };
-    let mut entry = QueueEntry::new(&node, created).behind(waiters.map_err(final_error)?);
-    match entry.check().await.map_err(final_error)? {
+    let mut entry = QueueEntry::new(&node, created).with_gate_waiters(waiters.map_err(to_caller_error)?);
+    match entry.check().await.map_err(to_caller_error)? {
         (QueuePosition::Holder, source) => {
-            Ok(Outcome::Granted(grant(&node, attempt, source).await.map_err(final_error)?))
+            Ok(Outcome::Granted(grant(&node, attempt, source).await.map_err(to_caller_error)?))
         }
         (QueuePosition::Missing, _) => Err(node_deleted()),
         (position, _) => {
             // If the deletion fails, the engine abandons the attempt, which retries it.
-            let (removed, before) = join(node.remove(), entry.reject_if_persistent(position.behind())).await;
+            let (removed, blocker_check) = join(node.remove(), entry.reject_if_persistent(position.blocker())).await;
             removed?;
-            sessions.note_parent(&node.state.lock);
-            before.map(|()| Outcome::Contended { retry_after: None })
+            sessions.schedule_parent_cleanup(&node.state.lock);
+            blocker_check.map(|()| Outcome::Contended { retry_after: None })
         }
     }
 }
@@ -87,7 +87,7 @@ pub(crate) async fn wait(sessions: &Arc<SessionManager>, attempt: &Attempt) -> R
                 tracing::debug!("a wait continues in a new session");
             }
             Err(error) => {
-                sessions.note_parent(lock);
+                sessions.schedule_parent_cleanup(lock);
                 return Err(error);
             }
         }
@@ -129,7 +129,7 @@ async fn wait_in_queue(node: &Arc<AttemptNode>) -> Result<Option<GrantSource>> {
     unless_deleted(node, QueueEntry::new(node, created).wait().await)
 }
 
-/// Replaces the error of a deleted node with `None`.
+/// Turns an error into `None` if another client has deleted the node.
 fn unless_deleted<T>(node: &AttemptNode, result: Result<T>) -> Result<Option<T>> {
     if result.is_err() && node.loss() == Some(LossReason::Gone) {
         node.session.unregister(&node.state);

@@ -18,7 +18,7 @@ pub(crate) struct ZkLock {
     pub(crate) queue_path: String,
     /// The maximum encoded size of a holder node's path, without the chroot.
     pub(crate) node_path_bytes: usize,
-    /// The mutex in which the waiters for Curator's semaphore queue.
+    /// For Curator's semaphore, the mutex that a waiter must hold before it requests a permit.
     pub(crate) gate: Option<Arc<Self>>,
     pub(crate) kind: Kind,
     pub(crate) primitive: Primitive,

@@ -25,9 +25,9 @@ async fn connection_string_with_key_or_sas_works() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "strings").await;
     let sas = account_sas("rwdl", Duration::from_secs(3600));
-    let keyed =
+    let with_key =
         format!("DefaultEndpointsProtocol=http;AccountName={ACCOUNT};AccountKey={KEY};BlobEndpoint={endpoint};");
-    for text in [keyed, format!("BlobEndpoint={endpoint};SharedAccessSignature={sas}")] {
+    for text in [with_key, format!("BlobEndpoint={endpoint};SharedAccessSignature={sas}")] {
         let locks = locks_with(AzureBlob::connection_string(&text, &name).unwrap());
         locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
     }
@@ -224,8 +224,8 @@ async fn doctor_needs_no_delete_permission_for_kept_blobs() {
     assert_eq!(finding(&found, "rights").severity, Severity::Fine);
 }
 
-fn finding<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
-    findings.iter().find(|finding| finding.about == about).unwrap_or_else(|| panic!("{about}: {findings:?}"))
+fn finding<'a>(findings: &'a [Finding], code: &str) -> &'a Finding {
+    findings.iter().find(|finding| finding.about == code).unwrap_or_else(|| panic!("{code}: {findings:?}"))
 }
 
 #[tokio::test]
@@ -233,8 +233,8 @@ async fn doctor_reports_findings_and_changes_nothing() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "doctor").await;
     let found = locks_with(key_options(&endpoint, &name)).diagnose().await.unwrap();
-    for about in ["use", "clock", "immutability", "soft delete", "rights", "list", "lease"] {
-        assert_eq!(finding(&found, about).severity, Severity::Fine, "{}", finding(&found, about));
+    for code in ["use", "clock", "immutability", "soft delete", "rights", "list", "lease"] {
+        assert_eq!(finding(&found, code).severity, Severity::Fine, "{}", finding(&found, code));
     }
     assert_eq!(finding(&found, "transport").severity, Severity::Warning);
     let found = locks_with(sas_options(&endpoint, &name, "rw")).diagnose().await.unwrap();
@@ -311,8 +311,8 @@ async fn no_secret_is_logged() {
         locks.close().await;
     }
     // Exercise the error paths too, since they log more detail.
-    let gone = AzureBlob::endpoint("http://127.0.0.1:1/locker", &name).unwrap().sas(&sas).unwrap();
-    locks_with(gone).mutex("a").acquire().await.unwrap_err();
+    let unreachable = AzureBlob::endpoint("http://127.0.0.1:1/locker", &name).unwrap().sas(&sas).unwrap();
+    locks_with(unreachable).mutex("a").acquire().await.unwrap_err();
     let wrong = "aHVudGVyMmh1bnRlcjJodW50ZXIyaHVudGVyMg==";
     let wrong_key = AzureBlob::endpoint(&endpoint, &name).unwrap().account_key(wrong).unwrap();
     locks_with(wrong_key).mutex("a").acquire().await.unwrap_err();

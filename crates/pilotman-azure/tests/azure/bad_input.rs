@@ -9,7 +9,7 @@ use pilotman_core::{ErrorKind, Primitive};
 use crate::common::{
     azurite, clock, key_options, lease_state, locks_with, locks_with_clock, new_container, sas_options, with_timeout,
 };
-use crate::front::{Front, refusal};
+use crate::front::{StubProxy, error_response};
 
 #[tokio::test]
 async fn wrong_account_key_is_an_error_with_advice() {
@@ -93,20 +93,21 @@ async fn invalid_responses_cause_no_panic_and_no_hang() {
         b"HTTP/1.1 403 Forbidden\r\ncontent-type: text/html\r\ncontent-length: 6\r\n\r\n<html>".to_vec(),
         b"HTTP/1.1 409 Conflict\r\ncontent-length: 0\r\n\r\n".to_vec(),
         b"HTTP/1.1 999 What\r\ncontent-length: 0\r\n\r\n".to_vec(),
-        refusal("400 Bad Request", "InvalidHeaderValue"),
-        refusal("412 Precondition Failed", "ConditionNotMet"),
+        error_response("400 Bad Request", "InvalidHeaderValue"),
+        error_response("412 Precondition Failed", "ConditionNotMet"),
     ];
     let (direct, container) = (&endpoint, &name);
     let cases = answers.map(|answer| async move {
         let shown = String::from_utf8_lossy(&answer).into_owned();
-        let front = Front::before(port).await;
+        let front = StubProxy::before(port).await;
         let proxied = direct.replace(&format!(":{port}/"), &format!(":{}/", front.port));
         front.respond_with(answer);
         let locks = locks_with(key_options(&proxied, container));
         // Whatever the result, nothing panics, hangs or keeps a lock.
-        let ended = with_timeout("the operation ends", locks.mutex("a").acquire_timeout(Duration::from_secs(1))).await;
-        let kind = ended.as_ref().err().map(pilotman_core::Error::kind);
-        assert_ne!(kind, Some(ErrorKind::Internal), "{shown:?}: {ended:?}");
+        let outcome =
+            with_timeout("the operation ends", locks.mutex("a").acquire_timeout(Duration::from_secs(1))).await;
+        let kind = outcome.as_ref().err().map(pilotman_core::Error::kind);
+        assert_ne!(kind, Some(ErrorKind::Internal), "{shown:?}: {outcome:?}");
         for result in [
             with_timeout("the operation ends", locks.inspect("a", Primitive::Mutex)).await.map(drop),
             with_timeout("the operation ends", locks.list()).await.map(drop),
@@ -114,7 +115,7 @@ async fn invalid_responses_cause_no_panic_and_no_hang() {
         ] {
             assert_ne!(result.as_ref().err().map(pilotman_core::Error::kind), Some(ErrorKind::Internal), "{shown:?}");
         }
-        drop(ended);
+        drop(outcome);
         front.pass();
         with_timeout("a close ends", locks.close()).await;
     });
@@ -139,7 +140,7 @@ async fn queries_of_silent_service_time_out() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "silent").await;
     let port = crate::faults::port_of(&endpoint);
-    let front = Front::before(port).await;
+    let front = StubProxy::before(port).await;
     front.respond_with(Vec::new());
     let (clock, skip) = clock();
     let azure = key_options(&endpoint.replace(&format!(":{port}/"), &format!(":{}/", front.port)), &name);

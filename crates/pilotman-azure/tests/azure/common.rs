@@ -16,7 +16,7 @@ use pilotman_testkit::servers::shared;
 
 use crate::shared::account_sas;
 
-/// Longer than any successful step takes.
+/// The time limit for a wait in a test. No successful step takes this long.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the endpoint of the Azurite that all tests share.
@@ -30,7 +30,7 @@ pub(crate) fn unique(name: &str) -> String {
     format!("{name}-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Returns options with the account key, which create a missing container.
+/// Returns options that use the account key and create a missing container.
 pub(crate) fn options(endpoint: &str, container: &str) -> AzureBlob {
     key_options(endpoint, container).create_container(true)
 }
@@ -75,7 +75,7 @@ pub(crate) async fn new_container(endpoint: &str, name: &str) -> (BlobContainerC
     (client, name)
 }
 
-/// Moves a clock ahead of the real time.
+/// Makes a test clock jump ahead by each duration that is sent.
 pub(crate) type Skip = mpsc::Sender<Duration>;
 
 /// Returns a clock that follows the system clock, and can skip ahead so that a test need not wait for leases.
@@ -108,15 +108,15 @@ pub(crate) async fn lease_state(blob: &BlobClient) -> Option<LeaseState> {
 }
 
 /// Waits for a future that must finish.
-pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("never: {what}"))
+pub(crate) async fn with_timeout<T>(expectation: &str, work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("never: {expectation}"))
 }
 
 /// Waits until a condition holds.
-pub(crate) async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub(crate) async fn wait_until(expectation: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < TIMEOUT, "never: {what}");
+        assert!(start.elapsed() < TIMEOUT, "never: {expectation}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

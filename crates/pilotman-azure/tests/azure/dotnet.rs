@@ -72,7 +72,7 @@ async fn wrapper_create_if_not_exists() {
     guard.release().await.unwrap();
     assert!(!container.blob_client("new").exists().await.unwrap(), "the holder that created the blob deletes it");
 
-    // The next holder deletes a marked blob left behind by a crashed program.
+    // The next holder deletes a blob that a crashed program left behind, if it has the `__DistributedLock` mark.
     let marked = pilotman_azure::azure_storage_blob::models::BlobClientUploadOptions {
         metadata: Some([("__DistributedLock".to_owned(), "x".to_owned())].into()),
         ..Default::default()
@@ -242,11 +242,11 @@ async fn behavior_lease_already_present() {
     let blob = container.blob_client("a");
     blob.upload(content(""), None).await.unwrap();
     let id = unique_id();
-    let own = || BlobClientAcquireLeaseOptions { proposed_lease_id: Some(id.clone()), ..Default::default() };
-    blob.acquire_lease(15, Some(own())).await.unwrap();
+    let with_same_id = || BlobClientAcquireLeaseOptions { proposed_lease_id: Some(id.clone()), ..Default::default() };
+    blob.acquire_lease(15, Some(with_same_id())).await.unwrap();
     let error = blob.acquire_lease(15, None).await.unwrap_err();
     assert!(error.to_string().contains("LeaseAlreadyPresent"), "{error}");
-    blob.acquire_lease(15, Some(own())).await.expect("the same id can acquire it again");
+    blob.acquire_lease(15, Some(with_same_id())).await.expect("the same id can acquire it again");
     assert!(locks_with(key_options(&endpoint, &name)).mutex("a").try_acquire().await.unwrap().is_none());
     let delete = BlobClientDeleteOptions { lease_id: Some(id.clone()), ..Default::default() };
     blob.delete(Some(delete)).await.unwrap();

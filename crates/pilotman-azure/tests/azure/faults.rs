@@ -16,7 +16,7 @@ use crate::common::{
     azurite, clock, key_options, lease_state, locks, locks_with, locks_with_clock, new_container, options, wait_until,
     with_timeout,
 };
-use crate::front::{Front, refusal};
+use crate::front::{StubProxy, error_response};
 use crate::shared::account_sas;
 
 pub(crate) fn port_of(endpoint: &str) -> u16 {
@@ -46,17 +46,17 @@ async fn frozen_service_blocks_no_caller_and_leaves_no_lease() {
     let error = one.mutex("n").acquire_timeout(Duration::from_millis(300)).await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::Unavailable), "{error}");
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
-    // A lease that the service grants after the caller gave up would never end.
+    // If the service grants this infinite lease after the caller has given up, the backend must release it.
     let _ = endless.mutex("o").acquire_timeout(Duration::from_millis(300)).await.unwrap_err();
     assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::Expired);
     assert!(start.elapsed() < Duration::from_secs(25), "reported after {:?}", start.elapsed());
     let released = with_timeout("a release ends", guard.release()).await.unwrap();
     assert!(matches!(released, Release::AlreadyLost(LossReason::Expired)));
     server.thaw().unwrap();
-    let again = locks(&endpoint, "locks");
+    let fresh = locks(&endpoint, "locks");
     for name in ["m", "n", "o"] {
         // The service may have a backlog.
-        wait_until("the lock is free again", async || match again.mutex(name).acquire().await {
+        wait_until("the lock is free again", async || match fresh.mutex(name).acquire().await {
             Ok(guard) => guard.release().await.is_ok(),
             Err(error) => panic_unless_retryable(&error),
         })
@@ -84,7 +84,7 @@ async fn hold_is_lost_when_service_restarts_empty() {
     let mut server = Azurite::start(Mode::Plain).unwrap();
     let endpoint = server.endpoint();
     let (clock, skip) = clock();
-    // Longer than the restart of the service takes.
+    // The lease must outlast the restart of the service.
     let locks = locks_with_clock(&clock, options(&endpoint, "locks").lease(AzureBackend::LONGEST_LEASE).unwrap());
     let guard = locks.mutex("m").acquire().await.unwrap();
     server.kill().unwrap();
@@ -143,11 +143,11 @@ async fn lost_responses_are_retried() {
 async fn hold_survives_errors_of_busy_service() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "storm").await;
-    let front = Front::before(port_of(&endpoint)).await;
+    let front = StubProxy::before(port_of(&endpoint)).await;
     let locks =
         locks_with(key_options(&with_port(&endpoint, front.port), &name).lease(AzureBackend::SHORTEST_LEASE).unwrap());
     let guard = locks.mutex("held").acquire().await.unwrap();
-    front.respond_with(refusal("503 Server Busy", "ServerBusy"));
+    front.respond_with(error_response("503 Server Busy", "ServerBusy"));
     let (start, mut is_reported) = (Instant::now(), false);
     for _ in 0..3 {
         let error = locks.mutex("other").acquire().await.unwrap_err();
@@ -157,7 +157,7 @@ async fn hold_survives_errors_of_busy_service() {
     }
     assert!(is_reported, "no error contains the code of the service");
     assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());
-    // One request may have reached the service just before.
+    // One request may have reached the service just before the proxy began to answer in its place.
     assert!(front.answered() >= 8, "each request is tried three times: {}", front.answered());
     wait_until("the hold is at risk after a failed renewal", async || guard.state() == HoldState::AtRisk).await;
     front.pass();
@@ -179,7 +179,7 @@ fn foreign_page() -> Vec<u8> {
 async fn foreign_response_renews_nothing() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "page").await;
-    let (front, clock) = (Front::before(port_of(&endpoint)).await, ManualClock::new());
+    let (front, clock) = (StubProxy::before(port_of(&endpoint)).await, ManualClock::new());
     let azure = key_options(&with_port(&endpoint, front.port), &name).lease(AzureBackend::SHORTEST_LEASE).unwrap();
     let locks = locks_with_clock(&clock, azure);
     let guard = locks.mutex("a").acquire().await.unwrap();
@@ -195,7 +195,7 @@ async fn foreign_response_renews_nothing() {
 async fn foreign_response_acquires_and_releases_nothing() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "page").await;
-    let front = Front::before(port_of(&endpoint)).await;
+    let front = StubProxy::before(port_of(&endpoint)).await;
     for keeps in [false, true] {
         let locks = locks_with(key_options(&with_port(&endpoint, front.port), &name).keep_blobs(keeps));
         let guard = locks.mutex("a").acquire().await.unwrap();
@@ -244,14 +244,14 @@ async fn hold_is_lost_when_sas_expires() {
 async fn denied_release_is_retried() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "refused").await;
-    let front = Front::before(port_of(&endpoint)).await;
+    let front = StubProxy::before(port_of(&endpoint)).await;
     for (status, code) in [("403 Forbidden", "AuthorizationFailure"), ("401 Unauthorized", "InvalidAuthenticationInfo")]
     {
         let locks = locks_with(
             key_options(&with_port(&endpoint, front.port), &name).lease(AzureBackend::LONGEST_LEASE).unwrap(),
         );
         let guard = locks.mutex("a").acquire().await.unwrap();
-        front.respond_with(refusal(status, code));
+        front.respond_with(error_response(status, code));
         let error = guard.release().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
         assert!(error.is_retryable() && error.to_string().contains(code), "{error}");
@@ -284,11 +284,11 @@ async fn force_release_recognizes_its_success_after_lost_response() {
 #[tokio::test]
 #[ignore = "long: it waits for a silent address in another process"]
 async fn second_address_is_used_if_the_first_is_silent() {
-    const PLACE: &str = "PILOTMAN_TWO_ADDRESSES";
-    if let Ok(place) = std::env::var(PLACE) {
+    const CONTAINER_VARIABLE: &str = "PILOTMAN_TWO_ADDRESSES";
+    if let Ok(location) = std::env::var(CONTAINER_VARIABLE) {
         let first = tokio::net::lookup_host("localhost:1").await.unwrap().next().unwrap();
         assert_eq!(first.ip().to_string(), "127.0.0.2");
-        let (endpoint, name) = place.split_once(' ').unwrap();
+        let (endpoint, name) = location.split_once(' ').unwrap();
         let locks = locks_with(key_options(endpoint, name));
         locks.mutex("a").try_acquire().await.unwrap().unwrap().release().await.unwrap();
         return;
@@ -308,7 +308,7 @@ async fn second_address_is_used_if_the_first_is_silent() {
         .args(["--ignored", "second_address_is_used_if_the_first_is_silent"])
         .env("LD_PRELOAD", servers::program(&needs::NSS_WRAPPER).unwrap())
         .env("NSS_WRAPPER_HOSTS", hosts.path())
-        .env(PLACE, format!("{} {name}", endpoint.replace("127.0.0.1", "localhost")))
+        .env(CONTAINER_VARIABLE, format!("{} {name}", endpoint.replace("127.0.0.1", "localhost")))
         .output()
         .unwrap();
     assert!(String::from_utf8_lossy(&child.stdout).contains("ok. 1 passed"), "{child:?}");

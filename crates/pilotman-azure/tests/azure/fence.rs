@@ -1,4 +1,4 @@
-//! Tests fenced uploads. The rules that all resources share are tested in the crate `pilotman`.
+//! Tests fenced uploads. The rules common to all kinds of fenced writes are tested in the crate `pilotman`.
 
 use std::collections::HashMap;
 
@@ -19,9 +19,9 @@ async fn an_upload_keeps_metadata_and_the_conditions_of_its_caller() {
     fence::upload(&blob, &fence(7), "1", Some(options)).await.unwrap();
 
     // Another write happens between the read and the conditional upload.
-    let read = blob.get_properties(None).await.unwrap().etag().unwrap();
+    let stale_etag = blob.get_properties(None).await.unwrap().etag().unwrap();
     fence::upload(&blob, &fence(7), "2", None).await.unwrap();
-    let options = || BlobClientUploadOptions { if_match: read.clone(), ..Default::default() };
+    let options = || BlobClientUploadOptions { if_match: stale_etag.clone(), ..Default::default() };
     let error = fence::upload(&blob, &fence(8), "3", Some(options())).await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unavailable && error.is_retryable() && error.has_no_effect(), "{error}");
     assert_eq!(error.advice(), Some("read the blob again"));

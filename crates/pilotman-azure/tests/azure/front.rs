@@ -8,14 +8,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 /// A proxy that can respond in place of the service.
-pub(crate) struct Front {
+pub(crate) struct StubProxy {
     pub(crate) port: u16,
     answer: watch::Sender<Option<Vec<u8>>>,
     answered: Arc<AtomicUsize>,
 }
 
 /// Builds an Azure error response.
-pub(crate) fn refusal(status: &str, code: &str) -> Vec<u8> {
+pub(crate) fn error_response(status: &str, code: &str) -> Vec<u8> {
     let body = format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>said for a test</Message></Error>");
     format!(
         "HTTP/1.1 {status}\r\nx-ms-error-code: {code}\r\ncontent-type: application/xml\r\ncontent-length: {}\r\n\r\n{body}",
@@ -24,11 +24,11 @@ pub(crate) fn refusal(status: &str, code: &str) -> Vec<u8> {
     .into_bytes()
 }
 
-impl Front {
+impl StubProxy {
     /// Starts a proxy for the service on this port of 127.0.0.1. It forwards everything.
     pub(crate) async fn before(port: u16) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-        let own = listener.local_addr().unwrap().port();
+        let proxy_port = listener.local_addr().unwrap().port();
         let (answer, rule) = watch::channel(None);
         let answered = Arc::new(AtomicUsize::new(0));
         let count = answered.clone();
@@ -37,7 +37,7 @@ impl Front {
                 tokio::spawn(serve(client, port, rule.clone(), count.clone()));
             }
         });
-        Self { port: own, answer, answered }
+        Self { port: proxy_port, answer, answered }
     }
 
     /// From now on, sends this response to every request.
@@ -56,7 +56,8 @@ impl Front {
     }
 }
 
-/// Serves one connection under the current rule, and closes it when the rule changes.
+/// Serves one connection, and closes it when `rule` changes. `rule` holds the response to send, or `None` to forward
+/// requests.
 async fn serve(
     mut client: TcpStream,
     port: u16,
@@ -90,7 +91,7 @@ async fn serve(
         }
     };
     tokio::select! {
-        // Some tests want the connection to break.
+        // Ignore I/O errors: some tests break the connection on purpose.
         _ = work => {}
         _ = rule.changed() => {}
     }

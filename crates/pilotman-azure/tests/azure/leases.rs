@@ -22,8 +22,8 @@ async fn loss_of_infinite_lease_is_reported() {
     let (locks, blob) = (locks_with(key_options(&endpoint, &name).infinite_lease()), container.blob_client("a"));
     let guard = locks.mutex("a").acquire().await.unwrap();
     assert_eq!(guard.remaining(), None);
-    let seen = locks.inspect("a", Primitive::Mutex).await.unwrap();
-    assert!(seen.holders[0].owner.contains("without an end"), "{seen:?}");
+    let inspection = locks.inspect("a", Primitive::Mutex).await.unwrap();
+    assert!(inspection.holders[0].owner.contains("without an end"), "{inspection:?}");
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     assert_eq!(lease_state(&blob).await, None);
 
@@ -111,22 +111,22 @@ async fn abandoned_waiters_leave_no_lease() {
     }
     guard.release().await.unwrap();
     with_timeout("a close ends", other.close()).await;
-    // Infinite leases would remain forever.
+    // These leases are infinite, so a leaked one would keep its blob forever.
     wait_until("no blob is left", async || one.list().await.unwrap().is_empty()).await;
     assert!(!container.blob_client("a").exists().await.unwrap());
 }
 
 /// Counts all requests, and those that delete blobs.
 #[derive(Debug, Clone, Default)]
-struct Counter {
+struct RequestCounter {
     all: Arc<AtomicUsize>,
     removals: Arc<AtomicUsize>,
 }
 
-// The signature must elide the same lifetimes as the trait.
+// `send` must elide the same lifetimes as its declaration in the trait.
 #[allow(elided_lifetimes_in_paths)]
 #[async_trait::async_trait]
-impl Policy for Counter {
+impl Policy for RequestCounter {
     async fn send(&self, ctx: &Context, request: &mut Request, next: &[Arc<dyn Policy>]) -> PolicyResult {
         self.all.fetch_add(1, Ordering::SeqCst);
         if request.method() == Method::Delete {
@@ -136,7 +136,7 @@ impl Policy for Counter {
     }
 }
 
-impl Counter {
+impl RequestCounter {
     fn take_count(&self) -> usize {
         self.all.swap(0, Ordering::SeqCst)
     }
@@ -157,7 +157,7 @@ impl Counter {
 async fn denied_deletion_is_retried_after_a_pause() {
     let endpoint = azurite();
     let (container, _) = new_container(&endpoint, "barred").await;
-    let (counter, clock) = (Counter::default(), ManualClock::new());
+    let (counter, clock) = (RequestCounter::default(), ManualClock::new());
     let sas = account_sas("rw", Duration::from_secs(3600));
     let azure = counter.client(container.url().clone(), Some(&sas));
     let locks = Locks::builder(AzureBackend::new(azure).unwrap()).clock(clock.clone()).build();
@@ -174,7 +174,7 @@ async fn denied_deletion_is_retried_after_a_pause() {
 async fn number_of_requests_matches_the_documentation() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "requests").await;
-    let counter = Counter::default();
+    let counter = RequestCounter::default();
     let client = || counter.client(crate::common::sdk(&endpoint, &name).url().clone(), None);
     let (locks, kept) = (locks_with(client()), locks_with(client().keep_blobs(true)));
     let other = locks_with(client().keep_blobs(true));

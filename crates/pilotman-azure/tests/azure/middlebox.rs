@@ -1,4 +1,4 @@
-//! Tests writes whose response is replaced on the way, while reads work.
+//! Tests writes that an intermediary answers in place of the service, while reads still get through.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -37,7 +37,7 @@ impl Middlebox {
     }
 }
 
-// The signature must elide the same lifetimes as the trait.
+// `send` must elide the same lifetimes as its declaration in the trait.
 #[allow(elided_lifetimes_in_paths)]
 #[async_trait::async_trait]
 impl Policy for Middlebox {
@@ -60,7 +60,7 @@ async fn foreign_response_confirms_no_fenced_upload() {
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
 }
 
-/// The first request may have worked, and the lease may belong to the next holder by now.
+/// The first request may have broken the lease, so a retry could break the next holder's.
 #[tokio::test]
 async fn force_release_with_unknown_outcome_is_not_repeated() {
     let (container, _) = new_container(&azurite(), "break").await;

@@ -29,7 +29,7 @@ async fn blob_with_counter_is_not_deleted() {
 }
 
 #[tokio::test]
-async fn marked_blob_loses_its_mark_with_first_token() {
+async fn first_token_removes_the_delete_on_release_marker() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "mark").await;
     let locks = locks_with(key_options(&endpoint, &name));
@@ -119,15 +119,15 @@ async fn tokens_increase_after_counter_is_deleted_or_rolled_back() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "back").await;
     let (blob, ours) = (container.blob_client("a"), locks(&endpoint, &name));
-    let set = async |value: u64| {
+    let set_counter = async |value: u64| {
         blob.set_metadata(&[("pilotman_token".to_owned(), value.to_string())].into(), None).await.unwrap();
     };
     let is_reported = async || ours.diagnose().await.unwrap().iter().any(|finding| finding.about == "tokens");
     let first = token(&ours).await;
-    set(0).await;
+    set_counter(0).await;
     assert!(token(&locks(&endpoint, &name)).await > first);
-    // The clock is no help if the counter was ahead of it.
-    set(first * 2).await;
+    // If the lost counter was ahead of the service's clock, only the client's memory of it keeps tokens increasing.
+    set_counter(first * 2).await;
     let ahead = token(&ours).await;
     assert!(!is_reported().await);
     blob.delete(None).await.unwrap();

@@ -1,4 +1,4 @@
-//! Creates shared access signatures, as the portal does.
+//! Creates shared access signatures, as the Azure portal does.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use pilotman_azure::azure_core::http::Url;
 use pilotman_azure::azure_core::time::{OffsetDateTime, to_rfc3339};
 use pilotman_testkit::servers::azurite::{ACCOUNT, KEY};
 
-/// Returns a signature for the account with these permissions, which is valid for this time.
+/// Returns an account SAS that grants the permissions `rights` and expires after `validity`.
 pub(crate) fn account_sas(rights: &str, validity: Duration) -> String {
     let end = OffsetDateTime::now_utc() + validity;
     let end = to_rfc3339(&end.replace_nanosecond(0).expect("a valid number of nanoseconds"));

@@ -28,16 +28,16 @@ pub(crate) enum Access {
 /// Longer than any case takes.
 const SAS_VALIDITY: Duration = Duration::from_secs(4 * 60 * 60);
 
-/// Returns the endpoint for `place`, a container name of the form `p<port>-<random>`.
-fn endpoint(place: &str) -> String {
+/// Returns the endpoint for `namespace`, a container name of the form `p<port>-<random>`.
+fn endpoint(namespace: &str) -> String {
     let port =
-        place.strip_prefix('p').and_then(|rest| rest.split('-').next()).and_then(|port| port.parse::<u16>().ok());
-    // Before the server starts, the suite only reads the capabilities of the backend.
+        namespace.strip_prefix('p').and_then(|rest| rest.split('-').next()).and_then(|port| port.parse::<u16>().ok());
+    // Before the server starts, the suite only reads the capabilities of the backend, so a dummy port will do.
     format!("http://127.0.0.1:{}/{ACCOUNT}", port.unwrap_or(1))
 }
 
-fn connect(place: &str, access: Access, rule: NameRule) -> AzureBackend {
-    let azure = AzureBlob::endpoint(&endpoint(place), place).expect("a valid endpoint");
+fn connect(namespace: &str, access: Access, rule: NameRule) -> AzureBackend {
+    let azure = AzureBlob::endpoint(&endpoint(namespace), namespace).expect("a valid endpoint");
     let azure = match access {
         Access::SharedKey => azure.account_key(KEY).expect("a valid key"),
         Access::Sas => azure.sas(account_sas("rwdlc", SAS_VALIDITY)).expect("a valid SAS"),
@@ -53,9 +53,9 @@ struct Admin {
 }
 
 impl Admin {
-    fn new(place: &str) -> Self {
+    fn new(namespace: &str) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let mut url = Url::parse(&format!("{}/{place}", endpoint(place))).unwrap();
+        let mut url = Url::parse(&format!("{}/{namespace}", endpoint(namespace))).unwrap();
         url.set_query(Some(&account_sas("rwdlc", SAS_VALIDITY)));
         let container = runtime.block_on(async { BlobContainerClient::new(url, None, None) }).unwrap();
         Self { runtime, container }
@@ -82,16 +82,16 @@ pub(crate) fn azurite(name: &'static str, access: Access, rule: NameRule) -> Opt
     if is_skipped("azurite") {
         return None;
     }
-    let under_test = UnderTest::new(name, move |place| connect(place, access, rule))
+    let under_test = UnderTest::new(name, move |namespace| connect(namespace, access, rule))
         .each_case(move || {
             let shared = shared("azurite").expect("azurite");
             let endpoint =
                 Url::parse(endpoint_of(shared.url()).expect("the URL contains the endpoint")).expect("a valid URL");
             let run = azure_core::Uuid::new_v4().simple().to_string();
-            let place = format!("p{}-{}", endpoint.port().expect("the URL has a port"), &run[..12]);
-            let admin = Admin::new(&place);
+            let namespace = format!("p{}-{}", endpoint.port().expect("the URL has a port"), &run[..12]);
+            let admin = Admin::new(&namespace);
             admin.runtime.block_on(admin.container.create(None)).expect("a container");
-            (place, Box::new(()) as Box<dyn Any>)
+            (namespace, Box::new(()) as Box<dyn Any>)
         })
         .short_lease(AzureBackend::SHORTEST_LEASE)
         // Azurite serves one request at a time, and each can take tens of milliseconds on a busy machine.
@@ -100,8 +100,8 @@ pub(crate) fn azurite(name: &'static str, access: Access, rule: NameRule) -> Opt
         .settle(Duration::from_millis(300))
         .lose(break_lease)
         .leak_check(check_leftovers)
-        .clean_up(|place| {
-            let admin = Admin::new(place);
+        .clean_up(|namespace| {
+            let admin = Admin::new(namespace);
             admin.runtime.block_on(admin.container.delete(None)).expect("the container is deleted");
         });
     Some(under_test)
@@ -122,8 +122,8 @@ fn break_lease(hold: &LoseHold<'_>) -> bool {
 }
 
 /// Checks that no blob is leased, and that only blobs with a token counter or a record remain.
-fn check_leftovers(place: &str) {
-    let (admin, start) = (Admin::new(place), Instant::now());
+fn check_leftovers(namespace: &str) {
+    let (admin, start) = (Admin::new(namespace), Instant::now());
     let is_leftover = |blob: &BlobItem| {
         let leased = blob.properties.as_ref().and_then(|found| found.lease_state) == Some(LeaseState::Leased);
         let metadata = blob.metadata.as_ref().and_then(|metadata| metadata.values.as_ref());

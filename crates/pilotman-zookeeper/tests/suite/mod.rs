@@ -11,10 +11,10 @@ use pilotman_zookeeper::zookeeper_client::{Client, Error};
 use pilotman_zookeeper::{Layout, ZooKeeper, ZooKeeperBackend};
 use tokio::runtime::Runtime;
 
-/// The session timeout. One request may take a sixth of it, so it must allow for a busy machine.
-const SESSION: Duration = Duration::from_secs(10);
+/// The session timeout. A request times out after a sixth of it, which must be enough on a busy machine.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The session timeout on an ensemble.
-const ENSEMBLE_SESSION: Duration = Duration::from_secs(12);
+const ENSEMBLE_SESSION_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Where a run keeps its locks: `<ports, separated by dots>-<random>`.
 struct Namespace {
@@ -23,16 +23,16 @@ struct Namespace {
 }
 
 impl Namespace {
-    fn parse(place: &str) -> Self {
-        // The suite reads the capabilities before it starts a server.
-        let (ports, random) = place.split_once('-').unwrap_or(("1", ""));
+    fn parse(namespace: &str) -> Self {
+        // The suite reads the capabilities before it starts a server, so fall back to a dummy port.
+        let (ports, random) = namespace.split_once('-').unwrap_or(("1", ""));
         let addresses = ports.split('.').map(|port| format!("127.0.0.1:{port}")).collect();
         Self { addresses, directory: format!("/run-{random}") }
     }
 
     fn connect(&self, layout: Layout) -> ZooKeeperBackend {
         let zookeeper = ZooKeeper::hosts(&self.addresses).and_then(|zk| zk.directory(&self.directory));
-        let session = if self.addresses.len() > 1 { ENSEMBLE_SESSION } else { SESSION };
+        let session = if self.addresses.len() > 1 { ENSEMBLE_SESSION_TIMEOUT } else { SESSION_TIMEOUT };
         let zookeeper = zookeeper.expect("these options are right").session_timeout(session).layout(layout);
         ZooKeeperBackend::new(zookeeper.connect_timeout(Duration::from_secs(20))).expect("these options are right")
     }
@@ -45,10 +45,10 @@ struct Admin {
 }
 
 impl Admin {
-    fn new(place: &Namespace) -> Self {
+    fn new(namespace: &Namespace) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let connector = Client::connector().with_session_timeout(Duration::from_secs(30));
-        let client = runtime.block_on(connector.connect(&place.addresses.join(","))).expect("the server answers");
+        let client = runtime.block_on(connector.connect(&namespace.addresses.join(","))).expect("the server answers");
         Self { runtime, client }
     }
 
@@ -68,7 +68,7 @@ pub(crate) fn fixture(name: &'static str, server: &'static str, layout: Layout) 
     if is_skipped(server) {
         return None;
     }
-    let under_test = UnderTest::new(name, move |place| Namespace::parse(place).connect(layout))
+    let under_test = UnderTest::new(name, move |namespace| Namespace::parse(namespace).connect(layout))
         .each_case(move || {
             let ports: Vec<String> = shared(server).expect(server).ports().iter().map(ToString::to_string).collect();
             (format!("{}-{}", ports.join("."), unique()), Box::new(()) as Box<dyn Any>)
@@ -94,16 +94,16 @@ fn lose(hold: &LoseHold<'_>) -> bool {
 }
 
 /// Waits until no holder or waiter is left. Nodes of killed processes end with their sessions.
-fn assert_no_leftovers(place: &str) {
-    let place = Namespace::parse(place);
-    let admin = Admin::new(&place);
+fn assert_no_leftovers(namespace: &str) {
+    let namespace = Namespace::parse(namespace);
+    let admin = Admin::new(&namespace);
     let start = Instant::now();
     loop {
         let left: Vec<String> = admin
-            .children(&place.directory)
+            .children(&namespace.directory)
             .into_iter()
             .filter(|lock| {
-                let path = format!("{}/{lock}", place.directory);
+                let path = format!("{}/{lock}", namespace.directory);
                 // The servers delete the empty containers of Curator's semaphore only once a minute.
                 let is_empty_container = |child: &String| {
                     ["locks", "leases"].contains(&child.as_str())

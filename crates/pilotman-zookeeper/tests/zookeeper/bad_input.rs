@@ -55,11 +55,11 @@ async fn missing_chroot_is_an_error() {
     let error = acquire_error(&with_chroot()).await;
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("chroot"), "{error}");
-    assert!(client.check_stat(&path).await.unwrap().is_none(), "it was not created");
+    assert!(client.check_stat(&path).await.unwrap().is_none(), "the chroot was not created");
     create_node(&client, &path).await;
     let locks = with_chroot();
     let guard = locks.mutex("m").acquire().await.unwrap();
-    assert_eq!(children(&client, &format!("{path}/m")).await.len(), 1, "all happens below it");
+    assert_eq!(children(&client, &format!("{path}/m")).await.len(), 1, "the lock is below the chroot");
     guard.release().await.unwrap();
     locks.close().await;
     client.delete(&path, None).await.unwrap();
@@ -86,8 +86,8 @@ async fn the_longest_names_fit_into_packets() {
     let port = zookeeper();
     let locks = locks_with(options(port));
     let base = unique("long");
-    for filling in ["x", "/"] {
-        let name = format!("{base}{}", filling.repeat(Name::MAX_BYTES - base.len()));
+    for padding in ["x", "/"] {
+        let name = format!("{base}{}", padding.repeat(Name::MAX_BYTES - base.len()));
         locks.mutex(&name).acquire().await.unwrap().release().await.unwrap();
     }
     locks.close().await;
@@ -168,15 +168,15 @@ async fn sasl_needs_the_right_password() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lowest_member_limit_caps_leases() {
     let port = zookeeper();
-    let short = Server::start(&["maxSessionTimeout=6000"]).unwrap();
+    let limited_server = Server::start(&["maxSessionTimeout=6000"]).unwrap();
     let both = || {
-        let zookeeper = ZooKeeper::hosts([format!("127.0.0.1:{port}"), short.address()]).unwrap();
+        let zookeeper = ZooKeeper::hosts([format!("127.0.0.1:{port}"), limited_server.address()]).unwrap();
         zookeeper.session_timeout(ms(9000)).connect_timeout(ms(20_000))
     };
     // Get a session on the server that allows the requested timeout.
     let mut sessions = (0..50).map(|_| locks_with(both()));
     let locks = loop {
-        let locks = sessions.next().expect("one of them is at the other server");
+        let locks = sessions.next().expect("one session opens on the shared server");
         match locks.check().await {
             Ok(()) => break locks,
             Err(error) => assert!(error.to_string().contains("6s at most"), "{error}"),
@@ -192,7 +192,7 @@ async fn lowest_member_limit_caps_leases() {
             Err(error) => {
                 assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
                 let text = error.to_string();
-                if !text.contains(&short.address()) {
+                if !text.contains(&limited_server.address()) {
                     // A new session was opened on the other server meanwhile.
                     return false;
                 }
@@ -205,8 +205,13 @@ async fn lowest_member_limit_caps_leases() {
     // A lease that fits the shorter session still works.
     locks.mutex(&name).lease(ms(1500)).acquire().await.unwrap().release().await.unwrap();
     let findings = locks.diagnose().await.unwrap();
-    let at_short = |finding: &&pilotman_core::backend::Finding| finding.to_string().contains(&short.address());
-    let bounds = findings.iter().filter(at_short).find(|finding| finding.about == "bounds").expect("it is asked");
+    let names_limited_server =
+        |finding: &&pilotman_core::backend::Finding| finding.to_string().contains(&limited_server.address());
+    let bounds = findings
+        .iter()
+        .filter(names_limited_server)
+        .find(|finding| finding.about == "bounds")
+        .expect("a finding on the limits");
     assert_eq!(bounds.severity, pilotman_core::backend::Severity::Problem, "{bounds}");
     locks.close().await;
 }

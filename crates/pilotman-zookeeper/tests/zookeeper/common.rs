@@ -9,8 +9,8 @@ use pilotman_testkit::servers::shared;
 use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode, Error};
 use pilotman_zookeeper::{ZooKeeper, ZooKeeperBackend};
 
-/// Longer than any successful step takes.
-pub(crate) const LONG: Duration = Duration::from_secs(60);
+/// The time limit for a wait in a test. No successful step takes this long.
+pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
 pub(crate) const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -68,10 +68,10 @@ pub(crate) async fn create_node(client: &Client, path: &str) {
 }
 
 /// Waits for the condition.
-pub(crate) async fn eventually<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
+pub(crate) async fn eventually<F: Future<Output = bool>>(description: &str, mut condition: impl FnMut() -> F) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < LONG, "{what}: not within {LONG:?}");
+        assert!(start.elapsed() < WAIT_LIMIT, "{description}: not within {WAIT_LIMIT:?}");
         tokio::time::sleep(ms(10)).await;
     }
 }
@@ -89,5 +89,9 @@ pub(crate) fn waiter(lock: &Lock) -> tokio::task::JoinHandle<Result<(Guard, Inst
 
 /// Waits until the waiter has the lock.
 pub(crate) async fn wait_for_grant(waiter: tokio::task::JoinHandle<Result<(Guard, Instant)>>) -> (Guard, Instant) {
-    tokio::time::timeout(LONG, waiter).await.expect("it gets the lock in time").expect("no panic").expect("no error")
+    tokio::time::timeout(WAIT_LIMIT, waiter)
+        .await
+        .expect("it gets the lock in time")
+        .expect("no panic")
+        .expect("no error")
 }

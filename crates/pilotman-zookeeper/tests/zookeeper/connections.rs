@@ -80,8 +80,8 @@ async fn certificate_is_checked_for_server_name_and_revocation() {
         }],
         key_identifier_method: KeyIdMethod::Sha256,
     };
-    let revoking = ca.pem() + &list.signed_by(&ca).unwrap().pem().unwrap();
-    assert_misconfigured(trusting().server_name("zk.test").ca(revoking), "Revoked").await;
+    let ca_with_revocation = ca.pem() + &list.signed_by(&ca).unwrap().pem().unwrap();
+    assert_misconfigured(trusting().server_name("zk.test").ca(ca_with_revocation), "Revoked").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,10 +116,10 @@ async fn second_address_is_used_if_the_first_is_silent() {
     if let (Ok(ports), Ok(ca)) = (std::env::var(PORTS), std::env::var("CA")) {
         let first = tokio::net::lookup_host("localhost:1").await.unwrap().next().unwrap();
         assert_eq!(first.ip().to_string(), "127.0.0.2");
-        let at = |port| ZooKeeper::host(format!("localhost:{port}")).unwrap().connect_timeout(ms(20_000));
+        let on_port = |port| ZooKeeper::host(format!("localhost:{port}")).unwrap().connect_timeout(ms(20_000));
         let (plain, secure) = ports.split_once(' ').unwrap();
-        assert_works(at(plain)).await;
-        return assert_works(at(secure).ca(ca)).await;
+        assert_works(on_port(plain)).await;
+        return assert_works(on_port(secure).ca(ca)).await;
     }
     let server = Server::start_with(Security::Tls, &[]).unwrap();
     let (plain, secure) = (server.port(), server.secure_port().unwrap());
@@ -183,7 +183,7 @@ async fn holds_survive_a_member_that_falls_silent() {
     let (silent, zookeeper) = two_members();
     let clients: Vec<_> = (0..24).map(|_| locks_with(zookeeper.clone())).collect();
     let guards = join_all(clients.iter().map(async |locks| locks.mutex(unique("m")).acquire().await.unwrap())).await;
-    // A new session has more time left than one that lives on heartbeats.
+    // A new session has more time left than an older one, whose deadline trails its heartbeats. Let the sessions age.
     tokio::time::sleep(ms(4500)).await;
     silent.requests(Flow::Hold);
     tokio::time::sleep(ms(10_000)).await;

@@ -1,4 +1,5 @@
-//! Tests the gate and permit nodes of Curator's semaphore layout. The CLI tests run against Curator itself.
+//! Tests Curator's semaphore layout: waiters queue on a mutex in `locks/` (the *gate*), and permits are nodes in
+//! `leases/`. The CLI tests run against Curator itself.
 
 use std::num::NonZeroU32;
 
@@ -8,7 +9,7 @@ use pilotman_zookeeper::Layout;
 use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode};
 
 use crate::common::{
-    LONG, children, client, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
+    WAIT_LIMIT, children, client, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
 };
 
 const PERMIT: Primitive = Primitive::Permit(NonZeroU32::MIN);
@@ -32,10 +33,10 @@ async fn waiters_keep_their_order_and_are_not_taken_for_holders() {
     wait_for_nodes(&client, &name, 1, 2).await;
     let third = waiter(&three.semaphore(&name, 1));
     wait_for_nodes(&client, &name, 2, 2).await;
-    let seen = one.inspect(&name, PERMIT).await.unwrap();
-    assert_eq!((seen.holders.len(), seen.waiters), (1, Some(2)), "{seen:?}");
-    assert_eq!(one.force_release(&name, PERMIT).await.unwrap(), seen.holders);
-    tokio::time::timeout(LONG, guard.lost()).await.unwrap();
+    let inspection = one.inspect(&name, PERMIT).await.unwrap();
+    assert_eq!((inspection.holders.len(), inspection.waiters), (1, Some(2)), "{inspection:?}");
+    assert_eq!(one.force_release(&name, PERMIT).await.unwrap(), inspection.holders);
+    tokio::time::timeout(WAIT_LIMIT, guard.lost()).await.unwrap();
     let (second, _) = wait_for_grant(second).await;
     wait_for_nodes(&client, &name, 1, 2).await;
     assert!(!third.is_finished() && second.token() > guard.token());
@@ -45,7 +46,7 @@ async fn waiters_keep_their_order_and_are_not_taken_for_holders() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn single_attempt_passes_the_gate_but_leaves_a_permit_for_each_waiter() {
+async fn try_acquire_skips_the_gate_but_leaves_a_permit_for_each_waiter() {
     let (client, name, locks) = (client(zookeeper()).await, unique("single"), curator(zookeeper()));
     client.mkdir(&format!("/{name}/locks"), &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
     let sequential = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
@@ -67,10 +68,10 @@ async fn cancelled_waiter_deletes_both_nodes_after_lost_reply() {
     for request in ["-lock-", "-lease-"] {
         let proxy = Proxy::before(zookeeper()).unwrap();
         // The session must stay open, so that its end can't delete the nodes.
-        let locks = locks_with(options(proxy.port()).layout(Layout::Curator).idle_timeout(LONG * 10));
+        let locks = locks_with(options(proxy.port()).layout(Layout::Curator).idle_timeout(WAIT_LIMIT * 10));
         proxy.lose_reply(request, 0);
         let waiting = waiter(&locks.semaphore(&name, 1));
-        assert!(proxy.wait_lost_replies(1, LONG));
+        assert!(proxy.wait_lost_replies(1, WAIT_LIMIT));
         wait_for_nodes(&client, &name, 1, 2).await;
         waiting.abort();
         wait_for_nodes(&client, &name, 0, 1).await;

@@ -54,7 +54,7 @@ async fn missing_rights_are_a_problem() {
     assert_eq!(find(&findings, "rights").severity, Severity::Fine, "{findings:#?}");
 }
 
-/// These are the documented permissions.
+/// zookeeper.md asks for `cd` on the directory and `cdrw` on the lock nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn documented_permissions_suffice() {
     let port = zookeeper();
@@ -142,7 +142,7 @@ async fn two_standalone_servers_are_a_problem() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_does_not_answer_is_a_warning() {
     let port = zookeeper();
-    // Reserved: nobody listens there.
+    // Port 1 is reserved, so nobody listens there.
     let hosts = [format!("127.0.0.1:{port}"), "127.0.0.1:1".to_owned()];
     let zookeeper = pilotman_zookeeper::ZooKeeper::hosts(hosts).unwrap().session_timeout(ms(3000));
     let findings = locks_with(zookeeper).diagnose().await.unwrap();
@@ -157,7 +157,7 @@ async fn read_only_member_is_a_warning() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let member = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hosts = [member.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", zookeeper())];
-    // Such a member answers commands, and closes the connections of clients that want to write.
+    // A read-only member answers four-letter commands, and closes the connections of clients that want to write.
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = member.accept().await {
             if stream.read_u32().await.is_ok_and(|word| &word.to_be_bytes() == b"srvr") {
@@ -190,7 +190,7 @@ fn each_finding_has_a_test() {
 
 /// The parent's access control list decides who may delete a node, and the option `acl` doesn't change existing parents.
 #[tokio::test(flavor = "multi_thread")]
-async fn existing_parents_are_not_called_protected() {
+async fn existing_parents_are_not_reported_as_protected() {
     let (client, name) = (client(zookeeper()).await, unique("open"));
     create_node(&client, &format!("/{name}")).await;
     let ours = options(zookeeper()).digest("me", "hunter2").assume_path_exists(true);

@@ -72,9 +72,16 @@ fn test_get_safe_name() {
 async fn test_get_safe_name_with_control_characters() {
     let port = zookeeper();
     let (locks, base) = (locks(port), unique("odd"));
-    for odd in ["\u{1}\u{1f}", "\u{7f}\u{9f}", "\u{e000}\u{f8ff}", "\u{fff0}\u{ffff}", "🚂", "a/b"] {
-        let name = format!("{base}{odd}");
-        locks.mutex(&name).acquire().await.unwrap_or_else(|error| panic!("{odd:?}: {error}")).release().await.unwrap();
+    for suffix in ["\u{1}\u{1f}", "\u{7f}\u{9f}", "\u{e000}\u{f8ff}", "\u{fff0}\u{ffff}", "🚂", "a/b"] {
+        let name = format!("{base}{suffix}");
+        locks
+            .mutex(&name)
+            .acquire()
+            .await
+            .unwrap_or_else(|error| panic!("{suffix:?}: {error}"))
+            .release()
+            .await
+            .unwrap();
     }
     locks.close().await;
 }
@@ -154,7 +161,7 @@ async fn test_throws_if_path_deleted_while_waiting() {
     let path = format!("/{name}");
     let (holder, second, third) = (locks(port), locks(port), locks(port));
     let guard = holder.mutex(&name).acquire().await.unwrap();
-    let doomed = waiter(&second.mutex(&name));
+    let requeued = waiter(&second.mutex(&name));
     wait_for_queue(&client, &path, 2).await;
     let next = waiter(&third.mutex(&name));
     wait_for_queue(&client, &path, 3).await;
@@ -166,9 +173,9 @@ async fn test_throws_if_path_deleted_while_waiting() {
     let (guard, _) = wait_for_grant(next).await;
     guard.ensure_held().unwrap();
     wait_for_queue(&client, &path, 2).await;
-    assert!(!doomed.is_finished());
+    assert!(!requeued.is_finished());
     guard.release().await.unwrap();
-    wait_for_grant(doomed).await.0.release().await.unwrap();
+    wait_for_grant(requeued).await.0.release().await.unwrap();
     for locks in [holder, second, third] {
         locks.close().await;
     }
@@ -228,15 +235,15 @@ async fn dotnet_nodes_share_the_queues() {
     let nodes = children(&client, &path).await;
     assert!(nodes[0].as_str() < &theirs[path.len() + 1..] && nodes.len() == 2, "{nodes:?}");
     guard.release().await.unwrap();
-    assert_eq!(children(&client, &path).await, [theirs[path.len() + 1..].to_owned()], "it is the first now");
-    // Other kinds don't disturb each other.
+    assert_eq!(children(&client, &path).await, [theirs[path.len() + 1..].to_owned()], "the .NET node is first now");
+    // Different primitives of one name don't disturb each other.
     let read = ours.rw_lock(&name).read().await.unwrap();
     let permit = ours.semaphore(&name, 1).acquire().await.unwrap();
     client.delete(&theirs, None).await.unwrap();
     let writer = node("write-", b"").await;
     assert!(ours.rw_lock(&name).try_read().await.unwrap().is_none(), "a waiting writer keeps readers out");
     client.delete(&writer, None).await.unwrap();
-    // A .NET waiter watches for this mark.
+    // A .NET waiter watches for the data `ACQUIRED` in a permit's node.
     let nodes = children(&client, &path).await;
     let ours_node = nodes.iter().find(|name| name.starts_with("semaphore-")).unwrap();
     assert_eq!(client.get_data(&format!("{path}/{ours_node}")).await.unwrap().0, b"ACQUIRED");
@@ -244,7 +251,7 @@ async fn dotnet_nodes_share_the_queues() {
     assert!(ours.semaphore(&name, 1).try_acquire().await.unwrap().is_none());
     assert!(ours.semaphore(&name, 2).try_acquire().await.unwrap().is_none());
     permit.release().await.unwrap();
-    assert!(ours.semaphore(&name, 1).try_acquire().await.unwrap().is_none(), "it is the first now");
+    assert!(ours.semaphore(&name, 1).try_acquire().await.unwrap().is_none(), "the .NET node is first now");
     // A waiter wakes when its predecessor gets a permit.
     let second = node("semaphore-", b"").await;
     let waiting = waiter(&ours.semaphore(&name, 2));

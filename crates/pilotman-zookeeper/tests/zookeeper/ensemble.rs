@@ -10,10 +10,10 @@ use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::zookeeper::{Ensemble, Mode};
 use pilotman_zookeeper::ZooKeeper;
 
-use crate::common::{LONG, eventually, locks_with, ms, options, wait_for_grant, waiter};
+use crate::common::{WAIT_LIMIT, eventually, locks_with, ms, options, wait_for_grant, waiter};
 
-fn ensemble_locks(ensemble: &Ensemble, session: Duration) -> Locks {
-    locks_with(ZooKeeper::hosts(ensemble.addresses()).unwrap().session_timeout(session).connect_timeout(ms(60_000)))
+fn ensemble_locks(ensemble: &Ensemble, timeout: Duration) -> Locks {
+    locks_with(ZooKeeper::hosts(ensemble.addresses()).unwrap().session_timeout(timeout).connect_timeout(ms(60_000)))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -23,9 +23,9 @@ async fn holds_and_waits_outlive_the_leader() {
         return;
     }
     let mut ensemble = Ensemble::start().unwrap();
-    let session = Duration::from_secs(30);
+    let timeout = Duration::from_secs(30);
     let (ours, others, third) =
-        (ensemble_locks(&ensemble, session), ensemble_locks(&ensemble, session), ensemble_locks(&ensemble, session));
+        (ensemble_locks(&ensemble, timeout), ensemble_locks(&ensemble, timeout), ensemble_locks(&ensemble, timeout));
     let mutex = ours.mutex("m").acquire().await.unwrap();
     let write = ours.rw_lock("rw").write().await.unwrap();
     let permit = ours.semaphore("s", 1).acquire().await.unwrap();
@@ -39,8 +39,8 @@ async fn holds_and_waits_outlive_the_leader() {
             eventually("the hold is safe again", || async { guard.state() != HoldState::AtRisk }).await;
             assert_eq!(guard.state(), HoldState::Held, "{} in round {round}", guard.name());
         }
-        let (again, _) = wait_for_grant(waiter(&third.mutex(format!("new-{round}")))).await;
-        again.release().await.unwrap();
+        let (new_guard, _) = wait_for_grant(waiter(&third.mutex(format!("new-{round}")))).await;
+        new_guard.release().await.unwrap();
         assert!(third.mutex("m").try_acquire().await.unwrap().is_none());
         assert!(waits.iter().all(|wait| !wait.is_finished()), "nobody else was let in");
         ensemble.members[leader].restart().unwrap();
@@ -107,8 +107,8 @@ async fn lagging_member_does_not_show_a_held_lock_as_free() {
         return;
     }
     let (ensemble, proxies, leader, follower) = ensemble_with_proxies();
-    let [ours, others] =
-        [follower, leader].map(|at| locks_with(options(ensemble.members[at].port()).session_timeout(LONG)));
+    let [ours, others] = [follower, leader]
+        .map(|member| locks_with(options(ensemble.members[member].port()).session_timeout(WAIT_LIMIT)));
     ours.check().await.unwrap();
     others.check().await.unwrap();
     let link = &proxies[&(follower, leader)];
@@ -118,14 +118,14 @@ async fn lagging_member_does_not_show_a_held_lock_as_free() {
         tokio::time::sleep(ms(300)).await;
         link.pass().unwrap();
     };
-    let (seen, listed, broken, ()) = tokio::join!(
+    let (inspection, listed, broken, ()) = tokio::join!(
         ours.inspect("m", Primitive::Mutex),
         ours.list(),
         ours.force_release("n", Primitive::Mutex),
         catch_up
     );
     let is_listed = listed.unwrap().iter().any(|lock| lock.physical == "/m");
-    assert_eq!((seen.unwrap().holders.len(), is_listed, broken.unwrap().len()), (1, true, 1));
+    assert_eq!((inspection.unwrap().holders.len(), is_listed, broken.unwrap().len()), (1, true, 1));
 }
 
 /// A follower that is cut off from its leader answers reads and pings until it notices, which here takes twenty seconds. The
@@ -137,19 +137,19 @@ async fn loss_on_isolated_member_is_reported_before_next_grant() {
         return;
     }
     let (ensemble, proxies, leader, follower) = ensemble_with_proxies();
-    let session = Duration::from_secs(8);
-    let ours = locks_with(options(ensemble.members[follower].port()).session_timeout(session));
+    let timeout = Duration::from_secs(8);
+    let ours = locks_with(options(ensemble.members[follower].port()).session_timeout(timeout));
     let others = ensemble_locks(&ensemble, Duration::from_secs(30));
     let guard = ours.mutex("m").acquire().await.unwrap();
     let lost = guard.lost();
     let reported = tokio::spawn(async move { (lost.await, Instant::now()) });
     let next = waiter(&others.mutex("m"));
-    tokio::time::sleep(session / 2).await;
+    tokio::time::sleep(timeout / 2).await;
     assert!(!next.is_finished() && guard.ensure_held().is_ok());
     let link = &proxies[&(follower, leader)];
     link.requests(Flow::Hold);
     link.replies(Flow::Hold);
-    let (reason, reported) = tokio::time::timeout(LONG, reported).await.unwrap().unwrap();
+    let (reason, reported) = tokio::time::timeout(WAIT_LIMIT, reported).await.unwrap().unwrap();
     assert_eq!(reason, LossReason::Expired);
     let (next, granted_at) = wait_for_grant(next).await;
     assert!(reported <= granted_at, "reported {:?} too late", reported - granted_at);

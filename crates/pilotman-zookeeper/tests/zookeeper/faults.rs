@@ -7,7 +7,8 @@ use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 
 use crate::common::{
-    LONG, client, eventually, locks, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
+    WAIT_LIMIT, client, eventually, locks, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter,
+    zookeeper,
 };
 
 /// Spawns a task that returns the reason and the time of the loss.
@@ -39,7 +40,7 @@ async fn expiry_is_reported_before_next_grant() {
     proxy.replies(Flow::Hold);
     wait_for_state(&holds[0], HoldState::AtRisk).await;
     for (loss, next) in losses.into_iter().zip(waits) {
-        let (reason, reported) = tokio::time::timeout(LONG, loss).await.unwrap().unwrap();
+        let (reason, reported) = tokio::time::timeout(WAIT_LIMIT, loss).await.unwrap().unwrap();
         let (next, granted_at) = wait_for_grant(next).await;
         assert!(reported <= granted_at, "reported {:?} too late", reported - granted_at);
         assert_eq!(reason, LossReason::Expired);
@@ -89,9 +90,9 @@ async fn a_wait_outlives_cuts_and_sessions() {
     let (client, name) = (client(port).await, unique("wait"));
     let path = format!("/{name}");
     let proxy = Proxy::before(port).unwrap();
-    let (holder, waits) = (locks(port), locks(proxy.port()));
+    let (holder, contender) = (locks(port), locks(proxy.port()));
     let guard = holder.mutex(&name).acquire().await.unwrap();
-    let waiting = waiter(&waits.mutex(&name));
+    let waiting = waiter(&contender.mutex(&name));
     wait_for_queue(&client, &path, 2).await;
     let before = crate::common::children(&client, &path).await;
     // The waiter keeps its node through a short disconnection.
@@ -110,7 +111,7 @@ async fn a_wait_outlives_cuts_and_sessions() {
     next.ensure_held().unwrap();
     next.release().await.unwrap();
     holder.close().await;
-    waits.close().await;
+    contender.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -127,7 +128,7 @@ async fn frozen_server_loses_hold_and_blocks_no_caller() {
     let start = Instant::now();
     assert!(ours.mutex("other").try_acquire_for(ms(300)).await.map_or(true, |guard| guard.is_none()));
     assert!(start.elapsed() < ms(2300), "an acquire of 300 ms took {:?}", start.elapsed());
-    let (reason, reported) = tokio::time::timeout(LONG, loss).await.unwrap().unwrap();
+    let (reason, reported) = tokio::time::timeout(WAIT_LIMIT, loss).await.unwrap().unwrap();
     assert_eq!(reason, LossReason::Expired);
     assert!(reported - frozen < ms(3000), "reported after the timeout: {:?}", reported - frozen);
     server.thaw().unwrap();
@@ -166,7 +167,7 @@ async fn close_ends_while_server_is_frozen() {
     server.freeze().unwrap();
     drop(guard);
     let start = Instant::now();
-    tokio::time::timeout(LONG, ours.close()).await.expect("the close ends");
+    tokio::time::timeout(WAIT_LIMIT, ours.close()).await.expect("the close ends");
     assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
 }
 
@@ -184,10 +185,10 @@ async fn silent_waiter_blocks_others_only_until_session_ends() {
     proxy.replies(Flow::Hold);
     reader.release().await.unwrap();
     if others.rw_lock(&name).try_read().await.unwrap().is_none() {
-        let seen = others.inspect(&name, Primitive::Read).await.unwrap().holders;
+        let inspection = others.inspect(&name, Primitive::Read).await.unwrap().holders;
         assert!(
-            seen.iter().all(|holder| holder.primitive == Some("write") && holder.owner.contains("pid")),
-            "{seen:?}"
+            inspection.iter().all(|holder| holder.primitive == Some("write") && holder.owner.contains("pid")),
+            "{inspection:?}"
         );
     }
     let (reader, _) = wait_for_grant(waiter(others.rw_lock(&name).reader())).await;

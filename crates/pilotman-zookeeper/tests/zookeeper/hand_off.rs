@@ -7,9 +7,9 @@ use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 use crate::common::{client, locks_with, options, wait_for_grant, wait_for_queue, waiter};
 
 /// The packet budget for one hand-off: a deletion, two reads, and some slack.
-const PACKETS: u64 = 6;
+const PACKETS_PER_HAND_OFF: u64 = 6;
 /// An allowance for the heartbeats of all sessions.
-const NOISE: u64 = 150;
+const HEARTBEAT_PACKETS: u64 = 150;
 
 /// Hands a lock from each session to the next, and counts the packets that the server receives.
 async fn packets(server: &Server, sessions: usize) -> u64 {
@@ -20,9 +20,9 @@ async fn packets(server: &Server, sessions: usize) -> u64 {
         (0..sessions).map(|_| locks_with(options(server.port()).session_timeout(Duration::from_secs(60)))).collect();
     let mut guard = contenders[0].mutex(&name).acquire().await.unwrap();
     let mut waits = Vec::new();
-    for (at, locks) in contenders.iter().enumerate().skip(1) {
+    for (index, locks) in contenders.iter().enumerate().skip(1) {
         waits.push(waiter(&locks.mutex(&name)));
-        wait_for_queue(&client, &path, at + 1).await;
+        wait_for_queue(&client, &path, index + 1).await;
     }
     let before = server.received().unwrap();
     for next in waits {
@@ -44,6 +44,9 @@ async fn hand_off_cost_is_independent_of_waiters() {
         let hand_offs = sessions as u64 - 1;
         println!("{hand_offs} hand-offs: {packets} packets");
         // Waking all waiters would add about 40 * 40 / 2 packets.
-        assert!(packets <= hand_offs * PACKETS + NOISE, "{hand_offs} hand-offs took {packets} packets");
+        assert!(
+            packets <= hand_offs * PACKETS_PER_HAND_OFF + HEARTBEAT_PACKETS,
+            "{hand_offs} hand-offs took {packets} packets"
+        );
     }
 }

@@ -10,7 +10,7 @@ use crate::common::{client, locks_with, ms, options, unique, wait_for_queue, zoo
 
 const CLIENTS: usize = 4;
 const RUN_TIME: Duration = Duration::from_secs(15);
-const SESSION: Duration = Duration::from_millis(1500);
+const SESSION_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The time during which a guard reported a hold, and its token.
 #[derive(Debug, Clone, Copy)]
@@ -28,7 +28,7 @@ async fn contend(client: usize, locks: Locks, name: String, end: Instant, histor
         let Ok(Some(guard)) = mutex.try_acquire_for(ms(1000)).await else { continue };
         let (from, token) = (Instant::now(), guard.token().unwrap());
         pause = (pause * 31 + 17) % 97;
-        let keep = ms(if pause.is_multiple_of(7) { 2500 } else { pause });
+        let hold_time = ms(if pause.is_multiple_of(7) { 2500 } else { pause });
         let mut until = from;
         loop {
             // Take the time first: the hold may be lost right after the check.
@@ -37,7 +37,7 @@ async fn contend(client: usize, locks: Locks, name: String, end: Instant, histor
                 break;
             }
             until = now;
-            if from.elapsed() >= keep {
+            if from.elapsed() >= hold_time {
                 break;
             }
             tokio::time::sleep(ms(1)).await;
@@ -50,11 +50,11 @@ async fn contend(client: usize, locks: Locks, name: String, end: Instant, histor
 
 /// Injects faults into one connection at a time.
 async fn inject_faults(proxies: &[Proxy], end: Instant) {
-    let mut turn: u64 = 7;
+    let mut random: u64 = 7;
     while Instant::now() < end {
-        turn = (turn * 1103 + 12_345) % 65_537;
-        let proxy = &proxies[(turn % proxies.len() as u64) as usize];
-        match turn % 5 {
+        random = (random * 1103 + 12_345) % 65_537;
+        let proxy = &proxies[(random % proxies.len() as u64) as usize];
+        match random % 5 {
             0 => proxy.cut(Cut::Reset),
             1 => proxy.replies(Flow::Drop),
             2 => proxy.requests(Flow::Hold),
@@ -64,7 +64,7 @@ async fn inject_faults(proxies: &[Proxy], end: Instant) {
             }
             _ => proxy.delay(ms(20), ms(50)),
         }
-        tokio::time::sleep(ms(100 + turn % 1900)).await;
+        tokio::time::sleep(ms(100 + random % 1900)).await;
         proxy.delay(Duration::ZERO, Duration::ZERO);
         proxy.pass().unwrap();
         tokio::time::sleep(ms(50)).await;
@@ -75,15 +75,15 @@ async fn inject_faults(proxies: &[Proxy], end: Instant) {
 #[ignore = "long: 20 s; faults::expiry_is_reported_before_next_grant shows the same for one cut"]
 async fn holds_never_overlap_on_faulty_network() {
     let port = zookeeper();
-    let (witness, name) = (client(port).await, unique("history"));
+    let (admin, name) = (client(port).await, unique("history"));
     let proxies: Vec<Proxy> = (0..CLIENTS).map(|_| Proxy::before(port).unwrap()).collect();
     let (end, history) = (Instant::now() + RUN_TIME, Arc::new(Mutex::new(Vec::new())));
     let clients: Vec<_> = proxies
         .iter()
         .enumerate()
-        .map(|(at, proxy)| {
-            let locks = locks_with(options(proxy.port()).session_timeout(SESSION).connect_timeout(ms(2000)));
-            tokio::spawn(contend(at, locks, name.clone(), end, history.clone()))
+        .map(|(index, proxy)| {
+            let locks = locks_with(options(proxy.port()).session_timeout(SESSION_TIMEOUT).connect_timeout(ms(2000)));
+            tokio::spawn(contend(index, locks, name.clone(), end, history.clone()))
         })
         .collect();
     inject_faults(&proxies, end).await;
@@ -96,7 +96,7 @@ async fn holds_never_overlap_on_faulty_network() {
     assert!(history.len() > 20, "{} holds", history.len());
     for pair in history.windows(2) {
         assert!(pair[0].until <= pair[1].from, "two holders: {pair:?}");
-        assert!(pair[0].token < pair[1].token, "tokens: {pair:?}");
+        assert!(pair[0].token < pair[1].token, "the token didn't increase: {pair:?}");
     }
-    wait_for_queue(&witness, &format!("/{name}"), 0).await;
+    wait_for_queue(&admin, &format!("/{name}"), 0).await;
 }

@@ -5,17 +5,17 @@ use pilotman_testkit::proxy::Proxy;
 use pilotman_zookeeper::Layout;
 
 use crate::common::{
-    LONG, children, client, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
+    WAIT_LIMIT, children, client, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
 };
 
 /// The opcode of a deletion, which precedes the path.
-const DELETE: [u8; 4] = [0, 0, 0, 2];
+const DELETE_OPCODE: [u8; 4] = [0, 0, 0, 2];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_is_found_after_lost_reply() {
     let port = zookeeper();
     let client = client(port).await;
-    for (layout, mark) in [(Layout::DotNet, "lock-"), (Layout::Curator, "-lock-")] {
+    for (layout, needle) in [(Layout::DotNet, "lock-"), (Layout::Curator, "-lock-")] {
         let name = unique("reply");
         let path = format!("/{name}");
         crate::common::create_node(&client, &path).await;
@@ -25,9 +25,9 @@ async fn node_is_found_after_lost_reply() {
         // The client must not mistake this node for its own.
         let other = locks_with(options(port).layout(layout));
         let held = other.mutex(&name).acquire().await.unwrap();
-        proxy.lose_reply(mark, 0);
+        proxy.lose_reply(needle, 0);
         let waiting = waiter(&ours.mutex(&name));
-        assert!(proxy.wait_lost_replies(1, LONG), "the reply was lost");
+        assert!(proxy.wait_lost_replies(1, WAIT_LIMIT), "the reply was lost");
         wait_for_queue(&client, &path, 2).await;
         held.release().await.unwrap();
         let (guard, _) = wait_for_grant(waiting).await;
@@ -52,7 +52,7 @@ async fn cancelled_acquire_leaves_no_node_after_lost_reply() {
     ours.check().await.unwrap();
     proxy.lose_reply("lock-", 0);
     let waiting = waiter(&ours.mutex(&name));
-    assert!(proxy.wait_lost_replies(1, LONG), "the reply was lost");
+    assert!(proxy.wait_lost_replies(1, WAIT_LIMIT), "the reply was lost");
     waiting.abort();
     wait_for_queue(&client, &path, 0).await;
     ours.mutex(&name).acquire().await.unwrap().release().await.unwrap();
@@ -69,12 +69,12 @@ async fn release_succeeds_after_lost_reply() {
     let guard = ours.mutex(&name).acquire().await.unwrap();
     let node = format!("{path}/{}", children(&client, &path).await[0]);
     // Match the opcode followed by the length-prefixed path.
-    let mut needle = DELETE.to_vec();
+    let mut needle = DELETE_OPCODE.to_vec();
     needle.extend(u32::try_from(node.len()).unwrap().to_be_bytes());
     needle.extend(node.as_bytes());
     proxy.lose_reply(needle, 0);
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    assert!(proxy.wait_lost_replies(1, LONG), "the reply was lost");
+    assert!(proxy.wait_lost_replies(1, WAIT_LIMIT), "the reply was lost");
     assert_eq!(children(&client, &path).await.len(), 0);
     ours.close().await;
 }

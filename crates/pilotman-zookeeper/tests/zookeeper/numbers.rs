@@ -8,7 +8,7 @@ use pilotman_core::Locks;
 use pilotman_testkit::servers::zookeeper::{ZooKeeper as Server, selected};
 use pilotman_zookeeper::Layout;
 
-use crate::common::{LONG, children, client, locks_with, options, waiter};
+use crate::common::{WAIT_LIMIT, children, client, locks_with, options, waiter};
 
 /// Encodes a transaction that creates a node, and sets the sequence counter of its parent to `count`.
 fn encode_create(zxid: i64, path: &str, count: i32) -> Vec<u8> {
@@ -23,6 +23,7 @@ fn encode_create(zxid: i64, path: &str, count: i32) -> Vec<u8> {
     transaction.extend([1_i32.to_be_bytes(), 31_i32.to_be_bytes()].concat());
     transaction.extend([text("world"), text("anyone"), vec![0]].concat());
     transaction.extend(count.to_be_bytes());
+    // The Adler-32 checksum.
     let (low, high) = transaction.iter().fold((1_u64, 0_u64), |(low, high), byte| {
         let low = (low + u64::from(*byte)) % 65_521;
         (low, (high + low) % 65_521)
@@ -49,12 +50,13 @@ async fn take_turns(contenders: &[Locks], name: &str) {
     for _ in 0..3 {
         let guard = contenders[0].mutex(name).acquire().await.unwrap();
         let mut waits = vec![waiter(&contenders[1].mutex(name)), waiter(&contenders[2].mutex(name))];
-        assert!(contenders[3].mutex(name).try_acquire().await.unwrap().is_none(), "it is contended, and no error");
+        assert!(contenders[3].mutex(name).try_acquire().await.unwrap().is_none(), "contention is not an error");
         assert!(waits.iter().all(|wait| !wait.is_finished()));
         assert!(guard.token().unwrap() > token);
         guard.release().await.unwrap();
         while !waits.is_empty() {
-            let (next, _, others) = tokio::time::timeout(LONG, select_all(waits)).await.expect("one of them gets it");
+            let (next, _, others) =
+                tokio::time::timeout(WAIT_LIMIT, select_all(waits)).await.expect("one of them gets it");
             let (guard, _) = next.unwrap().unwrap();
             waits = others;
             assert!(guard.token().unwrap() > token);

@@ -17,11 +17,11 @@ const UNIMPLEMENTED: [u8; 4] = (-6_i32).to_be_bytes();
 async fn relay(
     mut client: OwnedReadHalf,
     mut server: OwnedWriteHalf,
-    answers: tokio::task::JoinHandle<OwnedWriteHalf>,
+    reply_task: tokio::task::JoinHandle<OwnedWriteHalf>,
 ) {
     let mut is_first = true;
     while let Ok(length) = client.read_u32().await {
-        // A four-letter command.
+        // Such a large "length" is really the text of a four-letter command.
         if length > 1 << 24 {
             break;
         }
@@ -32,7 +32,7 @@ async fn relay(
         // The first request opens the session, and has no opcode.
         if !std::mem::take(&mut is_first) && request[4..8] == MULTI_READ {
             drop(server);
-            let Ok(mut to_client) = answers.await else { return };
+            let Ok(mut to_client) = reply_task.await else { return };
             let answer = [&16_u32.to_be_bytes(), &request[..4], &[0; 8], &UNIMPLEMENTED].concat();
             let _ = to_client.write_all(&answer).await;
             return;
@@ -46,19 +46,19 @@ async fn relay(
 
 async fn old_server(port: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let own = listener.local_addr().unwrap().port();
+    let relay_port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             let (from_client, mut to_client) = client.into_split();
             let (mut from_server, to_server) = TcpStream::connect(("127.0.0.1", port)).await.unwrap().into_split();
-            let answers = tokio::spawn(async move {
+            let reply_task = tokio::spawn(async move {
                 let _ = copy(&mut from_server, &mut to_client).await;
                 to_client
             });
-            tokio::spawn(relay(from_client, to_server, answers));
+            tokio::spawn(relay(from_client, to_server, reply_task));
         }
     });
-    own
+    relay_port
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,8 +70,8 @@ async fn locks_work_without_multi_read() {
     let guard = ours.mutex(&name).acquire().await.unwrap();
     let waiting = waiter(&others.mutex(&name));
     wait_for_queue(&client, &format!("/{name}"), 2).await;
-    let seen = ours.inspect(&name, Primitive::Mutex).await.unwrap();
-    assert_eq!((seen.holders.len(), seen.waiters), (1, Some(1)), "{seen:?}");
+    let inspection = ours.inspect(&name, Primitive::Mutex).await.unwrap();
+    assert_eq!((inspection.holders.len(), inspection.waiters), (1, Some(1)), "{inspection:?}");
     // Renewals also read nodes, so they need the fallback too.
     let renewals = guard.renewals();
     eventually("the hold is renewed", || async {

@@ -36,7 +36,7 @@ async fn curator_mutex_shares_the_queue() {
     let next = waiter(&second.mutex(&name));
     wait_for_queue(&client, &path, 3).await;
     guard.release().await.unwrap();
-    let lock = tokio::time::timeout(crate::common::LONG, waiting).await.unwrap().unwrap();
+    let lock = tokio::time::timeout(crate::common::WAIT_LIMIT, waiting).await.unwrap().unwrap();
     // The second waiter is still queued.
     wait_for_queue(&client, &path, 2).await;
     assert!(!next.is_finished());
@@ -187,7 +187,8 @@ async fn records_are_not_containers() {
     const CREATE_CONTAINER: u32 = 19;
     let (proxy, name) = (Proxy::before(zookeeper()).unwrap(), unique("job"));
     let path = format!("/pilotman-records/job%2F{name}");
-    // Only the request shows the type of a node.
+    // Only the create request shows the type of a node. Detect a `createContainer` request by having the proxy drop,
+    // and count, its reply.
     let length = u32::try_from(path.len()).unwrap();
     proxy.lose_reply([&CREATE_CONTAINER.to_be_bytes(), &length.to_be_bytes(), path.as_bytes()].concat(), 0);
     let locks = locks_with(options(proxy.port()).layout(Layout::Curator));

@@ -12,7 +12,7 @@ fn longest_name() -> String {
     format!("{name}{}", "x".repeat(Name::MAX_BYTES - name.len()))
 }
 
-/// Renewals and the search after a lost reply read nodes in the same way.
+/// Uses `inspect`, which shares its code for reading nodes with renewals and with the search after a lost reply.
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_of_long_paths_are_split() {
     let (client, name) = (client(zookeeper()).await, longest_name());
@@ -21,12 +21,12 @@ async fn reads_of_long_paths_are_split() {
     for _ in 0..17 {
         client.create(&format!("/{name}/read-"), b"", &options).await.unwrap();
     }
-    let seen = locks(zookeeper()).inspect(&name, Primitive::Read).await;
+    let inspection = locks(zookeeper()).inspect(&name, Primitive::Read).await;
     for child in client.list_children(&format!("/{name}")).await.unwrap() {
         client.delete(&format!("/{name}/{child}"), None).await.unwrap();
     }
     client.delete(&format!("/{name}"), None).await.unwrap();
-    assert_eq!(seen.map(|seen| seen.holders.len()).map_err(|error| error.kind()), Ok(17));
+    assert_eq!(inspection.map(|inspection| inspection.holders.len()).map_err(|error| error.kind()), Ok(17));
 }
 
 /// The transaction that ends a session lists all its nodes.
@@ -52,7 +52,7 @@ async fn server_restarts_after_a_full_session_expires() {
     proxy.cut(Cut::Reset);
     wait_for_queue(&client(server.port()).await, &format!("/{name}"), 0).await;
     server.restart().unwrap();
-    // Thirty nodes fit. A slow acquire can briefly have two.
+    // Thirty nodes fit into a session. A slow acquire can briefly use two of them.
     assert!((5..=7).contains(&errors.len()), "{errors:?}");
     assert!(errors.iter().all(|error| *error == (ErrorKind::Unavailable, true)), "{errors:?}");
 }

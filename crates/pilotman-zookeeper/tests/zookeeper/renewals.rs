@@ -6,7 +6,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::{locks, ms, unique, zookeeper};
 
-/// The confirmed start of the default lease lags by about a third of the lease, so a renewal is almost always due.
+/// The default lease starts at the last confirmed heartbeat, about a third of the lease ago. So a renewal is almost
+/// always due.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it holds a lock for longer than its lease"]
 async fn renewals_wait_for_heartbeats() {
@@ -26,11 +27,11 @@ async fn renewals_wait_for_heartbeats() {
 #[tokio::test(flavor = "multi_thread")]
 async fn heartbeat_of_an_expired_session_fails() {
     const REPLY_HEADER: usize = 16;
-    const CHECK: i32 = 13;
+    const CHECK_OPCODE: i32 = 13;
     const EXPIRED: i32 = -112;
     let header =
         |opcode: i32, is_last: u8, error: i32| [&opcode.to_be_bytes()[..], &[is_last], &error.to_be_bytes()].concat();
-    let succeeded = [header(CHECK, 0, 0), header(-1, 1, -1)].concat();
+    let succeeded = [header(CHECK_OPCODE, 0, 0), header(-1, 1, -1)].concat();
     let failed = [header(-1, 0, EXPIRED), EXPIRED.to_be_bytes().to_vec(), header(-1, 1, -1)].concat();
     let (port, relay) = (zookeeper(), TcpListener::bind("127.0.0.1:0").await.unwrap());
     let locks = locks(relay.local_addr().unwrap().port());

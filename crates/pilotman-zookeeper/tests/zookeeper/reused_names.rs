@@ -54,7 +54,8 @@ async fn repeated_release_spares_successor_with_same_path() {
     let first = ours.mutex(&name).acquire().await.unwrap();
     proxy.replies(Flow::Hold);
     let release = tokio::spawn(first.release());
-    // On a busy machine, the release reads the node first and gets no further.
+    // On a busy machine, the release reads the node first and blocks on the held reply. Make sure that the node is
+    // deleted in that case, too.
     others.force_release(&name, Primitive::Mutex).await.unwrap();
     let second = successor(&others, &name).await;
     proxy.cut(Cut::Reset);

@@ -8,8 +8,8 @@ use pilotman_core::{HoldState, Release};
 
 use crate::common::{locks, ms, unique, wait_for_grant, waiter, zookeeper};
 
-const NAME: &str = "PILOTMAN_STOPPED_NAME";
-const PORT: &str = "PILOTMAN_STOPPED_PORT";
+const NAME_VARIABLE: &str = "PILOTMAN_STOPPED_NAME";
+const PORT_VARIABLE: &str = "PILOTMAN_STOPPED_PORT";
 
 /// Kills the process when it is dropped.
 struct Holder(Child);
@@ -28,13 +28,13 @@ fn signal(child: &Child, signal: &str) {
 /// The child process of the next test. It does nothing when run alone.
 #[tokio::test(flavor = "multi_thread")]
 async fn child_process() {
-    let (Ok(name), Ok(port)) = (std::env::var(NAME), std::env::var(PORT)) else { return };
+    let (Ok(name), Ok(port)) = (std::env::var(NAME_VARIABLE), std::env::var(PORT_VARIABLE)) else { return };
     let locks = locks(port.parse().unwrap());
     let guard = locks.mutex(&name).acquire().await.unwrap();
     println!("\nholds");
     let mut last = std::time::Instant::now();
     loop {
-        // The first check after the stop must show the loss.
+        // The first check after the process resumes must show the loss.
         let state = guard.state();
         if last.elapsed() > Duration::from_secs(2) {
             println!("\nlooked {state:?}");
@@ -57,18 +57,18 @@ async fn stopped_process_sees_loss_at_first_check() {
     let program = std::env::current_exe().unwrap();
     let mut command = Command::new(program);
     command.args(["--exact", "stopped::child_process", "--nocapture"]);
-    command.env(NAME, &name).env(PORT, port.to_string()).stdout(Stdio::piped()).stderr(Stdio::null());
+    command.env(NAME_VARIABLE, &name).env(PORT_VARIABLE, port.to_string()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut holder = Holder(command.spawn().unwrap());
     let mut lines = BufReader::new(holder.0.stdout.take().unwrap()).lines().map_while(Result::ok);
-    assert!(lines.any(|line| line == "holds"), "it holds");
+    assert!(lines.any(|line| line == "holds"), "the child holds the lock");
     let others = locks(port);
     assert!(others.mutex(&name).try_acquire().await.unwrap().is_none());
     let next = waiter(&others.mutex(&name));
     signal(&holder.0, "-STOP");
     let (guard, _) = wait_for_grant(next).await;
     signal(&holder.0, "-CONT");
-    let looked = lines.find(|line| line.starts_with("looked"));
-    assert_eq!(looked.as_deref(), Some("looked Lost"));
+    let state_line = lines.find(|line| line.starts_with("looked"));
+    assert_eq!(state_line.as_deref(), Some("looked Lost"));
     let released = lines.find(|line| line.starts_with("released"));
     assert_eq!(released.as_deref(), Some("released Ok(true)"));
     assert_ne!(guard.state(), HoldState::Lost, "the late release is harmless");

@@ -10,10 +10,10 @@ use pilotman_core::backend::{
 use pilotman_core::{Capabilities, Error, LockOptions, Locks, LossReason, Result, Target};
 use pilotman_zookeeper::ZooKeeperBackend;
 
-use crate::common::{LONG, client, eventually, options, unique, wait_for_queue, zookeeper};
+use crate::common::{WAIT_LIMIT, client, eventually, options, unique, wait_for_queue, zookeeper};
 
 /// Much longer than the lease, so that the end of the session can't free the lock.
-const SESSION: Duration = Duration::from_secs(50);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(50);
 const LEASE: Duration = Duration::from_secs(1);
 
 /// A backend whose renewals and releases fail.
@@ -82,25 +82,25 @@ impl Backend for NoRenewals {
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_hold_is_deleted_in_live_session() {
     let port = zookeeper();
-    let (witness, name) = (client(port).await, unique("sweep"));
+    let (admin, name) = (client(port).await, unique("sweep"));
     let path = format!("/{name}");
-    let backend = Arc::new(ZooKeeperBackend::new(options(port).session_timeout(SESSION)).unwrap());
+    let backend = Arc::new(ZooKeeperBackend::new(options(port).session_timeout(SESSION_TIMEOUT)).unwrap());
     let locks = Locks::new(NoRenewals(backend.clone()));
     let start = Instant::now();
     let guard = locks.mutex(&name).lease(LEASE).acquire().await.unwrap();
-    wait_for_queue(&witness, &path, 1).await;
+    wait_for_queue(&admin, &path, 1).await;
     // This hold shows that the session stays alive.
-    let stays = locks.mutex(format!("{name}-stays")).acquire().await.unwrap();
-    let reason = tokio::time::timeout(LONG, guard.lost()).await.expect("the loss is reported");
+    let other_hold = locks.mutex(format!("{name}-stays")).acquire().await.unwrap();
+    let reason = tokio::time::timeout(WAIT_LIMIT, guard.lost()).await.expect("the loss is reported");
     assert_eq!(reason, LossReason::Expired);
-    wait_for_queue(&witness, &path, 0).await;
-    assert!(start.elapsed() < SESSION * 9 / 10, "{:?}", start.elapsed());
-    assert!(backend.has_session() && stays.ensure_held().is_ok());
-    // Repeat with a single attempt.
+    wait_for_queue(&admin, &path, 0).await;
+    assert!(start.elapsed() < SESSION_TIMEOUT * 9 / 10, "{:?}", start.elapsed());
+    assert!(backend.has_session() && other_hold.ensure_held().is_ok());
+    // Repeat with `try_acquire`.
     drop(guard);
-    let again = locks.mutex(&name).lease(LEASE);
+    let mutex = locks.mutex(&name).lease(LEASE);
     // With such a short lease, a busy server may answer too late.
-    eventually("the lock is acquired", || async { matches!(again.try_acquire().await, Ok(Some(_))) }).await;
-    eventually("it is swept again", || async { crate::common::children(&witness, &path).await.is_empty() }).await;
+    eventually("the lock is acquired", || async { matches!(mutex.try_acquire().await, Ok(Some(_))) }).await;
+    eventually("it is swept again", || async { crate::common::children(&admin, &path).await.is_empty() }).await;
     locks.close().await;
 }

@@ -22,19 +22,19 @@ const TESTS: [&str; 13] = [
     "faults::hold_survives",
 ];
 
-fn run(name: &str, is_version: fn(&str) -> bool, more: &[&str]) {
+fn run(name: &str, is_version: fn(&str) -> bool, extra_tests: &[&str]) {
     let Some(server) = shared_or_skip(name) else { return };
     let version = ask(server.ports()[0], "srvr").unwrap();
     assert!(is_version(&version), "{version}");
     let child = Command::new(std::env::current_exe().unwrap())
         .env(VERSION_VARIABLE, name)
         .args(TESTS)
-        .args(more)
+        .args(extra_tests)
         .output()
         .unwrap();
     let output = String::from_utf8_lossy(&child.stdout);
     assert!(child.status.success(), "{output}");
-    for filter in TESTS.iter().chain(more) {
+    for filter in TESTS.iter().chain(extra_tests) {
         assert!(output.contains(filter), "no test matches {filter}");
     }
     println!("{version}{output}");
@@ -49,7 +49,11 @@ fn oldest_server_works() {
 #[test]
 #[ignore = "long: it repeats other tests"]
 fn newest_server_works() {
-    // The test kit's settings for TLS and SASL name classes that the oldest server's package has renamed.
-    let more = ["bad_input::tls_needs", "bad_input::sasl_needs", "doctor::the_superuser"];
-    run("zookeeper-newest", |version| version.contains("version: ") && !version.contains("version: 3.8."), &more);
+    // The oldest server can't run TLS and SASL: its package renames the Java classes that the test kit configures.
+    let extra_tests = ["bad_input::tls_needs", "bad_input::sasl_needs", "doctor::the_superuser"];
+    run(
+        "zookeeper-newest",
+        |version| version.contains("version: ") && !version.contains("version: 3.8."),
+        &extra_tests,
+    );
 }
